@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use pg_replica::env::Entropy;
 use pg_replica::os::OsEntropy;
-use pg_replica::os::guard::kill_postgres;
+use pg_replica::os::guard::{kill_postgres, server_processes};
 use pg_replica::os::postgres::{Account, Installation};
 
 use super::folder::Folder;
@@ -187,9 +187,14 @@ fn servers_that_a_service_manager_starts_form_a_cluster_with_sql_functions() {
     for standby in [1, 3] {
         cluster.wait_for(standby, "select count(*) from kept", "2");
     }
+    let processes = server_processes(&cluster.data(2)).expect("/proc can be read");
     cluster.kill(2);
     within(LIMIT, "another member accepts writes", || {
         [1, 3].iter().any(|n| cluster.try_psql(*n, "insert into kept values (3)").status.success())
+    });
+    // PostgreSQL refuses to start while the process in postmaster.pid exists, even as a zombie.
+    within(LIMIT, "the init process has reaped the killed server", || {
+        processes.iter().all(|pid| !Path::new(&format!("/proc/{pid}")).exists())
     });
     let data = cluster.data(2).display().to_string();
     let by_hand =
