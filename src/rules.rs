@@ -73,6 +73,8 @@ rules! {
     /// L4: a voter that has promised a lease accepts no election that relies on the end of this
     /// lease until it is over.
     keep_lease_promise: BreakLeasePromise,
+    /// I4: a voter that promises a lease saves the primary's WAL position on disk.
+    save_primary_position: ForgetPrimaryPosition,
     /// A standby disconnects from the former primary before it reports its WAL position.
     detach_before_election: ElectWithoutDetaching,
     /// Candidates are compared by the WAL that they have flushed, not by what they have replayed.

@@ -21,6 +21,9 @@ pub(super) const TIMELINES_MAX: usize = 256;
 
 /// The shortest lease while standbys confirm every commit.
 const CONFIRMED_LEASE_MIN_MS: u64 = 2_000;
+/// In async mode the primary's position is written to the control state each time it has advanced
+/// by this fraction of `max_lag_bytes`.
+const POSITION_STEPS_PER_MAX_LAG: u64 = 4;
 
 /// What a member contributes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -355,6 +358,21 @@ impl ControlState {
     #[must_use]
     pub fn longest_lease_wait(&self) -> Duration {
         self.settings.timing.lease_wait(self.settings.longest_lease_ms)
+    }
+
+    /// I4: whether the primary's WAL `position` is so far ahead of the `recorded` one that it has
+    /// to be written to disk.
+    #[must_use]
+    pub fn must_record_position(
+        &self,
+        position: WalPosition,
+        recorded: Option<WalPosition>,
+    ) -> bool {
+        let step = (self.settings.max_lag_bytes / POSITION_STEPS_PER_MAX_LAG).max(1);
+        !self.sync.relies_on_standbys()
+            && recorded.is_none_or(|old| {
+                old.epoch < position.epoch || position.flush_lsn.ahead_of(old.flush_lsn) > step
+            })
     }
 
     /// The timeline of the current epoch; `None` until its promotion is recorded.

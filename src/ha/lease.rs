@@ -187,7 +187,7 @@ pub struct PromisedLeases {
 }
 
 impl PromisedLeases {
-    /// What a member starts with whose Raft log has the election of this epoch. It does not know
+    /// The state of a member that starts in this epoch. The member does not know
     /// which leases it promised before its restart. They are over at `over_at`.
     #[must_use]
     pub fn new(epoch: Epoch, over_at: Moment) -> Self {

@@ -74,6 +74,8 @@ impl<E: NodeEnv> Node<E> {
     ) {
         self.context.observer.complete(&mut report);
         report.written_history = self.context.written_history.get();
+        // The core does not know what this member had saved before a restart.
+        report.primary_position = report.primary_position.max(self.context.raft.primary_position());
         let context = self.context.clone();
         if to != context.config.node {
             // An earlier version does not know `promise`. `relayed` keeps it from passing this on.
@@ -82,7 +84,7 @@ impl<E: NodeEnv> Node<E> {
             return;
         }
         if promise {
-            let answer = Some(promise_lease(&context, to, ask));
+            let answer = Some(promise_lease(&context, &report, ask));
             let event = Event::HeartbeatAnswered { to, sent, answer };
             self.context.spawn(async move { context.send_event(event).await });
             return;
@@ -322,11 +324,11 @@ async fn submit_command<E: NodeEnv>(
 /// Answers a member that asks this one to promise its lease.
 pub(super) fn promise_lease<E: NodeEnv>(
     context: &NodeContext<E>,
-    primary: NodeId,
+    report: &Report,
     ask: Ask,
 ) -> HeartbeatReply {
     let promise = match ask {
-        Ask::Renewal(epoch) => context.raft.promise_lease(primary, epoch),
+        Ask::Renewal(epoch) => context.raft.promise_lease(report.node, epoch, report.position),
         Ask::Nothing | Ask::IsCurrent => None,
     };
     HeartbeatReply { promise, ..HeartbeatReply::nothing(context.raft.view().leader) }

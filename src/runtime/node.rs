@@ -195,6 +195,7 @@ async fn run_loop<E: NodeEnv>(
     context.spawn(maintain_postgres(context.clone()));
     context.spawn(await_end_of_postgres(context.clone()));
     context.spawn(record_history(context.clone()));
+    context.spawn(context.raft.clone().save_primary_positions());
 
     let pending_replies = BTreeMap::new();
     let mut node = Node {

@@ -38,7 +38,7 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E
             reply.send(Response::Refused(format!("{from} cannot report for {}", report.node)));
         }
         Request::Heartbeat { report, ask, promise: true, .. } => {
-            reply.send(Response::Heartbeat(promise_lease(&context, report.node, ask)));
+            reply.send(Response::Heartbeat(promise_lease(&context, &report, ask)));
             // The next Raft leader may need the report.
             pass_heartbeat_to_loop(&context, report, Ask::Nothing, ReplyTo::new(drop)).await;
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use openraft_rt::{AsyncRuntime, Instant};
 use tokio::sync::{mpsc, oneshot};
 
-use pg_replica::control::Applied;
+use pg_replica::control::{Applied, Command, EndReason, FencingProof};
 use pg_replica::env::{
     Clock, Entropy, Env, Guard, GuardDeadline, GuardError, Incoming, Network, NetworkError,
     Observation, Peer, Postgres, PostgresError, ReplyTo, RewindReport, StartMode, StopMode,
@@ -280,6 +280,25 @@ impl Cluster {
     }
 }
 
+/// Starts a cluster that has elected n1 as primary of epoch 1, and isolates its Raft leader.
+async fn isolated_leader_in_first_epoch() -> (Cluster, Handle) {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    let handle = cluster.handle(leader);
+    assert_eq!(handle.propose(bootstrap_command()).await, Proposal::Applied(Applied::Done));
+    let elect = Command::Elect {
+        after: Epoch(0),
+        primary: NodeId(1),
+        sync: SyncStandbys { epoch: Epoch(1), ..SyncStandbys::default() },
+        sync_version: handle.control().sync.version,
+        reports: BTreeMap::new(),
+        proof: FencingProof::LeaseExpired,
+    };
+    assert_eq!(handle.propose(elect).await, Proposal::Applied(Applied::Done));
+    cluster.cut(leader);
+    (cluster, handle)
+}
+
 fn nodes(ids: impl IntoIterator<Item = u64>) -> BTreeMap<NodeId, RaftNode> {
     let node = |id| RaftNode { address: format!("n{id}"), store_id: StoreId(id) };
     ids.into_iter().map(|id| (NodeId(id), node(id))).collect()
@@ -369,6 +388,31 @@ fn an_isolated_leader_cannot_confirm_its_leadership() {
         })
         .await;
         assert!(!healed.view().leads);
+    });
+}
+
+#[test]
+fn no_lease_is_promised_while_the_end_of_the_epoch_may_be_committed() {
+    OrderedRuntime::run(async {
+        let (cluster, member) = isolated_leader_in_first_epoch().await;
+        let promise = || member.promise_lease(NodeId(1), Epoch(1), None);
+        assert!(promise().is_some());
+        let end = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 0 };
+        assert_eq!(member.propose(end).await, Proposal::Unknown);
+        assert_eq!(promise(), None);
+        cluster.leader().await;
+        cluster.heal();
+        within("the next leader discards the entry", || async { promise() }).await;
+    });
+}
+
+#[test]
+fn no_lease_is_promised_while_a_change_of_the_membership_may_be_committed() {
+    OrderedRuntime::run(async {
+        let (_cluster, member) = isolated_leader_in_first_epoch().await;
+        assert!(member.promise_lease(NodeId(1), Epoch(1), None).is_some());
+        member.change_voters(voters(1..=3), nodes(1..=4)).await.unwrap_err();
+        assert_eq!(member.promise_lease(NodeId(1), Epoch(1), None), None);
     });
 }
 

@@ -132,12 +132,7 @@ impl MemberObserver {
                         let lease = renewal.lease.max(self.newest_lease());
                         let until = self.clock.true_instant_of(renewal.at + lease);
                         self.oracle.lease(self.node, epoch, until);
-                        if let Some(left) = renewal.position_seen {
-                            self.oracle.position_reported(left, self.node, epoch);
-                        }
-                        if let Some(left) = renewal.no_position_at {
-                            self.oracle.no_position_reported(left, self.node, epoch);
-                        }
+                        self.note_reported_position(&renewal, epoch);
                     }
                     if core.raft().leader != Some(*to) && !memory.renewed_through_other {
                         memory.renewed_through_other = true;
@@ -184,7 +179,18 @@ impl MemberObserver {
         if let Some((_, renewal)) = requests.iter().nth_back(newest.voters.len() / 2) {
             let until = self.clock.true_instant_of(renewal.at + renewal.lease);
             self.oracle.lease(self.node, epoch, until);
+            self.note_reported_position(renewal, epoch);
             self.oracle.mark(RareState::LeasePromisedByVoters);
+        }
+    }
+
+    /// I4: the WAL position in a request that has renewed the lease counts as known to the cluster.
+    fn note_reported_position(&self, renewal: &RenewalRequest, epoch: Epoch) {
+        if let Some(at) = renewal.position_seen {
+            self.oracle.position_reported(at, self.node, epoch);
+        }
+        if let Some(at) = renewal.no_position_at {
+            self.oracle.no_position_reported(at, self.node, epoch);
         }
     }
 

@@ -64,10 +64,10 @@ impl Coordinator {
             return cannot_renew.then_some(EndReason::CannotRenew);
         }
         let lease_wait = control.longest_lease_wait();
-        // After its lease the primary was fenced, even if a standby still reports that it hears it.
-        let is_fenced = silence > lease_wait + suspect;
+        // After a whole lease of silence, it no longer counts that a standby hears the primary.
+        let is_overdue = silence > lease_wait + suspect;
         let is_received = self.is_received_by_standby(now, epoch, primary, suspect);
-        let has_second_signal = !is_received || is_fenced;
+        let has_second_signal = !is_received || is_overdue;
         (has_second_signal || !rules.require_second_failure_signal()).then_some(EndReason::Silent)
     }
 

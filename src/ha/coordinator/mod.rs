@@ -37,9 +37,6 @@ const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
 /// How long a primary that lost its epoch by a failure of its own ranks last among equal
 /// candidates. Longer than most failures that a member recovers from by itself.
 const FAILURE_REMEMBERED: Duration = Duration::from_mins(1);
-/// In async mode the primary's position is written to the control state each time it has advanced
-/// by this fraction of `max_lag_bytes`.
-const POSITION_STEPS_PER_MAX_LAG: u64 = 4;
 
 /// A member's last report.
 #[derive(Debug)]
@@ -416,16 +413,8 @@ impl Coordinator {
     /// I4: in async mode the control state knows how far the primary has written, so that the next
     /// Raft leader can tell how much a failover would lose.
     fn note_primary_position(&self, control: &ControlState) -> Option<Command> {
-        if control.sync.relies_on_standbys() {
-            return None;
-        }
         let position = self.current.primary_position?;
-        let step = control.settings.max_lag_bytes / POSITION_STEPS_PER_MAX_LAG;
-        let is_due = match control.recorded_position {
-            None => true,
-            Some(noted) if noted.epoch < position.epoch => true,
-            Some(noted) => position.flush_lsn.ahead_of(noted.flush_lsn) > step.max(1),
-        };
+        let is_due = control.must_record_position(position, control.recorded_position);
         is_due.then_some(Command::NotePrimaryPosition { epoch: control.elected.epoch, position })
     }
 

@@ -21,7 +21,7 @@ use openraft_rt::{AsyncRuntime, Select2, WatchReceiver};
 use crate::control::{self, Applied, Command, ControlState, LogEntry, Proposed};
 use crate::env::{Clock, Entropy, Env};
 use crate::ha::{DecisiveEntry, NEAR_ENTRIES_MAX, PromisedLeases, RaftView};
-use crate::ids::{Epoch, NodeId, StoreId, Term, UnixTime};
+use crate::ids::{Epoch, NodeId, StoreId, Term, UnixTime, WalPosition};
 use crate::rules::Rules;
 use crate::runtime::wire::{Request, Response};
 use crate::runtime::{
@@ -142,6 +142,8 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     pub(super) clock: E::Clock,
     /// The leases that this member has promised.
     pub(super) promised: Mutex<PromisedLeases>,
+    /// The newest WAL position that a primary has sent with a request for a promise.
+    pub(super) primary_position: watch::Sender<Option<WalPosition>>,
     /// The last entry of the history that the event log has, as far as this member knows.
     written_history: AtomicU64,
     control: watch::Receiver<Arc<ControlState>>,
@@ -181,8 +183,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         // Before the first election there was no lease.
         let had_leases = present > Epoch::default();
         let wait = if had_leases { stored.control.longest_lease_wait() } else { Duration::ZERO };
-        let epoch = store.newest_election().max(present);
-        let promised = PromisedLeases::new(epoch, env.clock().now() + wait);
+        let promised = PromisedLeases::new(present, env.clock().now() + wait);
         let (machine, control) = StateMachine::new(store.clone(), stored, options.rules);
         let machine = machine.observed_by(options.observer.clone());
         let (refused, refusing) = watch::channel(BTreeSet::new());
@@ -208,6 +209,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             options,
             clock: env.clock().clone(),
             promised: Mutex::new(promised),
+            primary_position: watch::channel(store.primary_position()).0,
             written_history: AtomicU64::new(0),
             control,
             refusing,
@@ -257,7 +259,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             }
             // The library reads this after it has processed the heartbeat and all votes before it.
             let follows = raft.with_raft_state(move |state| *state.vote_ref() == vote).await?;
-            if follows && previous.is_none_or(|entry| self.0.store.has_synced(entry)) {
+            if follows && self.0.store.has_synced(vote, previous) {
                 return Ok(AppendEntriesResponse::Success);
             }
         }
@@ -559,7 +561,10 @@ fn view<Rt: AsyncRuntime + Send + Sync>(
     metrics: &RaftMetrics<TypeConfig<Rt>>,
     refusing: &BTreeSet<NodeId>,
 ) -> RaftView {
-    let leads = metrics.state == ServerState::Leader;
+    // I8: the library shows a new term before the vote is on disk. A restart would forget the term.
+    let term = metrics.vote.leader_id.term;
+    let is_durable = term == metrics.current_term;
+    let leads = is_durable && metrics.state == ServerState::Leader;
     let membership = metrics.membership_config.membership();
     let length = metrics.last_log_index.map_or(0, |last| last + 1);
     let lag = |held: &Option<_>| -> u64 {
@@ -568,8 +573,8 @@ fn view<Rt: AsyncRuntime + Send + Sync>(
     };
     let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
     RaftView {
-        term: Term(metrics.current_term),
-        leader: metrics.current_leader.map(NodeId),
+        term: Term(term),
+        leader: metrics.current_leader.filter(|_| is_durable).map(NodeId),
         leads,
         voters: membership.get_joint_config().iter().flatten().copied().map(NodeId).collect(),
         learners: membership.learner_ids().map(NodeId).collect(),

@@ -1,18 +1,27 @@
 //! Promises leases, and keeps these promises: until a promised lease is over, this member's Raft
 //! log gets no election that relies on its end, and no change of the voters. The rule itself is in
 //! [`PromisedLeases`].
+//!
+//! I4: without a Raft leader, the control state cannot record how much WAL the primary has written.
+//! So each voter saves that position in its own store, and reports it to the next leader.
 
+use std::collections::BTreeSet;
 use std::sync::{MutexGuard, PoisonError};
+use std::time::Duration;
 
-use openraft_rt::WatchReceiver;
+use openraft_rt::{AsyncRuntime, WatchReceiver, WatchSender};
 
+use crate::control::Command;
 use crate::env::Clock;
 use crate::ha::{DecisiveEntry, LeasePromise, PromisedLeases};
-use crate::ids::{Epoch, Moment, NodeId};
+use crate::ids::{Epoch, Moment, NodeId, WalPosition};
 use crate::runtime::NodeEnv;
 
 use super::handle::RaftHandle;
 use super::types::{Entry, Membership, Payload};
+
+/// The pause after saving the primary's WAL position. It leaves the disk free for Raft votes.
+const SAVE_PAUSE: Duration = Duration::from_millis(400);
 
 /// A change of the voters that may not be in this member's Raft log yet. Dropped once it is, or
 /// never will be.
@@ -25,22 +34,76 @@ impl<E: NodeEnv> Drop for VoterChange<E> {
 }
 
 impl<E: NodeEnv> RaftHandle<E> {
-    /// Promises the lease of this epoch to `primary`; `None` if this member may not.
+    /// Promises the lease of this epoch to `primary`, whose WAL ends at `position`. Returns `None`
+    /// if this member may not promise it.
     #[must_use]
-    pub fn promise_lease(&self, primary: NodeId, epoch: Epoch) -> Option<LeasePromise> {
+    pub fn promise_lease(
+        &self,
+        primary: NodeId,
+        epoch: Epoch,
+        position: Option<WalPosition>,
+    ) -> Option<LeasePromise> {
+        let mut promised = self.promised();
+        // In this order, an entry that is applied meanwhile shows in at least one of the two.
+        let voters = self.certain_voters()?;
         let control = self.control();
         let is_current = control.elected.epoch == epoch && control.elected.primary == Some(primary);
         if !is_current && self.0.options.rules.renew_only_current_primary() {
             return None;
         }
+        self.0.primary_position.send_if_greater(position);
         let lease_ms = control.lease_ms();
         let over_at = self.0.clock.now() + control.settings.timing.lease_wait(lease_ms);
-        let mut promised = self.promised();
-        let membership = self.membership();
-        let [voters] = &membership.get_joint_config()[..] else { return None };
-        let voters = voters.iter().copied().map(NodeId).collect();
         let promise = LeasePromise { voter: self.0.options.node, epoch, lease_ms, voters };
         promised.promise(epoch, over_at).then_some(promise)
+    }
+
+    /// The voters. `None` while they change, or while this member has not applied an entry of its
+    /// log that ends an epoch: the other members may already have acted on that entry.
+    fn certain_voters(&self) -> Option<BTreeSet<NodeId>> {
+        let metrics = self.0.raft.metrics();
+        let (applied, membership) = {
+            let metrics = metrics.borrow_watched();
+            (metrics.last_applied, metrics.membership_config.clone())
+        };
+        let forbids_promises = |entry: &Entry| match &entry.payload {
+            Payload::Blank => false,
+            Payload::Membership(_) => true,
+            Payload::Normal(entry) => {
+                matches!(entry.command, Command::EndEpoch { .. } | Command::StepDown { .. })
+            }
+        };
+        if *membership.log_id() > applied || self.0.store.has_after(applied, forbids_promises) {
+            return None;
+        }
+        let [voters] = &membership.membership().get_joint_config()[..] else { return None };
+        Some(voters.iter().copied().map(NodeId).collect())
+    }
+
+    /// The newest WAL position that a primary has sent with a request for a promise.
+    #[must_use]
+    pub fn primary_position(&self) -> Option<WalPosition> {
+        *self.0.primary_position.borrow_watched()
+    }
+
+    /// Saves the primary's WAL position as it advances. No promise waits for that.
+    pub async fn save_primary_positions(self) {
+        let mut positions = self.0.primary_position.subscribe();
+        while self.0.options.rules.save_primary_position() && positions.changed().await.is_ok() {
+            let control = self.control();
+            let saved = self.0.store.primary_position().max(control.recorded_position);
+            let newest = self.primary_position();
+            if let Some(position) = newest.filter(|it| control.must_record_position(*it, saved)) {
+                if let Err(why) = self.0.store.save_primary_position(position).await {
+                    let node = self.0.options.node;
+                    tracing::warn!(
+                        %node,
+                        "cannot save the primary's WAL position in the Raft store: {why}"
+                    );
+                }
+                E::Rt::sleep(SAVE_PAUSE).await;
+            }
+        }
     }
 
     /// The entry, if it may have to wait for the end of a promised lease. A new Raft leader also

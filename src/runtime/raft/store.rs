@@ -25,9 +25,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use crate::control::{self, Command, ControlState, LogEntry};
+use crate::control::{self, ControlState};
 use crate::env::Disk;
-use crate::ids::{Epoch, NodeId, StoreId};
+use crate::ids::{NodeId, StoreId, WalPosition};
 use crate::rules::Rules;
 
 use super::error::OpenError;
@@ -48,6 +48,7 @@ const VOTE: &str = "vote";
 const PURGED: &str = "purged";
 const APPLIED: &str = "applied";
 const CONTROL: &str = "control";
+const PRIMARY_POSITION: &str = "primary_position";
 
 /// The member that a store belongs to.
 #[derive(Clone, Debug)]
@@ -146,6 +147,7 @@ struct RaftLogCache {
     synced: Option<LogId>,
     vote: Option<Vote>,
     purged: Option<LogId>,
+    primary_position: Option<WalPosition>,
 }
 
 impl RaftLogCache {
@@ -193,13 +195,14 @@ impl<D: Disk> Store<D> {
         self.store.store_id
     }
 
-    /// The newest epoch whose election is in the log, committed or not.
-    pub(super) fn newest_election(&self) -> Epoch {
-        let elected = |entry: &Entry| match &entry.payload {
-            Payload::Normal(LogEntry { command: Command::Elect { after, .. }, .. }) => after.next(),
-            Payload::Normal(_) | Payload::Blank | Payload::Membership(_) => Epoch::default(),
-        };
-        self.cache().entries.values().map(elected).max().unwrap_or_default()
+    /// Whether the log has such an entry after `after`, committed or not.
+    pub(super) fn has_after(
+        &self,
+        after: Option<LogId>,
+        is_wanted: impl Fn(&Entry) -> bool,
+    ) -> bool {
+        let first = after.map_or(0, |id| id.index + 1);
+        self.cache().entries.range(first..).any(|(_, entry)| is_wanted(entry))
     }
 
     /// Whether this entry is in the log, or was there before the log was shortened.
@@ -217,10 +220,23 @@ impl<D: Disk> Store<D> {
         self.cache().entries.values().rev().find_map(membership)
     }
 
-    /// Whether this entry is in the log and was synced.
-    pub(super) fn has_synced(&self, id: LogId) -> bool {
+    /// Whether this vote and this log entry are on disk.
+    pub(super) fn has_synced(&self, vote: Vote, entry: Option<LogId>) -> bool {
         let cache = self.cache();
-        cache.contains(id) && Some(id) <= cache.synced
+        let has_entry = entry.is_none_or(|id| cache.contains(id)) && entry <= cache.synced;
+        cache.vote == Some(vote) && has_entry
+    }
+
+    /// The primary's WAL position that was saved last.
+    pub(super) fn primary_position(&self) -> Option<WalPosition> {
+        self.cache().primary_position
+    }
+
+    /// Saves how much WAL the primary has written.
+    pub(super) async fn save_primary_position(&self, position: WalPosition) -> io::Result<()> {
+        self.save(PRIMARY_POSITION, serde_json::to_vec(&position)?).await?;
+        self.cache().primary_position = Some(position);
+        Ok(())
     }
 
     /// The writes in progress.
@@ -245,6 +261,14 @@ impl<D: Disk> Store<D> {
             if let Some(control) = control {
                 meta.insert(CONTROL, control.as_slice())?;
             }
+            Ok(())
+        })
+        .await
+    }
+
+    async fn save(&self, key: &'static str, value: Vec<u8>) -> io::Result<()> {
+        self.transact(Durability::Immediate, move |transaction| {
+            transaction.open_table(META)?.insert(key, value.as_slice())?;
             Ok(())
         })
         .await
@@ -318,12 +342,7 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = *vote;
         if self.store.rules.persist_vote() {
-            let bytes = serde_json::to_vec(&vote)?;
-            self.transact(Durability::Immediate, move |transaction| {
-                transaction.open_table(META)?.insert(VOTE, bytes.as_slice())?;
-                Ok(())
-            })
-            .await?;
+            self.save(VOTE, serde_json::to_vec(&vote)?).await?;
         }
         self.cache().vote = Some(vote);
         Ok(())
@@ -539,6 +558,7 @@ fn read(database: Database) -> Result<Option<Contents>, ReadError> {
         entries,
         vote: value(&meta, VOTE)?,
         purged: value(&meta, PURGED)?,
+        primary_position: value(&meta, PRIMARY_POSITION)?,
     };
     Ok(Some(Contents { identity, cache, stored }))
 }
