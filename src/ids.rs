@@ -231,6 +231,14 @@ impl Moment {
     pub fn before(self, span: Duration) -> Self {
         Self(self.0.saturating_sub(span))
     }
+
+    /// The next multiple of `period` on this clock. Periodic work waits for such a tick, so an
+    /// idle node wakes up once for many tasks.
+    #[must_use]
+    pub fn next_tick(self, period: Duration) -> Self {
+        let passed = self.0.as_nanos().checked_rem(period.as_nanos()).unwrap_or_default();
+        self.before(Duration::from_nanos_u128(passed)) + period
+    }
 }
 
 impl Add<Duration> for Moment {

@@ -22,7 +22,7 @@ pub async fn begin_scheduled_switchovers(
     clock: &impl Clock,
 ) -> Infallible {
     loop {
-        clock.sleep_until(clock.now() + CHECK_INTERVAL).await;
+        clock.sleep_until(clock.now().next_tick(CHECK_INTERVAL)).await;
         let Some(order) = order_that_is_due(&board.snapshot(), backend.wall_ms()) else { continue };
         let what = if matches!(order, Order::CancelSwitchover { .. }) {
             "the scheduled switchover could not begin within 5 minutes, because the cluster was \

@@ -71,8 +71,12 @@ impl Core {
                 Timer::Heartbeat => {
                     let interval = self.heartbeat_interval();
                     // A renewal moves the timer. Without one, the lease is requested again soon.
-                    let next = if self.is_elected() { interval / 2 } else { interval };
-                    self.timers.set(Timer::Heartbeat, self.now + next);
+                    let next = if self.is_elected() {
+                        self.now + interval / 2
+                    } else {
+                        self.now.next_tick(interval)
+                    };
+                    self.timers.set(Timer::Heartbeat, next);
                     // A lease has to be renewed in any case. Other reports wait for the observation
                     // that they are about, but not for longer than one interval.
                     if self.is_elected() || self.agent.awaits_observation {

@@ -9,7 +9,7 @@ use crate::ids::Moment;
 
 /// The longest single sleep. Tokio's timers stop while the host is suspended, but `CLOCK_BOOTTIME`
 /// does not. A long sleep is therefore split, and the clock is checked after each part.
-const SLEEP_MAX: Duration = Duration::from_millis(250);
+const SLEEP_MAX: Duration = Duration::from_millis(200);
 
 /// The host's clocks. The monotonic one is `CLOCK_BOOTTIME`: it also runs during a suspend, and it
 /// cannot be set.
@@ -39,11 +39,11 @@ impl Clock for OsClock {
 
     async fn sleep_until(&self, deadline: Moment) {
         loop {
-            let left = deadline.since(boottime());
-            if left.is_zero() {
+            let now = boottime();
+            if now >= deadline {
                 return;
             }
-            tokio::time::sleep(left.min(SLEEP_MAX)).await;
+            tokio::time::sleep(deadline.min(now.next_tick(SLEEP_MAX)).since(now)).await;
         }
     }
 }

@@ -41,7 +41,7 @@ pub(super) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let (mut failed, mut failures) = (String::new(), 0);
     loop {
         let wait = if failures > QUICK_FAILURES { RETRY_INTERVAL } else { INTERVAL };
-        clock.sleep_until(clock.now() + wait).await;
+        clock.sleep_until(clock.now().next_tick(wait)).await;
         let control = context.raft.control();
         // In every epoch, the new primary compares its log with the history: a failover in async
         // mode can lose the end of the log.

@@ -76,7 +76,7 @@ impl Core {
             }
             return;
         };
-        self.timers.set(Timer::Heartbeat, (sent + interval).max(self.now + interval / 4));
+        self.timers.set(Timer::Heartbeat, sent.next_tick(interval).max(self.now + interval / 4));
         let lease = Lease::granted(epoch, sent, self.now, duration, self.rules);
         if self.now < lease.fence_at(&self.control.settings.timing) {
             self.arm_guard(lease, actions);

@@ -422,7 +422,7 @@ impl Coordinator {
     pub(super) fn next_review(&self, now: Moment, control: &ControlState) -> Moment {
         let heartbeat = Duration::from_millis(control.settings.timing.heartbeat_ms);
         let is_quiet = control.elected.primary.is_some() && control.handover.is_none();
-        let mut next = now + if is_quiet { heartbeat * 2 } else { heartbeat / 2 };
+        let mut next = now.next_tick(if is_quiet { heartbeat * 2 } else { heartbeat / 2 });
         if let Some(primary) = control.elected.primary {
             let suspect = Duration::from_millis(control.settings.timing.suspect_ms);
             let by_standbys = self.last_reports.values().filter_map(LastReport::stream_heard_at);

@@ -10,7 +10,8 @@ use std::time::Duration;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
-use crate::env::KEEPALIVE;
+use crate::env::{Clock, KEEPALIVE};
+use crate::os::OsClock;
 use crate::os::postgres::configuration::instance::PostgresInstance;
 use crate::os::postgres::process::session::{Session, connect_to};
 
@@ -65,7 +66,7 @@ async fn ping(
             {
                 let now = Some(Instant::now());
                 *last_answer.lock().unwrap_or_else(PoisonError::into_inner) = now;
-                sleep(INTERVAL).await;
+                OsClock.sleep_until(OsClock.now().next_tick(INTERVAL)).await;
             }
         }
         sleep(INTERVAL).await;
