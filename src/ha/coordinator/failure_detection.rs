@@ -64,7 +64,7 @@ impl Coordinator {
             return cannot_renew.then_some(EndReason::CannotRenew);
         }
         let lease_wait = control.longest_lease_wait();
-        // After a whole lease of silence, it no longer counts that a standby hears the primary.
+        // If the node is silent for this long, the epoch ends even if a standby hears PostgreSQL.
         let is_overdue = silence > lease_wait + suspect;
         let is_received = self.is_received_by_standby(now, epoch, primary, suspect);
         let has_second_signal = !is_received || is_overdue;

@@ -44,8 +44,9 @@ impl<E: NodeEnv> RaftHandle<E> {
         position: Option<WalPosition>,
     ) -> Option<LeasePromise> {
         let mut promised = self.promised();
-        // In this order, an entry that is applied meanwhile shows in at least one of the two.
-        let voters = self.certain_voters()?;
+        // Read the Raft log before the control state. Otherwise both reads could miss an entry that
+        // is applied between them.
+        let voters = self.certain_voters(epoch)?;
         let control = self.control();
         let is_current = control.elected.epoch == epoch && control.elected.primary == Some(primary);
         if !is_current && self.0.options.rules.renew_only_current_primary() {
@@ -59,8 +60,8 @@ impl<E: NodeEnv> RaftHandle<E> {
     }
 
     /// The voters. `None` while they change, or while this member has not applied an entry of its
-    /// log that ends an epoch: the other members may already have acted on that entry.
-    fn certain_voters(&self) -> Option<BTreeSet<NodeId>> {
+    /// log that ends `epoch`: the other members may already have acted on that entry.
+    fn certain_voters(&self, epoch: Epoch) -> Option<BTreeSet<NodeId>> {
         let metrics = self.0.raft.metrics();
         let (applied, membership) = {
             let metrics = metrics.borrow_watched();
@@ -70,7 +71,11 @@ impl<E: NodeEnv> RaftHandle<E> {
             Payload::Blank => false,
             Payload::Membership(_) => true,
             Payload::Normal(entry) => {
-                matches!(entry.command, Command::EndEpoch { .. } | Command::StepDown { .. })
+                matches!(
+                    entry.command,
+                    Command::EndEpoch { epoch: ended, .. } | Command::StepDown { epoch: ended, .. }
+                        if ended >= epoch
+                )
             }
         };
         if *membership.log_id() > applied || self.0.store.has_after(applied, forbids_promises) {

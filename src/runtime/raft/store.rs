@@ -195,7 +195,7 @@ impl<D: Disk> Store<D> {
         self.store.store_id
     }
 
-    /// Whether the log has such an entry after `after`, committed or not.
+    /// Whether a log entry newer than `after` matches `is_wanted`, committed or not.
     pub(super) fn has_after(
         &self,
         after: Option<LogId>,
