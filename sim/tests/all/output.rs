@@ -56,7 +56,7 @@ fn a_sweep_reports_the_seeds_that_its_world_cannot_run() {
 fn a_sweep_stops_at_the_lowest_failing_seed_with_any_number_of_jobs() {
     let ended = |jobs: &str| {
         let arguments = [
-            &["sweep", "chaos/profiles/everything.toml", "--mutant", "skip-lease-wait"][..],
+            &["sweep", "chaos/profiles/everything.toml", "--mutant", "guard-never-fires"][..],
             &["--seeds", "3..40", "--json", "--no-shrink", "--jobs", jobs],
         ];
         let output = said_by_sim(&arguments.concat());
