@@ -4,13 +4,32 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{StatVfsMountFlags, statvfs};
+
+/// Enough space for three small members with their WAL.
+const CLUSTER_BYTES: u64 = 1 << 30;
+
 /// The directory. Other accounts can enter it, because PostgreSQL may run under another account.
 pub(crate) struct Folder(PathBuf);
 
 impl Folder {
     pub(crate) fn new(name: &str) -> Self {
-        let folder =
-            std::env::temp_dir().join(format!("pg_replica-test-{name}-{}", std::process::id()));
+        Self::inside(&std::env::temp_dir(), name)
+    }
+
+    /// A directory in memory, where other tests cannot delay an fsync. It is on disk if `/dev/shm`
+    /// is too small for a cluster, or if PostgreSQL could not load the extension from there.
+    pub(crate) fn in_memory(name: &str) -> Self {
+        let memory = Path::new("/dev/shm");
+        let is_usable = statvfs(memory).is_ok_and(|mount| {
+            mount.f_bavail * mount.f_frsize >= CLUSTER_BYTES
+                && !mount.f_flag.contains(StatVfsMountFlags::NOEXEC)
+        });
+        if is_usable { Self::inside(memory, name) } else { Self::new(name) }
+    }
+
+    fn inside(parent: &Path, name: &str) -> Self {
+        let folder = parent.join(format!("pg_replica-test-{name}-{}", std::process::id()));
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir_all(&folder).expect("a temporary directory can be created");
         Self(folder)
