@@ -338,6 +338,13 @@ impl ControlState {
         !self.timelines.is_empty()
     }
 
+    /// The epoch of the first recorded promotion. `None` if there was none, or if its record may
+    /// have been dropped to make room for newer ones.
+    #[must_use]
+    pub fn first_promotion(&self) -> Option<Epoch> {
+        self.timelines.keys().next().copied().filter(|_| self.timelines.len() < TIMELINES_MAX)
+    }
+
     /// Whether there is an elected primary whose promotion is recorded.
     #[must_use]
     pub fn primary_is_promoted(&self) -> bool {

@@ -74,10 +74,11 @@ pub(super) fn is_of_other_cluster(agent: &Agent, control: &ControlState) -> bool
     if epoch == Epoch::default() || control.elected.epoch == Epoch::default() {
         return true;
     }
-    let first = control.timelines.keys().next().copied().unwrap_or_default();
-    // `initdb` created its only timeline before the first recorded promotion, and it was never
-    // promoted.
-    let left_by_first_start = epoch < first && seen.history.len() == 1;
+    // A first start can fail several times, and each attempt may add a timeline. All of them were
+    // created in epochs before the first recorded promotion.
+    let left_by_first_start = control.first_promotion().is_some_and(|first| {
+        seen.history.iter().all(|timeline| (Epoch(1)..first).contains(&timeline.epoch))
+    });
     control.system_id.is_some() && !left_by_first_start
 }
 

@@ -454,6 +454,28 @@ fn a_running_server_of_another_cluster_is_not_touched() {
     }
 }
 
+#[test]
+fn another_database_is_replaced_only_if_a_failed_first_start_left_it() {
+    // The cluster's recorded promotions begin in epoch 3.
+    let is_replaced = |epochs: &[u64], promotions: u64| {
+        let mut control = with_primary(3, Mode::Async);
+        let record = control.timelines[&Epoch(1)].clone();
+        control.timelines =
+            (3..3 + promotions).map(|epoch| (Epoch(epoch), record.clone())).collect();
+        control.elected.epoch = Epoch(2 + promotions);
+        let history = (1..).zip(epochs).map(|(timeline, e)| origin(timeline, *e, 0)).collect();
+        let mut bench = Bench::new(2, control);
+        bench.sees(10, down(true, Observation { history, ..of_other_cluster() }));
+        bench.confirmed(12);
+        matches!(bench.operations()[..], [Operation::BaseBackup(_)])
+    };
+    assert!(is_replaced(&[1], 1));
+    assert!(is_replaced(&[1, 2], 1), "the first start failed twice");
+    assert!(!is_replaced(&[0, 2], 1), "no node created this database");
+    assert!(!is_replaced(&[1, 3], 1), "epoch 3 promoted another database");
+    assert!(!is_replaced(&[1], 256), "the records of epochs 1 and 2 may have been dropped");
+}
+
 /// Its timeline is not recorded, but its first one is the cluster's.
 #[test]
 fn a_primary_of_an_unrecorded_epoch_is_fenced() {
