@@ -338,11 +338,20 @@ impl ControlState {
         !self.timelines.is_empty()
     }
 
-    /// The epoch of the first recorded promotion. `None` if there was none, or if its record may
-    /// have been dropped to make room for newer ones.
+    /// Whether a failed first start of this cluster can have left a database with this history. All
+    /// timelines of such a database are from epochs before the first recorded promotion.
     #[must_use]
-    pub fn first_promotion(&self) -> Option<Epoch> {
-        self.timelines.keys().next().copied().filter(|_| self.timelines.len() < TIMELINES_MAX)
+    pub fn may_be_from_failed_first_start(&self, history: &[TimelineOrigin]) -> bool {
+        let Some(first) = self.timelines.keys().next() else { return false };
+        let remembers_first_promotion = self.timelines.len() < TIMELINES_MAX;
+        let is_created_by_node = |timeline: &TimelineOrigin| timeline.epoch != Epoch::default();
+        // A cluster that took over an existing database never runs `initdb`.
+        let ran_initdb = self.timeline_history.iter().all(is_created_by_node);
+        remembers_first_promotion
+            && ran_initdb
+            && history
+                .iter()
+                .all(|timeline| is_created_by_node(timeline) && timeline.epoch < *first)
     }
 
     /// Whether there is an elected primary whose promotion is recorded.

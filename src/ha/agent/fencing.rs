@@ -74,12 +74,7 @@ pub(super) fn is_of_other_cluster(agent: &Agent, control: &ControlState) -> bool
     if epoch == Epoch::default() || control.elected.epoch == Epoch::default() {
         return true;
     }
-    // A first start can fail several times, and each attempt may add a timeline. All of them were
-    // created in epochs before the first recorded promotion.
-    let left_by_first_start = control.first_promotion().is_some_and(|first| {
-        seen.history.iter().all(|timeline| (Epoch(1)..first).contains(&timeline.epoch))
-    });
-    control.system_id.is_some() && !left_by_first_start
+    control.system_id.is_some() && !control.may_be_from_failed_first_start(&seen.history)
 }
 
 /// The epoch for which PostgreSQL accepts writes, or is about to. `None` if it does not, or is

@@ -455,13 +455,14 @@ fn a_running_server_of_another_cluster_is_not_touched() {
 }
 
 #[test]
-fn another_database_is_replaced_only_if_a_failed_first_start_left_it() {
+fn a_database_that_a_failed_first_start_may_have_left_is_replaced() {
     // The cluster's recorded promotions begin in epoch 3.
-    let is_replaced = |epochs: &[u64], promotions: u64| {
+    let is_replaced = |epochs: &[u64], promotions: u64, created_in: u64| {
         let mut control = with_primary(3, Mode::Async);
         let record = control.timelines[&Epoch(1)].clone();
         control.timelines =
             (3..3 + promotions).map(|epoch| (Epoch(epoch), record.clone())).collect();
+        control.timeline_history = vec![origin(1, created_in, 0)];
         control.elected.epoch = Epoch(2 + promotions);
         let history = (1..).zip(epochs).map(|(timeline, e)| origin(timeline, *e, 0)).collect();
         let mut bench = Bench::new(2, control);
@@ -469,11 +470,12 @@ fn another_database_is_replaced_only_if_a_failed_first_start_left_it() {
         bench.confirmed(12);
         matches!(bench.operations()[..], [Operation::BaseBackup(_)])
     };
-    assert!(is_replaced(&[1], 1));
-    assert!(is_replaced(&[1, 2], 1), "the first start failed twice");
-    assert!(!is_replaced(&[0, 2], 1), "no node created this database");
-    assert!(!is_replaced(&[1, 3], 1), "epoch 3 promoted another database");
-    assert!(!is_replaced(&[1], 256), "the records of epochs 1 and 2 may have been dropped");
+    assert!(is_replaced(&[1], 1, 3));
+    assert!(is_replaced(&[1, 2], 1, 3), "the first start failed twice");
+    assert!(!is_replaced(&[0, 2], 1, 3), "no node created this database");
+    assert!(!is_replaced(&[1, 3], 1, 3), "the first start had succeeded by epoch 3");
+    assert!(!is_replaced(&[1], 256, 3), "only the last 256 promotions are remembered");
+    assert!(!is_replaced(&[1], 1, 0), "the cluster took over an existing database");
 }
 
 /// Its timeline is not recorded, but its first one is the cluster's.
