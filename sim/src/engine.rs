@@ -135,6 +135,12 @@ pub(crate) fn run_on_turmoil<T: 'static>(
     let keeps_packets = seed.is_multiple_of(2);
     TURMOIL.set(Some(Turmoil { keeps_packets, ..Turmoil::default() }));
     let _reset = ResetOnDrop;
+    for node in nodes {
+        with_turmoil(|turmoil| turmoil.nodes.insert(node, NodeHost::default()));
+        sim.host(node.to_string(), move || run_next_process(node));
+    }
+    // In each step, the hosts run in the order in which they were added. The operator's host is the
+    // last: a kill takes effect after the step, and the killed node must not run in between.
     let (send, mut result) = tokio::sync::oneshot::channel();
     sim.client(Endpoint::Operator.to_string(), async move {
         let runtime = tokio::runtime::Handle::current();
@@ -143,10 +149,6 @@ pub(crate) fn run_on_turmoil<T: 'static>(
         let _ = send.send(simulation.await);
         Ok(())
     });
-    for node in nodes {
-        with_turmoil(|turmoil| turmoil.nodes.insert(node, NodeHost::default()));
-        sim.host(node.to_string(), move || run_next_process(node));
-    }
     let mut has_ended = false;
     while !has_ended {
         has_ended = sim.step().expect("no host returns an error, and no run is too long");
@@ -390,4 +392,32 @@ async fn pausable(mut task: Software, process: Arc<Mutex<Tasks>>) {
         task.as_mut().poll(context)
     })
     .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::{sleep_until_true, true_now};
+
+    #[test]
+    fn a_killed_process_on_turmoil_takes_no_further_step() {
+        let sleep = |ms| sleep_until_true(true_now() + Duration::from_millis(ms));
+        let (at_kill, later) = run_on_turmoil(1, [NodeId(1)].into_iter(), async move {
+            let (process, steps) = (Process::of_node(NodeId(1)), Arc::new(Mutex::new(0)));
+            let counted = steps.clone();
+            process.spawn(Box::pin(async move {
+                loop {
+                    sleep(1).await;
+                    *lock(&counted) += 1;
+                }
+            }));
+            sleep(10).await;
+            process.kill();
+            let at_kill = *lock(&steps);
+            sleep(10).await;
+            (at_kill, *lock(&steps))
+        });
+        assert!(at_kill > 0);
+        assert_eq!(later, at_kill);
+    }
 }
