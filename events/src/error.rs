@@ -70,7 +70,10 @@ impl From<tokio_postgres::Error> for Error {
         }
         // 57: the server is starting or shutting down. 08: connections. 53300: too many of them.
         let ends_session = ["57", "08"].iter().any(|class| code.code().starts_with(class));
-        if ends_session || *code == SqlState::TOO_MANY_CONNECTIONS {
+        // A new primary rejects clients through `pg_hba.conf` until it is safe to use. A wrong
+        // password has another code.
+        let is_rejected = *code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
+        if ends_session || is_rejected || *code == SqlState::TOO_MANY_CONNECTIONS {
             return Self::Disconnected(text);
         }
         Self::Database(text)

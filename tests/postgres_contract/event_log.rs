@@ -188,6 +188,21 @@ fn a_subscriber_misses_no_event_of_concurrent_transactions() {
     });
 }
 
+/// A new primary answers with the first of these errors until it accepts clients.
+#[test]
+fn a_rejected_connection_is_tried_again_and_a_wrong_password_is_not() {
+    run(1, false, async |cluster| {
+        let (_, app) = with_event_log(&cluster).await;
+        for (name, is_transient) in
+            [("invalid_authorization_specification", true), ("invalid_password", false)]
+        {
+            let raise = format!("do $$ begin raise {name}; end $$");
+            let error = Error::from(app.batch_execute(&raise).await.unwrap_err());
+            assert_eq!(error.is_transient(), is_transient, "{error}");
+        }
+    });
+}
+
 #[test]
 fn an_event_is_appended_once_and_only_if_nobody_else_was_faster() {
     run(1, false, async |cluster| {
