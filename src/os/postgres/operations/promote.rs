@@ -142,9 +142,12 @@ impl OsPostgres {
             end_client_sessions(&client).await?;
         }
         // `pg_rewind` on other members compares control files, and this one has the new timeline
-        // only after a checkpoint.
+        // only after a checkpoint. Before PostgreSQL 15 they cannot request one themselves.
+        let can_wait = self.instance().installation.major() >= 15;
         drop(tokio::spawn(async move {
-            sleep(CHECKPOINT_DELAY).await;
+            if can_wait {
+                sleep(CHECKPOINT_DELAY).await;
+            }
             let _ = client.execute("checkpoint", Duration::MAX).await;
         }));
         let seen = self.observation().await?;
