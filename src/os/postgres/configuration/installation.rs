@@ -118,6 +118,11 @@ impl Installation {
     pub fn major(&self) -> u32 {
         self.major
     }
+
+    /// Whether the role `pg_checkpoint` exists. Without it, only a superuser may run `CHECKPOINT`.
+    pub(crate) fn has_checkpoint_role(&self) -> bool {
+        self.major() >= 15
+    }
 }
 
 /// The major version that created a data directory.

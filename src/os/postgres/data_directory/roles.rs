@@ -45,7 +45,7 @@ pub(super) async fn create_roles(
 }
 
 fn statements(instance: &PostgresInstance) -> String {
-    let checkpoint = if instance.installation.major() >= 15 {
+    let checkpoint = if instance.installation.has_checkpoint_role() {
         format!("grant pg_checkpoint to {REPLICATION_ROLE};\n")
     } else {
         String::new()

@@ -142,10 +142,10 @@ impl OsPostgres {
             end_client_sessions(&client).await?;
         }
         // `pg_rewind` on other members compares control files, and this one has the new timeline
-        // only after a checkpoint. Before PostgreSQL 15 they cannot request one themselves.
-        let can_wait = self.instance().installation.major() >= 15;
+        // only after a checkpoint. It is delayed only if those members can request one themselves.
+        let is_delayed = self.instance().installation.has_checkpoint_role();
         drop(tokio::spawn(async move {
-            if can_wait {
+            if is_delayed {
                 sleep(CHECKPOINT_DELAY).await;
             }
             let _ = client.execute("checkpoint", Duration::MAX).await;

@@ -162,7 +162,7 @@ async fn checkpoint(instance: PostgresInstance, source: Upstream) -> Result<(), 
     // The source's own node requests a checkpoint after the promotion, too. Before PostgreSQL 15,
     // only a superuser may request one.
     if !client.row(IS_CURRENT, Duration::MAX).await?.is_true(0)
-        && instance.installation.major() >= 15
+        && instance.installation.has_checkpoint_role()
     {
         client.execute("checkpoint", Duration::MAX).await?;
     }
