@@ -9,7 +9,7 @@
 #include "port/atomics.h"
 #include "storage/s_lock.h"
 
-/* The first bytes of the lease file. src/os/postgres/process/lease_file.rs writes them. */
+/* The first bytes of the lease file. src/host/postgres/process/lease_file.rs writes them. */
 typedef struct
 {
 	uint64		format;

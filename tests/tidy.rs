@@ -4,11 +4,10 @@
 //! These tests read the source files and documents as text.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::iter;
 use std::path::{Path, PathBuf};
+use std::{fs, iter};
 
-use pg_replica::rules::Mutant;
+use pg_replica_protocol::rules::Mutant;
 use sim::scenario::mutant_name;
 
 const LINES_MAX: usize = 700;
@@ -29,11 +28,12 @@ fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// Every file below `folder` with this ending, in order; none where the folder does not exist.
+/// Every file below `folder` with this ending, in order. The folder must exist: after a move, a
+/// rule would otherwise check nothing, and pass.
 fn files(folder: &str, ending: &str) -> Vec<String> {
     fn walk(folder: &Path, found: &mut Vec<PathBuf>) {
-        let Ok(entries) = fs::read_dir(folder) else { return };
-        for entry in entries {
+        let entries = fs::read_dir(folder);
+        for entry in entries.unwrap_or_else(|error| panic!("{}: {error}", folder.display())) {
             let path = entry.expect("a readable entry").path();
             if path.is_dir() { walk(&path, found) } else { found.push(path) }
         }
@@ -130,11 +130,11 @@ fn assert_none(rule: &str, violations: &[String]) {
 }
 
 #[test]
-fn the_core_and_the_control_state_use_no_runtime_clock_or_io() {
+fn the_protocol_uses_no_runtime_clock_or_io() {
     let mut violations = Vec::new();
-    for source in ["src/ha", "src/control"].iter().flat_map(|folder| sources(folder)) {
+    for source in sources("src/protocol") {
         let words = words(&source.code);
-        for word in ["tokio", "async", "await", "Instant", "SystemTime", "openraft", "madsim"] {
+        for word in ["async", "await", "Instant", "SystemTime"] {
             if words.contains(word) {
                 violations.push(format!("{} names `{word}`", source.path));
             }
@@ -145,15 +145,43 @@ fn the_core_and_the_control_state_use_no_runtime_clock_or_io() {
             }
         }
     }
-    assert_none("the core and the control state have no runtime, clock or IO", &violations);
+    assert_none("the protocol has no runtime, clock or IO", &violations);
+}
+
+/// The names in the table `[dependencies]` of a crate.
+fn dependencies(folder: &str) -> Vec<String> {
+    let manifest = read(&format!("{folder}/Cargo.toml"));
+    let table = manifest.lines().skip_while(|line| *line != "[dependencies]").skip(1);
+    let keys = table.take_while(|line| !line.starts_with('[')).filter(|line| line.contains('='));
+    keys.filter_map(|line| line.split(['.', ' ']).next()).map(String::from).collect()
+}
+
+#[test]
+fn the_crates_depend_only_on_those_below_them() {
+    // None of these has IO, so the compiler keeps it out of the protocol.
+    assert_eq!(dependencies("src/protocol"), ["serde", "serde_json", "thiserror", "time"]);
+    for folder in ["src/node", "sim"] {
+        let used = dependencies(folder);
+        assert!(used.contains(&"pg_replica_protocol".into()), "{folder}: {used:?}");
+        for real in ["pg_replica_host", "pg_replica_cli"] {
+            assert!(!used.contains(&real.into()), "{folder} runs in a simulation, {real} cannot");
+        }
+    }
+}
+
+/// The sources in `folders` whose paths begin with none of `exceptions`. Each of these must exist.
+fn sources_except(folders: &[&str], exceptions: &[&str]) -> Vec<Source> {
+    for exception in exceptions {
+        assert!(root().join(exception).exists(), "{exception} does not exist");
+    }
+    let all = folders.iter().flat_map(|folder| sources(folder));
+    all.filter(|source| !exceptions.iter().any(|path| source.path.starts_with(path))).collect()
 }
 
 #[test]
 fn only_the_runtime_uses_the_raft_library() {
-    let allowed = ["src/runtime/", "src/env/mod.rs", "src/os/"];
-    let violations: Vec<String> = sources("src")
+    let violations: Vec<String> = sources_except(&["src"], &["src/node/runtime/"])
         .into_iter()
-        .filter(|source| !allowed.iter().any(|folder| source.path.starts_with(folder)))
         .filter(|source| words(&source.code).contains("openraft"))
         .map(|source| format!("{} names `openraft`", source.path))
         .collect();
@@ -164,23 +192,31 @@ fn only_the_runtime_uses_the_raft_library() {
 fn only_some_modules_use_the_operating_system() {
     // The rest also runs in the simulator, or decides without any IO.
     let allowed = [
-        "src/os/",
-        "src/service/",
-        "src/demo/",
-        "src/screen/",
-        "src/cli/",
+        "src/events/",
+        "src/node/certificate_authority.rs",
+        "src/node/http/",
+        "src/node/net/",
+        "src/node/sockets.rs",
+        "src/node/api/fixtures.rs",
+        "src/host/",
+        "src/cli/commands/cluster.rs",
+        "src/cli/commands/",
+        "src/cli/config/args.rs",
+        "src/cli/config/files.rs",
+        "src/cli/container/",
+        "src/cli/demo/",
+        "src/cli/screen/",
+        "src/cli/service/",
         "src/bin/",
         "sim/src/bin/",
         "sim/src/tools/",
+        "sim/src/scenario/read.rs",
+        // The time of turmoil is that of tokio.
+        "sim/src/clock.rs",
     ];
-    // Two files read other files, and the time of turmoil is that of tokio.
-    let exceptions = ["sim/src/scenario/read.rs", "src/config/files.rs", "sim/src/clock.rs"];
     let mut violations = Vec::new();
-    for source in ["src", "sim/src"].iter().flat_map(|folder| sources(folder)) {
+    for source in sources_except(&["src", "sim/src"], &allowed) {
         let path = source.path.as_str();
-        if allowed.iter().any(|folder| path.starts_with(folder)) || exceptions.contains(&path) {
-            continue;
-        }
         for (crate_name, modules) in
             [("tokio", ["net", "time", "process", "fs"]), ("std", ["net", "env", "process", "fs"])]
         {
@@ -191,7 +227,7 @@ fn only_some_modules_use_the_operating_system() {
             }
         }
     }
-    assert_none("sockets, files, processes and timers are used through `env` or `os`", &violations);
+    assert_none("sockets, files, processes and timers are used through `env`", &violations);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 
-use pg_replica::os::postgres::Installation;
+use pg_replica_host::postgres::Installation;
 use rustix::process::geteuid;
 use sim::scenario::Plan;
 

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use madsim::time::TimeHandle;
-use pg_replica::env::Clock;
-use pg_replica::ids::Moment;
+use pg_replica_node::env::Clock;
+use pg_replica_protocol::ids::Moment;
 
 use crate::engine;
 use crate::streams::{Stream, lock};

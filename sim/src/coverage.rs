@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 
 use crate::member_state::MemberState;
 use crate::trace::Hasher;
@@ -77,8 +77,8 @@ fn cluster_state<'a>(members: impl Iterator<Item = &'a MemberState>) -> u64 {
 mod tests {
     use super::*;
     use crate::member_state::ServerPhase;
-    use pg_replica::ha::Role;
-    use pg_replica::ids::{Epoch, Term};
+    use pg_replica_protocol::ha::Role;
+    use pg_replica_protocol::ids::{Epoch, Term};
 
     fn member(role: Role, epoch: u64) -> MemberState {
         MemberState {

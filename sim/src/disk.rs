@@ -5,13 +5,12 @@
 //! not finished yet.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
+use std::{fmt, io};
 
-use pg_replica::env::{Disk, DiskError};
+use pg_replica_node::env::{Disk, DiskError};
 use tokio::sync::Notify;
 
 use crate::clock::{sleep_until_true, true_now};

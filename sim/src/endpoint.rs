@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 
 /// One end of a network link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

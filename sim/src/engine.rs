@@ -15,7 +15,7 @@ use futures_util::future::{AbortHandle, BoxFuture, abortable};
 use madsim::runtime::Handle;
 use madsim::task::NodeId as MadsimNode;
 use madsim::time::TimeHandle;
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 use turmoil::Sim;
 
 use crate::clock::HostClock;

@@ -6,8 +6,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use pg_replica::env::{Side, SyncStandbys, TimelineOrigin};
-use pg_replica::ids::{Epoch, Lsn, NodeId, SystemId, Timeline};
+use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, SystemId, Timeline};
+use pg_replica_protocol::postgres::{Side, SyncStandbys, TimelineOrigin};
 
 /// A row that a client wrote. It is unique in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

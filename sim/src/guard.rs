@@ -10,9 +10,10 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use pg_replica::env::{Guard, GuardDeadline, GuardError};
-use pg_replica::ids::Epoch;
-use pg_replica::rules::Rules;
+use pg_replica_node::env::{Guard, GuardError};
+use pg_replica_protocol::ha::GuardDeadline;
+use pg_replica_protocol::ids::Epoch;
+use pg_replica_protocol::rules::Rules;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::clock::{HostClock, HostSleep, sleep};

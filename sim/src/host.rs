@@ -9,8 +9,8 @@ use std::marker::PhantomData;
 use std::sync::{Arc, Mutex};
 
 use openraft_rt::AsyncRuntime;
-use pg_replica::env::{Env, Network, Postgres};
-use pg_replica::ids::NodeId;
+use pg_replica_node::env::{Env, Network, Postgres};
+use pg_replica_protocol::ids::NodeId;
 use tokio::sync::oneshot;
 
 use crate::clock::HostClock;

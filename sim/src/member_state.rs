@@ -2,9 +2,9 @@
 //!
 //! Coverage counts the different states of a cluster, and a recording draws them.
 
-use pg_replica::env::{Process, Side};
-use pg_replica::ha::Role;
-use pg_replica::ids::{Epoch, Term};
+use pg_replica_protocol::ha::Role;
+use pg_replica_protocol::ids::{Epoch, Term};
+use pg_replica_protocol::postgres::{Process, Side};
 
 /// Whether a host or a process runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica::ids::{Lsn, NodeId, Timeline};
+use pg_replica_protocol::ids::{Lsn, NodeId, Timeline};
 
 use crate::endpoint::Endpoint;
 use crate::member_state::MemberState;

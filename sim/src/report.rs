@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use pg_replica::ids::NodeId;
-use pg_replica::rules::Mutant;
+use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::rules::Mutant;
 use serde::Serialize;
 
 use crate::invariants;

@@ -7,19 +7,18 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{fmt, io};
 
 use madsim::task::NodeId as MadsimNode;
 use openraft_rt::{AsyncRuntime, Instant, OptionalSend};
 use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot};
-use pg_replica::ids::Moment;
-use pg_replica::runtime::raft::OrderedWatch;
+use pg_replica_node::runtime::raft::OrderedWatch;
+use pg_replica_protocol::ids::Moment;
 
 use crate::clock::{HostClock, HostSleep};
 use crate::streams::Stream;

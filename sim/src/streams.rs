@@ -9,8 +9,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pg_replica::env::Entropy;
-use pg_replica::ids::NodeId;
+use pg_replica_node::env::Entropy;
+use pg_replica_protocol::ids::NodeId;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
 

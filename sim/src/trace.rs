@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::time::Duration;
 
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 
 /// The maximum number of lines kept in memory, about 100 MB. Later lines are only hashed.
 const LINES_MAX: usize = 1_000_000;

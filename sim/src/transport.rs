@@ -12,11 +12,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use pg_replica::env::{Incoming, Network, NetworkError, Peer, ReplyTo};
-use pg_replica::ha::Report;
-use pg_replica::ids::{NodeId, StoreId};
-use pg_replica::rules::Rules;
-use pg_replica::runtime::wire;
+use pg_replica_node::env::{Incoming, Network, NetworkError, Peer, ReplyTo};
+use pg_replica_node::runtime::wire;
+use pg_replica_protocol::ha::Report;
+use pg_replica_protocol::ids::{NodeId, StoreId};
+use pg_replica_protocol::rules::Rules;
 use tokio::sync::{Mutex as TurnLock, mpsc, oneshot};
 
 use crate::clock::{HostClock, sleep};

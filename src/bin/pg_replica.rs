@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    pg_replica::cli::main()
+    pg_replica_cli::main()
 }

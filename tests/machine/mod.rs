@@ -1,7 +1,7 @@
 //! For tests that need a real host: PostgreSQL's programs, a user to run them, and free ports.
 
-use pg_replica::os::ports;
-use pg_replica::os::postgres::{Account, Installation};
+use pg_replica_host::ports;
+use pg_replica_host::postgres::{Account, Installation};
 
 /// PostgreSQL's programs. If there are none, the test fails, unless `WITHOUT_POSTGRES` is set: then
 /// this returns `None` and the test is skipped.

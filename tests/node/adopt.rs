@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use pg_replica::os::guard::kill_postgres;
-use pg_replica::os::postgres::{Account, Installation};
+use pg_replica_host::guard::kill_postgres;
+use pg_replica_host::postgres::{Account, Installation};
 
 use super::folder::Folder;
 use super::machine::{account, free_ports, installation};

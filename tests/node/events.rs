@@ -11,7 +11,7 @@ use super::folder::Folder;
 use super::machine::installation;
 use super::within;
 
-#[path = "../../events/examples/control_plane.rs"]
+#[path = "../../src/events/examples/control_plane.rs"]
 #[allow(dead_code, unreachable_pub, reason = "it is a program of its own")]
 mod control_plane;
 

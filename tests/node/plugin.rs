@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use pg_replica::env::Entropy;
-use pg_replica::os::OsEntropy;
-use pg_replica::os::guard::{kill_postgres, server_processes};
-use pg_replica::os::postgres::{Account, Installation};
+use pg_replica_host::OsEntropy;
+use pg_replica_host::guard::{kill_postgres, server_processes};
+use pg_replica_host::postgres::{Account, Installation};
+use pg_replica_node::env::Entropy;
 
 use super::folder::Folder;
 use super::machine::{account, free_ports, installation};

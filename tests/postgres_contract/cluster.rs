@@ -4,8 +4,11 @@
 use std::future::Future;
 use std::time::Duration;
 
-use pg_replica::env::{Observation, Postgres, PostgresError, StartMode, SyncStandbys, Upstream};
-use pg_replica::ids::{Epoch, NodeId};
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::{Epoch, NodeId};
+use pg_replica_protocol::postgres::{
+    Observation, PostgresError, StartMode, SyncStandbys, Upstream,
+};
 use sim::postgres::InterruptedPromotion;
 
 /// The outcome of writing a row.

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use pg_replica::env::{Postgres, StartMode, StopMode, SyncStandbys};
-use pg_replica::ids::Epoch;
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::Epoch;
+use pg_replica_protocol::postgres::{StartMode, StopMode, SyncStandbys};
 
 use super::cluster::{
     TestCluster, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap, promote, sync, wait_for_rows,

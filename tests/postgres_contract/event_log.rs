@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica::control::{ClusterEvent, HistoryEntry};
-use pg_replica::env::{Postgres, SyncStandbys};
-use pg_replica::event_log::{RecentHistory, SCRIPTS};
-use pg_replica::ids::{Epoch, UnixTime};
 use pg_replica_events::{
     Error, NewEvent, append, events_of, migrate, migration_script, read_events, run_migrations,
 };
+use pg_replica_node::env::Postgres;
+use pg_replica_node::event_log::{RecentHistory, SCRIPTS};
+use pg_replica_protocol::control::{ClusterEvent, HistoryEntry};
+use pg_replica_protocol::ids::{Epoch, UnixTime};
+use pg_replica_protocol::postgres::SyncStandbys;
 use serde_json::json;
 use tokio_postgres::Client;
 
@@ -237,7 +238,7 @@ fn a_position_that_a_failover_has_lost_is_not_used_again() {
         append(&app, &[event("a")], &none).await.unwrap();
         let standby = cluster.server(2);
         standby.base_backup(&[upstream(&cluster, 1, 1)]).await.unwrap();
-        let mode = pg_replica::env::StartMode::Standby { upstream: None };
+        let mode = pg_replica_protocol::postgres::StartMode::Standby { upstream: None };
         standby.start(&mode).await.unwrap();
         let lost = append(&app, &[event("a"), event("a")], &none).await.unwrap();
         promote(&cluster, 2, 2).await;

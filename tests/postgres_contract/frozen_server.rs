@@ -5,15 +5,17 @@
 //! PostgreSQL.
 
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use pg_replica::env::{Clock, Entropy, Postgres, SyncStandbys};
-use pg_replica::ids::{Epoch, Moment};
-use pg_replica::os::postgres::OsPostgres;
-use pg_replica::os::{OsClock, OsEntropy};
+use pg_replica_host::postgres::OsPostgres;
+use pg_replica_host::{OsClock, OsEntropy};
+use pg_replica_node::env::{Clock, Entropy, Postgres};
+use pg_replica_protocol::ids::{Epoch, Moment};
+use pg_replica_protocol::postgres::SyncStandbys;
 use rustix::process::{Signal, kill_process};
 use tokio_postgres::Client;
 

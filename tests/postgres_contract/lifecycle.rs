@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 
 use futures_util::future::{Either, select};
-use pg_replica::env::{
-    OBSERVE_TIMEOUT, Observation, Postgres, Process, Side, StartMode, StopMode, SyncStandbys,
-    TimelineOrigin,
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::{Epoch, Lsn, Timeline};
+use pg_replica_protocol::postgres::{
+    OBSERVE_TIMEOUT, Observation, Process, Side, StartMode, StopMode, SyncStandbys, TimelineOrigin,
 };
-use pg_replica::ids::{Epoch, Lsn, Timeline};
 
 use super::cluster::{
     SHORT_TIME, TestCluster, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap, change_parameters,

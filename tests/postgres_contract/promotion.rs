@@ -3,8 +3,11 @@
 use std::pin::pin;
 
 use futures_util::future::{Either, select};
-use pg_replica::env::{Postgres, PostgresError, Process, Side, StartMode, StopMode, SyncStandbys};
-use pg_replica::ids::{Epoch, Timeline};
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::{Epoch, Timeline};
+use pg_replica_protocol::postgres::{
+    PostgresError, Process, Side, StartMode, StopMode, SyncStandbys,
+};
 use sim::postgres::InterruptedPromotion;
 
 use super::cluster::{

@@ -4,8 +4,11 @@
 //! state that the steps lead to. At the end they form one cluster again, in which both have every
 //! row of the last primary.
 
-use pg_replica::env::{Observation, Postgres, Process, Side, StartMode, StopMode, SyncStandbys};
-use pg_replica::ids::Epoch;
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::Epoch;
+use pg_replica_protocol::postgres::{
+    Observation, Process, Side, StartMode, StopMode, SyncStandbys,
+};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

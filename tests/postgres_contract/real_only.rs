@@ -8,8 +8,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use pg_replica::env::{Postgres, Process, Side, StartMode, StopMode, SyncStandbys};
-use pg_replica::ids::{Epoch, Lsn, NodeId};
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::{Epoch, Lsn, NodeId};
+use pg_replica_protocol::postgres::{Process, Side, StartMode, StopMode, SyncStandbys};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 

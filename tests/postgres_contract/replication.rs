@@ -4,10 +4,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use pg_replica::env::{
-    KEEPALIVE, Observation, Postgres, Process, Side, StartMode, StopMode, SyncStandbys,
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::{Epoch, NodeId};
+use pg_replica_protocol::postgres::{
+    KEEPALIVE, Observation, Process, Side, StartMode, StopMode, SyncStandbys,
 };
-use pg_replica::ids::{Epoch, NodeId};
 
 use super::cluster::{
     SHORT_TIME, TestCluster, WAIT_TIMEOUT, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap,

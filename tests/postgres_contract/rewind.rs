@@ -4,10 +4,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use pg_replica::env::{
-    Postgres, Process, RewindReport, Side, StartMode, StopMode, SyncStandbys, Upstream,
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::Epoch;
+use pg_replica_protocol::postgres::{
+    Process, RewindReport, Side, StartMode, StopMode, SyncStandbys, Upstream,
 };
-use pg_replica::ids::Epoch;
 
 use super::cluster::{
     TestCluster, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap, bootstrap_pair,

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use pg_replica::env::{Postgres, SyncStandbys};
-use pg_replica::ids::{Epoch, NodeId};
-use pg_replica::rules::Rules;
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::{Epoch, NodeId};
+use pg_replica_protocol::postgres::SyncStandbys;
+use pg_replica_protocol::rules::Rules;
 use sim::endpoint::Endpoint;
 use sim::fabric::{Fabric, LinkFault};
 use sim::facts::{Fact, FactSink, Row};

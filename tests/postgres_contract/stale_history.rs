@@ -1,7 +1,8 @@
 //! Standbys that know a newer timeline, but have no WAL of it, or only a part of its first file.
 
-use pg_replica::env::{Observation, Postgres, StartMode, StopMode, SyncStandbys};
-use pg_replica::ids::Epoch;
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::Epoch;
+use pg_replica_protocol::postgres::{Observation, StartMode, StopMode, SyncStandbys};
 
 use super::cluster::{
     TestCluster, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap, bootstrap_three, follow,

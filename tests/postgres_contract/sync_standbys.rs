@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 
 use futures_util::future::{Either, select};
-use pg_replica::env::{Postgres, StopMode, SyncStandbys};
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::postgres::{StopMode, SyncStandbys};
 
 use super::cluster::{
     SHORT_TIME, TestCluster, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap, follow, sync,

@@ -9,16 +9,20 @@ use std::time::Duration;
 use openraft_rt::{AsyncRuntime, Instant};
 use tokio::sync::{mpsc, oneshot};
 
-use pg_replica::control::{Applied, Command, EndReason, FencingProof};
-use pg_replica::env::{
-    Clock, Entropy, Env, Guard, GuardDeadline, GuardError, Incoming, Network, NetworkError,
-    Observation, Peer, Postgres, PostgresError, ReplyTo, RewindReport, StartMode, StopMode,
-    SyncStandbys, TimelineOrigin, Upstream,
+use pg_replica_node::env::{
+    Clock, Entropy, Env, Guard, GuardError, Incoming, Network, NetworkError, Peer, Postgres,
+    ReplyTo,
 };
-use pg_replica::event_log::RecentHistory;
-use pg_replica::ids::{Epoch, Moment, NodeId, StoreId, SystemId};
-use pg_replica::runtime::raft::{Proposal, RaftHandle, RaftNode, RaftOptions};
-use pg_replica::runtime::wire;
+use pg_replica_node::event_log::RecentHistory;
+use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode, RaftOptions};
+use pg_replica_node::runtime::wire;
+use pg_replica_protocol::control::{Applied, Command, EndReason, FencingProof};
+use pg_replica_protocol::ha::GuardDeadline;
+use pg_replica_protocol::ids::{Epoch, Moment, NodeId, StoreId, SystemId};
+use pg_replica_protocol::postgres::{
+    Observation, PostgresError, RewindReport, StartMode, StopMode, SyncStandbys, TimelineOrigin,
+    Upstream,
+};
 
 use super::bootstrap_command;
 use super::disk::MemoryDisk;

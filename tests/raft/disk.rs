@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use pg_replica::env::{Disk, DiskError};
-use pg_replica::runtime::raft::FILE;
+use pg_replica_node::env::{Disk, DiskError};
+use pg_replica_node::runtime::raft::FILE;
 
 /// A call that changed the file.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,8 +7,8 @@ mod runtime;
 mod storage;
 mod watch;
 
-use pg_replica::control::{Command, Member, MemberKind, MemberTags, Settings};
-use pg_replica::ids::{NodeId, StoreId};
+use pg_replica_protocol::control::{Command, Member, MemberKind, MemberTags, Settings};
+use pg_replica_protocol::ids::{NodeId, StoreId};
 
 /// The first command of a cluster with three members.
 fn bootstrap_command() -> Command {

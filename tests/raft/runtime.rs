@@ -10,7 +10,7 @@ use openraft_rt::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 use tokio::runtime::{Builder, Runtime};
 
-use pg_replica::runtime::raft::OrderedWatch;
+use pg_replica_node::runtime::raft::OrderedWatch;
 
 #[derive(Debug)]
 pub(crate) struct OrderedRuntime(Runtime);

@@ -12,12 +12,12 @@ use openraft_rt::{AsyncRuntime, WatchReceiver};
 use openraft_rt_tokio::TokioRuntime;
 use redb::{ReadableDatabase, TableDefinition};
 
-use pg_replica::control::{ControlState, LogEntry, Proposed};
-use pg_replica::ids::{NodeId, StoreId, UnixTime};
-use pg_replica::rules::{Mutant, Rules};
-use pg_replica::runtime::raft::{
+use pg_replica_node::runtime::raft::{
     OpenError, StateMachine, Store, StoreOwner, StoredState, TypeConfig,
 };
+use pg_replica_protocol::control::{ControlState, LogEntry, Proposed};
+use pg_replica_protocol::ids::{NodeId, StoreId, UnixTime};
+use pg_replica_protocol::rules::{Mutant, Rules};
 
 use super::disk::{Change, MemoryDisk, MemoryFile};
 

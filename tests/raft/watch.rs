@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use openraft_rt::testing::Suite;
 use openraft_rt::{AsyncRuntime, Watch, WatchReceiver, WatchSender};
 
-use pg_replica::runtime::raft::OrderedWatch;
+use pg_replica_node::runtime::raft::OrderedWatch;
 
 use super::runtime::OrderedRuntime;
 

@@ -8,17 +8,16 @@ mod patroni;
 mod programs;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::future::Future;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
-use pg_replica::control::{self, Applied, ControlState, OrderOutcome};
-use pg_replica::ids::{CommandId, NodeId};
+use pg_replica_protocol::control::{self, Applied, ControlState, OrderOutcome};
+use pg_replica_protocol::ids::{CommandId, NodeId};
 use sim::scenario::{Order, Plan, Process};
 
 pub use patroni::PatroniTiming;

@@ -13,10 +13,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use axum::http::Method;
-use pg_replica::control::{Mode, OrderOutcome};
-use pg_replica::ids::{CommandId, NodeId};
-use pg_replica::os::http::HttpRequest;
-use pg_replica::os::postgres::Account;
+use pg_replica_host::postgres::Account;
+use pg_replica_node::http::HttpRequest;
+use pg_replica_protocol::control::{Mode, OrderOutcome};
+use pg_replica_protocol::ids::{CommandId, NodeId};
 use serde_json::{Value, json};
 use sim::endpoint::Endpoint;
 use sim::scenario::{Order, Plan, Process, Target};

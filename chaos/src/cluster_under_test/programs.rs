@@ -3,12 +3,11 @@
 //! The wrapper counts the successful rewinds and base backups, and makes a program fail if the
 //! scenario says so. All other programs are links to the installed ones.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use pg_replica::os::postgres::Installation;
+use pg_replica_host::postgres::Installation;
 
 /// A program with a wrapper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use pg_replica::env::Entropy;
-use pg_replica::os::OsEntropy;
+use pg_replica_host::OsEntropy;
+use pg_replica_node::env::Entropy;
 use sim::fabric::LinkFault;
 use sim::scenario::{Fault, LinkFlaw, Plan};
 use sim::streams::{Stream, lock};

@@ -18,7 +18,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 use sim::endpoint::Endpoint;
 
 pub(crate) use cleanup::kill_all;

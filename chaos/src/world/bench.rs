@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica::ids::{NodeId, Timeline};
+use pg_replica_protocol::ids::{NodeId, Timeline};
 use sim::endpoint::Endpoint;
 use sim::facts::Row;
 use sim::nemesis::FaultInjector;
@@ -285,8 +285,8 @@ fn lost(acks: &[Ack], rows: &BTreeSet<Row>) -> (u64, u64) {
 
 #[cfg(test)]
 mod tests {
-    use pg_replica::env::SyncStandbys;
-    use pg_replica::ids::Lsn;
+    use pg_replica_protocol::ids::Lsn;
+    use pg_replica_protocol::postgres::SyncStandbys;
 
     use super::*;
 

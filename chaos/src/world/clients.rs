@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica::event_log::{self, entry_number};
-use pg_replica::ids::{Lsn, NodeId, SystemId, Timeline};
+use pg_replica_node::event_log::{self, entry_number};
+use pg_replica_protocol::ids::{Lsn, NodeId, SystemId, Timeline};
 use sim::endpoint::Endpoint;
 use sim::facts::Row;
 use sim::streams::lock;

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pg_replica::env::SyncStandbys;
-use pg_replica::ids::{CommandId, Lsn, NodeId, SystemId, Timeline};
+use pg_replica_protocol::ids::{CommandId, Lsn, NodeId, SystemId, Timeline};
+use pg_replica_protocol::postgres::SyncStandbys;
 use serde_json::{Value, json};
 use sim::facts::{Row, UnacknowledgedRow};
 use sim::invariants::OrderAnswer;

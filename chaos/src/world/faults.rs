@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 use sim::endpoint::Endpoint;
 use sim::fabric::{LinkFault, Port};
 use sim::nemesis::{DiskFlaws, FaultInjector};

@@ -1,14 +1,13 @@
 //! One host: its namespace, its processes, and the faults that stop them.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::process::Child;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
-use pg_replica::ids::NodeId;
-use pg_replica::os::guard::command_line;
+use pg_replica_host::guard::command_line;
+use pg_replica_protocol::ids::NodeId;
 use rustix::process::{Pid, Signal, kill_process};
 use sim::scenario::Process;
 

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pg_replica::control::{Applied, Command, FencingProof};
-use pg_replica::ids::{Epoch, NodeId};
+use pg_replica_protocol::control::{Applied, Command, FencingProof};
+use pg_replica_protocol::ids::{Epoch, NodeId};
 use sim::facts::{Acknowledged, Row};
 
 use super::evidence::FrozenHost;
@@ -77,8 +77,8 @@ pub(super) fn extend_for_late_answers(
 
 #[cfg(test)]
 mod tests {
-    use pg_replica::env::{SyncStandbys, TimelineOrigin};
-    use pg_replica::ids::{Lsn, SystemId, Timeline};
+    use pg_replica_protocol::ids::{Lsn, SystemId, Timeline};
+    use pg_replica_protocol::postgres::{SyncStandbys, TimelineOrigin};
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use pg_replica::ids::{Lsn, NodeId, Timeline};
+use pg_replica_protocol::ids::{Lsn, NodeId, Timeline};
 use sim::facts::Row;
 
 use super::evidence::Ack;
@@ -170,7 +170,7 @@ fn announced(line: &str) -> Option<(Lsn, Option<Lsn>)> {
 
 #[cfg(test)]
 mod tests {
-    use pg_replica::ha::Divergence;
+    use pg_replica_protocol::ha::Divergence;
 
     use super::*;
 

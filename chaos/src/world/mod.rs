@@ -24,8 +24,9 @@ use std::os::unix::fs::chown;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use pg_replica::ids::{CommandId, NodeId};
-use pg_replica::os::postgres::{Account, create_demo_database};
+use pg_replica_cli::demo::create_demo_database;
+use pg_replica_host::postgres::Account;
+use pg_replica_protocol::ids::{CommandId, NodeId};
 use sim::nemesis;
 use sim::plan_time::PlanTime;
 use sim::report::{CLUSTER_NOT_READY, Measured, Violation};

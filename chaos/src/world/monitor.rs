@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica::ids::{Lsn, NodeId, Timeline};
+use pg_replica_protocol::ids::{Lsn, NodeId, Timeline};
 use sim::endpoint::Endpoint;
 use sim::facts::Row;
 use sim::nemesis::FaultInjector;

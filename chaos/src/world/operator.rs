@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica::control::OrderOutcome;
-use pg_replica::env::{Clock, Entropy};
-use pg_replica::ids::{CommandId, NodeId};
-use pg_replica::os::{OsClock, OsEntropy};
+use pg_replica_host::{OsClock, OsEntropy};
+use pg_replica_node::env::{Clock, Entropy};
+use pg_replica_protocol::control::OrderOutcome;
+use pg_replica_protocol::ids::{CommandId, NodeId};
 use sim::invariants::OrderAnswer;
 use sim::nemesis::FaultInjector;
 use sim::scenario::{Answer, Order, Target};

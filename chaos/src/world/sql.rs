@@ -3,8 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use pg_replica::env::SyncStandbys;
-use pg_replica::ids::{Epoch, Lsn, NodeId, Timeline};
+use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, Timeline};
+use pg_replica_protocol::postgres::SyncStandbys;
 use sim::facts::{Row, UnacknowledgedRow};
 use tokio::net::{TcpSocket, UnixStream};
 use tokio::task::AbortHandle;

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use pg_replica::control::{Applied, Command, ControlState, OrderOutcome};
-use pg_replica::env::{SyncStandbys, TimelineOrigin};
-use pg_replica::ha::RaftView;
-use pg_replica::ids::{CommandId, Epoch, Lsn, NodeId, SystemId, Term, Timeline};
+use pg_replica_protocol::control::{Applied, Command, ControlState, OrderOutcome};
+use pg_replica_protocol::ha::RaftView;
+use pg_replica_protocol::ids::{CommandId, Epoch, Lsn, NodeId, SystemId, Term, Timeline};
+use pg_replica_protocol::postgres::{SyncStandbys, TimelineOrigin};
 use sim::facts::{Acknowledged, Fact, FactSink, Row};
 use sim::invariants::{GUARD_WAKES_WITHIN, Oracle, OrderAnswer, Promise};
 use sim::plan_time::PlanTime;
@@ -571,7 +571,7 @@ fn orders(world: &World, newest: &ControlState) -> Vec<(Duration, Event)> {
 
 #[cfg(test)]
 mod tests {
-    use pg_replica::ids::Lsn;
+    use pg_replica_protocol::ids::Lsn;
 
     use super::*;
 

@@ -22,7 +22,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pg_replica::ids::{Epoch, NodeId};
+use pg_replica_protocol::ids::{Epoch, NodeId};
 
 use crate::facts::{Acknowledged, Row};
 use crate::sometimes::{RareState, Reached};

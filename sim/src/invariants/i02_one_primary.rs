@@ -20,9 +20,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica::control::ControlState;
-use pg_replica::env::TimelineOrigin;
-use pg_replica::ids::{Epoch, NodeId, SystemId, Timeline};
+use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::ids::{Epoch, NodeId, SystemId, Timeline};
+use pg_replica_protocol::postgres::TimelineOrigin;
 
 use crate::facts::{Acknowledged, Row};
 
@@ -227,8 +227,8 @@ impl OnePrimary {
 
 #[cfg(test)]
 mod tests {
-    use pg_replica::control::TimelineRecord;
-    use pg_replica::ids::Lsn;
+    use pg_replica_protocol::control::TimelineRecord;
+    use pg_replica_protocol::ids::Lsn;
 
     use super::super::testing::{
         assert_no_violation, assert_violation, commit, ms, origin, rows, state,

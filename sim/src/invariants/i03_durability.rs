@@ -19,8 +19,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pg_replica::control::{ControlState, MemberKind, Mode};
-use pg_replica::ids::{Epoch, NodeId};
+use pg_replica_protocol::control::{ControlState, MemberKind, Mode};
+use pg_replica_protocol::ids::{Epoch, NodeId};
 
 use crate::facts::{Acknowledged, Row, UnacknowledgedRow};
 
@@ -230,9 +230,9 @@ fn epoch_ended_by_force(state: &ControlState) -> Option<Epoch> {
 
 #[cfg(test)]
 mod tests {
-    use pg_replica::control::{Handover, HandoverKind};
-    use pg_replica::env::SyncStandbys;
-    use pg_replica::ids::CommandId;
+    use pg_replica_protocol::control::{Handover, HandoverKind};
+    use pg_replica_protocol::ids::CommandId;
+    use pg_replica_protocol::postgres::SyncStandbys;
 
     use super::super::testing::{
         any_one, assert_no_violation, assert_violation, asynchronous, commit, ms, rows, state,

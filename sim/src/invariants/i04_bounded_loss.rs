@@ -14,9 +14,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pg_replica::control::{Command, ControlState, HandoverKind};
-use pg_replica::env::{OBSERVE_TIMEOUT, TimelineOrigin};
-use pg_replica::ids::{Epoch, Lsn, NodeId, WalPosition};
+use pg_replica_protocol::control::{Command, ControlState, HandoverKind};
+use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, WalPosition};
+use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, TimelineOrigin};
 
 use crate::facts::{Acknowledged, Row};
 
@@ -218,8 +218,8 @@ fn divergence_lsn(history: &[TimelineOrigin], timeline: TimelineOrigin) -> Lsn {
 
 #[cfg(test)]
 mod tests {
-    use pg_replica::control::{FencingProof, TimelineRecord};
-    use pg_replica::ids::SystemId;
+    use pg_replica_protocol::control::{FencingProof, TimelineRecord};
+    use pg_replica_protocol::ids::SystemId;
 
     use super::super::testing::{
         assert_no_violation, assert_violation, asynchronous, commit, ms, origin, position, rows,

@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pg_replica::ids::{Epoch, NodeId};
+use pg_replica_protocol::ids::{Epoch, NodeId};
 
 use crate::facts::Acknowledged;
 

@@ -12,9 +12,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pg_replica::control::ControlState;
-use pg_replica::ha::RaftView;
-use pg_replica::ids::{NodeId, Term};
+use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::ha::RaftView;
+use pg_replica_protocol::ids::{NodeId, Term};
 
 use crate::facts::Acknowledged;
 

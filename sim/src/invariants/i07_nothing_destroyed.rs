@@ -12,8 +12,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica::ha::Divergence;
-use pg_replica::ids::{Lsn, NodeId};
+use pg_replica_protocol::ha::Divergence;
+use pg_replica_protocol::ids::{Lsn, NodeId};
 
 use crate::facts::Row;
 

@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica::control::{Applied, Command, ControlState};
-use pg_replica::ha::RaftView;
-use pg_replica::ids::{NodeId, Term};
+use pg_replica_protocol::control::{Applied, Command, ControlState};
+use pg_replica_protocol::ha::RaftView;
+use pg_replica_protocol::ids::{NodeId, Term};
 
 use crate::trace::Hasher;
 
@@ -159,8 +159,8 @@ fn hash_of(state: &ControlState) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use pg_replica::control::EndReason;
-    use pg_replica::ids::Epoch;
+    use pg_replica_protocol::control::EndReason;
+    use pg_replica_protocol::ids::Epoch;
 
     use super::super::testing::{assert_no_violation, assert_violation, ms, state};
     use super::*;

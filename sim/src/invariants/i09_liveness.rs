@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 
 use super::{Findings, Healed, Invariant, ServerView, WorldView};
 

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
-use pg_replica::control::{ControlState, Handover, OrderOutcome, OrderRecord};
-use pg_replica::ids::CommandId;
+use pg_replica_protocol::control::{ControlState, Handover, OrderOutcome, OrderRecord};
+use pg_replica_protocol::ids::CommandId;
 
 use super::{Findings, Invariant, OrderAnswer};
 
@@ -176,9 +176,9 @@ fn may_change_to(before: &OrderOutcome, answer: &OrderAnswer) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use pg_replica::control::{HandoverKind, Order, TimelineRecord};
-    use pg_replica::env::TimelineOrigin;
-    use pg_replica::ids::{Epoch, Lsn, NodeId, Timeline};
+    use pg_replica_protocol::control::{HandoverKind, Order, TimelineRecord};
+    use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, Timeline};
+    use pg_replica_protocol::postgres::TimelineOrigin;
 
     use super::super::testing::{assert_no_violation, assert_violation, ms, state};
     use super::*;

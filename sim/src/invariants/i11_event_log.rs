@@ -13,10 +13,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica::control::{ControlState, HistoryEntry};
-use pg_replica::event_log::{ClusterHistory, OUTAGES, PRIMARIES, RecentHistory};
-use pg_replica::ids::{Epoch, NodeId};
 use pg_replica_events::Rows;
+use pg_replica_node::event_log::{ClusterHistory, OUTAGES, PRIMARIES, RecentHistory};
+use pg_replica_protocol::control::{ControlState, HistoryEntry};
+use pg_replica_protocol::ids::{Epoch, NodeId};
 
 use crate::facts::Row;
 
@@ -117,8 +117,8 @@ fn events(rows: &[Row]) -> impl Iterator<Item = u64> + '_ {
 
 #[cfg(test)]
 mod tests {
-    use pg_replica::control::ClusterEvent;
-    use pg_replica::ids::UnixTime;
+    use pg_replica_protocol::control::ClusterEvent;
+    use pg_replica_protocol::ids::UnixTime;
 
     use super::super::testing::{assert_no_violation, assert_violation, ms, state};
     use super::*;

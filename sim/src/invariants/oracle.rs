@@ -9,9 +9,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pg_replica::control::{Applied, Command, ControlState};
-use pg_replica::ha::{Divergence, RaftView};
-use pg_replica::ids::{CommandId, Epoch, NodeId};
+use pg_replica_protocol::control::{Applied, Command, ControlState};
+use pg_replica_protocol::ha::{Divergence, RaftView};
+use pg_replica_protocol::ids::{CommandId, Epoch, NodeId};
 
 use crate::facts::{Acknowledged, Fact, FactSink, Row};
 use crate::sometimes::{RareState, Reached};
@@ -445,8 +445,8 @@ mod tests {
     use super::super::Invariant;
     use super::super::testing::{commit, ms, origin, primary, rows, standby, state, sync_commit};
     use super::*;
-    use pg_replica::control::Mode;
-    use pg_replica::ids::SystemId;
+    use pg_replica_protocol::control::Mode;
+    use pg_replica_protocol::ids::SystemId;
 
     fn oracle() -> Oracle {
         Oracle::new(Promise::default(), || ms(100))
@@ -475,7 +475,7 @@ mod tests {
         oracle.fact(Fact::Acknowledged(sync_commit(10, 1, 1, 1)));
         oracle.fact(Fact::ProcessEnded {
             server: NodeId(1),
-            side: pg_replica::env::Side::Primary,
+            side: pg_replica_protocol::postgres::Side::Primary,
             by: "guard",
         });
         oracle.control(NodeId(2), &Arc::new(state(3, 1, None)));

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use pg_replica::control::{Applied, ControlState};
-use pg_replica::ha::RaftView;
-use pg_replica::ids::{Epoch, NodeId};
+use pg_replica_protocol::control::{Applied, ControlState};
+use pg_replica_protocol::ha::RaftView;
+use pg_replica_protocol::ids::{Epoch, NodeId};
 
 use crate::facts::Fact;
 use crate::sometimes::{RareState, Reached};
@@ -89,6 +89,6 @@ impl RareStates {
     }
 }
 
-fn is_switchover(handover: &pg_replica::control::Handover) -> bool {
-    handover.kind == pg_replica::control::HandoverKind::Switchover
+fn is_switchover(handover: &pg_replica_protocol::control::Handover) -> bool {
+    handover.kind == pg_replica_protocol::control::HandoverKind::Switchover
 }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pg_replica::control::{ControlState, Member, MemberKind, MemberTags};
-use pg_replica::env::{Side, SyncStandbys, TimelineOrigin};
-use pg_replica::ids::{Epoch, Lsn, NodeId, StoreId, Timeline, WalPosition};
+use pg_replica_protocol::control::{ControlState, Member, MemberKind, MemberTags};
+use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, StoreId, Timeline, WalPosition};
+use pg_replica_protocol::postgres::{Side, SyncStandbys, TimelineOrigin};
 
 use crate::facts::{Acknowledged, Row};
 

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use pg_replica::control::OrderOutcome;
-use pg_replica::env::Side;
-use pg_replica::ids::{Epoch, NodeId, WalPosition};
+use pg_replica_protocol::control::OrderOutcome;
+use pg_replica_protocol::ids::{Epoch, NodeId, WalPosition};
+use pg_replica_protocol::postgres::Side;
 
 /// The state of one server at this time.
 #[derive(Clone, Debug, PartialEq, Eq)]

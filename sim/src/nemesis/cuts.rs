@@ -1,6 +1,6 @@
 //! Which network directions a partition or a link fault affects.
 
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 
 use crate::endpoint::Endpoint;
 use crate::fabric::Port;

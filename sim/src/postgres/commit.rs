@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use pg_replica::env::Side;
-use pg_replica::ids::{Epoch, Lsn, Moment};
+use pg_replica_protocol::ids::{Epoch, Lsn, Moment};
+use pg_replica_protocol::postgres::Side;
 
 use super::process::RunningServer;
 use super::server::Core;

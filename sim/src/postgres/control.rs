@@ -1,7 +1,7 @@
 //! Commands from the node to the running server on its host.
 
-use pg_replica::env::{PostgresError, SyncStandbys, TimelineOrigin, Upstream};
-use pg_replica::ids::{Epoch, Moment};
+use pg_replica_protocol::ids::{Epoch, Moment};
+use pg_replica_protocol::postgres::{PostgresError, SyncStandbys, TimelineOrigin, Upstream};
 use tokio::sync::oneshot;
 
 /// Where the result goes. If it is dropped, the node sees its connection break.

@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use pg_replica::env::{TimelineOrigin, Upstream, timeline_of_promotion};
-use pg_replica::ids::{Epoch, Lsn, SystemId, Timeline, WalPosition};
-use pg_replica::rules::Rules;
+use pg_replica_protocol::ids::{Epoch, Lsn, SystemId, Timeline, WalPosition};
+use pg_replica_protocol::postgres::{TimelineOrigin, Upstream, timeline_of_promotion};
+use pg_replica_protocol::rules::Rules;
 
 use crate::facts::Row;
 

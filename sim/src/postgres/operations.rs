@@ -16,12 +16,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use pg_replica::env::{
-    AttachedStandby, OBSERVE_TIMEOUT, Observation, Postgres, PostgresError, Process, Progress,
-    RewindReport, Side, StartMode, StopMode, SyncStandbys, TimelineOrigin, Upstream, WalReceiver,
+use pg_replica_node::env::Postgres;
+use pg_replica_node::event_log::{RecentHistory, entry_number};
+use pg_replica_protocol::ids::{Epoch, Lsn, Moment, NodeId, SystemId};
+use pg_replica_protocol::postgres::{
+    AttachedStandby, OBSERVE_TIMEOUT, Observation, PostgresError, Process, Progress, RewindReport,
+    Side, StartMode, StopMode, SyncStandbys, TimelineOrigin, Upstream, WalReceiver,
 };
-use pg_replica::event_log::{RecentHistory, entry_number};
-use pg_replica::ids::{Epoch, Lsn, Moment, NodeId, SystemId};
 use tokio::sync::oneshot;
 
 use super::control::{Control, Reply};

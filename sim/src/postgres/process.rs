@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use pg_replica::env::{PostgresError, Side, StartMode, SyncStandbys, TimelineOrigin};
-use pg_replica::ids::{Epoch, Timeline};
+use pg_replica_protocol::ids::{Epoch, Timeline};
+use pg_replica_protocol::postgres::{PostgresError, Side, StartMode, SyncStandbys, TimelineOrigin};
 use tokio::sync::{Notify, oneshot};
 
 use super::control::{Control, Reply};
@@ -503,7 +503,7 @@ impl Running {
             sessions: BTreeMap::new(),
             commits: VecDeque::new(),
             flushing: None,
-            visible: pg_replica::ids::Lsn::default(),
+            visible: pg_replica_protocol::ids::Lsn::default(),
             visible_rows: 0,
             unacknowledged: Vec::new(),
             walsenders: BTreeMap::new(),
@@ -512,7 +512,7 @@ impl Running {
             awaits_running_xacts: false,
             read_partial_segment: false,
             replay: VecDeque::new(),
-            replay_lsn: pg_replica::ids::Lsn::default(),
+            replay_lsn: pg_replica_protocol::ids::Lsn::default(),
             own_wal_replayed_at: None,
             promotion: None,
             detaching: Vec::new(),

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use pg_replica::env::{PostgresError, Side, TimelineOrigin, Upstream};
-use pg_replica::ids::{Epoch, Lsn};
+use pg_replica_protocol::ids::{Epoch, Lsn};
+use pg_replica_protocol::postgres::{PostgresError, Side, TimelineOrigin, Upstream};
 
 use super::control::Reply;
 use super::durable::divergence_lsn;

@@ -7,9 +7,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use pg_replica::env::{Process, Side};
-use pg_replica::ids::{Epoch, Lsn, NodeId, SystemId, WalPosition};
-use pg_replica::rules::Rules;
+use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, SystemId, WalPosition};
+use pg_replica_protocol::postgres::{Process, Side};
+use pg_replica_protocol::rules::Rules;
 use tokio::sync::Notify;
 
 use super::durable::{Directory, InterruptedPromotion, MovedAside};

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use pg_replica::ids::{Lsn, NodeId};
+use pg_replica_protocol::ids::{Lsn, NodeId};
 use tokio::sync::oneshot;
 
 use super::wire::{ClientRequest, ClientResponse, Input, Link, Peer, Registry};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica::env::{Side, SyncStandbys, TimelineOrigin, Upstream};
-use pg_replica::ids::{Epoch, Lsn, Moment, NodeId, Timeline};
+use pg_replica_protocol::ids::{Epoch, Lsn, Moment, NodeId, Timeline};
+use pg_replica_protocol::postgres::{Side, SyncStandbys, TimelineOrigin, Upstream};
 use tokio::sync::{Notify, oneshot};
 
 use super::control::Reply;

@@ -8,8 +8,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use pg_replica::env::{PostgresError, RewindReport, SOURCE_TIMEOUT, Side, Upstream};
-use pg_replica::ids::{Epoch, Lsn, SystemId};
+use pg_replica_protocol::ids::{Epoch, Lsn, SystemId};
+use pg_replica_protocol::postgres::{PostgresError, RewindReport, SOURCE_TIMEOUT, Side, Upstream};
 use tokio::sync::oneshot;
 
 use super::durable::{Directory, Fork, MovedAside};

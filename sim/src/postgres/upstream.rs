@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::AbortHandle;
-use pg_replica::env::{OBSERVE_TIMEOUT, PostgresError, Upstream};
+use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, PostgresError, Upstream};
 use tokio::sync::oneshot;
 
 use super::operations::within;

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica::env::{KEEPALIVE, Side, WAL_SENDER_TIMEOUT};
-use pg_replica::ids::Lsn;
+use pg_replica_protocol::ids::Lsn;
+use pg_replica_protocol::postgres::{KEEPALIVE, Side, WAL_SENDER_TIMEOUT};
 
 use super::durable::Record;
 use super::process::RunningServer;

@@ -9,8 +9,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use pg_replica::env::TimelineOrigin;
-use pg_replica::ids::{Epoch, Lsn, NodeId, SystemId, Timeline};
+use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, SystemId, Timeline};
+use pg_replica_protocol::postgres::TimelineOrigin;
 use tokio::sync::oneshot;
 
 use super::control::Control;

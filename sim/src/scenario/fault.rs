@@ -5,8 +5,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use pg_replica::control::{Mode, NO_CANDIDATE_LEFT, OrderOutcome, TOO_FEW_FOR_QUORUM_SYNC};
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::control::{
+    Mode, NO_CANDIDATE_LEFT, OrderOutcome, TOO_FEW_FOR_QUORUM_SYNC,
+};
+use pg_replica_protocol::ids::NodeId;
 
 use super::target::{Side, Target};
 use super::text::write_duration;

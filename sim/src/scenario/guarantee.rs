@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use pg_replica::control::Mode;
+use pg_replica_protocol::control::Mode;
 
 use crate::invariants::Exemption;
 

@@ -19,7 +19,7 @@ mod text;
 mod vary;
 mod write;
 
-use pg_replica::rules::Mutant;
+use pg_replica_protocol::rules::Mutant;
 
 pub use fault::{
     Answer, DiskFlaw, Fault, LinkFlaw, Links, Order, Ports, PostgresFlaw, Process, Shape,

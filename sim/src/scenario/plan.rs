@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use pg_replica::control::{Mode, Timing};
-use pg_replica::ids::NodeId;
-use pg_replica::rules::Mutant;
+use pg_replica_protocol::control::{Mode, Timing};
+use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::rules::Mutant;
 
 use crate::sometimes::RareState;
 

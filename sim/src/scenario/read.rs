@@ -10,10 +10,10 @@ use std::path::{Component, Path};
 use std::str::FromStr;
 use std::time::Duration;
 
-use pg_replica::control::{Mode, Settings, Timing};
-use pg_replica::ids::NodeId;
-use pg_replica::rules::Mutant;
-use pg_replica::runtime::SNAPSHOT_EVERY;
+use pg_replica_node::runtime::SNAPSHOT_EVERY;
+use pg_replica_protocol::control::{Mode, Settings, Timing};
+use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::rules::Mutant;
 
 use crate::sometimes::RareState;
 

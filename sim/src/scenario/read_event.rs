@@ -8,8 +8,8 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use pg_replica::control::Mode;
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::ids::NodeId;
 
 use super::fault::{
     Answer, DiskFlaw, Fault, LinkFlaw, Links, Order, Ports, PostgresFlaw, Process, Shape,

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 
 /// One or several members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

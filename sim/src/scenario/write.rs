@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pg_replica::control::{Mode, Timing};
+use pg_replica_protocol::control::{Mode, Timing};
 use toml::{Table, Value};
 
 use super::fault::{Answer, DiskFlaw, Fault, LinkFlaw, Links, Order, Ports, Shape};

@@ -4,15 +4,14 @@
 //! has read. Everything else travels over the network.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::future::poll_fn;
-use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use std::{fmt, io};
 
-use pg_replica::os::sockets::{IpAddr, Socket};
+use pg_replica_node::sockets::{IpAddr, Socket};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::clock::{TrueSleep, sleep};

@@ -12,14 +12,13 @@ mod tests;
 mod turmoil_tcp;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt;
 use std::future::poll_fn;
-use std::io;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Poll, Waker};
+use std::{fmt, io};
 
-use pg_replica::ids::NodeId;
-use pg_replica::os::sockets::{IpAddr, Sockets};
+use pg_replica_node::sockets::{IpAddr, Sockets};
+use pg_replica_protocol::ids::NodeId;
 use tokio::sync::oneshot;
 
 use crate::endpoint::Endpoint;
@@ -283,7 +282,7 @@ impl Sockets for SimSockets {
     }
 
     async fn accept(listener: &SimListener) -> io::Result<(SimStream, IpAddr)> {
-        use pg_replica::os::sockets::Socket;
+        use pg_replica_node::sockets::Socket;
         let stream = poll_fn(|context| {
             let mut waiting = lock(&listener.backlog.0);
             if let Some(stream) = waiting.streams.pop_front() {

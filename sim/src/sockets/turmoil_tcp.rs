@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use futures_util::FutureExt;
 use openraft_rt_tokio::TokioRuntime;
-use pg_replica::os::sockets::{IpAddr, Socket, Sockets};
+use pg_replica_node::sockets::{IpAddr, Socket, Sockets};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use turmoil::net::{TcpListener, TcpStream};
 

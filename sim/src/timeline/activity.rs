@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica::ha::Role;
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ha::Role;
+use pg_replica_protocol::ids::NodeId;
 
 use crate::member_state::{MemberState, RunState, ServerPhase};
 use crate::recording::Recording;

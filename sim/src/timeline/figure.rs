@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use pg_replica::ids::{Lsn, NodeId};
+use pg_replica_protocol::ids::{Lsn, NodeId};
 
 use crate::member_state::MemberState;
 use crate::recording::Recording;

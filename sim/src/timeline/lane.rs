@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use pg_replica::ha::Role;
-use pg_replica::ids::{Lsn, NodeId};
+use pg_replica_protocol::ha::Role;
+use pg_replica_protocol::ids::{Lsn, NodeId};
 
 use crate::member_state::{LeasePhase, MemberState, RunState, ServerPhase};
 use crate::recording::Recording;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use pg_replica::ha::Role;
-use pg_replica::ids::{Epoch, NodeId};
+use pg_replica_protocol::ha::Role;
+use pg_replica_protocol::ids::{Epoch, NodeId};
 
 use crate::member_state::LeasePhase;
 use crate::recording::Recording;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 
 use crate::recording::Recording;
 use crate::report::{Violation, gaps};

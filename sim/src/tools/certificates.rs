@@ -1,13 +1,12 @@
 //! The TLS certificates of the simulated members. They are files, so they are made before a run.
 
 use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::thread;
+use std::{io, thread};
 
-use pg_replica::ids::NodeId;
-use pg_replica::os::certificate_authority::{CertificatePlan, provide};
+use pg_replica_node::certificate_authority::{CertificatePlan, provide};
+use pg_replica_protocol::ids::NodeId;
 
 use super::tool_error;
 use crate::report::WorldKind;

@@ -24,7 +24,7 @@ mod timeline;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use pg_replica::rules::Mutant;
+use pg_replica_protocol::rules::Mutant;
 use serde_json::json;
 
 use crate::report::{Runner, WorldKind};

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use pg_replica::rules::Mutant;
+use pg_replica_protocol::rules::Mutant;
 use serde_json::json;
 
 use crate::report::{RunOptions, Runner, Violation, WorldKind};

@@ -3,7 +3,7 @@
 use std::fs;
 
 use clap::Args;
-use pg_replica::rules::Mutant;
+use pg_replica_protocol::rules::Mutant;
 use serde_json::json;
 
 use crate::report::{RunOptions, RunReport, Runner, TraceDetail, WorldKind};

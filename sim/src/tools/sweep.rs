@@ -8,7 +8,7 @@ use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use pg_replica::rules::Mutant;
+use pg_replica_protocol::rules::Mutant;
 use serde_json::json;
 
 use crate::report::{RunOptions, RunReport, Runner, WorldKind};

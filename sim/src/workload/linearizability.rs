@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use crate::facts::Row;
 use crate::scenario::{Fault, Order, Overlap, Plan, outside_guarantee};
-use pg_replica::control::Mode;
+use pg_replica_protocol::control::Mode;
 
 use super::history::{Ended, History, Operation};
 

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 
 use crate::endpoint::Endpoint;
 use crate::engine;

@@ -5,11 +5,13 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pg_replica::control::{MemberKind, Settings};
-use pg_replica::env::{Process as ServerProcess, Side};
-use pg_replica::ids::{NodeId, SystemId};
-use pg_replica::rules::Rules;
-use pg_replica::runtime::{InitialMember, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, run};
+use pg_replica_node::runtime::{
+    InitialMember, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, run,
+};
+use pg_replica_protocol::control::{MemberKind, Settings};
+use pg_replica_protocol::ids::{NodeId, SystemId};
+use pg_replica_protocol::postgres::{Process as ServerProcess, Side};
+use pg_replica_protocol::rules::Rules;
 
 use crate::clock::{sleep, true_now};
 use crate::endpoint::Endpoint;

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::time::Duration;
 
-use pg_replica::env::Outcome;
-use pg_replica::ha::{Action, Event};
-use pg_replica::ids::{ActionId, NodeId};
+use pg_replica_protocol::ha::{Action, Event};
+use pg_replica_protocol::ids::{ActionId, NodeId};
+use pg_replica_protocol::postgres::Outcome;
 
 use crate::clock::true_now;
 use crate::plan_time::PlanTime;

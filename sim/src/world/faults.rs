@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 
 use crate::clock::{sleep_until_true, true_now};
 use crate::endpoint::Endpoint;

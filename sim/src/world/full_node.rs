@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use pg_replica::api::{self, Access, ClusterClient, StatusBoard};
-use pg_replica::control::{Applied, Command};
-use pg_replica::ha::{Action, Core, Event};
-use pg_replica::ids::Moment;
-use pg_replica::os::http;
-use pg_replica::os::net::{Certificates, Identity, OsNetwork, client_config_for_any_member};
-use pg_replica::os::sockets::Sockets;
-use pg_replica::runtime::{Observer, RunError, run};
+use pg_replica_node::api::{self, Access, ClusterClient, StatusBoard};
+use pg_replica_node::http;
+use pg_replica_node::net::{Certificates, Identity, OsNetwork, client_config_for_any_member};
+use pg_replica_node::runtime::{Observer, RunError, run};
+use pg_replica_node::sockets::Sockets;
+use pg_replica_protocol::control::{Applied, Command};
+use pg_replica_protocol::ha::{Action, Core, Event};
+use pg_replica_protocol::ids::Moment;
 use tokio_rustls::TlsConnector;
 
 use crate::engine;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica::ids::NodeId;
-use pg_replica::os::sockets::Sockets;
+use pg_replica_node::sockets::Sockets;
+use pg_replica_protocol::ids::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::clock::sleep;

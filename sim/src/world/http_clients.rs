@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica::api::NO_LEADER_ACCEPTED;
-use pg_replica::control::{MemberKind, Order, OrderOutcome};
-use pg_replica::ids::{CommandId, NodeId};
-use pg_replica::os::http::{HttpError, HttpRequest, HttpResponse};
+use pg_replica_node::api::NO_LEADER_ACCEPTED;
+use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse};
+use pg_replica_protocol::control::{MemberKind, Order, OrderOutcome};
+use pg_replica_protocol::ids::{CommandId, NodeId};
 use serde_json::{Value, json};
 
 use crate::clock::{sleep, true_now};

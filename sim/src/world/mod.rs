@@ -32,8 +32,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select;
-use pg_replica::control::Mode;
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::ids::NodeId;
 
 use crate::clock::{sleep, sleep_until_true, true_now};
 use crate::endpoint::Endpoint;

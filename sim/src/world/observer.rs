@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pg_replica::control::{Applied, Command};
-use pg_replica::env::{Outcome, Process};
-use pg_replica::ha::{
+use pg_replica_node::runtime::Observer;
+use pg_replica_protocol::control::{Applied, Command};
+use pg_replica_protocol::ha::{
     Action, Ask, Core, Event, LeasePromise, Obstacle, Operation, OperationResult,
 };
-use pg_replica::ids::{ActionId, Epoch, Moment, NodeId};
-use pg_replica::runtime::Observer;
+use pg_replica_protocol::ids::{ActionId, Epoch, Moment, NodeId};
+use pg_replica_protocol::postgres::{Outcome, Process};
 
 use crate::clock::{HostClock, true_now};
 use crate::invariants::Oracle;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica::control::{
+use pg_replica_node::runtime::wire::{Request, Response};
+use pg_replica_protocol::control::{
     Applied, Command, Member, MemberKind, MemberTags, Order as ControlOrder, OrderOutcome,
     SettingsChange,
 };
-use pg_replica::ids::{CommandId, NodeId, StoreId};
-use pg_replica::runtime::wire::{Request, Response};
+use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
 
 use crate::clock::{sleep, true_now};
 use crate::endpoint::Endpoint;

@@ -1,6 +1,6 @@
 //! Detects the rare states that only an observer of all hosts can see.
 
-use pg_replica::ids::{Epoch, NodeId};
+use pg_replica_protocol::ids::{Epoch, NodeId};
 
 use crate::endpoint::Endpoint;
 use crate::host::ProcessKind;

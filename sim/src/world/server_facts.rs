@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 use tokio::sync::Notify;
 
 use crate::clock::true_now;

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica::ha::Core;
-use pg_replica::ids::{Moment, NodeId};
+use pg_replica_protocol::ha::Core;
+use pg_replica_protocol::ids::{Moment, NodeId};
 
 use crate::clock::true_now;
 use crate::coverage::Coverage;

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use pg_replica::ids::{Moment, NodeId};
+use pg_replica_protocol::ids::{Moment, NodeId};
 use sim::clock::{HostClock, sleep, true_now};
 use sim::streams::{Concern, Streams};
 

@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use madsim::runtime::Runtime;
-use pg_replica::env::{Clock, Guard, GuardDeadline, GuardError, Network, NetworkError, Peer};
-use pg_replica::ids::{Epoch, Moment, NodeId, StoreId};
-use pg_replica::rules::{Mutant, Rules};
+use pg_replica_node::env::{Clock, Guard, GuardError, Network, NetworkError, Peer};
+use pg_replica_protocol::ha::GuardDeadline;
+use pg_replica_protocol::ids::{Epoch, Moment, NodeId, StoreId};
+use pg_replica_protocol::rules::{Mutant, Rules};
 use sim::clock::{sleep, true_now};
 use sim::endpoint::Endpoint;
 use sim::fabric::{Fabric, LinkFault};

@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use futures_util::future::Either;
 use madsim::runtime::Runtime;
-use pg_replica::control::{Command, Order};
-use pg_replica::env::{
-    Network, Observation, Postgres, PostgresError, RewindReport, StartMode, StopMode, SyncStandbys,
-    TimelineOrigin, Upstream,
+use pg_replica_node::env::{Network, Postgres};
+use pg_replica_node::event_log::RecentHistory;
+use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode, RaftOptions};
+use pg_replica_protocol::control::{Command, Order};
+use pg_replica_protocol::ids::{CommandId, Epoch, Moment, NodeId, StoreId, SystemId};
+use pg_replica_protocol::postgres::{
+    Observation, PostgresError, RewindReport, StartMode, StopMode, SyncStandbys, TimelineOrigin,
+    Upstream,
 };
-use pg_replica::event_log::RecentHistory;
-use pg_replica::ids::{CommandId, Epoch, Moment, NodeId, StoreId, SystemId};
-use pg_replica::rules::Rules;
-use pg_replica::runtime::raft::{Proposal, RaftHandle, RaftNode, RaftOptions};
+use pg_replica_protocol::rules::Rules;
 use sim::clock::{sleep, true_now};
 use sim::endpoint::Endpoint;
 use sim::fabric::Fabric;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use madsim::runtime::{Handle, Runtime};
 use openraft_rt::testing::Suite;
 use openraft_rt::{AsyncRuntime, Instant};
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 use sim::clock::{HostClock, true_now};
 use sim::rt::{self, SimRt};
 use sim::streams::{Concern, Streams};

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use pg_replica::rules::Mutant;
+use pg_replica_protocol::rules::Mutant;
 use sim::scenario::{mutant_name, read_file};
 use sim::tools::{SeedSearch, search_seeds};
 use sim::world::run;

@@ -5,9 +5,10 @@ use std::time::Duration;
 use super::postgres_support::{
     Options, eventually, is_acknowledged, pause, row, simulate, sync, upstream, within, write,
 };
-use pg_replica::env::{OBSERVE_TIMEOUT, Postgres, Process, StartMode, StopMode, SyncStandbys};
-use pg_replica::ids::{Epoch, NodeId};
-use pg_replica::rules::{Mutant, Rules};
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::{Epoch, NodeId};
+use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, Process, StartMode, StopMode, SyncStandbys};
+use pg_replica_protocol::rules::{Mutant, Rules};
 use sim::clock::{sleep, true_now};
 use sim::endpoint::Endpoint;
 use sim::facts::{Fact, UnacknowledgedRow};

@@ -6,11 +6,12 @@ use super::postgres_support::{
     Cluster, Options, eventually, is_acknowledged, pause, row, simulate, sync, upstream, within,
     write,
 };
-use pg_replica::env::{
-    KEEPALIVE, Postgres, PostgresError, Process, Side, StartMode, StopMode, SyncStandbys,
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::{Epoch, NodeId, Timeline};
+use pg_replica_protocol::postgres::{
+    KEEPALIVE, PostgresError, Process, Side, StartMode, StopMode, SyncStandbys,
 };
-use pg_replica::ids::{Epoch, NodeId, Timeline};
-use pg_replica::rules::{Mutant, Rules};
+use pg_replica_protocol::rules::{Mutant, Rules};
 use sim::facts::Fact;
 use sim::scenario::PostgresFlaw;
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use madsim::runtime::Runtime;
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 use sim::clock::{sleep, true_now};
 use sim::endpoint::Endpoint;
 use sim::facts::Row;

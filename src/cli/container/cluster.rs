@@ -5,12 +5,12 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
+use pg_replica_host::postgres::{replace_file, sibling};
+use pg_replica_protocol::control::Timing;
 use serde_json::Value;
 
-use crate::cli::take_over::{InContainer, TakeOver};
 use crate::config::{API_PORT, PEERS_PORT, POSTGRES_PORT};
-use crate::control::Timing;
-use crate::os::postgres::{replace_file, sibling};
+use crate::container::take_over::{InContainer, TakeOver};
 
 use super::database::{self, DatabaseOptions, TemporaryServer};
 use super::environment::Environment;

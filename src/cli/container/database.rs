@@ -11,8 +11,9 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use pg_replica_host::postgres::{Account, remove_file, replace_file};
+
 use crate::config::POSTGRES_PORT;
-use crate::os::postgres::{Account, remove_file, replace_file};
 
 use super::environment::Environment;
 use super::{CliError, SOCKET_FOLDER, Server, failed, say};

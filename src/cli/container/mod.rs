@@ -12,6 +12,7 @@ mod environment;
 mod native;
 mod replacement;
 mod supervisor;
+mod take_over;
 
 use std::ffi::OsString;
 use std::io;
@@ -20,13 +21,14 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use clap::Args;
+use pg_replica_host::postgres::{Account, Installation};
 use rustix::process::geteuid;
 
-use crate::os::postgres::{Account, Installation};
+use crate::error::CliError;
 
-use super::CliError;
 use database::DatabaseOptions;
 use environment::Environment;
+pub(crate) use take_over::TakeOver;
 
 /// The user that runs PostgreSQL.
 const USER: &str = "postgres";
@@ -43,7 +45,7 @@ const FRESH: &str = "_FRESH_CONTAINER";
 /// The arguments of `pg_replica container`.
 #[derive(Args)]
 #[command(after_help = VARIABLES)]
-pub(super) struct Container {
+pub(crate) struct Container {
     /// Make the replica of this container a primary, with a timeline of its own. Only for
     /// HA_MODE=native: first stop the old primary, and never start it again as it is.
     #[arg(long)]
@@ -97,7 +99,7 @@ impl Server {
 }
 
 impl Container {
-    pub(super) fn run(self) -> Result<(), CliError> {
+    pub(crate) fn run(self) -> Result<(), CliError> {
         let first = self.command.first().map(|word| word.to_string_lossy().into_owned());
         if let Some(program) = first.filter(|word| word != "postgres" && !word.starts_with('-')) {
             let error = Command::new(&program).args(&self.command[1..]).exec();

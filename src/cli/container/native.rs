@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
-use crate::os::postgres::remove_file;
+use pg_replica_host::postgres::remove_file;
 
 use super::database::{
     self, DatabaseOptions, TemporaryServer, empty_new_folder, move_up, psql, run,

@@ -4,20 +4,19 @@
 //! joins as a new member, and removes the old one. A file remembers this until it is done, because
 //! the container may be restarted meanwhile.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
+use pg_replica_host::postgres::{remove_file, replace_file};
+use pg_replica_node::api::Status;
+use pg_replica_node::http::HttpRequest;
 use tokio::runtime::Builder;
 
-use crate::api::Status;
-use crate::cli::start_runtime;
 use crate::config::{API_PORT, PEERS_PORT, POSTGRES_PORT};
-use crate::os::http::HttpRequest;
-use crate::os::postgres::{remove_file, replace_file};
+use crate::error::start_runtime;
 
 use super::{CliError, failed, say};
 

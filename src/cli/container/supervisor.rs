@@ -9,7 +9,7 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{CliError, failed};
-use crate::cli::start_runtime;
+use crate::error::start_runtime;
 
 /// Runs the command. This process then ends in the same way.
 pub(super) fn supervise(command: Command) -> Result<(), CliError> {

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::Method;
-use pg_replica::api::{NO_LEADER_ACCEPTED, Status};
-use pg_replica::control::{Mode, OrderOutcome};
-use pg_replica::ids::{CommandId, NodeId};
-use pg_replica::os::http::HttpRequest;
+use pg_replica_node::api::{NO_LEADER_ACCEPTED, Status};
+use pg_replica_node::http::HttpRequest;
+use pg_replica_protocol::control::{Mode, OrderOutcome};
+use pg_replica_protocol::ids::{CommandId, NodeId};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use sim::scenario::{Order, Target};

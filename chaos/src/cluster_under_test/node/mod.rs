@@ -13,11 +13,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use pg_replica::control::{Mode, OrderOutcome};
-use pg_replica::env::Entropy;
-use pg_replica::ids::{CommandId, NodeId};
-use pg_replica::os::OsEntropy;
-use pg_replica::os::postgres::NODE_ROLE;
+use pg_replica_host::OsEntropy;
+use pg_replica_host::postgres::NODE_ROLE;
+use pg_replica_node::env::Entropy;
+use pg_replica_protocol::control::{Mode, OrderOutcome};
+use pg_replica_protocol::ids::{CommandId, NodeId};
 use sim::endpoint::Endpoint;
 use sim::scenario::{Order, Plan, Process};
 

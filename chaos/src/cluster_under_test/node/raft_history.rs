@@ -10,12 +10,12 @@ use std::time::Duration;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogReader;
 use openraft_rt_tokio::TokioRuntime;
-use pg_replica::api::BY_SNAPSHOT;
-use pg_replica::control::{Applied, Command, ControlState};
-use pg_replica::ids::{NodeId, StoreId, UnixTime};
-use pg_replica::os::OsDisk;
-use pg_replica::rules::Rules;
-use pg_replica::runtime::raft::{FILE, Store, StoreOwner, TypeConfig};
+use pg_replica_host::OsDisk;
+use pg_replica_node::api::BY_SNAPSHOT;
+use pg_replica_node::runtime::raft::{FILE, Store, StoreOwner, TypeConfig};
+use pg_replica_protocol::control::{Applied, Command, ControlState};
+use pg_replica_protocol::ids::{NodeId, StoreId, UnixTime};
+use pg_replica_protocol::rules::Rules;
 use serde_json::Value;
 
 use super::NodeCluster;
@@ -204,8 +204,8 @@ fn wall_time(text: &str) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    use pg_replica::control::EndReason;
-    use pg_replica::ids::Epoch;
+    use pg_replica_protocol::control::EndReason;
+    use pg_replica_protocol::ids::Epoch;
 
     use super::*;
 

@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use pg_replica::control::Mode;
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::ids::NodeId;
 
 use crate::report::{RunOptions, RunReport, Runner};
 use crate::scenario::{

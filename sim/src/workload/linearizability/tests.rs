@@ -1,7 +1,7 @@
 //! Histories that a single server could have produced, and histories that it could not.
 
 use super::*;
-use pg_replica::ids::NodeId;
+use pg_replica_protocol::ids::NodeId;
 
 fn row(number: u64) -> Row {
     Row { client: 1, number }

@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use pg_replica::env::{Postgres, StartMode, SyncStandbys, Upstream};
-use pg_replica::ids::{Epoch, NodeId};
-use pg_replica::rules::Rules;
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::{Epoch, NodeId};
+use pg_replica_protocol::postgres::{StartMode, SyncStandbys, Upstream};
+use pg_replica_protocol::rules::Rules;
 use sim::clock::{sleep, true_now};
 use sim::endpoint::Endpoint;
 use sim::fabric::{Fabric, Port};

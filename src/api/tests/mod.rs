@@ -1,8 +1,0 @@
-//! Tests of the HTTP interface, on a node that is driven by hand.
-#![allow(clippy::wildcard_enum_match_arm, reason = "a test picks the one arm it is about")]
-
-mod board;
-mod cluster_client;
-pub(crate) mod fixtures;
-mod orders;
-mod pages;

@@ -1,0 +1,388 @@
+//! A client of the HTTP API that tries the given nodes one after the other.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::Method;
+use pg_replica_host::{OsClock, OsEntropy};
+use pg_replica_node::api::{NO_LEADER_ACCEPTED, Status};
+use pg_replica_node::env::{Clock, Entropy};
+use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse, read_token};
+use pg_replica_node::net::client_config_for_any_member;
+use pg_replica_protocol::ids::CommandId;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use tokio_rustls::TlsConnector;
+
+use crate::config::{API_PORT, FILE_VARIABLE, FILES, Overrides, read};
+use crate::screen::{print_json, print_line};
+
+/// How long a node may take to return a page.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node may take to answer `/liveness`, if there are other nodes to try.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an order may take: longer than a node waits for the outcome of one.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(65);
+
+/// The arguments that all subcommands of this module have: where the API is, and how to reach it.
+#[derive(Clone, Debug, Default, clap::Args)]
+#[command(next_help_heading = "Connection")]
+pub struct ApiArgs {
+    /// Address of a node's HTTP API, with `https://` for TLS. You can name several nodes, separated
+    /// by commas: if one does not respond, the command tries the next [default: the members in the
+    /// configuration file of this host].
+    #[arg(
+        long,
+        global = true,
+        value_name = "[https://]HOST:PORT",
+        env = "PG_REPLICA_API",
+        hide_env_values = true,
+        value_delimiter = ','
+    )]
+    pub api: Vec<String>,
+    /// File with the API token (mode 0600). Commands that change something need the token or a
+    /// client certificate.
+    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(env = "PG_REPLICA_API_TOKEN_FILE", hide_env_values = true)]
+    pub token_file: Option<PathBuf>,
+    /// CA certificate of the cluster (ca.crt), needed for `https://`.
+    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(env = "PG_REPLICA_API_CA", hide_env_values = true)]
+    pub ca: Option<PathBuf>,
+    /// Client certificate (operator.crt). It replaces the API token.
+    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(env = "PG_REPLICA_API_CERT", hide_env_values = true)]
+    pub cert: Option<PathBuf>,
+    /// Private key of the client certificate (operator.key).
+    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(env = "PG_REPLICA_API_KEY", hide_env_values = true)]
+    pub key: Option<PathBuf>,
+    /// Print JSON.
+    #[arg(long, global = true, help_heading = None::<&str>)]
+    pub json: bool,
+}
+
+impl ApiArgs {
+    /// The members that the configuration file of this host names, its own first, and the node's
+    /// certificate, if this user may read it.
+    fn on_this_host(&self) -> Self {
+        let mut args = self.clone();
+        args.api = vec![format!("127.0.0.1:{API_PORT}")];
+        let variable = std::env::var_os(FILE_VARIABLE).map(PathBuf::from);
+        let file = variable.unwrap_or_else(|| FILES[1].into());
+        let Ok(text) = std::fs::read_to_string(&file) else { return args };
+        let config = read(&file.display().to_string(), &text, &Overrides::default());
+        let Ok(config) = config else { return args };
+        args.api = config.api_urls();
+        if let Some(tls) = config.tls {
+            args.ca.get_or_insert(tls.ca);
+            if args.cert.is_none() && std::fs::File::open(&tls.key).is_ok() {
+                (args.cert, args.key) = (Some(tls.cert), Some(tls.key));
+            }
+        }
+        args
+    }
+}
+
+/// Why a subcommand failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClientError {
+    /// The cluster refused the request, or the operator did not confirm it.
+    #[error("{0}")]
+    Refused(String),
+    /// The arguments are wrong.
+    #[error("{0}")]
+    Usage(String),
+    /// An order was sent, and its outcome is unknown.
+    #[error("{0}")]
+    Unknown(String),
+    /// No node responds.
+    #[error("{0}")]
+    Unreachable(String),
+}
+
+impl ClientError {
+    /// The exit code for this error.
+    #[must_use]
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            Self::Refused(_) => 1,
+            Self::Usage(_) => 2,
+            Self::Unknown(_) => 3,
+            Self::Unreachable(_) => 4,
+        }
+    }
+}
+
+/// The client.
+#[derive(Clone, Debug)]
+pub struct ApiClient {
+    endpoints: Vec<Endpoint>,
+    args: ApiArgs,
+    /// The user of this program, for the event log.
+    sender: String,
+}
+
+/// The API of one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Endpoint {
+    address: String,
+    tls: bool,
+}
+
+impl ApiClient {
+    /// A client for these arguments.
+    #[must_use]
+    pub fn new(args: &ApiArgs) -> Self {
+        let args = &if args.api.is_empty() { args.on_this_host() } else { args.clone() };
+        let endpoints = args.api.iter().map(|address| endpoint(address)).collect();
+        Self { endpoints, args: args.clone(), sender: sender() }
+    }
+
+    /// Whether the output must be JSON.
+    #[must_use]
+    pub fn json(&self) -> bool {
+        self.args.json
+    }
+
+    /// Prints the response to an order.
+    pub(crate) fn print_outcome(&self, response: &Value) {
+        if self.args.json {
+            print_json(response);
+        } else {
+            print_line(
+                response["message"].as_str().filter(|text| !text.is_empty()).unwrap_or("done"),
+            );
+        }
+    }
+
+    /// Gets a page from the first node that responds and reaches the Raft leader; if there is none,
+    /// from the first node that responds.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+        let tls = self.tls()?;
+        let (mut errors, mut isolated) = (Vec::new(), None);
+        for endpoint in &self.endpoints {
+            let address = &endpoint.address;
+            match self.send(endpoint, tls.as_ref(), HttpRequest::get(path), PAGE_TIMEOUT).await {
+                Ok(response) if response.status == 200 => {
+                    let page: Value = parsed(address, serde_json::from_slice(&response.body))?;
+                    if !is_isolated(&page) {
+                        return parsed(address, serde_json::from_value(page));
+                    }
+                    isolated = isolated.or(Some((address, page)));
+                }
+                // This node cannot tell now, and another one may.
+                Ok(response) if response.status == 503 => {
+                    errors.push(refusal(address, response.status, &response.body).to_string());
+                }
+                Ok(response) if isolated.is_none() => {
+                    return Err(refusal(address, response.status, &response.body));
+                }
+                Ok(_) => {}
+                Err(HttpError::NotSent(why) | HttpError::NoAnswer(why)) => errors.push(why),
+            }
+        }
+        let (address, page) = isolated.ok_or_else(|| no_response(&errors))?;
+        parsed(address, serde_json::from_value(page))
+    }
+
+    /// Sends an order to one node after the other until one returns its outcome. All nodes get the
+    /// same order ID, so the order is executed once.
+    pub async fn send_order(
+        &self,
+        method: Method,
+        path: &str,
+        body: Map<String, Value>,
+    ) -> Result<Value, ClientError> {
+        self.send_change(method, path, body, true).await
+    }
+
+    /// Asks a member to restart, reload or reinitialize its PostgreSQL. Such a request does not go
+    /// through Raft and is executed every time it arrives, so it is not repeated if it may have
+    /// arrived.
+    pub(crate) async fn send_operator_request(
+        &self,
+        path: &str,
+        body: Map<String, Value>,
+    ) -> Result<Value, ClientError> {
+        self.send_change(Method::POST, path, body, false).await
+    }
+
+    async fn send_change(
+        &self,
+        method: Method,
+        path: &str,
+        mut body: Map<String, Value>,
+        may_repeat: bool,
+    ) -> Result<Value, ClientError> {
+        let (token, tls) = (self.token()?, self.tls()?);
+        let id = CommandId::fresh(OsClock.wall_ms(), OsEntropy.next_u64());
+        body.insert("id".into(), id.0.into());
+        let body = Value::Object(body).to_string().into_bytes();
+        let send =
+            || self.send_once(&method, path, &body, tls.as_ref(), token.as_deref(), may_repeat);
+        loop {
+            match send().await {
+                // The first checkpoint of a switchover may take minutes.
+                Err(ClientError::Unknown(_)) if may_repeat && self.has_handover().await => {}
+                ended => return ended,
+            }
+        }
+    }
+
+    /// Whether a switchover or failover is in progress.
+    async fn has_handover(&self) -> bool {
+        let status = self.get::<Status>("/status").await;
+        status.is_ok_and(|status| status.handover.is_some())
+    }
+
+    /// Sends the request to one node after the other, until one returns its outcome.
+    async fn send_once(
+        &self,
+        method: &Method,
+        path: &str,
+        body: &[u8],
+        tls: Option<&TlsConnector>,
+        token: Option<&str>,
+        may_repeat: bool,
+    ) -> Result<Value, ClientError> {
+        let mut errors = Vec::new();
+        let (mut unknown, mut not_accepted) = (None, None);
+        for endpoint in &self.endpoints {
+            let address = &endpoint.address;
+            let (method, body) = (method.clone(), body.to_vec());
+            let from = Some(self.sender.as_str());
+            let request = HttpRequest { method, path, token, from, body };
+            match self.send(endpoint, tls, request, ORDER_TIMEOUT).await {
+                // 202: a switchover was scheduled.
+                Ok(response) if matches!(response.status, 200 | 202) => {
+                    return Ok(serde_json::from_slice(&response.body).unwrap_or_default());
+                }
+                Ok(response) if response.status == 504 => {
+                    unknown = Some(refusal(address, response.status, &response.body));
+                }
+                Ok(response) => match refusal(address, response.status, &response.body) {
+                    // Another node may reach the Raft leader.
+                    ClientError::Refused(why) if why.starts_with(NO_LEADER_ACCEPTED) => {
+                        let why = format!("{address}: {why}");
+                        not_accepted = not_accepted.or(Some(ClientError::Refused(why)));
+                    }
+                    other @ (ClientError::Refused(_)
+                    | ClientError::Usage(_)
+                    | ClientError::Unknown(_)
+                    | ClientError::Unreachable(_)) => return Err(other),
+                },
+                Err(HttpError::NotSent(why)) => errors.push(why),
+                Err(HttpError::NoAnswer(why)) => {
+                    let why = format!("{why}; whether the order was executed is unknown");
+                    unknown = Some(ClientError::Unknown(why));
+                }
+            }
+            if unknown.is_some() && !may_repeat {
+                break;
+            }
+        }
+        Err(unknown.or(not_accepted).unwrap_or_else(|| no_response(&errors)))
+    }
+
+    /// Sends a request to one node. If there are other nodes, `/liveness` is tried first: a frozen
+    /// node accepts connections without responding and would cost the whole timeout.
+    async fn send(
+        &self,
+        endpoint: &Endpoint,
+        tls: Option<&TlsConnector>,
+        request: HttpRequest<'_>,
+        timeout: Duration,
+    ) -> Result<HttpResponse, HttpError> {
+        let tls = tls.filter(|_| endpoint.tls);
+        if self.endpoints.len() > 1 {
+            let liveness = HttpRequest::get("/liveness");
+            let alive = liveness.send(&endpoint.address, tls, LIVENESS_TIMEOUT).await;
+            alive.map_err(|why| HttpError::NotSent(why.to_string()))?;
+        }
+        request.send(&endpoint.address, tls, timeout).await
+    }
+
+    /// The TLS configuration; `None` if no endpoint uses TLS.
+    fn tls(&self) -> Result<Option<TlsConnector>, ClientError> {
+        let ApiArgs { ca, cert, key, .. } = &self.args;
+        if cert.is_some() != key.is_some() {
+            let why = "--cert and --key must be used together";
+            return Err(ClientError::Usage(why.into()));
+        }
+        let Some(endpoint) = self.endpoints.iter().find(|endpoint| endpoint.tls) else {
+            return Ok(None);
+        };
+        let Some(ca) = ca else {
+            return Err(ClientError::Usage(format!(
+                "https://{} needs the CA certificate of the cluster: --ca ca.crt",
+                endpoint.address
+            )));
+        };
+        let own = cert.as_deref().zip(key.as_deref());
+        let config = client_config_for_any_member(ca, own)
+            .map_err(|why| ClientError::Usage(why.to_string()))?;
+        Ok(Some(TlsConnector::from(Arc::new(config))))
+    }
+
+    fn token(&self) -> Result<Option<String>, ClientError> {
+        let read = |path: &PathBuf| read_token(path).map_err(|e| ClientError::Usage(e.to_string()));
+        self.args.token_file.as_ref().map(read).transpose()
+    }
+}
+
+/// `alice@host`. After `sudo`, the user who ran it.
+fn sender() -> String {
+    let variables = ["SUDO_USER", "USER", "LOGNAME"];
+    let user = variables.into_iter().find_map(|name| std::env::var(name).ok());
+    let user = user.filter(|user| user.chars().all(|letter| letter.is_ascii_graphic()));
+    let user = user.unwrap_or_else(|| format!("user {}", rustix::process::getuid().as_raw()));
+    format!("{user}@{}", rustix::system::uname().nodename().to_string_lossy())
+}
+
+/// Reads an address. People also paste `http://host:8008/`.
+fn endpoint(address: &str) -> Endpoint {
+    let address = address.trim().trim_end_matches('/');
+    match address.strip_prefix("https://") {
+        Some(address) => Endpoint { address: address.to_owned(), tls: true },
+        None => {
+            let address = address.strip_prefix("http://").unwrap_or(address).to_owned();
+            Endpoint { address, tls: false }
+        }
+    }
+}
+
+fn parsed<T>(address: &str, read: serde_json::Result<T>) -> Result<T, ClientError> {
+    read.map_err(|why| {
+        ClientError::Refused(format!(
+            "cannot read the response of {address} ({why}); does it run another version?"
+        ))
+    })
+}
+
+/// Whether the page comes from a member that does not reach the Raft leader.
+fn is_isolated(page: &Value) -> bool {
+    page["raft_leader_unreachable"].is_string()
+        || page.get("raft_leader").is_some_and(Value::is_null)
+}
+
+fn no_response(errors: &[String]) -> ClientError {
+    let errors = errors.join("; ");
+    ClientError::Unreachable(format!(
+        "no node responds ({errors}); use --api HOST:PORT to name a running node"
+    ))
+}
+
+fn refusal(address: &str, status: u16, body: &[u8]) -> ClientError {
+    let response: Value = serde_json::from_slice(body).unwrap_or_default();
+    let why = match response.get("error").and_then(Value::as_str) {
+        Some(why) => why.to_owned(),
+        None => format!("{address} returned HTTP status {status}; is it the API of pg_replica?"),
+    };
+    match status {
+        504 => ClientError::Unknown(why),
+        401 => ClientError::Refused(format!("{why}; use --token-file FILE")),
+        _ => ClientError::Refused(why),
+    }
+}

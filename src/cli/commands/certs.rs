@@ -1,0 +1,97 @@
+//! `pg_replica certs`: creates the certificate authority (CA) of a cluster, the certificates of its
+//! members, and the password that their PostgreSQL servers use among themselves.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use pg_replica_node::certificate_authority::{
+    AuthorityError, CertificatePlan, provide, read_shared_secret,
+};
+use pg_replica_protocol::ids::NodeId;
+
+use crate::error::CliError;
+use crate::screen::print;
+
+/// Names that are valid in every certificate, for clients on the same host.
+pub(super) const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// The arguments of `pg_replica certs`.
+#[derive(Args)]
+pub(super) struct Certs {
+    /// Name of the cluster.
+    #[arg(long)]
+    cluster: String,
+    /// Numbers of the members that need a certificate. Existing certificates are kept.
+    #[arg(long, value_delimiter = ',', required = true, value_name = "N,N,...",
+          value_parser = clap::value_parser!(u64).range(1..=999_999))]
+    nodes: Vec<u64>,
+    /// Directory to write the files to.
+    #[arg(long, value_name = "DIR")]
+    out: PathBuf,
+    /// More host names or addresses to write into the certificates, for HTTP clients that check
+    /// them, such as curl: `2=db2.example.org` for one member, `db.example.org` for all.
+    /// `pg_replica` itself does not need them.
+    #[arg(long, value_delimiter = ',', value_name = "[N=]HOST,...")]
+    hosts: Vec<String>,
+    /// File with a secret of 32 to 128 random letters and digits, from which the authority and the
+    /// password are derived. Instead of copying certificates, you then run this command on every
+    /// member with the same secret.
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+}
+
+impl Certs {
+    pub(super) fn run(self) -> Result<(), CliError> {
+        crate::config::check_cluster_name(&self.cluster).map_err(CliError::usage)?;
+        let mut hosts: Vec<_> = LOCAL_HOSTS.iter().map(|host| (None, (*host).to_owned())).collect();
+        for host in &self.hosts {
+            hosts.push(self.host_of_member(host)?);
+        }
+        let read = |file: &PathBuf| {
+            read_shared_secret(file)
+                .map_err(|why| CliError::usage(format!("--secret-file {}: {why}", file.display())))
+        };
+        let secret = self.secret_file.as_ref().map(read).transpose()?;
+        let wanted = CertificatePlan {
+            cluster: self.cluster,
+            nodes: self.nodes.into_iter().map(NodeId).collect(),
+            hosts,
+            folder: self.out,
+            secret,
+        };
+        let files = provide(&wanted).map_err(|error| match &error {
+            AuthorityError::File { .. } | AuthorityError::Making(_) => {
+                CliError::failed(error.to_string())
+            }
+            AuthorityError::Half { .. }
+            | AuthorityError::Foreign(_)
+            | AuthorityError::ForeignAuthority { .. }
+            | AuthorityError::Host(_) => CliError::usage(error.to_string()),
+        })?;
+        for provided in files {
+            let action = if provided.kept { "kept   " } else { "created" };
+            print(&format!("{action}  {}\n", provided.file.display()));
+        }
+        print(
+            "The private key of a certificate is in the .key file next to it.\n\
+             Copy to each member: ca.crt, secret, and its own files (n1.* and n1-postgres.*).\n\
+             Operators need ca.crt, operator.crt and operator.key.\n\
+             Keep ca.key in a safe place, and not on a member.\n",
+        );
+        Ok(())
+    }
+
+    /// Splits `2=db2.example.org` into the member and the host; `None` means all members.
+    fn host_of_member(&self, host: &str) -> Result<(Option<NodeId>, String), CliError> {
+        let Some((number, host)) = host.split_once('=') else {
+            return Ok((None, host.to_owned()));
+        };
+        let number = number.parse().ok().filter(|number| self.nodes.contains(number));
+        let number = number.ok_or_else(|| {
+            CliError::usage(format!(
+                "--hosts assigns {host} to a member that is not in --nodes; correct its number"
+            ))
+        })?;
+        Ok((Some(NodeId(number)), host.to_owned()))
+    }
+}

@@ -1,0 +1,115 @@
+//! `pg_replica check`: checks the configuration file and shows what it means.
+
+use std::fmt::Write;
+
+use clap::Args;
+use pg_replica_protocol::control::{MemberKind, Mode};
+
+use crate::config::{Config, ConfigArgs, LoadedConfig};
+use crate::error::CliError;
+use crate::screen::print;
+
+/// The arguments of `pg_replica check`.
+#[derive(Args)]
+pub(super) struct Check {
+    #[command(flatten)]
+    config: ConfigArgs,
+}
+
+impl Check {
+    pub(super) fn run(self) -> Result<(), CliError> {
+        let loaded = self.config.load()?;
+        print(&summary(&loaded));
+        Ok(())
+    }
+}
+
+/// The meaning of the configuration, so that the operator can compare it with the intention.
+fn summary(loaded: &LoadedConfig) -> String {
+    let config = &loaded.config;
+    let mut text = format!("{} is valid.\n", loaded.file.display());
+    let mut line = |name: &str, value: String| {
+        let _ = writeln!(text, "  {name:<15}  {value}");
+    };
+    line("cluster", cluster(config));
+    line("this member", format!("n{}, {}", config.node.0, kind(config.me().kind)));
+    line("state directory", config.state_dir.display().to_string());
+    let peers = &config.me().peers;
+    line("Raft", format!("at {peers}, listens on {}", config.peers_listen));
+    line("HTTP API", api(config));
+    line("TLS", config.tls.as_ref().map_or("none".into(), ToString::to_string));
+    if let Some(postgres) = &config.postgres {
+        line("PostgreSQL", format!("{} at {}", postgres.data_dir.display(), postgres.address));
+        line("", installation(loaded));
+        for (name, value) in &postgres.parameters {
+            line("", format!("{name} = {value}"));
+        }
+    }
+    line("settings", settings(config));
+    if let Some(device) = &config.watchdog {
+        line("watchdog", device.display().to_string());
+    }
+    for command in &config.hooks.on_role_change {
+        line("on role change", command.clone());
+    }
+    for (key, source) in config.overridden() {
+        line("overridden", format!("{key}, by {source}"));
+    }
+    for warning in config.warnings() {
+        let _ = writeln!(text, "warning: {warning}");
+    }
+    text
+}
+
+fn cluster(config: &Config) -> String {
+    if config.join {
+        return format!("{}; this member joins it later", config.cluster);
+    }
+    let members = config.members.iter().map(|(node, member)| match member.kind {
+        MemberKind::Data => format!("n{} at {}", node.0, member.peers),
+        MemberKind::Witness => format!("n{} at {} (witness)", node.0, member.peers),
+    });
+    let members: Vec<String> = members.collect();
+    let adopts = config.adopt.map(|id| format!("; adopts database {}", id.0)).unwrap_or_default();
+    format!("{}, initial members {}{adopts}", config.cluster, members.join(", "))
+}
+
+fn kind(kind: MemberKind) -> &'static str {
+    match kind {
+        MemberKind::Data => "with PostgreSQL",
+        MemberKind::Witness => "a witness without PostgreSQL",
+    }
+}
+
+fn api(config: &Config) -> String {
+    let credentials = match (&config.tls, &config.api.token_file) {
+        (None, None) => "changes from this host only",
+        (None, Some(_)) => "changes need the token",
+        (Some(_), None) => "changes need a client certificate",
+        (Some(_), Some(_)) => "changes need a client certificate or the token",
+    };
+    format!("listens on {}; {credentials}", config.api.listen)
+}
+
+/// The configuration may be checked on another host than the one that it is for, so a missing
+/// PostgreSQL is not an error here.
+fn installation(loaded: &LoadedConfig) -> String {
+    match loaded.postgres_instance() {
+        Ok(Some(plan)) => {
+            let postgres = plan.installation.program("postgres");
+            format!("version {}, {}", plan.installation.major(), postgres.display())
+        }
+        Ok(None) => "not needed".into(),
+        Err(bad) => format!("cannot run on this host: {}", bad.what),
+    }
+}
+
+fn settings(config: &Config) -> String {
+    let mode = match config.settings.mode {
+        Mode::Async => {
+            format!("mode async, max_lag_bytes {}", config.settings.max_lag_bytes)
+        }
+        Mode::QuorumSync => "mode quorum-sync".into(),
+    };
+    format!("{mode}, lease {} ms", config.settings.timing.lease_ms)
+}

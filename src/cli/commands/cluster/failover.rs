@@ -1,0 +1,57 @@
+//! `pg_replica failover`: replaces a primary that is down or does not respond.
+
+use axum::http::Method;
+use clap::Args;
+use pg_replica_node::api::{Status, bytes_text};
+use serde_json::Map;
+
+use super::confirm;
+use crate::client::{ApiArgs, ApiClient, ClientError};
+
+/// The arguments of `pg_replica failover`.
+#[derive(Debug, Args)]
+pub(crate) struct FailoverArgs {
+    /// Standby that becomes the primary, such as n2.
+    #[arg(long, value_name = "NODE")]
+    pub to: String,
+    /// Accept the loss of all commits that the new primary does not have. The old primary's data
+    /// directory is moved aside, not deleted.
+    #[arg(long)]
+    pub accept_data_loss: bool,
+    /// Skip the confirmation prompt.
+    #[arg(long, short)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub(super) api: ApiArgs,
+}
+
+pub(super) async fn run(args: &FailoverArgs, client: &ApiClient) -> Result<(), ClientError> {
+    let status: Status = client.get("/status").await?;
+    confirm(&question(args, &status), args.yes)?;
+    let mut body = Map::new();
+    body.insert("candidate".into(), args.to.clone().into());
+    body.insert("accept_data_loss".into(), args.accept_data_loss.into());
+    let response = client.send_order(Method::POST, "/failover", body).await?;
+    client.print_outcome(&response);
+    Ok(())
+}
+
+pub(super) fn question(args: &FailoverArgs, status: &Status) -> String {
+    let (to, cluster) = (&args.to, &status.cluster);
+    let change = match &status.primary {
+        Some(primary) => format!("Replace {primary} by {to} as primary of cluster {cluster}"),
+        None => format!("Cluster {cluster} has no primary. Make {to} the primary"),
+    };
+    if !args.accept_data_loss {
+        return format!(
+            "{change}? This is refused if more data would be lost than an automatic failover may \
+             lose."
+        );
+    }
+    let target = status.members.iter().find(|member| member.node == *to);
+    let lag = target.and_then(|member| member.flush_lag_bytes);
+    let lag = lag.map_or_else(|| "an unknown amount".into(), bytes_text);
+    format!(
+        "{change} and LOSE ALL COMMITS that {to} does not have? It is behind the primary by {lag}."
+    )
+}

@@ -1,0 +1,55 @@
+//! `pg_replica reload`, `reinit` and `purge`: requests to the PostgreSQL of one member.
+
+use clap::Args;
+use serde_json::{Map, Value};
+
+use super::confirm;
+use crate::client::{ApiArgs, ApiClient, ClientError};
+
+/// The arguments of these subcommands.
+#[derive(Debug, Args)]
+pub(crate) struct MemberArgs {
+    /// Name of the member, such as n2.
+    pub node: String,
+    /// Skip the confirmation prompt.
+    #[arg(long, short)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub(super) api: ApiArgs,
+}
+
+pub(super) async fn reload(args: &MemberArgs) -> Result<(), ClientError> {
+    request(args, "/reload").await
+}
+
+pub(super) async fn purge(args: &MemberArgs) -> Result<(), ClientError> {
+    let question = format!(
+        "Delete the old data directories and WAL that were moved aside on {}? They may contain \
+         rows that the cluster does not have.",
+        args.node
+    );
+    confirm(&question, args.yes)?;
+    request(args, "/purge").await
+}
+
+pub(super) async fn reinitialise(args: &MemberArgs) -> Result<(), ClientError> {
+    let node = &args.node;
+    let question = format!(
+        "Replace the data of {node} with a new base backup? The old data directory is moved aside, \
+         and {node} cannot take over until the backup is complete."
+    );
+    confirm(&question, args.yes)?;
+    request(args, "/reinitialize").await
+}
+
+async fn request(args: &MemberArgs, path: &str) -> Result<(), ClientError> {
+    let client = ApiClient::new(&args.api);
+    client.print_outcome(&send(&client, path, &args.node).await?);
+    Ok(())
+}
+
+pub(super) async fn send(client: &ApiClient, path: &str, node: &str) -> Result<Value, ClientError> {
+    let mut body = Map::new();
+    body.insert("node".into(), node.into());
+    client.send_operator_request(path, body).await
+}

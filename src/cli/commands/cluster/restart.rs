@@ -1,0 +1,125 @@
+//! `pg_replica restart`: restarts PostgreSQL on one member, or wherever changed parameters wait for
+//! it.
+
+use std::time::Duration;
+
+use clap::Args;
+use pg_replica_host::OsClock;
+use pg_replica_node::api::{MemberStatus, Status};
+use pg_replica_node::env::Clock;
+
+use super::confirm;
+use super::operator_request::send;
+use crate::client::{ApiArgs, ApiClient, ClientError};
+use crate::screen::print_line;
+
+/// How often the status is read during a restart.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// By then all members have reported which parameters wait for a restart.
+const REPORTED_AFTER: Duration = Duration::from_secs(2);
+/// PostgreSQL runs again if the status has said so for this long.
+const SETTLED_AFTER: Duration = Duration::from_secs(1);
+/// A restart that takes longer than this is reported.
+const RESTART_LIMIT: Duration = Duration::from_mins(2);
+
+/// The arguments of `pg_replica restart`.
+#[derive(Debug, Args)]
+pub(crate) struct RestartArgs {
+    /// Name of the member, such as n2.
+    #[arg(required_unless_present = "pending")]
+    pub node: Option<String>,
+    /// Restart PostgreSQL on every member where a changed parameter waits for it: the standbys one
+    /// by one, then the primary.
+    #[arg(long, conflicts_with = "node")]
+    pub pending: bool,
+    /// Skip the confirmation prompt.
+    #[arg(long, short)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub(super) api: ApiArgs,
+}
+
+pub(super) async fn run(args: &RestartArgs, client: &ApiClient) -> Result<(), ClientError> {
+    let Some(node) = &args.node else { return restart_pending(args.yes, client).await };
+    confirm(&format!("Restart PostgreSQL on {node}? Its clients are disconnected."), args.yes)?;
+    restart(client, node).await
+}
+
+async fn restart(client: &ApiClient, node: &str) -> Result<(), ClientError> {
+    client.print_outcome(&send(client, "/restart", node).await?);
+    wait_until_running(client, node).await
+}
+
+/// A standby cannot have a lower `max_connections` than the primary, for example. If the value was
+/// lowered, the standbys therefore restart again after the primary.
+async fn restart_pending(yes: bool, client: &ApiClient) -> Result<(), ClientError> {
+    let mut nodes = pending_when_settled(client).await?;
+    if nodes.is_empty() {
+        print_line("No changed parameter waits for a restart.");
+        return Ok(());
+    }
+    let question =
+        format!("Restart PostgreSQL on {}? Clients are disconnected.", nodes.join(", then on "));
+    confirm(&question, yes)?;
+    for _ in 0..2 {
+        for node in &nodes {
+            restart(client, node).await?;
+        }
+        nodes = pending(&client.get("/status").await?);
+    }
+    if nodes.is_empty() {
+        return Ok(());
+    }
+    Err(ClientError::Refused(format!(
+        "still waiting for a restart: {}; `pg_replica status` says why",
+        nodes.join(", ")
+    )))
+}
+
+/// A parameter may have been changed just now, and the members need a moment to report that it
+/// waits for a restart. Reads the status until it has stayed the same for a while.
+async fn pending_when_settled(client: &ApiClient) -> Result<Vec<String>, ClientError> {
+    let mut nodes = pending(&client.get("/status").await?);
+    let mut since = OsClock.now();
+    while OsClock.now().since(since) < REPORTED_AFTER {
+        OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
+        let present = pending(&client.get("/status").await?);
+        if present != nodes {
+            (nodes, since) = (present, OsClock.now());
+        }
+    }
+    Ok(nodes)
+}
+
+/// The members on which changed parameters wait for a restart, the primary last.
+fn pending(status: &Status) -> Vec<String> {
+    let waits = |member: &&MemberStatus| !member.pending_restart.is_empty();
+    let mut members: Vec<&MemberStatus> = status.members.iter().filter(waits).collect();
+    members.sort_by_key(|member| member.is_primary);
+    members.into_iter().map(|member| member.node.clone()).collect()
+}
+
+/// Waits until the restarted PostgreSQL runs again, so that the next member can be restarted.
+async fn wait_until_running(client: &ApiClient, node: &str) -> Result<(), ClientError> {
+    let begun = OsClock.now();
+    let mut runs_since = None;
+    while OsClock.now().since(begun) < RESTART_LIMIT {
+        OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
+        let Ok(status) = client.get::<Status>("/status").await else { continue };
+        let runs = status.member(node).is_some_and(|member| {
+            matches!(member.state.as_str(), "running" | "streaming") && member.in_progress.is_none()
+        });
+        // The status can be a moment old, and show PostgreSQL before it was stopped.
+        match runs_since {
+            Some(since) if runs && OsClock.now().since(since) > SETTLED_AFTER => return Ok(()),
+            None if runs => runs_since = Some(OsClock.now()),
+            _ if !runs => runs_since = None,
+            _ => {}
+        }
+    }
+    Err(ClientError::Refused(format!(
+        "PostgreSQL on {node} is still not running {} s after the restart; `pg_replica explain \
+         {node}` says why",
+        RESTART_LIMIT.as_secs()
+    )))
+}

@@ -1,0 +1,128 @@
+//! `pg_replica status`: the members and their state.
+
+use std::io;
+use std::pin::pin;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::future::{Either, select};
+use pg_replica_host::OsClock;
+use pg_replica_node::api::{MemberStatus, Status};
+use pg_replica_node::env::Clock;
+use pg_replica_protocol::ids::Moment;
+use serde_json::Value;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::screen::{self, Chart, Picture, Sample, Terminal};
+
+use crate::client::{ApiArgs, ApiClient, ClientError};
+use crate::screen::{print_error, print_json, print_line};
+
+/// The arguments of `pg_replica status`.
+#[derive(Debug, Args)]
+pub(crate) struct StatusArgs {
+    /// Show it all the time, and update it every SECONDS seconds [default: 1].
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "1")]
+    pub watch: Option<u64>,
+    #[command(flatten)]
+    pub(super) api: ApiArgs,
+}
+
+pub(super) async fn run(args: &StatusArgs, client: &ApiClient) -> Result<(), ClientError> {
+    let Some(seconds) = args.watch else { return show(client).await };
+    if screen::is_usable() && !client.json() {
+        return watch(client, Duration::from_secs(seconds.max(1))).await;
+    }
+    loop {
+        // Nodes may be down for a while; that is often the reason for watching.
+        if let Err(error) = show(client).await {
+            print_error(&error.to_string());
+        }
+        let span = Duration::from_secs(seconds.max(1));
+        OsClock.sleep_until(OsClock.now() + span).await;
+    }
+}
+
+/// Shows the cluster in the whole terminal until somebody presses `q`, or a signal ends it.
+async fn watch(client: &ApiClient, interval: Duration) -> Result<(), ClientError> {
+    let failed = |why: io::Error| ClientError::Usage(format!("cannot use the terminal: {why}"));
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    let mut terminal = Terminal::open().map_err(failed)?;
+    let shown = pin!(show_in(&mut terminal, client, interval));
+    match select(shown, pin!(terminate.recv())).await {
+        Either::Left((ended, _)) => ended.map_err(failed),
+        Either::Right(_) => Ok(()),
+    }
+}
+
+async fn show_in(
+    terminal: &mut Terminal,
+    client: &ApiClient,
+    interval: Duration,
+) -> io::Result<()> {
+    let mut chart = Chart::default();
+    let mut written: Option<(u64, Moment)> = None;
+    loop {
+        let (status, events) = match select(pin!(look(client)), pin!(terminal.quit())).await {
+            Either::Left((looked, _)) => looked,
+            Either::Right(_) => return Ok(()),
+        };
+        let (status, message) = match status {
+            Ok(status) => {
+                let notes = screen::status_notes(&status).join("\n");
+                (Some(status), notes)
+            }
+            Err(why) => (None, why.to_string()),
+        };
+        let now = OsClock.now();
+        if let Some(end) = status.as_ref().and_then(end_of_wal) {
+            let sample = written.map_or(0, |(before, at)| {
+                let ms = u64::try_from(now.since(at).as_millis()).unwrap_or(u64::MAX).max(1);
+                end.saturating_sub(before) * 1_000 / ms / 1_024
+            });
+            let writes = status.iter().flat_map(|status| &status.members);
+            let is_down = !writes.clone().any(|it| it.is_primary && it.accepts_clients);
+            chart.push(Sample { value: sample, is_down, outage: None });
+            written = Some((end, now));
+        }
+        let picture = Picture {
+            status: status.as_ref(),
+            unit: "kB of WAL per second",
+            chart: &chart,
+            events: &events,
+            message: &message,
+            keys: &[('q', "quit".into())],
+            hint: "",
+        };
+        terminal.draw(&picture)?;
+        if terminal.key(interval).await == Some('q') {
+            return Ok(());
+        }
+    }
+}
+
+/// The status and the latest events.
+async fn look(client: &ApiClient) -> (Result<Status, ClientError>, Vec<String>) {
+    let status = client.get("/status").await;
+    let events = client.get::<Vec<Value>>("/events?limit=50").await.unwrap_or_default();
+    (status, events.iter().map(screen::event_line).collect())
+}
+
+/// Where the WAL of the primary ends, or of the member with the most WAL.
+fn end_of_wal(status: &Status) -> Option<u64> {
+    let lsn = |member: &MemberStatus| {
+        let (high, low) = member.flush_lsn.as_ref()?.split_once('/')?;
+        let part = |text| u64::from_str_radix(text, 16).ok();
+        Some((part(high)? << 32) | part(low)?)
+    };
+    status.members.iter().filter_map(lsn).max()
+}
+
+async fn show(client: &ApiClient) -> Result<(), ClientError> {
+    if client.json() {
+        print_json(&client.get::<Value>("/status").await?);
+    } else {
+        print_line(&screen::status_text(&client.get("/status").await?));
+    }
+    Ok(())
+}

@@ -1,0 +1,101 @@
+//! `pg_replica switchover`: makes a standby the primary, without losing data.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::Args;
+use futures_util::future::{Either, select};
+use pg_replica_host::OsClock;
+use pg_replica_node::api::Status;
+use pg_replica_node::env::Clock;
+use serde_json::Map;
+
+use super::confirm;
+use crate::client::{ApiArgs, ApiClient, ClientError};
+use crate::screen::print_error;
+
+/// How often the progress is shown.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The arguments of `pg_replica switchover`.
+#[derive(Debug, Args)]
+pub(crate) struct SwitchoverArgs {
+    /// Standby that becomes the primary, such as n2 [default: the one with the most WAL].
+    #[arg(long, value_name = "NODE")]
+    pub to: Option<String>,
+    /// Switch over at this time, such as "2026-12-24 03:00+01:00". Replaces an earlier schedule.
+    #[arg(long, value_name = "TIME")]
+    pub at: Option<String>,
+    /// Cancel the scheduled switchover.
+    #[arg(long, conflicts_with_all = ["to", "at", "interrupt_backups"])]
+    pub cancel: bool,
+    /// Switch over even if that ends a base backup, which then has to begin again.
+    #[arg(long)]
+    pub interrupt_backups: bool,
+    /// Skip the confirmation prompt.
+    #[arg(long, short)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub(super) api: ApiArgs,
+}
+
+pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(), ClientError> {
+    if args.cancel {
+        let response = client.send_order(Method::DELETE, "/switchover", Map::new()).await?;
+        client.print_outcome(&response);
+        return Ok(());
+    }
+    let status: Status = client.get("/status").await?;
+    let Some(primary) = &status.primary else {
+        return Err(ClientError::Refused(format!(
+            "cluster {} has no primary, so a switchover is not possible; `pg_replica status` says \
+             why, and `pg_replica failover` makes a member the primary",
+            status.cluster
+        )));
+    };
+    let to = args.to.as_deref().unwrap_or("the standby with the most WAL");
+    let when = args.at.as_ref().map(|at| format!(" at {at}")).unwrap_or_default();
+    let question = format!(
+        "Switch over cluster {} from {primary} to {to}{when}? Clients are disconnected for a \
+         moment.",
+        status.cluster
+    );
+    confirm(&question, args.yes)?;
+    let mut body = Map::new();
+    // The order is refused if another member has become the primary since the question.
+    body.insert("leader".into(), primary.clone().into());
+    if let Some(to) = &args.to {
+        body.insert("candidate".into(), to.clone().into());
+    }
+    if let Some(at) = &args.at {
+        body.insert("scheduled_at".into(), at.clone().into());
+    }
+    if args.interrupt_backups {
+        body.insert("interrupt_backups".into(), true.into());
+    }
+    let order = client.send_order(Method::POST, "/switchover", body);
+    let response = match select(pin!(order), pin!(show_progress(client))).await {
+        Either::Left((response, _)) => response?,
+        Either::Right((never, _)) => match never {},
+    };
+    client.print_outcome(&response);
+    Ok(())
+}
+
+/// Shows what the members do while the order is in progress, for example a long checkpoint.
+async fn show_progress(client: &ApiClient) -> Infallible {
+    let mut shown = Vec::new();
+    loop {
+        OsClock.sleep_until(OsClock.now() + PROGRESS_INTERVAL).await;
+        let Ok(status) = client.get::<Status>("/status").await else { continue };
+        let members = status.members.into_iter();
+        let lines = members.filter_map(|m| Some(format!("{}: {}", m.node, m.in_progress?)));
+        let lines: Vec<String> = lines.collect();
+        for line in lines.iter().filter(|line| !shown.contains(*line)) {
+            print_error(line);
+        }
+        shown = lines;
+    }
+}

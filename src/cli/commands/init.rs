@@ -1,0 +1,174 @@
+//! `pg_replica init`: writes a configuration file with explanations, or everything that the members
+//! of a new cluster need.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use pg_replica_node::certificate_authority::{CertificatePlan, provide};
+use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::ids::NodeId;
+
+use crate::config::{Overrides, TemplateInput, read, template};
+use crate::error::CliError;
+use crate::screen::print;
+
+use super::certs::LOCAL_HOSTS;
+
+/// The arguments of `pg_replica init`.
+#[derive(Args)]
+pub(super) struct Init {
+    /// Name of the cluster.
+    #[arg(long, default_value = "main")]
+    cluster: String,
+    /// Number of this member: 2 for the member n2.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=999_999))]
+    node: u64,
+    /// Hosts of the initial members, in the order of their numbers. For a member that joins later,
+    /// only its own host. Without this option, the file describes three members on this host.
+    #[arg(long, value_delimiter = ',', value_name = "HOST,HOST,HOST")]
+    hosts: Vec<String>,
+    /// Networks from which clients may connect, such as 10.0.0.0/24. They need TLS and a password.
+    #[arg(long, value_delimiter = ',', value_name = "NETWORK,...", requires = "hosts")]
+    clients: Vec<String>,
+    /// Whether commits wait for standbys: quorum-sync or async.
+    #[arg(long, value_parser = read_mode)]
+    mode: Option<Mode>,
+    /// File to write. An existing file is never overwritten.
+    #[arg(long, value_name = "FILE", default_value = "pg_replica.toml")]
+    output: PathBuf,
+    /// Instead of one file, write a directory with the configuration files and certificates of all
+    /// members.
+    #[arg(long, value_name = "DIR", requires = "hosts", conflicts_with_all = ["node", "output"])]
+    dir: Option<PathBuf>,
+}
+
+fn read_mode(text: &str) -> Result<Mode, String> {
+    [Mode::Async, Mode::QuorumSync]
+        .into_iter()
+        .find(|mode| mode.to_string() == text)
+        .ok_or_else(|| "expected quorum-sync or async".to_owned())
+}
+
+impl Init {
+    pub(super) fn run(self) -> Result<(), CliError> {
+        if let Some(folder) = &self.dir {
+            return self.create_cluster(folder);
+        }
+        self.check_hosts()?;
+        let text = template(&self.outline(self.node));
+        let output = self.output.display().to_string();
+        // Write the file only if the arguments lead to a valid configuration.
+        let config = read(&output, &text, &Overrides::default())
+            .map_err(|bad| CliError::usage(format!("{output} was not written: {}", bad.what)))?;
+        write_new(&self.output, &text).map_err(|error| {
+            if error.kind() == ErrorKind::AlreadyExists {
+                return CliError::usage(format!(
+                    "{output} exists already and was not changed; choose another file with --output"
+                ));
+            }
+            CliError::failed(format!("cannot write {output}: {error}"))
+        })?;
+        let nodes: Vec<String> = config.members.keys().map(|node| node.0.to_string()).collect();
+        print(&format!(
+            "{output} was written. Next steps:\n\
+             1. Create the certificates and the password that it names:\n    \
+             pg_replica certs --cluster {} --nodes {} --out DIR\n\
+             2. Check it:\n    \
+             pg_replica check --config {output}\n",
+            config.cluster,
+            nodes.join(",")
+        ));
+        Ok(())
+    }
+
+    fn outline(&self, node: u64) -> TemplateInput {
+        let Self { cluster, hosts, clients, mode, .. } = self;
+        let (cluster, hosts, clients) = (cluster.clone(), hosts.clone(), clients.clone());
+        TemplateInput { cluster, node, hosts, clients, mode: *mode }
+    }
+
+    /// Writes a folder for each member, with the files for `/etc/pg_replica`, and the folder `tls`
+    /// with everything that the certificate authority has.
+    fn create_cluster(&self, folder: &Path) -> Result<(), CliError> {
+        let shown = folder.display();
+        if folder.exists() {
+            return Err(CliError::usage(format!(
+                "{shown} exists already and was not changed; choose another directory with --dir"
+            )));
+        }
+        let nodes: Vec<u64> = (1..=self.hosts.len() as u64).collect();
+        let texts: Vec<String> = nodes.iter().map(|node| template(&self.outline(*node))).collect();
+        for text in &texts {
+            read("pg_replica.toml", text, &Overrides::default())
+                .map_err(|bad| CliError::usage(format!("nothing was written: {}", bad.what)))?;
+        }
+        let local = LOCAL_HOSTS.iter().map(|host| (None, (*host).to_owned()));
+        let own = self.hosts.iter().zip(&nodes);
+        let own = own.map(|(host, node)| (Some(NodeId(*node)), host.clone()));
+        let tls = folder.join("tls");
+        let certificates = CertificatePlan {
+            cluster: self.cluster.clone(),
+            nodes: nodes.iter().copied().map(NodeId).collect(),
+            hosts: local.chain(own).collect(),
+            folder: tls.clone(),
+            secret: None,
+        };
+        provide(&certificates).map_err(|why| CliError::failed(why.to_string()))?;
+        for (node, text) in nodes.iter().zip(&texts) {
+            let member = folder.join(format!("n{node}"));
+            write_member(&member, &tls, *node, text).map_err(|why| {
+                CliError::failed(format!("cannot write {}: {why}", member.display()))
+            })?;
+        }
+        let copies = self.hosts.iter().zip(&nodes).map(|(host, node)| {
+            format!("    scp -pr {shown}/n{node}/* root@{host}:/etc/pg_replica/\n")
+        });
+        print(&format!(
+            "{shown} was written. Next steps:\n\
+             1. Copy the configuration and the certificates to the hosts:\n{}\
+             2. Start the node on each host:\n    systemctl enable --now pg_replica\n\
+             3. Keep {shown}/tls in a safe place: you need it to add a member.\n",
+            copies.collect::<String>()
+        ));
+        Ok(())
+    }
+
+    /// Other members connect to the host that this file names for this member, so it must be there.
+    fn check_hosts(&self) -> Result<(), CliError> {
+        let Self { node, hosts, .. } = self;
+        let named = hosts.len() as u64;
+        if named <= 1 || *node <= named {
+            return Ok(());
+        }
+        Err(CliError::usage(format!(
+            "--hosts has {named} hosts, but none for member {node}; if the member joins later, \
+             name only its own host: --node {node} --hosts 10.0.0.9"
+        )))
+    }
+}
+
+/// Writes a new file, or nothing if that fails.
+fn write_new(file: &Path, text: &str) -> io::Result<()> {
+    let mut new = OpenOptions::new().write(true).create_new(true).open(file)?;
+    let written = new.write_all(text.as_bytes()).and_then(|()| new.sync_all());
+    if written.is_err() {
+        let _ = fs::remove_file(file);
+    }
+    written
+}
+
+/// The files of one member.
+fn write_member(folder: &Path, tls: &Path, node: u64, text: &str) -> io::Result<()> {
+    let own = folder.join("tls");
+    fs::create_dir_all(&own)?;
+    write_new(&folder.join("pg_replica.toml"), text)?;
+    let pairs = [format!("n{node}"), format!("n{node}-postgres")];
+    let pairs = pairs.iter().flat_map(|name| [format!("{name}.crt"), format!("{name}.key")]);
+    for file in pairs.chain(["ca.crt".to_owned(), "secret".to_owned()]) {
+        // The copy has the same mode.
+        fs::copy(tls.join(&file), own.join(&file))?;
+    }
+    Ok(())
+}

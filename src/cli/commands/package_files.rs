@@ -1,0 +1,37 @@
+//! `pg_replica package-files`: writes the man pages and the shell completions, for those who build
+//! packages.
+
+use std::fs::create_dir_all;
+use std::io;
+use std::path::PathBuf;
+
+use clap::{Args, CommandFactory};
+use clap_complete::{Shell, generate_to};
+
+use super::Cli;
+use crate::error::CliError;
+
+/// The arguments of `pg_replica package-files`.
+#[derive(Args)]
+pub(super) struct PackageFiles {
+    /// Directory to write the files to.
+    folder: PathBuf,
+}
+
+impl PackageFiles {
+    pub(super) fn run(self) -> Result<(), CliError> {
+        let folder = self.folder.display().to_string();
+        self.write().map_err(|why| CliError::failed(format!("cannot write to {folder}: {why}")))
+    }
+
+    fn write(self) -> io::Result<()> {
+        let (manual, completions) = (self.folder.join("man1"), self.folder.join("completions"));
+        create_dir_all(&manual)?;
+        create_dir_all(&completions)?;
+        clap_mangen::generate_to(Cli::command(), manual)?;
+        for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
+            generate_to(shell, &mut Cli::command(), "pg_replica", &completions)?;
+        }
+        Ok(())
+    }
+}

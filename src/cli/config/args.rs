@@ -1,0 +1,32 @@
+//! The arguments of every subcommand that reads the configuration of this host's node.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::{ConfigError, LoadedConfig, Overrides, load};
+
+/// The environment variable that names the configuration file.
+pub(crate) const FILE_VARIABLE: &str = "PG_REPLICA_CONFIG";
+
+/// The configuration file, and keys that override it.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ConfigArgs {
+    /// Configuration file [default: the one that PG_REPLICA_CONFIG names, or else
+    /// ./pg_replica.toml, or else /etc/pg_replica/pg_replica.toml].
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Override a key of the file, as in `--set postgres.data_dir=/data`. Can be repeated.
+    #[arg(long, value_name = "KEY=VALUE")]
+    pub(crate) set: Vec<String>,
+}
+
+impl ConfigArgs {
+    /// Reads and checks the configuration, including environment variables and `--set`.
+    pub(crate) fn load(&self) -> Result<LoadedConfig, ConfigError> {
+        let overrides = Overrides::new(std::env::vars_os(), &self.set)?;
+        let variable = || std::env::var_os(FILE_VARIABLE).map(PathBuf::from);
+        let file = self.config.clone().or_else(variable);
+        load(file.as_deref(), &overrides)
+    }
+}

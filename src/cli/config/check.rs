@@ -1,0 +1,415 @@
+//! Checks that compare several values with each other.
+//!
+//! Every error names the key that has to be changed. Nothing here reads the disk.
+
+use std::collections::BTreeMap;
+use std::path::{Component, Path, PathBuf};
+
+use pg_replica_protocol::control::{MemberKind, is_own_parameter};
+use pg_replica_protocol::ids::NodeId;
+
+use super::address::Address;
+use super::entries::Entries;
+use super::error::ConfigError;
+use super::{Config, MemberConfig};
+
+/// The first words of lines in `pg_hba.conf`.
+const HBA_STARTS: &[&str] =
+    &["local", "host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc", "#"];
+
+/// The longest path of a Unix socket on Linux.
+const SOCKET_PATH_MAX: usize = 107;
+
+type Checked = Result<(), ConfigError>;
+
+/// Whether the list of members fits this node: it has the node itself and, if the node joins an
+/// existing cluster, nobody else.
+pub(super) fn own_member(
+    entries: &Entries,
+    node: NodeId,
+    join: bool,
+    members: &BTreeMap<NodeId, MemberConfig>,
+) -> Checked {
+    let number = node.0;
+    if join {
+        if let Some(other) = members.keys().find(|member| **member != node) {
+            return Err(entries.error(
+                &format!("members.{}", other.0),
+                format!(
+                    "a node with `join = true` gets the list of members from the cluster; remove \
+                     `[members.{}]` and keep only `[members.{number}]`, or remove `join`",
+                    other.0
+                ),
+            ));
+        }
+        if members.is_empty() {
+            return Err(entries.error(
+                "join",
+                format!(
+                    "the addresses of this node are missing; add `[members.{number}]` with `peers` \
+                     and `postgres`"
+                ),
+            ));
+        }
+        return Ok(());
+    }
+    if members.is_empty() {
+        return Err(entries.error(
+            "members",
+            "there are no members; add the initial members of the cluster as `[members.1]` and \
+             so on, each with `peers` and `postgres`, or set `join = true` to join an existing \
+             cluster",
+        ));
+    }
+    if !members.contains_key(&node) {
+        let numbers: Vec<String> = members.keys().map(|node| node.0.to_string()).collect();
+        return Err(entries.error(
+            "node",
+            format!(
+                "node {number} is not in the list of members, which has {}; correct the number, or \
+                 set `join = true` to join an existing cluster",
+                numbers.join(", ")
+            ),
+        ));
+    }
+    Ok(())
+}
+
+/// Every other check of this module.
+pub(super) fn all(config: &Config) -> Checked {
+    voters(config)?;
+    adoption(config)?;
+    addresses(config)?;
+    cleartext(config)?;
+    directories(config, &|path: &Path| path.to_owned())?;
+    socket(config)?;
+    timings(config)?;
+    hba(config)?;
+    initdb_options(config)?;
+    superuser(config)?;
+    parameters(config)
+}
+
+fn voters(config: &Config) -> Checked {
+    if config.join {
+        return Ok(());
+    }
+    let count = config.members.len();
+    if count.is_multiple_of(2) {
+        return Err(config.error(
+            "members",
+            format!(
+                "there are {count} members, which tolerate no more failures than {}; make their \
+                 number odd: add one, for example a witness (`kind = \"witness\"`), or remove one",
+                count - 1
+            ),
+        ));
+    }
+    let is_candidate =
+        |member: &MemberConfig| member.kind == MemberKind::Data && !member.no_failover;
+    if !config.members.values().any(is_candidate) {
+        return Err(config.error(
+            "members",
+            "no member may become primary; at least one needs `kind = \"data\"` and no \
+             `no_failover`",
+        ));
+    }
+    Ok(())
+}
+
+fn adoption(config: &Config) -> Checked {
+    if config.adopt.is_some() && config.join {
+        return Err(config.error(
+            "adopt",
+            "`adopt` is for the initial members of a new cluster, and this node has `join = \
+             true`; remove one of the two lines",
+        ));
+    }
+    Ok(())
+}
+
+fn addresses(config: &Config) -> Checked {
+    let mut users: BTreeMap<&Address, String> = BTreeMap::new();
+    for (node, member) in &config.members {
+        let peers = Some(("peers", &member.peers));
+        let postgres = member.postgres.as_ref().map(|address| ("postgres", address));
+        for (key, address) in peers.into_iter().chain(postgres) {
+            let name = format!("members.{}.{key}", node.0);
+            if address.is_unspecified() {
+                return Err(config.error(
+                    &name,
+                    format!(
+                        "other members cannot connect to `{address}`; write the address of this \
+                         host here, and `{address}` as `listen` in `[peers]`"
+                    ),
+                ));
+            }
+            if let Some(first) = users.insert(address, name.clone()) {
+                return Err(config.error(
+                    &name,
+                    format!("`{address}` is already used by `{first}`; choose another port"),
+                ));
+            }
+        }
+    }
+    let [own_peers, own_postgres] =
+        ["peers", "postgres"].map(|key| format!("members.{}.{key}", config.node.0));
+    let postgres = config.me().postgres.as_ref();
+    let (peers_listen, api_listen) = (&config.peers_listen, &config.api.listen);
+    let pairs = [
+        ("api.listen", api_listen, "peers.listen", Some(peers_listen)),
+        ("api.listen", api_listen, &own_postgres, postgres),
+        ("peers.listen", peers_listen, &own_postgres, postgres),
+    ];
+    for (key, listen, other_key, other) in pairs {
+        let Some(other) = other else { continue };
+        let is_same_host = other.host() == listen.host() || listen.is_unspecified();
+        if is_same_host && other.port() == listen.port() {
+            let name = if config.entries.has(key) { key } else { &own_peers };
+            return Err(config.error(
+                name,
+                format!(
+                    "`{key}` and `{other_key}` use the same port, {}; set `{key}` to another port",
+                    listen.port()
+                ),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Without certificates, everybody who reaches the port could act as a member.
+fn cleartext(config: &Config) -> Checked {
+    if config.tls.is_some() || config.allow_cleartext {
+        return Ok(());
+    }
+    for (key, listen) in
+        [("peers.listen", &config.peers_listen), ("api.listen", &config.api.listen)]
+    {
+        if listen.is_loopback() {
+            continue;
+        }
+        let own_peers = format!("members.{}.peers", config.node.0);
+        let name = if config.entries.has(key) { key } else { &own_peers };
+        return Err(config.error(
+            name,
+            format!(
+                "`{key}` is {listen}, but without certificates a node accepts connections only \
+                 from its own host; create certificates with `pg_replica certs` and set them in \
+                 `[tls]`, or set `allow_cleartext = true` there if you trust everybody in this \
+                 network"
+            ),
+        ));
+    }
+    Ok(())
+}
+
+/// Refuses files inside the data directory, because a new base backup replaces the whole directory.
+/// `resolve` follows symbolic links.
+pub(super) fn directories(config: &Config, resolve: &dyn Fn(&Path) -> PathBuf) -> Checked {
+    let Some(postgres) = &config.postgres else { return Ok(()) };
+    let data_dir = without_dots(&resolve(&postgres.data_dir));
+    let tls = config.tls.as_ref();
+    let paths = [
+        ("state_dir", Some(&config.state_dir)),
+        ("tls.ca", tls.map(|tls| &tls.ca)),
+        ("tls.cert", tls.map(|tls| &tls.cert)),
+        ("tls.key", tls.map(|tls| &tls.key)),
+        ("api.token_file", config.api.token_file.as_ref()),
+        ("postgres.secret_file", Some(&postgres.secret_file)),
+    ];
+    for (key, path) in paths {
+        let is_inside = |path: &&PathBuf| without_dots(&resolve(path)).starts_with(&data_dir);
+        let Some(path) = path.filter(is_inside) else { continue };
+        return Err(config.error(
+            key,
+            format!(
+                "`{}` is inside the data directory `{}`, which a new base backup replaces; choose \
+                 a path outside of it",
+                path.display(),
+                postgres.data_dir.display()
+            ),
+        ));
+    }
+    Ok(())
+}
+
+/// The path without doubled slashes and without `.`.
+fn without_dots(path: &Path) -> PathBuf {
+    path.components().filter(|part| !matches!(part, Component::CurDir)).collect()
+}
+
+fn socket(config: &Config) -> Checked {
+    let guard = config.guard_socket();
+    let postgres = config.postgres.as_ref().map(|postgres| {
+        config.home_dir().join(format!("socket/.s.PGSQL.{}", postgres.address.port()))
+    });
+    let lengths = postgres.iter().chain([&guard]).map(|socket| socket.as_os_str().len());
+    let longest = lengths.max().unwrap_or_default();
+    if longest <= SOCKET_PATH_MAX {
+        return Ok(());
+    }
+    Err(config.error(
+        "state_dir",
+        format!(
+            "a socket in this directory would have a path of {longest} bytes, and Linux allows \
+             {SOCKET_PATH_MAX}; choose a shorter `state_dir`"
+        ),
+    ))
+}
+
+fn timings(config: &Config) -> Checked {
+    let timing = &config.settings.timing;
+    timing.check().map_err(|why| {
+        // The text names the durations; the error belongs to the first one that was set.
+        let mut names = why.split(' ').map(|word| format!("settings.{word}"));
+        let set = names.find(|name| config.entries.has(name));
+        config.error(set.as_deref().unwrap_or("settings"), why)
+    })?;
+    let pace = &config.raft;
+    if pace.election_min_ms < pace.heartbeat_ms * 2 {
+        return Err(config.error(
+            "raft.election_min_ms",
+            format!(
+                "election_min_ms is {} and heartbeat_ms is {}: election_min_ms must be at least \
+                 two heartbeats, or one lost message starts a Raft election",
+                pace.election_min_ms, pace.heartbeat_ms
+            ),
+        ));
+    }
+    if pace.election_max_ms < pace.election_min_ms + pace.heartbeat_ms / 2 {
+        return Err(config.error(
+            "raft.election_max_ms",
+            format!(
+                "election_max_ms is {} and election_min_ms is {}: election_max_ms must be at least \
+                 half a heartbeat ({} ms) longer, or several members start an election at the \
+                 same time",
+                pace.election_max_ms,
+                pace.election_min_ms,
+                pace.heartbeat_ms / 2
+            ),
+        ));
+    }
+    Ok(())
+}
+
+fn hba(config: &Config) -> Checked {
+    for line in config.postgres.iter().flat_map(|postgres| &postgres.hba) {
+        let start = line.split_whitespace().next().unwrap_or_default();
+        if !HBA_STARTS.contains(&start) && !start.starts_with('#') {
+            return Err(config.error(
+                "postgres.hba",
+                format!(
+                    "a line of pg_hba.conf cannot begin with `{start}`; write for example \
+                     `hostssl all all 10.0.0.0/8 scram-sha-256`"
+                ),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Options that would put the database somewhere else, or lock the node out.
+fn initdb_options(config: &Config) -> Checked {
+    const ALLOWED: [&str; 12] = [
+        "--locale",
+        "--lc-",
+        "--icu-",
+        "--builtin-locale",
+        "--encoding",
+        "--wal-segsize",
+        "--data-checksums",
+        "--no-data-checksums",
+        "--text-search-config",
+        "--allow-group-access",
+        "--set",
+        "--no-locale",
+    ];
+    let options = config.postgres.iter().flat_map(|postgres| &postgres.initdb_options);
+    for option in options {
+        if !ALLOWED.iter().any(|allowed| option.starts_with(allowed)) {
+            return Err(config.error(
+                "postgres.initdb_options",
+                format!(
+                    "`{option}` is not allowed; write each option as one text that begins with one \
+                     of {}",
+                    ALLOWED.join(", ")
+                ),
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn superuser(config: &Config) -> Checked {
+    let name = config.postgres.as_ref().map_or("", |postgres| &postgres.superuser);
+    if !name.starts_with("pg_") {
+        return Ok(());
+    }
+    Err(config.error(
+        "postgres.superuser",
+        format!("`{name}` begins with `pg_`, which PostgreSQL reserves; choose another name"),
+    ))
+}
+
+fn parameters(config: &Config) -> Checked {
+    let postgres = config.postgres.as_ref();
+    if postgres.and_then(|p| p.parameters.get("wal_level")).is_some_and(|w| w == "minimal") {
+        return Err(config.error(
+            "postgres.parameters.wal_level",
+            "standbys cannot replicate with `minimal`; write `replica` or `logical`",
+        ));
+    }
+    let mut names = config.postgres.iter().flat_map(|postgres| postgres.parameters.keys());
+    let Some(name) = names.find(|name| is_own_parameter(name)) else {
+        return Ok(());
+    };
+    let remedy = match name.as_str() {
+        "listen_addresses" => "set `listen` in `[postgres]` instead",
+        "port" => "set the port in the `postgres` address of this member instead",
+        "data_directory" => "set `data_dir` in `[postgres]` instead",
+        "synchronous_standby_names" => "set `mode` in `[settings]` instead",
+        "synchronous_commit" => {
+            "set `mode` in `[settings]` instead, or set the parameter for a single role"
+        }
+        "hba_file" => "set `hba` in `[postgres]` instead",
+        _ => "remove the line",
+    };
+    Err(config.error(
+        &format!("postgres.parameters.{name}"),
+        format!("the node sets `{name}` itself, because the cluster relies on it; {remedy}"),
+    ))
+}
+
+impl Config {
+    /// What is valid but probably not intended, one sentence each.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let listens = [&self.peers_listen, &self.api.listen];
+        if let Some(open) = listens.into_iter().find(|listen| !listen.is_loopback())
+            && self.tls.is_none()
+        {
+            warnings.push(format!(
+                "allow_cleartext: {open} accepts unencrypted connections; everybody in this \
+                 network can read all data and act as a member"
+            ));
+        }
+        if self.peers_listen.is_loopback() && !self.me().peers.is_loopback() {
+            warnings.push(format!(
+                "other members connect to {}, but this node listens only at {}",
+                self.me().peers,
+                self.peers_listen
+            ));
+        }
+        if self.me().kind == MemberKind::Witness && !self.entries.names_in("postgres").is_empty() {
+            warnings.push("this member is a witness, so [postgres] is ignored".into());
+        }
+        if self.members.len() == 1 && !self.join {
+            warnings.push(
+                "a cluster of one member tolerates no failure; three members tolerate one".into(),
+            );
+        }
+        warnings
+    }
+}

@@ -1,0 +1,82 @@
+//! The parts of the configuration that the runtime, the network, the disk and the guard need.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use pg_replica_host::guard::GuardPlan;
+use pg_replica_node::net::Identity;
+use pg_replica_node::runtime::{InitialMember, NodeConfig, SNAPSHOT_EVERY};
+use pg_replica_protocol::control::Settings;
+use pg_replica_protocol::rules::Rules;
+
+use super::Config;
+
+impl Config {
+    /// The configuration of the runtime. The list of first members is empty if this node joins an
+    /// existing cluster.
+    #[must_use]
+    pub fn node_config(&self) -> NodeConfig {
+        let initial_members = self.members.iter().filter(|_| !self.join).map(|(node, member)| {
+            let initial_members = InitialMember {
+                kind: member.kind,
+                address: member.peers.to_string(),
+                postgres: member.postgres.as_ref().map(ToString::to_string).unwrap_or_default(),
+                priority: member.priority,
+                no_failover: member.no_failover,
+            };
+            (*node, initial_members)
+        });
+        NodeConfig {
+            node: self.node,
+            cluster: self.cluster.clone(),
+            initial_members: initial_members.collect(),
+            settings: Settings { parameters: self.parameters(), ..self.settings.clone() },
+            adopts: self.adopt,
+            raft_heartbeat_ms: self.raft.heartbeat_ms,
+            raft_election_ms: (self.raft.election_min_ms, self.raft.election_max_ms),
+            raft_snapshot_every: SNAPSHOT_EVERY,
+            rules: Rules::ALL_KEPT,
+        }
+    }
+
+    /// The PostgreSQL parameters for the first start of the cluster.
+    fn parameters(&self) -> BTreeMap<String, String> {
+        self.postgres.as_ref().map(|postgres| postgres.parameters.clone()).unwrap_or_default()
+    }
+
+    /// How this member identifies itself to the others.
+    #[must_use]
+    pub fn identity(&self) -> Identity {
+        Identity { node: self.node, cluster: self.cluster.clone() }
+    }
+
+    /// The directory of the Raft store.
+    #[must_use]
+    pub fn store_dir(&self) -> PathBuf {
+        self.state_dir.join("raft")
+    }
+
+    /// The directory for PostgreSQL's sockets and server log, and for WAL that was moved aside.
+    #[must_use]
+    pub fn home_dir(&self) -> PathBuf {
+        self.state_dir.join("home")
+    }
+
+    /// The socket at which the guard listens.
+    #[must_use]
+    pub fn guard_socket(&self) -> PathBuf {
+        self.state_dir.join("guard.sock")
+    }
+
+    /// The configuration of the guard. A witness has no guard, because it has no PostgreSQL.
+    #[must_use]
+    pub fn guard_plan(&self) -> Option<GuardPlan> {
+        let postgres = self.postgres.as_ref()?;
+        Some(GuardPlan {
+            socket: self.guard_socket(),
+            data: postgres.data_dir.clone(),
+            watchdog: self.watchdog.clone(),
+            with_node: false,
+        })
+    }
+}

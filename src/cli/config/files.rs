@@ -1,0 +1,511 @@
+//! Reads the configuration file, and the certificates and secrets that it names.
+//!
+//! This is the only file of `config` that reads the disk. An error names the line of the
+//! configuration in which the file is set.
+
+use std::fmt;
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use pg_replica_host::postgres::{Account, Installation, PostgresInstance, ServerTls};
+use pg_replica_node::certificate_authority::read_secret;
+use pg_replica_node::net::{Certificates, SERVER_SUFFIX, TlsError, check_certificate};
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+
+use super::entries::Overrides;
+use super::error::{ConfigError, ConfigSource};
+use super::{Config, check, read};
+
+/// The files that are tried if the user names none.
+pub const FILES: [&str; 2] = ["./pg_replica.toml", "/etc/pg_replica/pg_replica.toml"];
+
+/// The longest file that is read, so that a wrong path does not fill the memory.
+const FILE_MAX: u64 = 1 << 20;
+/// The shortest token. A shorter one could be guessed.
+const TOKEN_MIN: usize = 16;
+
+/// A valid configuration, with the contents of the files that it names.
+pub struct LoadedConfig {
+    /// The configuration file.
+    pub file: PathBuf,
+    /// The configuration.
+    pub config: Config,
+    /// The certificates; `None` if none are configured.
+    pub certificates: Option<Certificates>,
+    /// The token of the HTTP interface; `None` if none is configured.
+    pub token: Option<Secret>,
+    /// The password for replication between the members' servers; `None` for a witness.
+    pub secret: Option<Secret>,
+}
+
+/// A token or password. It is never printed.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret(String);
+
+impl Secret {
+    /// Whether `guess` is the secret. The time that this takes reveals at most the length.
+    #[must_use]
+    pub fn is(&self, guess: &str) -> bool {
+        let pairs = self.0.bytes().zip(guess.bytes());
+        self.0.len() == guess.len() && pairs.fold(0, |wrong, (a, b)| wrong | (a ^ b)) == 0
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(…)")
+    }
+}
+
+impl LoadedConfig {
+    /// The configuration for `src/host/postgres`; `None` for a witness. This searches for PostgreSQL's
+    /// programs and for the user that runs them.
+    pub fn postgres_instance(&self) -> Result<Option<PostgresInstance>, ConfigError> {
+        let (Some(postgres), Some(secret)) = (&self.config.postgres, &self.secret) else {
+            return Ok(None);
+        };
+        let config = &self.config;
+        let found = Installation::find(postgres.bin_dir.as_deref(), Some(&postgres.data_dir));
+        let installation =
+            found.map_err(|error| config.error("postgres.bin_dir", error.to_string()))?;
+        let account = rustix::process::geteuid().is_root().then(|| {
+            Account::named(&postgres.user).ok_or_else(|| {
+                config.error(
+                    "postgres.user",
+                    format!(
+                        "PostgreSQL cannot run as root, and the user `{}` does not exist; create \
+                         this user, or name another one",
+                        postgres.user
+                    ),
+                )
+            })
+        });
+        let keep_moved_aside = postgres.keep_moved_aside_days;
+        let keep_moved_aside = keep_moved_aside.map(|days| Duration::from_hours(24 * days));
+        Ok(Some(PostgresInstance {
+            node: config.node,
+            cluster: config.cluster.clone(),
+            installation,
+            data: postgres.data_dir.clone(),
+            home: config.home_dir(),
+            listen: postgres.listen.clone(),
+            port: postgres.address.port(),
+            public_socket_folder: postgres.socket_dir.clone(),
+            account: account.transpose()?,
+            secret: secret.0.clone(),
+            tls: self.server_tls()?,
+            superuser: postgres.superuser.clone(),
+            keep_moved_aside,
+            initdb_options: postgres.initdb_options.clone(),
+            hba: postgres.hba.clone(),
+            parameters: postgres.parameters.clone(),
+        }))
+    }
+
+    fn server_tls(&self) -> Result<Option<ServerTls>, ConfigError> {
+        let Some(files) = &self.config.tls else { return Ok(None) };
+        let [cert, key] = [&files.cert, &files.key].map(|file| of_server(file));
+        let (cert, key) = if cert.exists() && key.exists() {
+            (cert, key)
+        } else {
+            tracing::warn!(
+                "PostgreSQL uses the certificate of this member, so everybody who can read \
+                 PostgreSQL's files can change the cluster. Run `pg_replica certs` again where \
+                 ca.key is, copy the new certificate and key to {} and {}, and restart the node",
+                cert.display(),
+                key.display()
+            );
+            (files.cert.clone(), files.key.clone())
+        };
+        ServerTls::new(&files.ca, &cert, &key)
+            .map(Some)
+            .map_err(|error| self.config.error("tls.cert", error.to_string()))
+    }
+}
+
+/// The file for the PostgreSQL server that belongs to this one of the member: `n1-postgres.crt`.
+fn of_server(file: &Path) -> PathBuf {
+    let [stem, extension] = [file.file_stem(), file.extension()]
+        .map(|part| part.unwrap_or_default().to_string_lossy().into_owned());
+    file.with_file_name(format!("{stem}{SERVER_SUFFIX}.{extension}"))
+}
+
+/// Reads the configuration in `file`, or in the first of [`FILES`] that exists.
+pub fn load(file: Option<&Path>, overrides: &Overrides) -> Result<LoadedConfig, ConfigError> {
+    let file = match file {
+        Some(file) => file.to_owned(),
+        None => default_file()?,
+    };
+    let name = file.display().to_string();
+    let text = text_of(&file, FILE_MAX).map_err(|why| {
+        ConfigError::at(
+            ConfigSource::File(name.clone()),
+            format!("{why}; `pg_replica init` writes a new one"),
+        )
+    })?;
+    let config = read(&name, &text, overrides)?;
+    check::directories(&config, &resolved)?;
+    check_programs(&config)?;
+    check_mount_point(&config)?;
+    if let Some(device) = config.watchdog.as_ref().filter(|device| !device.exists()) {
+        return Err(config.error(
+            "guard.watchdog",
+            format!(
+                "`{}` does not exist; load a watchdog driver (`modprobe softdog` needs no special \
+                 hardware), or remove the line",
+                device.display()
+            ),
+        ));
+    }
+    let certificates = certificates(&config)?;
+    let (token, secret) = (token(&config)?, secret(&config)?);
+    Ok(LoadedConfig { file, config, certificates, token, secret })
+}
+
+fn default_file() -> Result<PathBuf, ConfigError> {
+    let found = FILES.iter().map(PathBuf::from).find(|file| file.exists());
+    found.ok_or_else(|| {
+        ConfigError::at(
+            ConfigSource::CommandLine,
+            format!(
+                "there is no configuration file {} or {}; create one with `pg_replica init`, or \
+                 name one with `--config FILE`",
+                FILES[0], FILES[1]
+            ),
+        )
+    })
+}
+
+fn text_of(file: &Path, bytes_max: u64) -> Result<String, String> {
+    let opened =
+        File::open(file).map_err(|error| format!("the file cannot be opened ({error})"))?;
+    let mut bytes = Vec::new();
+    let read = opened.take(bytes_max + 1).read_to_end(&mut bytes);
+    read.map_err(|error| format!("the file cannot be read ({error})"))?;
+    if bytes.len() as u64 > bytes_max {
+        return Err(format!("the file is longer than {bytes_max} bytes; name the right file"));
+    }
+    String::from_utf8(bytes).map_err(|error| {
+        let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
+        format!("line {line} is not UTF-8")
+    })
+}
+
+/// The path with its symbolic links resolved, as far as it exists.
+fn resolved(path: &Path) -> PathBuf {
+    for ancestor in path.ancestors() {
+        let Ok(target) = fs::canonicalize(ancestor) else { continue };
+        return match path.strip_prefix(ancestor) {
+            Ok(rest) if rest.as_os_str().is_empty() => target,
+            Ok(rest) => target.join(rest),
+            Err(_) => path.to_owned(),
+        };
+    }
+    path.to_owned()
+}
+
+fn check_programs(config: &Config) -> Result<(), ConfigError> {
+    let bin_dir = config.postgres.as_ref().and_then(|postgres| postgres.bin_dir.as_ref());
+    let Some(bin_dir) = bin_dir else { return Ok(()) };
+    Installation::find(Some(bin_dir), None).map(|_| ()).map_err(|error| {
+        config.error(
+            "postgres.bin_dir",
+            format!(
+                "{error}; correct the path, or remove the line to let the node search for \
+                 PostgreSQL"
+            ),
+        )
+    })
+}
+
+/// A new base backup is written beside the data directory and then renamed to it, which is
+/// impossible if the data directory is a mount point.
+fn check_mount_point(config: &Config) -> Result<(), ConfigError> {
+    let Some(postgres) = &config.postgres else { return Ok(()) };
+    if !is_mount_point(&postgres.data_dir) {
+        return Ok(());
+    }
+    Err(config.error(
+        "postgres.data_dir",
+        format!(
+            "{} is a mount point, and a new base backup could not replace it; choose a directory \
+             inside it",
+            postgres.data_dir.display()
+        ),
+    ))
+}
+
+fn is_mount_point(path: &Path) -> bool {
+    let status = statx(CWD, path, AtFlags::empty(), StatxFlags::BASIC_STATS);
+    status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+fn certificates(config: &Config) -> Result<Option<Certificates>, ConfigError> {
+    let Some(files) = &config.tls else { return Ok(None) };
+    let refusal = |error: TlsError| {
+        let named = |path: &Path| path.display().to_string();
+        let key = match &error {
+            TlsError::File { file, .. } if *file == named(&files.ca) => "tls.ca",
+            TlsError::File { file, .. } if *file == named(&files.key) => "tls.key",
+            TlsError::File { .. } | TlsError::Mismatch(_) => "tls.cert",
+        };
+        config.error(
+            key,
+            format!(
+                "{error}; `pg_replica certs --cluster {} --nodes {}` creates certificates",
+                config.cluster, config.node.0
+            ),
+        )
+    };
+    let certificates = Certificates::read(&files.ca, &files.cert, &files.key).map_err(refusal)?;
+    check_certificate(&files.ca, &files.cert, config.node, &config.cluster).map_err(refusal)?;
+    check_permissions(&files.key).map_err(|why| config.error("tls.key", why))?;
+    Ok(Some(certificates))
+}
+
+fn token(config: &Config) -> Result<Option<Secret>, ConfigError> {
+    let Some(file) = &config.api.token_file else { return Ok(None) };
+    let text = text_of(file, FILE_MAX).map_err(|why| {
+        config.error(
+            "api.token_file",
+            format!(
+                "{}: {why}; create a token with `openssl rand -hex 32 > FILE && chmod 600 FILE`",
+                file.display()
+            ),
+        )
+    })?;
+    let token = text.trim();
+    if token.len() < TOKEN_MIN || token.contains(|letter: char| !letter.is_ascii_graphic()) {
+        return Err(config.error(
+            "api.token_file",
+            format!(
+                "{} does not contain a valid token, which is one line of {TOKEN_MIN} or more \
+                 letters and digits; create one with `openssl rand -hex 32`",
+                file.display()
+            ),
+        ));
+    }
+    check_permissions(file).map_err(|why| config.error("api.token_file", why))?;
+    Ok(Some(Secret(token.to_owned())))
+}
+
+fn secret(config: &Config) -> Result<Option<Secret>, ConfigError> {
+    let Some(postgres) = &config.postgres else { return Ok(None) };
+    let file = &postgres.secret_file;
+    let secret = read_secret(file).map_err(|error| {
+        config.error(
+            "postgres.secret_file",
+            format!(
+                "{}: {error}; create the password with `pg_replica certs` or `openssl rand -hex \
+                 32`, and copy the file to every member",
+                file.display()
+            ),
+        )
+    })?;
+    check_permissions(file).map_err(|why| config.error("postgres.secret_file", why))?;
+    Ok(Some(Secret(secret)))
+}
+
+/// Refuses a file with a secret that every user of the host can read or write.
+fn check_permissions(file: &Path) -> Result<(), String> {
+    let mode = fs::metadata(file).map(|found| found.permissions().mode()).unwrap_or_default();
+    if mode & 0o007 == 0 {
+        return Ok(());
+    }
+    Err(format!("every user of this host can access {}; run `chmod 600 {0}`", file.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use pg_replica_node::certificate_authority::{CertificatePlan, provide};
+    use pg_replica_protocol::ids::NodeId;
+
+    use super::*;
+
+    struct Folder(PathBuf);
+
+    impl Folder {
+        fn new(name: &str) -> Self {
+            let folder = std::env::temp_dir().join(format!("config-{name}-{}", std::process::id()));
+            let _ = fs::remove_dir_all(&folder);
+            fs::create_dir_all(folder.join("data")).unwrap();
+            let folder = Self(folder);
+            folder.write("secret", "0123456789abcdef\n", 0o600);
+            folder
+        }
+
+        fn path(&self, name: &str) -> PathBuf {
+            self.0.join(name)
+        }
+
+        fn write(&self, name: &str, text: impl AsRef<[u8]>, mode: u32) {
+            fs::write(self.path(name), text).unwrap();
+            fs::set_permissions(self.path(name), fs::Permissions::from_mode(mode)).unwrap();
+        }
+
+        /// Loads a configuration of member 1 that ends with these lines. `@` stands for the folder.
+        fn load(&self, lines: &str) -> Result<LoadedConfig, ConfigError> {
+            let text = format!(
+                "cluster = \"main\"\nnode = 1\nstate_dir = \"@/state\"\n\
+                 members.1 = {{ peers = \"127.0.0.1:1\", postgres = \"127.0.0.1:2\" }}\n\
+                 postgres.data_dir = \"@/data\"\npostgres.secret_file = \"@/secret\"\n{lines}\n"
+            );
+            self.write("node.toml", text.replace('@', &self.0.display().to_string()), 0o644);
+            load(Some(&self.path("node.toml")), &Overrides::default())
+        }
+
+        #[track_caller]
+        fn assert_refused(&self, lines: &str, line: usize, parts: &[&str]) {
+            let Err(bad) = self.load(lines) else { panic!("the configuration is accepted") };
+            let error = bad.to_string();
+            assert!(error.contains(&format!("node.toml:{line}:")), "not in line {line}: {error}");
+            for part in parts {
+                assert!(error.contains(part), "no `{part}` in: {error}");
+            }
+        }
+    }
+
+    impl Drop for Folder {
+        fn drop(&mut self) {
+            let _ = fs::remove_dir_all(&self.0);
+        }
+    }
+
+    const TLS: &str = "tls = { ca = \"@/t/ca.crt\", cert = \"@/t/n1.crt\", key = \"@/t/n1.key\" }";
+
+    fn certificates_for(folder: &Folder, cluster: &str) {
+        let wanted = CertificatePlan {
+            cluster: cluster.into(),
+            nodes: vec![NodeId(1), NodeId(2)],
+            hosts: Vec::new(),
+            folder: folder.path("t"),
+            secret: None,
+        };
+        provide(&wanted).unwrap();
+    }
+
+    #[test]
+    fn a_missing_or_unreadable_configuration_file_is_refused() {
+        let folder = Folder::new("absent");
+        let error = |name: &str| {
+            let loaded = load(Some(&folder.path(name)), &Overrides::default());
+            loaded.err().expect("the file is accepted").to_string()
+        };
+        assert!(error("none.toml").contains("cannot be opened"), "{}", error("none.toml"));
+        assert!(error("none.toml").contains("`pg_replica init`"));
+        assert!(error("data").contains("cannot be read"), "{}", error("data"));
+        folder.write("latin.toml", b"a = 1\nb = \"\xfc\"\n", 0o644);
+        assert!(error("latin.toml").contains("line 2 is not UTF-8"));
+        folder.write("long.toml", vec![b'#'; 2 << 20], 0o644);
+        assert!(error("long.toml").contains("longer than 1048576 bytes"));
+    }
+
+    #[test]
+    fn the_certificate_of_another_member_is_refused() {
+        let folder = Folder::new("tls");
+        folder.assert_refused(TLS, 7, &["n1.crt", "`pg_replica certs --cluster main --nodes 1`"]);
+        certificates_for(&folder, "main");
+        assert!(folder.load(TLS).unwrap().certificates.is_some());
+        let other = TLS.replace("n1", "n2");
+        folder.assert_refused(&other, 7, &["n2.crt", "n1.main.pg-replica"]);
+        folder.assert_refused(&TLS.replace("n1.key", "n2.key"), 7, &["`pg_replica certs"]);
+        folder.assert_refused(&TLS.replace("ca.crt", "ca.key"), 7, &["ca.key"]);
+    }
+
+    #[test]
+    fn a_certificate_of_another_authority_is_refused() {
+        let folder = Folder::new("foreign");
+        certificates_for(&folder, "main");
+        fs::rename(folder.path("t"), folder.path("old")).unwrap();
+        certificates_for(&folder, "main");
+        fs::copy(folder.path("old/ca.crt"), folder.path("t/ca.crt")).unwrap();
+        folder.assert_refused(TLS, 7, &["n1.crt"]);
+    }
+
+    #[test]
+    fn a_secret_file_that_every_user_can_read_is_refused() {
+        let folder = Folder::new("secrets");
+        certificates_for(&folder, "main");
+        let key = folder.path("t/n1.key");
+        fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
+        folder.assert_refused(TLS, 7, &["every user of this host", "chmod 600"]);
+        let line = "api.token_file = \"@/token\"";
+        folder.assert_refused(line, 7, &["token", "cannot be opened", "openssl rand"]);
+        folder.write("token", "0123456789abcdef\n", 0o644);
+        folder.assert_refused(line, 7, &["every user of this host"]);
+        folder.write("token", "short\n", 0o600);
+        folder.assert_refused(line, 7, &["does not contain a valid token"]);
+        folder.write("token", "0123456789abcdef\n", 0o640);
+        let token = folder.load(line).unwrap().token.unwrap();
+        assert!(token.is("0123456789abcdef") && !token.is("0123456789abcdeF") && !token.is(""));
+        assert!(!format!("{token:?}").contains("0123"));
+    }
+
+    #[test]
+    fn the_plan_for_postgresql_has_the_values_of_the_file() {
+        let folder = Folder::new("plan");
+        let loaded = folder.load("postgres.parameters.work_mem = \"8MB\"").unwrap();
+        assert!(loaded.secret.as_ref().unwrap().is("0123456789abcdef"));
+        // The test also runs on hosts without PostgreSQL.
+        match loaded.postgres_instance() {
+            Ok(plan) => {
+                let plan = plan.unwrap();
+                assert_eq!((plan.port, plan.listen.as_str()), (2, "127.0.0.1"));
+                assert_eq!(plan.home, folder.path("state/home"));
+                assert_eq!(plan.parameters["work_mem"], "8MB");
+            }
+            Err(bad) => assert!(bad.to_string().contains("node.toml: "), "{bad}"),
+        }
+    }
+
+    #[test]
+    fn a_missing_or_unprotected_password_file_is_refused() {
+        let folder = Folder::new("password");
+        folder.write("secret", "0123456789abcdef\n", 0o604);
+        folder.assert_refused("", 6, &["every user of this host"]);
+        folder.write("secret", "geheim\n", 0o600);
+        folder.assert_refused("", 6, &["`pg_replica certs`"]);
+        fs::remove_file(folder.path("secret")).unwrap();
+        folder.assert_refused("", 6, &["No such file", "copy the file to every member"]);
+    }
+
+    #[test]
+    fn missing_programs_and_watchdog_devices_are_reported() {
+        let folder = Folder::new("missing");
+        folder.assert_refused(
+            "postgres.bin_dir = \"@/bin\"",
+            7,
+            &["remove the line to let the node search"],
+        );
+        folder.assert_refused(
+            "guard.watchdog = \"@/dog\"",
+            7,
+            &["does not exist", "modprobe softdog"],
+        );
+    }
+
+    #[test]
+    fn a_data_directory_that_is_a_mount_point_is_refused() {
+        assert!(is_mount_point(Path::new("/proc")));
+        let folder = Folder::new("mounted");
+        assert!(!is_mount_point(&folder.path("data")) && !is_mount_point(Path::new("/nowhere")));
+        fs::remove_dir(folder.path("data")).unwrap();
+        symlink("/proc", folder.path("data")).unwrap();
+        folder.assert_refused("", 5, &["is a mount point"]);
+    }
+
+    #[test]
+    fn a_symbolic_link_to_the_data_directory_is_followed() {
+        let folder = Folder::new("links");
+        symlink(folder.path("data"), folder.path("state")).unwrap();
+        folder.assert_refused("", 3, &["is inside the data directory"]);
+        fs::remove_file(folder.path("state")).unwrap();
+        assert!(folder.load("").is_ok());
+    }
+}

@@ -1,0 +1,192 @@
+//! Builds a [`Config`] from the values that were set and the defaults.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use pg_replica_protocol::control::{MemberKind, Mode, Settings, Timing};
+use pg_replica_protocol::ids::{NodeId, SystemId};
+
+use super::address::Address;
+use super::entries::{Entries, Overrides};
+use super::error::ConfigError;
+use super::{
+    API_PORT, ApiConfig, Config, HooksConfig, LogConfig, LogFormat, LogLevel, MemberConfig,
+    PostgresConfig, RaftPace, TlsFiles, check,
+};
+
+/// Reads the text of `file`, applies the overrides and checks the result. It reads no other file.
+pub fn read(file: &str, text: &str, overrides: &Overrides) -> Result<Config, ConfigError> {
+    let entries = Entries::read(file, text, overrides)?;
+    let cluster = entries.required_text("cluster")?;
+    let node = NodeId(entries.number("node").ok_or_else(|| entries.missing("node"))?);
+    let state_dir = PathBuf::from(entries.required_text("state_dir")?);
+    let members = members(&entries)?;
+    let join = entries.flag("join");
+    check::own_member(&entries, node, join, &members)?;
+    let me = members.get(&node).ok_or_else(|| entries.missing("members.1.peers"))?;
+    let config = Config {
+        peers_listen: address(&entries, "peers.listen").unwrap_or_else(|| me.peers.clone()),
+        api: ApiConfig {
+            listen: address(&entries, "api.listen").unwrap_or_else(|| me.peers.at_port(API_PORT)),
+            token_file: entries.text("api.token_file").map(PathBuf::from),
+        },
+        tls: tls(&entries)?,
+        allow_cleartext: entries.flag("tls.allow_cleartext"),
+        postgres: postgres(&entries, me)?,
+        adopt: adopt(&entries)?,
+        settings: settings(&entries)?,
+        raft: RaftPace {
+            heartbeat_ms: entries.number("raft.heartbeat_ms").unwrap_or_default(),
+            election_min_ms: entries.number("raft.election_min_ms").unwrap_or_default(),
+            election_max_ms: entries.number("raft.election_max_ms").unwrap_or_default(),
+        },
+        hooks: HooksConfig {
+            on_role_change: entries.lines("hooks.on_role_change"),
+            time_limit_ms: entries.number("hooks.time_limit_ms").unwrap_or_default(),
+        },
+        watchdog: entries.text("guard.watchdog").map(PathBuf::from),
+        log: log(&entries),
+        cluster,
+        node,
+        state_dir,
+        join,
+        members,
+        entries,
+    };
+    check::all(&config)?;
+    Ok(config)
+}
+
+fn address(entries: &Entries, name: &str) -> Option<Address> {
+    entries.text(name).and_then(|text| text.parse().ok())
+}
+
+fn members(entries: &Entries) -> Result<BTreeMap<NodeId, MemberConfig>, ConfigError> {
+    let numbers: BTreeSet<u64> = entries
+        .names_in("members")
+        .iter()
+        .filter_map(|name| name.split('.').next()?.parse().ok())
+        .collect();
+    let member = |number| Ok((NodeId(number), member(entries, &format!("members.{number}"))?));
+    numbers.into_iter().map(member).collect()
+}
+
+fn member(entries: &Entries, section: &str) -> Result<MemberConfig, ConfigError> {
+    let named = |key: &str| format!("{section}.{key}");
+    let kind = match entries.text(&named("kind")).as_deref() {
+        Some("witness") => MemberKind::Witness,
+        Some(_) | None => MemberKind::Data,
+    };
+    let peers = address(entries, &named("peers"));
+    let postgres = address(entries, &named("postgres"));
+    match (kind, &postgres) {
+        (MemberKind::Data, None) => return Err(entries.missing(&named("postgres"))),
+        (MemberKind::Witness, Some(_)) => {
+            return Err(entries.error(
+                &named("postgres"),
+                "a witness has no PostgreSQL; remove this line, or set `kind = \"data\"` for this \
+                 member",
+            ));
+        }
+        (MemberKind::Data, Some(_)) | (MemberKind::Witness, None) => {}
+    }
+    Ok(MemberConfig {
+        kind,
+        peers: peers.ok_or_else(|| entries.missing(&named("peers")))?,
+        postgres,
+        priority: number_u32(entries, &named("priority")),
+        no_failover: entries.flag(&named("no_failover")),
+    })
+}
+
+fn number_u32(entries: &Entries, name: &str) -> u32 {
+    entries.number(name).and_then(|number| u32::try_from(number).ok()).unwrap_or_default()
+}
+
+fn tls(entries: &Entries) -> Result<Option<TlsFiles>, ConfigError> {
+    let names = ["tls.ca", "tls.cert", "tls.key"];
+    if !names.iter().any(|name| entries.has(name)) {
+        return Ok(None);
+    }
+    let need = |name: &str| entries.required_text(name).map(PathBuf::from);
+    Ok(Some(TlsFiles { ca: need(names[0])?, cert: need(names[1])?, key: need(names[2])? }))
+}
+
+fn postgres(entries: &Entries, me: &MemberConfig) -> Result<Option<PostgresConfig>, ConfigError> {
+    let Some(address) = me.postgres.clone() else { return Ok(None) };
+    let parameters = entries.names_in("postgres.parameters").into_iter().filter_map(|name| {
+        let value = entries.text(&format!("postgres.parameters.{name}"))?;
+        Some((name, value))
+    });
+    Ok(Some(PostgresConfig {
+        data_dir: PathBuf::from(entries.required_text("postgres.data_dir")?),
+        bin_dir: entries.text("postgres.bin_dir").map(PathBuf::from),
+        user: entries.required_text("postgres.user")?,
+        superuser: entries.required_text("postgres.superuser")?,
+        secret_file: PathBuf::from(entries.required_text("postgres.secret_file")?),
+        listen: entries.text("postgres.listen").unwrap_or_else(|| listen(&address)),
+        socket_dir: entries.text("postgres.socket_dir").map(PathBuf::from),
+        address,
+        keep_moved_aside_days: entries.number("postgres.keep_moved_aside_days"),
+        initdb_options: entries.lines("postgres.initdb_options"),
+        hba: entries.lines("postgres.hba"),
+        parameters: parameters.collect(),
+    }))
+}
+
+/// A client on this host finds PostgreSQL at `localhost`, too.
+fn listen(address: &Address) -> String {
+    let host = address.host();
+    if address.is_loopback() { host.to_owned() } else { format!("{host}, localhost") }
+}
+
+/// The value is text, because a system identifier can be larger than an integer in TOML.
+fn adopt(entries: &Entries) -> Result<Option<SystemId>, ConfigError> {
+    let Some(text) = entries.text("adopt") else { return Ok(None) };
+    let number = text.parse().ok().filter(|number| *number > 0);
+    number.map(|number| Some(SystemId(number))).ok_or_else(|| {
+        let why = format!(
+            "`{text}` is not a system identifier; `pg_replica adopt` prints that of the database"
+        );
+        entries.error("adopt", why)
+    })
+}
+
+fn settings(entries: &Entries) -> Result<Settings, ConfigError> {
+    // The names of the durations come from `Timing`, so that a test notices a duration that is
+    // missing in the table of keys.
+    let mut timing = serde_json::to_value(Timing::default()).unwrap_or_default();
+    for (field, value) in timing.as_object_mut().into_iter().flatten() {
+        if let Some(number) = entries.number(&format!("settings.{field}")) {
+            *value = number.into();
+        }
+    }
+    let timing: Timing = serde_json::from_value(timing)
+        .map_err(|error| entries.error("settings", format!("{error}; correct the value")))?;
+    let mode = match entries.text("settings.mode").as_deref() {
+        Some("quorum-sync") => Mode::QuorumSync,
+        Some(_) | None => Mode::Async,
+    };
+    Ok(Settings {
+        mode,
+        longest_lease_ms: timing.lease_ms,
+        timing,
+        max_lag_bytes: entries.number("settings.max_lag_bytes").unwrap_or_default(),
+        ..Settings::default()
+    })
+}
+
+fn log(entries: &Entries) -> LogConfig {
+    let format = match entries.text("log.format").as_deref() {
+        Some("json") => LogFormat::Json,
+        Some(_) | None => LogFormat::Text,
+    };
+    let level = match entries.text("log.level").as_deref() {
+        Some("error") => LogLevel::Error,
+        Some("warn") => LogLevel::Warn,
+        Some("debug") => LogLevel::Debug,
+        Some("trace") => LogLevel::Trace,
+        Some(_) | None => LogLevel::Info,
+    };
+    LogConfig { format, level }
+}

@@ -1,0 +1,232 @@
+//! What can be broken from the keyboard, and the sentence that says what came of it.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use pg_replica_host::guard::{command_line, kill_postgres, server_processes};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::Instant;
+
+use super::nodes::DemoCluster;
+use super::writer::{OUTAGE_MIN, WriteResults};
+
+/// Clients have to write for so long after an outage before it counts as over.
+const CALM: Duration = Duration::from_secs(2);
+/// If writes have not stopped within this time, the fault did not interrupt the clients.
+const NOTICED_WITHIN: Duration = Duration::from_secs(4);
+
+/// What a key does to the primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    KillPostgres,
+    KillMachine,
+    Freeze,
+    CutOff,
+    FillDisk,
+    SwitchOver,
+}
+
+impl Fault {
+    pub(super) const ALL: [Self; 6] = [
+        Self::KillPostgres,
+        Self::KillMachine,
+        Self::Freeze,
+        Self::CutOff,
+        Self::FillDisk,
+        Self::SwitchOver,
+    ];
+
+    pub(super) fn key(self) -> char {
+        match self {
+            Self::KillPostgres => 'k',
+            Self::KillMachine => 'm',
+            Self::Freeze => 'f',
+            Self::CutOff => 'c',
+            Self::FillDisk => 'd',
+            Self::SwitchOver => 's',
+        }
+    }
+
+    /// What the key does, for the last line of the screen.
+    pub(super) fn what(self) -> &'static str {
+        match self {
+            Self::KillPostgres => "kill the primary's PostgreSQL",
+            Self::KillMachine => "kill all its processes",
+            Self::Freeze => "freeze the primary",
+            Self::CutOff => "cut the primary's network",
+            Self::FillDisk => "fill the primary's disk",
+            Self::SwitchOver => "switch over",
+        }
+    }
+
+    fn happened(self, node: &str) -> String {
+        match self {
+            Self::KillPostgres => format!("You killed PostgreSQL on the primary {node}."),
+            Self::KillMachine => {
+                format!("You killed PostgreSQL, the node and its guard on the primary {node}.")
+            }
+            Self::Freeze => format!("You froze all processes of the primary {node}."),
+            Self::CutOff => format!("You cut the primary {node} off from the network."),
+            Self::FillDisk => format!("You filled the disk of the primary {node}."),
+            Self::SwitchOver => format!("You ordered a switchover from {node}."),
+        }
+    }
+
+    /// Whether it lasts until it is undone.
+    fn lasts(self) -> bool {
+        matches!(self, Self::Freeze | Self::CutOff | Self::FillDisk)
+    }
+
+    async fn begin(self, cluster: &DemoCluster, member: usize) -> Result<(), String> {
+        match self {
+            Self::KillPostgres => {
+                kill_postgres(&cluster.folder_of(member).join("state/data"));
+                Ok(())
+            }
+            Self::KillMachine => signal(&cluster.folder_of(member), Signal::KILL),
+            Self::Freeze => signal(&cluster.folder_of(member), Signal::STOP),
+            Self::CutOff => cluster.lab()?.set_link(member, false),
+            Self::FillDisk => cluster.lab()?.set_disk_full(member, true),
+            Self::SwitchOver => cluster.switch_over().await,
+        }
+    }
+
+    fn undo(self, cluster: &DemoCluster, member: usize) -> Result<(), String> {
+        match self {
+            Self::Freeze => signal(&cluster.folder_of(member), Signal::CONT),
+            Self::CutOff => cluster.lab()?.set_link(member, true),
+            Self::FillDisk => cluster.lab()?.set_disk_full(member, false),
+            Self::KillPostgres | Self::KillMachine | Self::SwitchOver => Ok(()),
+        }
+    }
+}
+
+/// A fault that was caused from the keyboard.
+#[derive(Debug)]
+pub(super) struct Experiment {
+    fault: Fault,
+    node: String,
+    member: usize,
+    began: Instant,
+    outages_before: usize,
+    undone: bool,
+    /// The result, once there is one.
+    outcome: Option<String>,
+}
+
+impl Experiment {
+    /// Breaks something on the primary. An error says why that is not possible.
+    pub(super) async fn begin(
+        fault: Fault,
+        cluster: &DemoCluster,
+        primary: Option<&str>,
+        results: &WriteResults,
+    ) -> Result<Self, String> {
+        let writes = results.acknowledged > 0 && results.since_last < OUTAGE_MIN;
+        let node = primary.filter(|_| writes).ok_or("Wait until the clients can write.")?;
+        let member = node.trim_start_matches('n').parse().map_err(|_| "unknown member")?;
+        let began = Instant::now();
+        let refused = |why| format!("Cannot {}: {why}.", fault.what());
+        fault.begin(cluster, member).await.map_err(refused)?;
+        Ok(Self {
+            fault,
+            node: node.to_owned(),
+            member,
+            began,
+            outages_before: results.outages.len(),
+            undone: !fault.lasts(),
+            outcome: None,
+        })
+    }
+
+    /// Whether the fault lasts until `undo`.
+    pub(super) fn can_be_undone(&self) -> bool {
+        !self.undone
+    }
+
+    pub(super) fn undo(&mut self, cluster: &DemoCluster) -> Result<(), String> {
+        self.fault.undo(cluster, self.member)?;
+        self.undone = true;
+        Ok(())
+    }
+
+    /// Whether it is time to count the rows: clients write again, or never stopped. `seen`: when
+    /// the nodes were asked for the primary.
+    pub(super) fn is_over(&self, results: &WriteResults, seen: Option<Instant>) -> bool {
+        let is_outdated = seen.is_none_or(|seen| seen.elapsed() >= CALM);
+        let waits = results.since_last >= OUTAGE_MIN || is_outdated;
+        let had_outage = results.outages.len() > self.outages_before;
+        let calm = results.since_outage.is_none_or(|since| since >= CALM);
+        let enough = if had_outage { calm } else { self.began.elapsed() >= NOTICED_WITHIN };
+        self.outcome.is_none() && !waits && enough
+    }
+
+    /// Sets the result. `lost`: the acknowledged rows that are gone.
+    pub(super) fn conclude(
+        &mut self,
+        results: &WriteResults,
+        primary: Option<&str>,
+        lost: Result<u64, String>,
+    ) {
+        let outages = results.outages.get(self.outages_before..).unwrap_or_default();
+        let total: Duration = outages.iter().sum();
+        let time = if outages.is_empty() {
+            "Clients could write all the time.".to_owned()
+        } else {
+            format!("Nobody could write for {:.1} s.", total.as_secs_f64())
+        };
+        let who = match primary {
+            Some(primary) if primary == self.node => format!("{primary} is still the primary"),
+            Some(primary) => format!("{primary} is the new primary"),
+            None => "there is no primary now".into(),
+        };
+        let rows = match lost {
+            Ok(0) => "and no acknowledged row was lost.".to_owned(),
+            Ok(lost) => format!("and {lost} acknowledged rows were lost."),
+            Err(why) => format!("and the rows could not be counted: {why}."),
+        };
+        self.outcome = Some(format!("{time} {who}, {rows}"));
+    }
+
+    /// What happened, in words.
+    pub(super) fn text(&self, results: &WriteResults, primary: Option<&str>) -> String {
+        let outcome = match &self.outcome {
+            Some(outcome) => outcome.clone(),
+            None if results.since_last >= OUTAGE_MIN => {
+                format!(
+                    "Nobody has been able to write for {:.1} s.",
+                    results.since_last.as_secs_f64()
+                )
+            }
+            None => "Waiting for the result…".to_owned(),
+        };
+        let outcome = match (self.undone, self.fault) {
+            (true, _) => outcome,
+            (false, Fault::FillDisk) if primary == Some(&self.node) => format!(
+                "{outcome} pg_replica does not fail over when a disk is full: standbys hold the \
+                 same data, so their disks are usually almost full, too. Press u to free the space."
+            ),
+            (false, _) => format!("{outcome} Press u to undo it."),
+        };
+        format!("{} {outcome}", self.fault.happened(&self.node))
+    }
+}
+
+/// Sends a signal to the node, the guard and PostgreSQL of the member with this folder.
+pub(super) fn signal(folder: &Path, signal: Signal) -> Result<(), String> {
+    let path = format!("{}/", folder.display());
+    let entries = fs::read_dir("/proc").map_err(|why| why.to_string())?.flatten();
+    let pids = entries.filter_map(|entry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        String::from_utf8_lossy(&command_line(pid)).contains(&path).then_some(pid)
+    });
+    let servers = server_processes(&folder.join("state/data")).unwrap_or_default();
+    let processes: std::collections::BTreeSet<i32> =
+        pids.chain(servers).map(Pid::as_raw_nonzero).map(i32::from).collect();
+    for process in processes.into_iter().filter_map(Pid::from_raw) {
+        // A process may have ended by now.
+        let _ = kill_process(process, signal);
+    }
+    Ok(())
+}

@@ -1,0 +1,140 @@
+//! What the demo prints without a terminal: the members, the results of the writers, and commands
+//! to try.
+
+use pg_replica_host::postgres::Installation;
+use pg_replica_node::api::Status;
+use serde_json::json;
+
+use crate::screen::{print, status_text};
+
+use super::nodes::DemoCluster;
+use super::writer::WriteResults;
+
+/// How many outages are listed.
+const OUTAGES_SHOWN: usize = 6;
+
+/// Outside of a terminal the text is printed again only if one of these changes: the elected
+/// primary, the epoch, the number of outages, and how many members run as primary.
+type PrintedState = (Option<String>, u64, Option<usize>, usize);
+
+#[derive(Clone)]
+pub(super) struct Lines {
+    json: bool,
+    postgres: String,
+    last_printed: Option<PrintedState>,
+}
+
+impl Lines {
+    pub(super) fn new(installation: &Installation, json: bool) -> Self {
+        Self { json, postgres: installation.to_string(), last_printed: None }
+    }
+
+    /// Prints the state of the cluster if something has changed.
+    pub(super) fn print_changes(
+        &mut self,
+        cluster: &DemoCluster,
+        status: Option<&Status>,
+        results: Option<&WriteResults>,
+    ) {
+        let Some(status) = status else { return };
+        let outages = results.map(|results| results.outages.len());
+        let primaries = status.members.iter().filter(|member| member.is_primary).count();
+        let state = Some((status.primary.clone(), status.epoch, outages, primaries));
+        if state == self.last_printed {
+            return;
+        }
+        let had_writers =
+            self.last_printed.as_ref().is_some_and(|(_, _, outages, _)| outages.is_some());
+        self.last_printed = state;
+        let folder = cluster.folder().display();
+        let mut text = format!(
+            "Demo of pg_replica: three nodes with {} in {folder}\n\n{}",
+            self.postgres,
+            status_text(status)
+        );
+        if let Some(results) = results {
+            text += &format!("\n{}\n", summary(results));
+            if !had_writers {
+                text += &hints(cluster, status);
+            }
+        }
+        print(&(text + "\n"));
+    }
+
+    /// Prints the final result. Lost rows are an error.
+    pub(super) fn print_result(&self, results: &WriteResults) -> Result<(), String> {
+        let WriteResults { acknowledged, lost, outages, .. } = results;
+        if self.json {
+            let outages: Vec<u128> = outages.iter().map(|outage| outage.as_millis()).collect();
+            let result =
+                json!({ "acknowledged": acknowledged, "lost": lost, "outages_ms": outages });
+            print(&format!("{result}\n"));
+        } else {
+            print(&format!("\n{}\n", summary(results)));
+        }
+        match lost {
+            Some(0) | None => Ok(()),
+            Some(lost) => Err(format!("{lost} acknowledged rows are lost")),
+        }
+    }
+}
+
+fn summary(results: &WriteResults) -> String {
+    let WriteResults { acknowledged, rate, since_last, outages, lost, .. } = results;
+    let now = if since_last.as_millis() > 250 {
+        format!("no commit for {:.1} s", since_last.as_secs_f64())
+    } else {
+        format!("{rate} commits per second")
+    };
+    let lost = lost.map(|lost| format!(", {lost} lost")).unwrap_or_default();
+    let hidden = outages.len().saturating_sub(OUTAGES_SHOWN);
+    let shown: Vec<String> =
+        outages[hidden..].iter().map(|outage| format!("{:.2} s", outage.as_secs_f64())).collect();
+    let outages = match (shown.is_empty(), hidden) {
+        (true, _) => "none".to_owned(),
+        (false, 0) => shown.join(", "),
+        (false, hidden) => format!("{hidden} earlier ones, {}", shown.join(", ")),
+    };
+    format!("Writers: {now}; {acknowledged} rows acknowledged{lost}; outages: {outages}")
+}
+
+/// The connection string for the primary.
+pub(super) fn connection_string(cluster: &DemoCluster) -> String {
+    let user = cluster.user();
+    let servers = cluster.postgres_servers().into_iter();
+    let hosts: Vec<String> = servers.map(|(host, port)| format!("{host}:{port}")).collect();
+    format!(
+        "postgresql://{}:{}@{}/{}?target_session_attrs=read-write",
+        user.role,
+        user.password,
+        hosts.join(","),
+        user.role
+    )
+}
+
+/// Commands that can be copied to another terminal, in any directory.
+fn hints(cluster: &DemoCluster, status: &Status) -> String {
+    let url = connection_string(cluster);
+    let primary = status.primary.clone().unwrap_or_else(|| "n1".into());
+    let folder = cluster.folder().join(&primary);
+    let folder = folder.display();
+    let program = std::env::current_exe().map(|path| path.display().to_string());
+    let program = program.unwrap_or_else(|_| "pg_replica".into());
+    let api = cluster.api_addresses().join(",");
+    let token = cluster.token_file();
+    let token = token.display();
+    format!(
+        "\nTry this in another terminal:\n\n\
+         # Connect to the primary\n\
+         psql '{url}'\n\
+         # Kill PostgreSQL on the primary {primary}\n\
+         kill -9 $(head -1 {folder}/state/data/postmaster.pid)\n\
+         # Kill node, guard and PostgreSQL of {primary}; the demo restarts them after 5 s\n\
+         pkill -9 -f {folder}/\n\
+         # Make another member the primary\n\
+         {program} switchover --yes --api {api} --token-file {token}\n\
+         # Can n2 take over?\n\
+         {program} explain n2 --api {api}\n\n\
+         Ctrl-C stops the demo and deletes its directory.\n"
+    )
+}

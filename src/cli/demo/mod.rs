@@ -1,0 +1,265 @@
+//! The demo: a three-node cluster with PostgreSQL on this host, in a temporary directory.
+//!
+//! `nodes` starts the nodes as separate processes, like a service manager does; `lab` gives them
+//! networks and disks of their own, if this host allows it. `writer` runs clients that write all
+//! the time and measure every outage. In a terminal, `faults` breaks something when a key is
+//! pressed, and says what came of it; elsewhere, `lines` prints what changes. When the demo ends,
+//! for any reason, its nodes end as well.
+#![allow(clippy::disallowed_methods, reason = "the demo uses real time and tasks")]
+
+mod database;
+mod faults;
+mod lab;
+mod lines;
+mod nodes;
+mod observer;
+mod writer;
+
+pub use database::create_demo_database;
+
+use std::time::Duration;
+
+use pg_replica_host::postgres::NODE_ROLE;
+use pg_replica_node::api::Status;
+use pg_replica_protocol::control::Mode;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep};
+
+use crate::screen::{self, Chart, Picture, Sample, Terminal};
+
+use faults::{Experiment, Fault};
+use lines::Lines;
+use nodes::DemoCluster;
+use observer::{Observer, Seen};
+use writer::{WriteResults, Writers};
+
+/// How often the screen changes. One column of the chart is one interval.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// How long the cluster may take to elect its first primary.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The options of the demo.
+#[derive(Clone, Copy, Debug)]
+pub struct DemoOptions {
+    /// Whether commits wait for a standby.
+    pub mode: Mode,
+    /// How many clients write.
+    pub writers: u32,
+    /// How long they write. `None`: until a signal arrives.
+    pub duration: Option<Duration>,
+    /// Whether to print the result as JSON.
+    pub json: bool,
+}
+
+/// Runs the demo.
+pub async fn run(options: DemoOptions) -> Result<(), String> {
+    let failed = |error: std::io::Error| format!("cannot handle signals: {error}");
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    let mut hang_up = signal(SignalKind::hangup()).map_err(failed)?;
+    let in_terminal = screen::is_usable() && !options.json && options.writers > 0;
+    let mut cluster = DemoCluster::start(options.mode, in_terminal)?;
+    let lines = Lines::new(cluster.installation(), options.json);
+    let mut demo = Demo::new(&cluster, options);
+    let ended = tokio::select! {
+        ended = demo.run(&mut cluster, lines.clone(), in_terminal) => ended,
+        _ = interrupt.recv() => Ok(()),
+        _ = terminate.recv() => Ok(()),
+        _ = hang_up.recv() => Ok(()),
+    };
+    let ended = match (ended, &demo.writers) {
+        (Ok(()), Some(writers)) if options.duration.is_some() => {
+            lines.print_result(&writers.stop_and_count().await?)
+        }
+        (ended, _) => ended,
+    };
+    cluster.shut_down().await;
+    ended
+}
+
+/// The clients of the demo, and what they saw.
+struct Demo {
+    options: DemoOptions,
+    began: Instant,
+    observer: Observer,
+    writers: Option<Writers>,
+    chart: Chart,
+    outages_drawn: usize,
+    experiment: Option<Experiment>,
+    /// How many rows were lost until the last fault.
+    lost_before: u64,
+    /// Why the last key did nothing.
+    refusal: String,
+}
+
+impl Demo {
+    fn new(cluster: &DemoCluster, options: DemoOptions) -> Self {
+        Self {
+            options,
+            began: Instant::now(),
+            observer: Observer::start(cluster.api_addresses()),
+            writers: None,
+            chart: Chart::default(),
+            outages_drawn: 0,
+            experiment: None,
+            lost_before: 0,
+            refusal: String::new(),
+        }
+    }
+
+    async fn run(
+        &mut self,
+        cluster: &mut DemoCluster,
+        mut lines: Lines,
+        in_terminal: bool,
+    ) -> Result<(), String> {
+        let failed = |why: std::io::Error| format!("cannot use the terminal: {why}");
+        let mut terminal = if in_terminal { Some(Terminal::open().map_err(failed)?) } else { None };
+        loop {
+            let seen = self.observer.latest();
+            self.progress(cluster, seen.status.as_ref()).await?;
+            let results = self.writers.as_ref().map(Writers::results);
+            let Some(terminal) = &mut terminal else {
+                lines.print_changes(cluster, seen.status.as_ref(), results.as_ref());
+                if self.has_ended() {
+                    return Ok(());
+                }
+                sleep(INTERVAL).await;
+                continue;
+            };
+            let results = results.unwrap_or_default();
+            self.conclude(&results, &seen).await;
+            self.draw(terminal, cluster, &seen, &results).map_err(failed)?;
+            let key = terminal.key(INTERVAL).await;
+            if key == Some('q') || self.has_ended() {
+                return Ok(());
+            }
+            if let Some(key) = key {
+                self.press(key, cluster, seen.status.as_ref(), &results).await;
+            }
+        }
+    }
+
+    fn has_ended(&self) -> bool {
+        let written_for = self.writers.as_ref().map(Writers::age);
+        self.options.duration.is_some_and(|duration| written_for.is_some_and(|age| age >= duration))
+    }
+
+    /// Restarts dead nodes, and starts the writers once there is a primary.
+    async fn progress(
+        &mut self,
+        cluster: &mut DemoCluster,
+        status: Option<&Status>,
+    ) -> Result<(), String> {
+        cluster.restart_dead_nodes()?;
+        if self.writers.is_none() {
+            self.writers = start_writers(cluster, self.options.writers, status).await;
+        }
+        if self.writers.is_none() && self.began.elapsed() > START_TIMEOUT {
+            return Err(format!(
+                "the cluster has no primary after {} s. The last log lines:\n{}",
+                START_TIMEOUT.as_secs(),
+                cluster.last_log_lines()
+            ));
+        }
+        Ok(())
+    }
+
+    /// Breaks something, or undoes it.
+    async fn press(
+        &mut self,
+        key: char,
+        cluster: &DemoCluster,
+        status: Option<&Status>,
+        results: &WriteResults,
+    ) {
+        self.refusal.clear();
+        let lasting = self.experiment.as_mut().filter(|last| last.can_be_undone());
+        if let Some(lasting) = lasting {
+            if key == 'u' {
+                self.refusal = lasting.undo(cluster).err().unwrap_or_default();
+            } else if Fault::ALL.iter().any(|fault| fault.key() == key) {
+                self.refusal = "First press u to undo the last fault.".into();
+            }
+            return;
+        }
+        let Some(fault) = Fault::ALL.into_iter().find(|fault| fault.key() == key) else { return };
+        let primary = status.and_then(|status| status.primary.as_deref());
+        match Experiment::begin(fault, cluster, primary, results).await {
+            Ok(experiment) => self.experiment = Some(experiment),
+            Err(why) => self.refusal = why,
+        }
+    }
+
+    /// Counts the rows once clients write again after a fault.
+    async fn conclude(&mut self, results: &WriteResults, seen: &Seen) {
+        let Some(writers) = &self.writers else { return };
+        let over = |last: &&mut Experiment| last.is_over(results, seen.at);
+        let Some(last) = self.experiment.as_mut().filter(over) else { return };
+        // What earlier faults have lost is not counted again.
+        let lost = writers
+            .count_lost()
+            .await
+            .map(|total| total.saturating_sub(std::mem::replace(&mut self.lost_before, total)));
+        let primary = seen.status.as_ref().and_then(|status| status.primary.as_deref());
+        last.conclude(results, primary, lost);
+    }
+
+    fn draw(
+        &mut self,
+        terminal: &mut Terminal,
+        cluster: &DemoCluster,
+        seen: &Seen,
+        results: &WriteResults,
+    ) -> std::io::Result<()> {
+        let new = results.outages.get(self.outages_drawn..).unwrap_or_default();
+        let outage = (!new.is_empty()).then(|| new.iter().sum());
+        self.outages_drawn = results.outages.len();
+        if self.writers.is_some() {
+            let value = results.rate_now;
+            self.chart.push(Sample { value, is_down: value == 0, outage });
+        }
+        let primary = seen.status.as_ref().and_then(|status| status.primary.as_deref());
+        let experiment = self.experiment.as_ref().map(|last| last.text(results, primary));
+        let experiment = experiment.unwrap_or_default();
+        let start = "Press a key to break the primary, and watch what happens.";
+        let message = match (self.refusal.is_empty(), experiment.is_empty()) {
+            (false, _) => &self.refusal,
+            (true, false) => &experiment,
+            (true, true) if self.writers.is_some() => start,
+            (true, true) => "The cluster is starting…",
+        };
+        let mut keys: Vec<(char, String)> =
+            Fault::ALL.iter().map(|fault| (fault.key(), fault.what().to_owned())).collect();
+        keys.push(('u', "undo".into()));
+        keys.push(('q', "quit".into()));
+        let page = cluster.api_addresses().swap_remove(0);
+        let hint = format!(
+            "In a browser: http://{page}/ (token: {})\nTo write yourself: psql '{}'",
+            cluster.token(),
+            lines::connection_string(cluster)
+        );
+        terminal.draw(&Picture {
+            status: seen.status.as_ref(),
+            unit: "commits per second",
+            chart: &self.chart,
+            events: &seen.events,
+            message,
+            keys: &keys,
+            hint: &hint,
+        })
+    }
+}
+
+/// Creates the role and the database of the demo as soon as there is a primary, and starts writing.
+async fn start_writers(
+    cluster: &DemoCluster,
+    writers: u32,
+    status: Option<&Status>,
+) -> Option<Writers> {
+    let primary = status?.members.iter().find(|member| member.is_primary)?;
+    let (socket, port) = cluster.socket_of(&primary.node)?;
+    let (superuser, user) = ((NODE_ROLE, cluster.secret()), cluster.user());
+    create_demo_database(&socket, port, superuser, (&user.role, &user.password)).await.ok()?;
+    Some(Writers::start(writers, cluster.postgres_servers(), user.clone()))
+}

@@ -1,0 +1,356 @@
+//! The three nodes of the demo: their directory, configuration files and processes.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, ChildStdin, Command, Stdio};
+use std::time::Duration;
+
+use axum::http::Method;
+use pg_replica_host::guard::kill_postgres;
+use pg_replica_host::postgres::Installation;
+use pg_replica_host::{OsEntropy, ports};
+use pg_replica_node::env::Entropy;
+use pg_replica_protocol::control::Mode;
+use rustix::process::{Signal, geteuid};
+use serde_json::Map;
+use tokio::time::{Instant, sleep};
+
+use crate::client::{ApiArgs, ApiClient};
+
+use super::faults::signal;
+use super::lab::{Lab, unmount};
+
+const MEMBERS: usize = 3;
+/// The name of the demo's directory, before the process ID.
+const FOLDER_PREFIX: &str = "pg_replica-demo-";
+/// How long a killed node stays down, so that its failover can be watched.
+const RESTART_DELAY: Duration = Duration::from_secs(5);
+/// How long the nodes may take to shut down.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The PostgreSQL role for the writers and for the user of the demo.
+#[derive(Clone, Debug)]
+pub(super) struct DemoUser {
+    pub(super) role: String,
+    pub(super) password: String,
+}
+
+/// The cluster of the demo.
+pub(super) struct DemoCluster {
+    folder: PathBuf,
+    installation: Installation,
+    mode: Mode,
+    nodes: Vec<Node>,
+    secret: String,
+    /// The API token of the cluster.
+    token: String,
+    user: DemoUser,
+    /// The members' own networks and disks, or why there are none.
+    lab: Result<Lab, String>,
+}
+
+struct Node {
+    number: usize,
+    /// The address of its HTTP interface.
+    api: String,
+    /// The address of its PostgreSQL.
+    postgres: (String, u16),
+    folder: PathBuf,
+    process: Process,
+}
+
+enum Process {
+    /// The node shuts down when its standard input is closed, and so also when the demo is killed.
+    Running(Child, Option<ChildStdin>),
+    DiedAt(Instant),
+}
+
+impl DemoCluster {
+    /// Creates the directory and starts the nodes in it.
+    ///
+    /// With `with_lab`, the members get networks and disks of their own, if this host allows it.
+    pub(super) fn start(mode: Mode, with_lab: bool) -> Result<Self, String> {
+        let installation = Installation::find_any().map_err(|_| missing_postgres())?;
+        remove_folders_of_killed_demos();
+        let folder = std::env::temp_dir().join(format!("{FOLDER_PREFIX}{}", std::process::id()));
+        let failed = |error: io::Error| format!("cannot create {}: {error}", folder.display());
+        // PostgreSQL may run under another account, which must be able to reach its data directory.
+        DirBuilder::new().mode(0o711).create(&folder).map_err(failed)?;
+        let ports = ports::free(MEMBERS * 3).map_err(failed)?;
+        let secret = password();
+        let user = DemoUser { role: "demo".into(), password: password() };
+        let folders: Vec<PathBuf> =
+            (1..=MEMBERS).map(|number| folder.join(format!("n{number}"))).collect();
+        for folder in &folders {
+            DirBuilder::new().mode(0o711).create(folder).map_err(failed)?;
+        }
+        let lab = if with_lab { Lab::build(&folders) } else { Err("it needs a terminal".into()) };
+        let (token, nodes) = (password(), Vec::new());
+        let mut cluster = Self { folder, installation, mode, nodes, secret, token, user, lab };
+        let failed = |error: io::Error| format!("cannot start the nodes: {error}");
+        cluster.start_nodes(&ports).map_err(failed)?;
+        Ok(cluster)
+    }
+
+    fn start_nodes(&mut self, ports: &[u16]) -> io::Result<()> {
+        write_secret(&self.folder.join("secret"), &self.secret)?;
+        write_secret(&self.token_file(), &self.token)?;
+        for number in 1..=MEMBERS {
+            let folder = self.folder.join(format!("n{number}"));
+            fs::write(folder.join("pg_replica.toml"), self.configuration(number, ports))?;
+            let host = self.host(number);
+            let api = format!("{host}:{}", ports[MEMBERS + number - 1]);
+            let postgres = (host, ports[2 * MEMBERS + number - 1]);
+            let process = self.spawn(number)?;
+            self.nodes.push(Node { number, api, postgres, folder, process });
+        }
+        Ok(())
+    }
+
+    /// The IP address of a member.
+    fn host(&self, number: usize) -> String {
+        self.lab.as_ref().map_or_else(|_| "127.0.0.1".into(), |lab| lab.address(number))
+    }
+
+    pub(super) fn token(&self) -> &str {
+        &self.token
+    }
+
+    pub(super) fn token_file(&self) -> PathBuf {
+        self.folder.join("token")
+    }
+
+    fn configuration(&self, number: usize, ports: &[u16]) -> String {
+        let folder = self.folder.display();
+        let mode = match self.mode {
+            Mode::Async => "async",
+            Mode::QuorumSync => "quorum-sync",
+        };
+        let mut text = format!(
+            "cluster = \"demo\"\nnode = {number}\nstate_dir = \"{folder}/n{number}/state\"\n"
+        );
+        for member in 1..=MEMBERS {
+            let (peers, postgres) = (ports[member - 1], ports[2 * MEMBERS + member - 1]);
+            let host = self.host(member);
+            text += &format!(
+                "\n[members.{member}]\npeers = \"{host}:{peers}\"\n\
+                 postgres = \"{host}:{postgres}\"\n"
+            );
+        }
+        let (api, role, host) = (ports[MEMBERS + number - 1], &self.user.role, self.host(number));
+        text += &format!(
+            "\n[api]\nlisten = \"{host}:{api}\"\ntoken_file = \"{folder}/token\"\n\n\
+             [tls]\nallow_cleartext = true\n\n[postgres]\n\
+             data_dir = \"{folder}/n{number}/state/data\"\nsecret_file = \"{folder}/secret\"\n\
+             hba = [\"host {role} {role} samenet scram-sha-256\"]\n\n\
+             [postgres.parameters]\nshared_buffers = \"32MB\"\n\
+             dynamic_shared_memory_type = \"mmap\"\n\n\
+             [settings]\nmode = \"{mode}\"\n"
+        );
+        text
+    }
+
+    pub(super) fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    pub(super) fn installation(&self) -> &Installation {
+        &self.installation
+    }
+
+    pub(super) fn secret(&self) -> &str {
+        &self.secret
+    }
+
+    pub(super) fn user(&self) -> &DemoUser {
+        &self.user
+    }
+
+    /// The hosts and ports of the PostgreSQL servers.
+    pub(super) fn postgres_servers(&self) -> Vec<(String, u16)> {
+        self.nodes.iter().map(|node| node.postgres.clone()).collect()
+    }
+
+    pub(super) fn folder_of(&self, member: usize) -> PathBuf {
+        self.folder.join(format!("n{member}"))
+    }
+
+    /// The members' own networks and disks. An error says why there are none.
+    pub(super) fn lab(&self) -> Result<&Lab, String> {
+        self.lab.as_ref().map_err(Clone::clone)
+    }
+
+    /// Orders a switchover, and does not wait for its end.
+    pub(super) async fn switch_over(&self) -> Result<(), String> {
+        let token_file = Some(self.token_file());
+        let client = ApiClient::new(&ApiArgs {
+            api: self.api_addresses(),
+            token_file,
+            ..ApiArgs::default()
+        });
+        let order = Map::from_iter([("wait".to_owned(), false.into())]);
+        let sent = client.send_order(Method::POST, "/switchover", order).await;
+        sent.map(drop).map_err(|why| why.to_string())
+    }
+
+    /// The addresses of the HTTP APIs, for `--api`.
+    pub(super) fn api_addresses(&self) -> Vec<String> {
+        self.nodes.iter().map(|node| node.api.clone()).collect()
+    }
+
+    /// The directory of the private socket of a member's PostgreSQL, and its port.
+    pub(super) fn socket_of(&self, name: &str) -> Option<(PathBuf, u16)> {
+        let node = self.nodes.iter().find(|node| format!("n{}", node.number) == name)?;
+        Some((node.folder.join("state/home/socket"), node.postgres.1))
+    }
+
+    /// Restarts killed nodes after a while, like a service manager.
+    pub(super) fn restart_dead_nodes(&mut self) -> Result<(), String> {
+        for index in 0..self.nodes.len() {
+            let node = &mut self.nodes[index];
+            let number = node.number;
+            match &mut node.process {
+                Process::Running(child, _) => {
+                    if let Ok(Some(_)) = child.try_wait() {
+                        node.process = Process::DiedAt(Instant::now());
+                    }
+                }
+                Process::DiedAt(at) if at.elapsed() > RESTART_DELAY => {
+                    let failed = |error| format!("cannot restart n{number}: {error}");
+                    self.nodes[index].process = self.spawn(number).map_err(failed)?;
+                }
+                Process::DiedAt(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn spawn(&self, number: usize) -> io::Result<Process> {
+        let folder = self.folder_of(number);
+        let log = OpenOptions::new().create(true).append(true).open(folder.join("log"))?;
+        let program = std::env::current_exe()?;
+        let mut command = match &self.lab {
+            Ok(lab) => lab.command(number, &program),
+            Err(_) => Command::new(program),
+        };
+        // The user may have set these variables for another cluster.
+        for (name, _) in std::env::vars_os() {
+            if name.to_string_lossy().starts_with("PG_REPLICA_API") {
+                command.env_remove(name);
+            }
+        }
+        let mut child = command
+            .args(["run", "--with-parent", "--config"])
+            .arg(folder.join("pg_replica.toml"))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(log)
+            // In a process group of its own the node does not get the Ctrl-C that ends the demo.
+            .process_group(0)
+            .spawn()?;
+        let open = child.stdin.take();
+        Ok(Process::Running(child, open))
+    }
+
+    pub(super) fn last_log_lines(&self) -> String {
+        let last = |node: &Node| {
+            let log = fs::read_to_string(node.folder.join("log")).unwrap_or_default();
+            let lines: Vec<&str> = log.lines().collect();
+            let end = lines[lines.len().saturating_sub(4)..].join("\n  ");
+            format!("n{}:\n  {end}", node.number)
+        };
+        self.nodes.iter().map(last).collect::<Vec<_>>().join("\n")
+    }
+
+    /// Shuts the nodes down and deletes their directory.
+    pub(super) async fn shut_down(mut self) {
+        for node in &mut self.nodes {
+            if let Process::Running(_, open) = &mut node.process {
+                drop(open.take());
+            }
+        }
+        let limit = Instant::now() + SHUTDOWN_TIMEOUT;
+        while Instant::now() < limit && self.nodes.iter_mut().any(Node::is_running) {
+            sleep(Duration::from_millis(50)).await;
+        }
+        self.kill_and_delete();
+    }
+
+    /// Kills what is still running, including PostgreSQL.
+    fn kill_and_delete(&mut self) {
+        for node in &mut self.nodes {
+            if let Process::Running(child, _) = &mut node.process {
+                let _ = child.kill();
+                let _ = child.wait();
+            }
+            kill_everything(&node.folder);
+        }
+        self.lab = Err("the demo has ended".into());
+        let _ = fs::remove_dir_all(&self.folder);
+    }
+}
+
+impl Drop for DemoCluster {
+    fn drop(&mut self) {
+        self.kill_and_delete();
+    }
+}
+
+impl Node {
+    fn is_running(&mut self) -> bool {
+        match &mut self.process {
+            Process::Running(child, _) => matches!(child.try_wait(), Ok(None)),
+            Process::DiedAt(_) => false,
+        }
+    }
+}
+
+fn password() -> String {
+    format!("{:016x}{:016x}", OsEntropy.next_u64(), OsEntropy.next_u64())
+}
+
+fn write_secret(path: &Path, secret: &str) -> io::Result<()> {
+    let mut file: File = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    writeln!(file, "{secret}")
+}
+
+/// A demo that was killed cannot delete its directory.
+fn remove_folders_of_killed_demos() {
+    let Ok(entries) = fs::read_dir(std::env::temp_dir()) else { return };
+    for entry in entries.flatten() {
+        let name = entry.file_name();
+        let Some(number) = name.to_str().and_then(|name| name.strip_prefix(FOLDER_PREFIX)) else {
+            continue;
+        };
+        let alive = Path::new("/proc").join(number).exists();
+        // Everybody can create such a folder.
+        let is_own = entry.metadata().is_ok_and(|it| it.is_dir() && it.uid() == geteuid().as_raw());
+        if number.parse::<u32>().is_err() || alive || !is_own {
+            continue;
+        }
+        for member in (1..=MEMBERS).map(|number| entry.path().join(format!("n{number}"))) {
+            kill_everything(&member);
+            unmount(&member);
+        }
+        let _ = fs::remove_dir_all(entry.path());
+    }
+}
+
+/// Kills the node, the guard and PostgreSQL of the member with this folder, also if they are
+/// frozen.
+fn kill_everything(folder: &Path) {
+    let _ = signal(folder, Signal::KILL);
+    kill_postgres(&folder.join("state/data"));
+}
+
+fn missing_postgres() -> String {
+    "The demo needs PostgreSQL, and none is installed on this host.\n\
+     On Debian or Ubuntu: apt-get install postgresql\n\
+     In a checkout, ci/demo installs it and starts the demo.\n\
+     To watch a simulated cluster, which needs no PostgreSQL:\n    \
+     cargo run -p sim -- run scenarios/quorum-partitioned-primary.toml --trace"
+        .into()
+}

@@ -1,0 +1,74 @@
+//! Asks the nodes for the status and the latest events all the time, so that the screen never waits
+//! for a node that is frozen or cut off.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use pg_replica_node::api::Status;
+use pg_replica_node::http::HttpRequest;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::screen::event_line;
+
+const INTERVAL: Duration = Duration::from_millis(250);
+const TIMEOUT: Duration = Duration::from_millis(900);
+const EVENTS: &str = "/events?limit=20";
+
+/// What the nodes said last.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Seen {
+    /// When they were asked.
+    pub(super) at: Option<Instant>,
+    pub(super) status: Option<Status>,
+    pub(super) events: Vec<String>,
+}
+
+pub(super) struct Observer {
+    seen: Arc<Mutex<Seen>>,
+    #[expect(dead_code, reason = "it ends when it is dropped")]
+    task: AbortOnDropHandle<()>,
+}
+
+impl Observer {
+    pub(super) fn start(addresses: Vec<String>) -> Self {
+        let seen: Arc<Mutex<Seen>> = Arc::default();
+        let latest = seen.clone();
+        let task = tokio::spawn(async move {
+            loop {
+                let new = observe(&addresses).await;
+                *latest.lock().unwrap_or_else(PoisonError::into_inner) = new;
+                sleep(INTERVAL).await;
+            }
+        });
+        Self { seen, task: AbortOnDropHandle::new(task) }
+    }
+
+    pub(super) fn latest(&self) -> Seen {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// The status from the node that knows the newest epoch. Among those, a node that reaches the Raft
+/// leader is preferred.
+async fn observe(addresses: &[String]) -> Seen {
+    let at = Some(Instant::now());
+    let answers =
+        join_all(addresses.iter().map(|address| async move {
+            Some((address, get::<Status>(address, "/status").await?))
+        }));
+    let rank = |status: &Status| (status.epoch, status.raft_leader_unreachable.is_none());
+    let best = answers.await.into_iter().flatten().max_by_key(|(_, status)| rank(status));
+    let Some((address, status)) = best else { return Seen::default() };
+    let events: Vec<Value> = get(address, EVENTS).await.unwrap_or_default();
+    Seen { at, status: Some(status), events: events.iter().map(event_line).collect() }
+}
+
+/// Asks one node. The timeout includes the connection, which a node without network never accepts.
+async fn get<T: DeserializeOwned>(address: &str, path: &str) -> Option<T> {
+    let answer = timeout(TIMEOUT, HttpRequest::get(path).send(address, None, TIMEOUT)).await;
+    serde_json::from_slice(&answer.ok()?.ok()?.body).ok()
+}

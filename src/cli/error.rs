@@ -1,0 +1,42 @@
+//! How a subcommand fails: with one sentence and an exit code.
+
+use tokio::runtime::{Builder, Runtime};
+
+use crate::client::ClientError;
+use crate::config::ConfigError;
+
+/// Why a subcommand failed.
+#[derive(Debug)]
+pub(crate) struct CliError {
+    pub(crate) message: String,
+    pub(crate) exit_code: u8,
+}
+
+impl CliError {
+    /// The arguments or the configuration are wrong.
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        Self { message: message.into(), exit_code: 2 }
+    }
+
+    /// Something failed on this host.
+    pub(crate) fn failed(message: impl Into<String>) -> Self {
+        Self { message: message.into(), exit_code: 1 }
+    }
+}
+
+impl From<ConfigError> for CliError {
+    fn from(bad: ConfigError) -> Self {
+        Self::usage(bad.to_string())
+    }
+}
+
+impl From<ClientError> for CliError {
+    fn from(error: ClientError) -> Self {
+        Self { exit_code: error.exit_code(), message: error.to_string() }
+    }
+}
+
+pub(crate) fn start_runtime(mut builder: Builder) -> Result<Runtime, CliError> {
+    let runtime = builder.enable_all().build();
+    runtime.map_err(|why| CliError::failed(format!("cannot start the async runtime: {why}")))
+}

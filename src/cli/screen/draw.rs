@@ -1,0 +1,206 @@
+//! Draws a [`Picture`]. It fits into 40 columns, and does not need colours.
+
+use pg_replica_node::api::{MemberStatus, Status, bytes_text};
+use pg_replica_protocol::control::Mode;
+use ratatui::Frame;
+use ratatui::buffer::Buffer;
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::{Color, Modifier, Style};
+use ratatui::text::{Line, Span, Text};
+use ratatui::widgets::{Block, Padding, Paragraph, Row, Table, Widget, Wrap};
+
+use super::{Chart, Picture, Sample};
+
+/// From this width on, the table says why a member cannot take over.
+const WIDE: u16 = 90;
+const MEDIUM: u16 = 60;
+/// From this height on, there is room for hints.
+const TALL: u16 = 26;
+/// The height of the chart with its title.
+const CHART_MIN: u16 = 4;
+const CHART_MAX: u16 = 9;
+const EVENTS_MIN: u16 = 3;
+
+const BOLD: Style = Style::new().add_modifier(Modifier::BOLD);
+const FAINT: Style = Style::new().add_modifier(Modifier::DIM);
+const GOOD: Style = Style::new().fg(Color::Green).add_modifier(Modifier::BOLD);
+const BAD: Style = Style::new().fg(Color::Red).add_modifier(Modifier::BOLD);
+const MARKED: Style = Style::new().fg(Color::Yellow).add_modifier(Modifier::BOLD);
+
+/// Draws the picture on the whole screen.
+pub fn draw(frame: &mut Frame<'_>, picture: &Picture<'_>) {
+    let area = frame.area();
+    let members = picture.status.map_or(0, |status| status.members.len());
+    let height =
+        |text: &Paragraph<'_>| u16::try_from(text.line_count(area.width)).unwrap_or(u16::MAX);
+    let headline = headline(picture.status);
+    let message = Paragraph::new(picture.message)
+        .style(MARKED)
+        .wrap(Wrap { trim: true })
+        .block(Block::new().padding(Padding::vertical(1)));
+    let keys = Paragraph::new(keys(picture.keys)).wrap(Wrap { trim: true });
+    let hint = Paragraph::new(picture.hint).style(FAINT).wrap(Wrap { trim: true });
+    let hint_height = if area.height >= TALL { height(&hint) } else { 0 };
+    let table_height = u16::try_from(members).unwrap_or(u16::MAX).saturating_add(2);
+    let message_height = if picture.message.is_empty() { 0 } else { height(&message) };
+    let fixed = [height(&headline) + 1, table_height, message_height, height(&keys), hint_height];
+    let free = fixed.into_iter().fold(area.height, u16::saturating_sub);
+    // If there is no room for both, the chart is more important than the events.
+    let chart_height = match free.saturating_sub(EVENTS_MIN) {
+        0..CHART_MIN => free,
+        enough => enough.min(CHART_MAX),
+    };
+    let [top, table, chart, events, below, bottom, last] = Layout::vertical([
+        Constraint::Length(fixed[0]),
+        Constraint::Length(table_height),
+        Constraint::Length(chart_height),
+        Constraint::Fill(1),
+        Constraint::Length(message_height),
+        Constraint::Length(height(&keys)),
+        Constraint::Length(hint_height),
+    ])
+    .areas(area);
+    frame.render_widget(headline, top);
+    if let Some(status) = picture.status {
+        frame.render_widget(members_table(&status.members, area.width), table);
+    }
+    draw_chart(picture.unit, picture.chart, chart, frame.buffer_mut());
+    frame.render_widget(last_events(picture.events, events), events);
+    frame.render_widget(message, below);
+    frame.render_widget(keys, bottom);
+    frame.render_widget(hint, last);
+}
+
+fn headline(status: Option<&Status>) -> Paragraph<'static> {
+    let Some(status) = status else {
+        return Paragraph::new("No node responds yet.").style(BOLD);
+    };
+    let accepts_clients = |member: &MemberStatus| member.is_primary && member.accepts_clients;
+    let primary = match (&status.primary, &status.election_obstacle) {
+        (Some(primary), _) if status.members.iter().any(accepts_clients) => {
+            Span::styled(format!("primary {primary}"), GOOD)
+        }
+        (Some(primary), _) => Span::styled(format!("{primary} accepts no clients yet"), BAD),
+        (None, Some(why)) => Span::styled(format!("NO PRIMARY: {why}"), BAD),
+        (None, None) => Span::styled("NO PRIMARY", BAD),
+    };
+    let mode = match status.mode {
+        Mode::Async => "async: commits do not wait".to_owned(),
+        Mode::QuorumSync => {
+            format!("quorum-sync: commits wait for {}", status.synchronous_standbys)
+        }
+    };
+    let paused = if status.paused { ", automatic failover is paused" } else { "" };
+    let name = Span::styled(format!("cluster {}", status.cluster), BOLD);
+    let rest = format!(", epoch {}, {mode}{paused}", status.epoch);
+    Paragraph::new(Line::from(vec![name, ": ".into(), primary, rest.into()]))
+        .wrap(Wrap { trim: true })
+}
+
+fn members_table(members: &[MemberStatus], width: u16) -> Table<'static> {
+    let columns = if width >= WIDE {
+        6
+    } else if width >= MEDIUM {
+        5
+    } else {
+        2
+    };
+    let widths = [
+        Constraint::Length(5),
+        Constraint::Length(20),
+        Constraint::Length(11),
+        Constraint::Length(9),
+        Constraint::Length(6),
+        Constraint::Fill(1),
+    ];
+    let heading = ["NODE", "ROLE", "POSTGRESQL", "LAG", "LEASE", "IF THE PRIMARY FAILED NOW"];
+    let rows = members.iter().map(|member| {
+        let style = match (member.is_primary, member.problem.is_some()) {
+            (true, _) => GOOD,
+            (false, true) => BAD,
+            (false, false) => Style::new(),
+        };
+        let lag = member.flush_lag_bytes.filter(|_| !member.is_primary);
+        let cells = [
+            member.node.clone(),
+            member.role.clone(),
+            member.state.clone(),
+            lag.map_or_else(|| "-".into(), bytes_text),
+            if member.has_lease { "valid".into() } else { "-".into() },
+            prospects(member),
+        ];
+        Row::new(cells.into_iter().take(columns)).style(style)
+    });
+    Table::new(rows, widths.into_iter().take(columns))
+        .header(Row::new(heading.into_iter().take(columns)).style(FAINT))
+}
+
+/// What would become of the member.
+fn prospects(member: &MemberStatus) -> String {
+    if let Some(doing) = &member.in_progress {
+        return doing.clone();
+    }
+    match member.failover_obstacles.first() {
+        _ if member.is_primary => "-".into(),
+        None => "it could take over".into(),
+        Some(why) => format!("it could not take over: {why}"),
+    }
+}
+
+/// One column for each sample, the newest on the right. An outage is marked with its length.
+fn draw_chart(unit: &str, chart: &Chart, area: Rect, buffer: &mut Buffer) {
+    const LEVELS: [&str; 9] = [" ", "▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"];
+    if area.height < 3 {
+        return;
+    }
+    let samples: Vec<&Sample> = chart.0.iter().rev().take(usize::from(area.width)).collect();
+    let highest = samples.iter().map(|sample| sample.value).max().unwrap_or_default();
+    let now = samples.first().map_or(0, |sample| sample.value);
+    let title = format!("{now} {unit} (up to {highest})");
+    Line::styled(title, FAINT).render(area, buffer);
+    let rows = u64::from(area.height - 2);
+    let columns = || (0..area.width).map(|column| area.right() - 1 - column).zip(&samples);
+    for (x, sample) in columns() {
+        let eighths = (sample.value * rows * 8).div_ceil(highest.max(1));
+        for row in 0..area.height - 2 {
+            let level = eighths.saturating_sub(u64::from(row) * 8).min(8);
+            let level = usize::try_from(level).unwrap_or_default();
+            let y = area.bottom() - 2 - row;
+            buffer.set_string(x, y, LEVELS[level], Style::new().fg(Color::Cyan));
+        }
+        if sample.is_down {
+            buffer.set_string(x, area.bottom() - 2, "×", BAD);
+        }
+    }
+    // Above the columns, where there is room for it.
+    let mut free_until = area.right();
+    for (x, sample) in columns() {
+        let Some(outage) = sample.outage else { continue };
+        let label = format!(" {:.1} s ", outage.as_secs_f64());
+        let length = u16::try_from(label.len()).unwrap_or(u16::MAX);
+        let start = x.saturating_sub(length / 2).max(area.left());
+        if start + length <= free_until {
+            buffer.set_string(start, area.top() + 1, label, BAD);
+            free_until = start;
+        }
+    }
+}
+
+fn last_events(events: &[String], area: Rect) -> Paragraph<'static> {
+    if area.height < 2 {
+        return Paragraph::default();
+    }
+    let count = usize::from(area.height - 1);
+    let shown = events[events.len().saturating_sub(count)..].iter().cloned().map(Line::from);
+    let heading = std::iter::once(Line::styled("LATEST EVENTS", FAINT));
+    Paragraph::new(Text::from_iter(heading.chain(shown)))
+}
+
+fn keys(keys: &[(char, String)]) -> Line<'static> {
+    let spans = keys.iter().flat_map(|(key, what)| {
+        // Blanks inside of an entry must not become line breaks.
+        let what = what.replace(' ', "\u{a0}");
+        [Span::styled(format!("[{key}]"), BOLD), Span::raw(format!("\u{a0}{what}  "))]
+    });
+    spans.collect::<Vec<_>>().into()
+}

@@ -1,0 +1,24 @@
+//! The events of the history as text.
+
+use pg_replica_protocol::ids::UnixTime;
+use serde_json::Value;
+
+/// An event in one line.
+pub(crate) fn event_line(event: &Value) -> String {
+    format!("{}  {}", time(&event["happened_at"]), cell(&event["event"]))
+}
+
+pub(crate) fn cell(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Null => "-".into(),
+        Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => value.to_string(),
+    }
+}
+
+/// `2026-12-22 21:04:40`, in UTC.
+pub(crate) fn time(at: &Value) -> String {
+    let at = at.as_str().and_then(|text| text.parse::<UnixTime>().ok());
+    let text = at.map(|at| UnixTime(at.0 / 1_000 * 1_000).to_string());
+    text.map_or_else(|| "-".into(), |text| text.trim_end_matches("+00:00").to_owned())
+}

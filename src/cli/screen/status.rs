@@ -1,0 +1,187 @@
+//! The status of a cluster as text, for `pg_replica status` and the demo.
+
+use pg_replica_node::api::{MemberStatus, Status, bytes_text, duration_text};
+use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::postgres::ArchiveState;
+
+use super::table;
+
+/// The status as text: a summary, a table of the members, and what needs attention.
+#[must_use]
+pub(crate) fn status_text(status: &Status) -> String {
+    let heading = [
+        "",
+        "NODE",
+        "ROLE",
+        "POSTGRESQL",
+        "TIMELINE",
+        "FLUSH LSN",
+        "LAG",
+        "LEASE",
+        "CAN TAKE OVER",
+    ];
+    let mut rows = vec![heading.map(str::to_owned).to_vec()];
+    rows.extend(status.members.iter().map(row));
+    let mut lines = vec![summary(status), table(&rows)];
+    lines.extend(status_notes(status));
+    lines.join("\n")
+}
+
+fn summary(status: &Status) -> String {
+    let primary = match (&status.primary, status.epoch) {
+        (Some(primary), epoch) => format!("primary {primary} (epoch {epoch})"),
+        (None, 0) => "no primary was elected yet".into(),
+        (None, epoch) => format!("NO PRIMARY (epoch {epoch} has ended)"),
+    };
+    let mode = match status.mode {
+        Mode::Async if status.quorum_sync_after_copy => {
+            "mode async, and quorum-sync as soon as one standby has a copy of the database".into()
+        }
+        Mode::Async => "mode async".to_owned(),
+        Mode::QuorumSync => {
+            format!("mode quorum-sync, commits wait for {}", status.synchronous_standbys)
+        }
+    };
+    let raft = match &status.raft_leader {
+        Some(leader) => format!("Raft leader {leader} (term {})", status.raft_term),
+        None => "NO RAFT LEADER".into(),
+    };
+    format!("cluster {}: {primary}; {raft}; as seen by {}\n{mode}\n", status.cluster, status.node)
+}
+
+fn row(member: &MemberStatus) -> Vec<String> {
+    let dash = || "-".to_owned();
+    let lease = match (member.lease_left_ms, member.has_lease) {
+        (Some(left), _) => duration_text(left),
+        (None, true) => "valid".into(),
+        (None, false) => dash(),
+    };
+    vec![
+        if member.is_primary { "*".into() } else { String::new() },
+        member.node.clone(),
+        member.role.clone(),
+        member.state.clone(),
+        member.timeline.map_or_else(dash, |timeline| timeline.to_string()),
+        member.flush_lsn.clone().unwrap_or_else(dash),
+        member.flush_lag_bytes.map_or_else(dash, bytes_text),
+        lease,
+        can_take_over(member),
+    ]
+}
+
+/// Yes or no with the first reason; `explain` lists all of them.
+fn can_take_over(member: &MemberStatus) -> String {
+    let verdict = match (member.is_primary, member.failover_obstacles.is_empty()) {
+        (true, _) => "is the primary",
+        (false, true) => "yes",
+        (false, false) => "no",
+    };
+    let waiting_for = member.waiting_for.iter().map(|what| format!("waiting for {what}"));
+    let mut reasons =
+        member.failover_obstacles.iter().cloned().chain(member.problem.clone()).chain(waiting_for);
+    let Some(first) = reasons.next() else { return verdict.into() };
+    match reasons.count() {
+        0 => format!("{verdict}: {first}"),
+        more => format!("{verdict}: {first} (and {more} more)"),
+    }
+}
+
+/// What needs attention and has no column in the table.
+pub(crate) fn status_notes(status: &Status) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let (None, Some(why)) = (&status.primary, &status.epoch_end_reason) {
+        lines.push(format!("why epoch {} ended: {why}", status.epoch));
+    }
+    if let Some(obstacle) = &status.election_obstacle {
+        lines.push(format!("why no primary is elected: {obstacle}"));
+    }
+    if let Some(handover) = &status.handover {
+        lines.push(format!("in progress: {handover}"));
+    }
+    if let Some(scheduled) = &status.scheduled_switchover {
+        lines.push(format!(
+            "scheduled: a switchover {scheduled}; `pg_replica switchover --cancel` cancels it"
+        ));
+    }
+    if status.paused {
+        lines.push("paused: automatic failover is off until `pg_replica resume`".into());
+    }
+    if let Some(problem) = &status.problem {
+        lines.push(format!("{}: {problem}", status.node));
+    }
+    lines.extend(status.members.iter().flat_map(member_notes));
+    lines.extend(fence_notes(status));
+    if let Some(why) = &status.raft_leader_unreachable {
+        lines.push(format!(
+            "the data about other members may be outdated: {} cannot ask the Raft leader ({why})",
+            status.node
+        ));
+    }
+    lines
+}
+
+/// What the members without a commit fence do not promise, and which extensions have another
+/// version than the node.
+fn fence_notes(status: &Status) -> Vec<String> {
+    let without = |member: &&MemberStatus| member.no_commit_fence.is_some();
+    let nodes: Vec<&str> =
+        status.members.iter().filter(without).map(|member| member.node.as_str()).collect();
+    let sentence = status.members.iter().find_map(|member| member.no_commit_fence.as_ref());
+    let mut lines: Vec<String> =
+        sentence.map(|sentence| format!("{}: {sentence}", nodes.join(", "))).into_iter().collect();
+    for member in &status.members {
+        if let Some(version) = member.extension.as_ref().filter(|it| **it != status.version) {
+            lines.push(format!(
+                "{}: PostgreSQL uses version {version} of the extension pg_replica, but the node \
+                 on {} has version {}: install the same version everywhere, then run `pg_replica \
+                 restart {}`",
+                member.node, status.node, status.version, member.node
+            ));
+        }
+    }
+    lines
+}
+
+/// After so long, a waiting WAL file is worth a note. Every file waits for a moment.
+const ARCHIVE_IS_LATE_MS: u64 = 60_000;
+
+/// What is wrong with the WAL archive.
+fn archive_note(archive: &ArchiveState) -> Option<String> {
+    let ArchiveState { waiting_files, waiting_ms, failed_file } = archive;
+    let backlog = format!(
+        "{waiting_files} WAL files have been waiting for the archive for up to {}; a restore can \
+         only reach the WAL before them",
+        duration_text(*waiting_ms)
+    );
+    match failed_file {
+        Some(file) => {
+            Some(format!("archiving fails for {file}, and PostgreSQL's log says why; {backlog}"))
+        }
+        None => (*waiting_ms > ARCHIVE_IS_LATE_MS).then_some(backlog),
+    }
+}
+
+/// What needs attention on one member and has no column in the table.
+fn member_notes(member: &MemberStatus) -> Vec<String> {
+    let mut lines = Vec::new();
+    let node = &member.node;
+    if let Some(in_progress) = &member.in_progress {
+        lines.push(format!("{node}: {in_progress}"));
+    }
+    if member.cancelled_waits > 0 {
+        lines.push(format!(
+            "{node}: since the node started, clients have cancelled {} commits that were waiting \
+             for a standby; a failover can lose them",
+            member.cancelled_waits
+        ));
+    }
+    let archive = member.archive.as_ref().and_then(archive_note);
+    lines.extend(archive.map(|why| format!("{node}: {why}")));
+    if member.moved_aside_bytes > 0 {
+        lines.push(format!(
+            "{node}: keeps {} that were moved aside; `pg_replica purge {node}` deletes them",
+            bytes_text(member.moved_aside_bytes)
+        ));
+    }
+    lines
+}

@@ -1,0 +1,300 @@
+//! Runs a node: connects the parts according to the configuration, until a signal ends the process.
+//!
+//! It makes no decisions about the cluster. The parts come from `host`, the main loop from `runtime`
+//! and the HTTP interface from `api`.
+#![allow(clippy::disallowed_methods, reason = "a node in production uses real time and tasks")]
+
+mod logging;
+mod shutdown;
+mod threads;
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pg_replica_host::guard::OsGuard;
+use pg_replica_host::hooks::{self, Hook};
+use pg_replica_host::postgres::{Installation, OsPostgres, PostgresInstance};
+use pg_replica_host::{OsClock, OsDisk, OsEntropy, OsEnv};
+use pg_replica_node::api::{
+    self, Access, Backend, ClusterClient, HistoryReader, SettingsCheck, StatusBoard,
+};
+use pg_replica_node::env::Clock;
+use pg_replica_node::http;
+use pg_replica_node::net::{Certificates, OsNetwork};
+use pg_replica_node::runtime::{self, RunError};
+use pg_replica_node::sockets::{Local, Tcp};
+use sd_notify::NotifyState;
+use tokio::net::{TcpListener, lookup_host};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{Address, Config, ConfigError, LoadedConfig};
+
+pub use logging::install as install_log;
+pub(crate) use threads::run_until_stopped;
+
+use shutdown::{Signals, stop_postgres};
+
+/// What the two ports of a node are for.
+const PEERS: &str = "the other members";
+const HTTP_API: &str = "the HTTP API";
+
+/// Why a node cannot run.
+#[derive(Debug, thiserror::Error)]
+pub enum ServiceError {
+    /// The configuration does not fit this host.
+    #[error("{0}")]
+    Config(#[from] ConfigError),
+    /// A port is not available.
+    #[error("cannot listen on {address} for {purpose}: {cause}")]
+    Listen {
+        /// The address.
+        address: Address,
+        /// What the port is for.
+        purpose: &'static str,
+        /// The cause.
+        cause: io::Error,
+    },
+    /// A directory cannot be used.
+    #[error("cannot use {}: {cause}", folder.display())]
+    Folder {
+        /// The directory.
+        folder: PathBuf,
+        /// The cause.
+        cause: io::Error,
+    },
+    /// The main loop failed.
+    #[error("{0}")]
+    Node(#[from] RunError),
+    /// The signal handlers could not be installed, or PostgreSQL could not be stopped.
+    #[error("{0}")]
+    Process(String),
+}
+
+/// Runs the node until a signal arrives, and then stops its PostgreSQL.
+///
+/// With `with_parent`, the node and its guard also end when the standard input is closed.
+pub async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError> {
+    let mut signals = Signals::listen(with_parent)
+        .map_err(|cause| ServiceError::Process(format!("cannot handle signals: {cause}")))?;
+    let config = &loaded.config;
+    let instance = loaded.postgres_instance()?;
+    let postgres = match &instance {
+        Some(instance) => {
+            Some(OsPostgres::new(instance.clone()).map_err(folder(config.home_dir()))?)
+        }
+        None => None,
+    };
+    let disk = OsDisk::new(&config.store_dir()).map_err(folder(config.store_dir()))?;
+    let guard = match config.guard_plan() {
+        Some(mut plan) => {
+            plan.with_node = with_parent;
+            let program =
+                std::env::current_exe().map_err(folder(PathBuf::from("/proc/self/exe")))?;
+            Some(OsGuard::new(&program, plan))
+        }
+        None => None,
+    };
+    let peers = resolve(&config.peers_listen, PEERS).await?;
+    let network = OsNetwork::bind(config.identity(), peers, loaded.certificates.clone())
+        .await
+        .map_err(cannot_listen(&config.peers_listen, PEERS))?;
+    let api_address = resolve(&config.api.listen, HTTP_API).await?;
+    let api_listener = TcpListener::bind(api_address)
+        .await
+        .map_err(cannot_listen(&config.api.listen, HTTP_API))?;
+
+    let board = StatusBoard::new(config.node, &*config.cluster, OsClock.now());
+    let board = Arc::new(board.with_api_address(config.api_urls().swap_remove(0)));
+    let backend = ClusterClient::new(board.clone(), network.clone(), OsClock, OsEntropy);
+    let backend = backend.with_settings_check(postgres.clone().map(settings_check));
+    let backend = Arc::new(backend.with_history_reader(postgres.clone().map(history_reader)));
+    let router = api::router(board.clone(), backend.clone(), access(&loaded));
+    if let (Some(instance), Some(postgres)) = (&instance, &postgres) {
+        drop(tokio::spawn(shutdown::reload_on_hangup(postgres.clone())));
+        serve_sql_functions(instance, board.clone(), backend.clone())?;
+    }
+    let tls = loaded.certificates.as_ref().map(Certificates::acceptor_for_any_client);
+    let http_server = tokio::spawn(http::serve::<Tcp>(api_listener, router, tls));
+    let (hooks, no_more_changes) = (hooks(config), CancellationToken::new());
+    // At the shutdown the hooks may still run for one role change, and then run for the last one.
+    let hooks_timeout = 2 * hooks.iter().map(|hook| hook.limit).sum::<Duration>();
+    let ended = no_more_changes.clone().cancelled_owned();
+    let mut running_hooks = tokio::spawn(hooks::run(board.role_changes(), hooks, ended));
+
+    log_start(config, instance.as_ref().map(|instance| &instance.installation));
+    drop(tokio::spawn(begin_scheduled_switchovers(board.clone(), backend.clone())));
+    // The configuration is valid, and the ports are open. There need not be a primary yet.
+    notify_service_manager(NotifyState::Ready);
+    let env = OsEnv::new(network, disk, postgres.clone(), guard.clone());
+    let node = runtime::run(env, config.node_config(), board.clone());
+    let prepared = shutdown::prepare(&board, &*backend, postgres.as_ref());
+    run_until_signal(node, &mut signals, prepared).await?;
+    notify_service_manager(NotifyState::Stopping);
+    http_server.abort();
+    if let Some(postgres) = postgres {
+        postgres.retire();
+        let limit = Duration::from_millis(board.snapshot().control.settings.timing.stop_ms);
+        stop_postgres(&postgres, limit).await.map_err(ServiceError::Process)?;
+    }
+    if let Some(guard) = guard {
+        guard.shut_down().await;
+    }
+    board.announce_shutdown();
+    no_more_changes.cancel();
+    if timeout(hooks_timeout, &mut running_hooks).await.is_err() {
+        running_hooks.abort();
+    }
+    tracing::info!(node = %config.node, "{} has shut down", config.node);
+    Ok(())
+}
+
+async fn begin_scheduled_switchovers(board: Arc<StatusBoard>, backend: Arc<dyn Backend>) {
+    match api::begin_scheduled_switchovers(&board, &*backend, &OsClock).await {}
+}
+
+/// Does nothing unless systemd started the node.
+fn notify_service_manager(state: NotifyState<'_>) {
+    if let Err(why) = sd_notify::notify(&[state]) {
+        tracing::warn!("cannot notify the service manager: {why}");
+    }
+}
+
+/// Runs the main loop until a signal arrives, and then until the shutdown is prepared or a second
+/// signal arrives.
+async fn run_until_signal(
+    node: impl Future<Output = Result<(), RunError>>,
+    signals: &mut Signals,
+    prepared: impl Future<Output = ()>,
+) -> Result<(), RunError> {
+    let mut node = std::pin::pin!(node);
+    tokio::select! {
+        ended = &mut node => return ended,
+        () = signals.next() => {}
+    }
+    tokio::select! {
+        _ = &mut node => {}
+        () = prepared => {}
+        () = signals.next() => {}
+    }
+    Ok(())
+}
+
+/// Answers the SQL functions of this member's PostgreSQL. Only its account can open the socket, so
+/// no token is needed.
+fn serve_sql_functions(
+    instance: &PostgresInstance,
+    board: Arc<StatusBoard>,
+    backend: Arc<dyn Backend>,
+) -> Result<(), ServiceError> {
+    let listener = instance.listen_for_sql_functions().map_err(folder(instance.socket_folder()))?;
+    let router = api::router(board, backend, Access::default());
+    drop(tokio::spawn(http::serve::<Local>(listener, router, None)));
+    Ok(())
+}
+
+fn log_start(config: &Config, installation: Option<&Installation>) {
+    let Config { node, cluster, peers_listen, .. } = config;
+    let postgres = match &config.me().postgres {
+        Some(postgres) => format!("PostgreSQL at {postgres}"),
+        None => "witness without PostgreSQL".into(),
+    };
+    tracing::info!(
+        %node,
+        "starting {node} of cluster {cluster}: {postgres}, Raft on {peers_listen}, HTTP API on {}",
+        config.api.listen
+    );
+    if config.tls.is_none() {
+        let risk = if config.allow_cleartext {
+            "anybody on the network can read and change it"
+        } else {
+            "only members on this host can connect"
+        };
+        tracing::warn!(%node, "no TLS: traffic between members is not encrypted; {risk}");
+    }
+    if let Some(installed) = installation.filter(|installed| !installed.has_extension()) {
+        tracing::warn!(
+            %node,
+            "the extension pg_replica is not installed for {installed}, so in async mode, {}",
+            api::ASYNC_WITHOUT_FENCE
+        );
+    }
+}
+
+/// Asks PostgreSQL on this host whether it accepts the new parameters.
+fn settings_check(postgres: OsPostgres) -> SettingsCheck {
+    Arc::new(move |change| {
+        let postgres = postgres.clone();
+        Box::pin(async move { postgres.check_parameters(&change.parameters).await })
+    })
+}
+
+fn history_reader(postgres: OsPostgres) -> HistoryReader {
+    Arc::new(move |limit| {
+        let postgres = postgres.clone();
+        Box::pin(async move { postgres.read_history(limit).await })
+    })
+}
+
+fn access(loaded: &LoadedConfig) -> Access {
+    let token = loaded.token.clone();
+    let token = token.map(|token| Arc::new(move |shown: &str| token.is(shown)) as _);
+    Access { token, certificates: loaded.certificates.is_some() }
+}
+
+fn hooks(config: &Config) -> Vec<Hook> {
+    let limit = Duration::from_millis(config.hooks.time_limit_ms);
+    config.hooks.on_role_change.iter().map(|line| Hook::shell(line, limit)).collect()
+}
+
+fn folder(folder: PathBuf) -> impl FnOnce(io::Error) -> ServiceError {
+    move |cause| ServiceError::Folder { folder, cause }
+}
+
+fn cannot_listen(
+    address: &Address,
+    purpose: &'static str,
+) -> impl FnOnce(io::Error) -> ServiceError {
+    let address = address.clone();
+    move |cause| ServiceError::Listen { address, purpose, cause }
+}
+
+async fn resolve(address: &Address, purpose: &'static str) -> Result<SocketAddr, ServiceError> {
+    let found = lookup_host((address.host(), address.port()))
+        .await
+        .map_err(cannot_listen(address, purpose))?;
+    let found: Vec<SocketAddr> = found.collect();
+    reachable(address.is_loopback(), &found)
+        .map_err(|why| cannot_listen(address, purpose)(io::Error::other(why)))
+}
+
+/// The first address that other hosts can reach; any address if the configuration names a loopback
+/// address itself.
+fn reachable(loopback: bool, found: &[SocketAddr]) -> Result<SocketAddr, &'static str> {
+    let is_reachable = |address: &&SocketAddr| loopback || !address.ip().is_loopback();
+    found.iter().find(is_reachable).copied().ok_or(if found.is_empty() {
+        "the host name has no address"
+    } else {
+        // Debian's installer adds such a line to /etc/hosts for the host's own name.
+        "the host name resolves to a loopback address, which other hosts cannot reach; correct \
+         /etc/hosts, or set peers.listen, api.listen and postgres.listen to an IP address"
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_name_must_resolve_to_an_address_that_other_hosts_can_reach() {
+        let [own, far]: [SocketAddr; 2] =
+            ["127.0.1.1:7400", "10.0.0.1:7400"].map(|at| at.parse().unwrap());
+        assert_eq!(reachable(false, &[own, far]), Ok(far));
+        assert!(reachable(false, &[own]).unwrap_err().contains("/etc/hosts"));
+        assert_eq!(reachable(true, &[own]), Ok(own));
+        assert_eq!(reachable(false, &[]), Err("the host name has no address"));
+    }
+}

@@ -1,0 +1,224 @@
+//! The shutdown of a node: a primary first hands over to a standby, then PostgreSQL is stopped. A
+//! second signal skips the switchover.
+
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use pg_replica_host::OsClock;
+use pg_replica_host::postgres::OsPostgres;
+use pg_replica_node::api::{Backend, OrderEnd, StatusBoard};
+use pg_replica_node::env::{Clock, Postgres};
+use pg_replica_protocol::control::Order;
+use pg_replica_protocol::ha::{Report, Role};
+use pg_replica_protocol::postgres::{Process, Progress, StopMode};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::mpsc::{Receiver, channel};
+use tokio::time::{Instant, sleep, timeout};
+
+/// By then the Raft leader knows which nodes are about to shut down: members report five times a
+/// second.
+const ANNOUNCED_AFTER: Duration = Duration::from_millis(600);
+/// Older reports do not count: that node has shut down or cannot be reached.
+const RECENT: Duration = Duration::from_secs(1);
+/// How long one sync may take during the shutdown of PostgreSQL.
+const SLOW_SYNC: Duration = Duration::from_secs(10);
+/// A switchover without progress for so long is given up.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
+/// How often the node checks whether it can go on.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The signals that shut a node down.
+pub(super) struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+    /// This channel closes together with the standard input. `None`: the standard input does not
+    /// matter.
+    parent: Option<Receiver<Infallible>>,
+}
+
+impl Signals {
+    /// Takes over the signals: they no longer end the process at once.
+    pub(super) fn listen(with_parent: bool) -> io::Result<Self> {
+        Ok(Self {
+            parent: with_parent.then(end_of_input),
+            interrupt: signal(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+        })
+    }
+
+    /// Waits for the next signal.
+    pub(super) async fn next(&mut self) {
+        let parent_ends = async {
+            match &mut self.parent {
+                Some(parent) => drop(parent.recv().await),
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+            () = parent_ends => {}
+        }
+    }
+}
+
+/// Reads the standard input in a thread of its own, because a blocking read cannot be cancelled.
+fn end_of_input() -> Receiver<Infallible> {
+    let (open, closed) = channel(1);
+    drop(std::thread::spawn(move || {
+        let _ = io::copy(&mut io::stdin().lock(), &mut io::sink());
+        drop(open);
+    }));
+    closed
+}
+
+/// Prepares the shutdown. A primary switches over to a standby, while clients still write. If all
+/// nodes shut down at the same time, it writes a checkpoint instead, so that its shutdown takes no
+/// longer than the lease, and the other nodes wait for it: without them it would lose the lease.
+pub(super) async fn prepare(
+    board: &StatusBoard,
+    backend: &dyn Backend,
+    postgres: Option<&impl Postgres>,
+) {
+    board.announce_leaving();
+    sleep(ANNOUNCED_AFTER).await;
+    let node = board.snapshot().node;
+    while board.snapshot().role != Role::Primary {
+        if !other_primary_is_leaving(board, backend).await {
+            return;
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+    if has_successor(board, backend).await && switch_over(board, backend).await {
+        return;
+    }
+    let Some(postgres) = postgres else { return };
+    tracing::info!(%node, "shutting down: {node} is the primary and writes a checkpoint first");
+    if postgres.checkpoint().await.is_err() {
+        return;
+    }
+    let is_complete = async {
+        while postgres.observe().await.is_ok_and(|seen| seen.checkpointing) {
+            sleep(CHECK_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        () = is_complete => {}
+        () = no_progress(board) => {
+            tracing::warn!(%node, "the checkpoint makes no progress; shutting down without it");
+        }
+    }
+}
+
+/// The recent reports of all members, as far as the Raft leader can be asked.
+async fn reports(board: &StatusBoard, backend: &dyn Backend) -> Vec<Report> {
+    if let Some(reports) = &board.snapshot().reports {
+        let now = OsClock.now();
+        let recent = reports.values().filter(|(_, sent)| now.since(*sent) < RECENT);
+        return recent.map(|(report, _)| report.clone()).collect();
+    }
+    let heard = backend.reports().await.map(|reports| reports.heard).unwrap_or_default();
+    let recent = heard.into_iter().filter(|it| Duration::from_millis(it.age_ms) < RECENT);
+    recent.map(|member| member.report).collect()
+}
+
+/// Whether another node is the primary's and is shutting down, too. Its reports end together with
+/// the preparation of its shutdown.
+async fn other_primary_is_leaving(board: &StatusBoard, backend: &dyn Backend) -> bool {
+    let snapshot = board.snapshot();
+    let primary = snapshot.control.elected.primary.filter(|primary| *primary != snapshot.node);
+    reports(board, backend).await.iter().any(|report| {
+        Some(report.node) == primary
+            && report.leaving
+            && !matches!(report.process, Process::Down { .. })
+    })
+}
+
+/// Whether a member stays that could become primary.
+async fn has_successor(board: &StatusBoard, backend: &dyn Backend) -> bool {
+    let snapshot = board.snapshot();
+    let leaves = |report: &Report| !report.leaving && report.receiver.is_some();
+    let staying = reports(board, backend).await.into_iter().filter(leaves);
+    staying.into_iter().any(|report| snapshot.control.is_candidate(report.node))
+}
+
+/// Makes PostgreSQL read its configuration again at each SIGHUP, as a service manager expects of a
+/// PostgreSQL service.
+pub(super) async fn reload_on_hangup(postgres: OsPostgres) {
+    let Ok(mut hangup) = signal(SignalKind::hangup()) else { return };
+    while hangup.recv().await.is_some() {
+        match postgres.reload().await {
+            Ok(()) => tracing::info!("SIGHUP: PostgreSQL reloads its configuration"),
+            Err(why) => tracing::warn!("SIGHUP: PostgreSQL cannot reload its configuration: {why}"),
+        }
+    }
+}
+
+/// Returns whether another member is the primary now.
+async fn switch_over(board: &StatusBoard, backend: &dyn Backend) -> bool {
+    let node = board.snapshot().node;
+    tracing::info!(%node, "shutting down: {node} is the primary and switches over first");
+    let by = Some(format!("{node}, which is shutting down"));
+    let order = backend.execute_order(backend.new_order_id(), Order::Switchover { to: None }, by);
+    let end = tokio::select! {
+        end = order => end,
+        () = no_progress(board) => {
+            let seconds = STALLED_AFTER.as_secs();
+            let why = format!("it has made no progress for {seconds} s");
+            OrderEnd::Unknown(why)
+        }
+    };
+    tracing::info!(%node, "switchover before the shutdown: {end}");
+    matches!(end, OrderEnd::Done(_))
+}
+
+/// Returns once PostgreSQL's progress has not changed for a while.
+async fn no_progress(board: &StatusBoard) {
+    let progress = || board.snapshot().observed.as_ref().and_then(|(seen, _)| seen.progress);
+    let mut last = progress();
+    loop {
+        sleep(STALLED_AFTER).await;
+        let now = progress();
+        if now.is_none() || now == last {
+            return;
+        }
+        last = now;
+    }
+}
+
+/// Shuts PostgreSQL down with a checkpoint, or immediately if it makes no progress for `limit`. One
+/// sync of a busy disk may take longer.
+pub(super) async fn stop_postgres(postgres: &impl Postgres, limit: Duration) -> Result<(), String> {
+    let progress = async || postgres.observe().await.ok().and_then(|seen| seen.progress);
+    let mut stopping = std::pin::pin!(postgres.stop(StopMode::Fast));
+    let mut last = None;
+    let mut syncing_until = Instant::now() + SLOW_SYNC;
+    loop {
+        if let Ok(stopped) = timeout(limit, &mut stopping).await {
+            if stopped.is_err() {
+                break;
+            }
+            let observed = postgres.observe().await;
+            if observed.is_ok_and(|observed| observed.process == Process::Down { clean: false }) {
+                // The main loop has ended, so nothing renews the lease during the shutdown.
+                tracing::warn!(
+                    "the guard killed PostgreSQL: its lease expired before the shutdown checkpoint \
+                     was complete"
+                );
+            }
+            return Ok(());
+        }
+        let now = progress().await;
+        let waits_for_disk = now.is_some_and(|progress: Progress| progress.waits_for_disk);
+        if now.is_some() && now != last {
+            syncing_until = Instant::now() + SLOW_SYNC;
+        } else if !waits_for_disk || Instant::now() > syncing_until {
+            break;
+        }
+        last = now;
+    }
+    tracing::warn!("killing PostgreSQL: its shutdown has made no progress for {limit:?}");
+    let stopped = postgres.stop(StopMode::Immediate).await;
+    stopped.map_err(|why| format!("cannot stop PostgreSQL: {why}"))
+}

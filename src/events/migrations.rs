@@ -1,0 +1,80 @@
+//! Creates and updates the tables of the event log.
+//!
+//! A script only adds. So a program of the previous version can still append while the others are
+//! being updated.
+
+use std::fmt::Write;
+
+use tokio_postgres::Client;
+
+use super::Error;
+use super::sql::{literal, texts};
+
+const SCRIPTS: [&str; 2] =
+    [include_str!("migrations/1_events.sql"), include_str!("migrations/2_projections.sql")];
+
+/// What comes before the scripts. It refuses a schema whose owner could change the log, before
+/// anything in that schema is used.
+const BEGIN: &str = "
+    IF NOT (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) THEN
+        RAISE EXCEPTION 'only a superuser can create or update the event log';
+    END IF;
+    PERFORM pg_advisory_xact_lock(1380274255, 0);
+    IF EXISTS (SELECT FROM pg_namespace JOIN pg_roles ON pg_roles.oid = nspowner
+               WHERE nspname = 'replica' AND NOT rolsuper) THEN
+        RAISE EXCEPTION 'the schema replica belongs to a role that is not a superuser'
+            USING HINT = 'Rename or drop it first.';
+    END IF;
+    CREATE SCHEMA IF NOT EXISTS replica;
+    CREATE TABLE IF NOT EXISTS replica.migrations (component text, version integer,
+        applied_at timestamptz NOT NULL DEFAULT now(), PRIMARY KEY (component, version));
+";
+
+/// The SQL script that creates the event log in a database, or updates it. Run it in a transaction,
+/// as a superuser: the role that runs it owns the log, and the owner can change events.
+#[must_use]
+pub fn event_log_script() -> String {
+    migration_script("events", &SCRIPTS)
+}
+
+/// A script that runs those of the numbered scripts that the database has not run yet. `component`
+/// is your program: each has its own numbers. The scripts have to name the schemas of what they
+/// use.
+#[must_use]
+pub fn migration_script(component: &str, scripts: &[&str]) -> String {
+    let component = literal(component);
+    let mut text = format!(
+        "SET LOCAL search_path = pg_catalog, pg_temp;\n\
+         SET LOCAL client_min_messages = warning;\nDO $migrate$\nBEGIN{BEGIN}"
+    );
+    for (version, script) in (1..).zip(scripts) {
+        write!(
+            text,
+            "    IF NOT EXISTS (SELECT FROM replica.migrations \
+             WHERE component = {component} AND version >= {version}) THEN\n\
+             EXECUTE $script${script}$script$;\n        \
+             INSERT INTO replica.migrations VALUES ({component}, {version});\n    END IF;\n"
+        )
+        .expect("a String takes everything");
+    }
+    text + "END\n$migrate$;\n"
+}
+
+/// Creates the event log in the database, or updates it. Only a superuser can. For others, it
+/// checks that the log is there.
+pub async fn migrate(client: &mut Client) -> Result<(), Error> {
+    if texts(client, "show is_superuser").await?.first().is_some_and(|is| is == "on") {
+        return run_migrations(client, &event_log_script()).await;
+    }
+    let newest = "select 1 from replica.migrations where component = 'events' and version >= ";
+    let is_current = texts(client, &format!("{newest}{}", SCRIPTS.len())).await?;
+    let outdated = || Error::Schema("it has an older version".into());
+    is_current.first().map(drop).ok_or_else(outdated)
+}
+
+/// Runs a [`migration_script`] in a transaction.
+pub async fn run_migrations(client: &mut Client, script: &str) -> Result<(), Error> {
+    let transaction = client.transaction().await?;
+    transaction.batch_execute(script).await?;
+    Ok(transaction.commit().await?)
+}

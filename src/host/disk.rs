@@ -1,0 +1,76 @@
+//! The node's own files on a real disk.
+
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use pg_replica_node::env::{Disk, DiskError};
+use redb::backends::FileBackend;
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+
+/// The directory with the node's files. A lock makes sure that only one node uses it.
+#[derive(Clone, Debug)]
+pub struct OsDisk {
+    folder: Arc<PathBuf>,
+    /// Holds the lock. The kernel releases it when the process ends.
+    _lock: Arc<File>,
+}
+
+impl OsDisk {
+    /// Opens the directory `folder`, and creates it if it does not exist. Fails if another node
+    /// uses it.
+    pub fn new(folder: &Path) -> io::Result<Self> {
+        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        let lock = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(folder.join("lock"))?;
+        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|error| match error {
+            Errno::WOULDBLOCK => io::Error::other("another node already uses this directory"),
+            other => other.into(),
+        })?;
+        Ok(Self { folder: Arc::new(folder.to_owned()), _lock: Arc::new(lock) })
+    }
+}
+
+impl Disk for OsDisk {
+    type File = FileBackend;
+
+    fn open(&self, name: &str) -> Result<FileBackend, DiskError> {
+        let path = self.folder.join(name);
+        let open_error =
+            |cause: String| DiskError::Open { file: path.display().to_string(), cause };
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(&path)
+            .map_err(|error| open_error(error.to_string()))?;
+        // Without this sync, the new file's name could be lost in a power failure.
+        let folder = File::open(&*self.folder).map_err(|error| open_error(error.to_string()))?;
+        folder.sync_all().map_err(|error| open_error(error.to_string()))?;
+        FileBackend::new(file).map_err(|error| open_error(error.to_string()))
+    }
+
+    async fn run<T, F>(&self, work: F) -> T
+    where
+        F: FnOnce() -> T + Send + 'static,
+        T: Send + 'static,
+    {
+        match tokio::task::spawn_blocking(work).await {
+            Ok(done) => done,
+            Err(error) => match error.try_into_panic() {
+                Ok(panic) => std::panic::resume_unwind(panic),
+                // The runtime is shutting down, so the caller will not run again either.
+                Err(_) => std::future::pending().await,
+            },
+        }
+    }
+}

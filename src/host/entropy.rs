@@ -1,0 +1,14 @@
+//! Random numbers from the operating system.
+
+use pg_replica_node::env::Entropy;
+
+/// The operating system's random number generator.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct OsEntropy;
+
+impl Entropy for OsEntropy {
+    fn next_u64(&self) -> u64 {
+        // It fails only on a system without any generator, where no secret would be safe.
+        getrandom::u64().expect("the operating system has a random number generator")
+    }
+}

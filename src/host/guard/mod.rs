@@ -1,0 +1,149 @@
+//! The guard: a separate process that kills PostgreSQL when its lease ends and the node has not.
+//!
+//! This file is the node's side. It starts the guard if none is running, and talks to it over a
+//! Unix socket in the node's directory. The guard keeps running when the node ends, so a restarted
+//! node finds the deadline still in force. `process` is the guard's main loop, `protocol` what both
+//! sides say, and `kill` how PostgreSQL is killed.
+
+mod kill;
+mod process;
+mod protocol;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pg_replica_node::env::{Guard, GuardError};
+use pg_replica_protocol::ha::GuardDeadline;
+use pg_replica_protocol::ids::Epoch;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::process::Command;
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+
+pub use kill::{
+    check_process_visibility, command_line, is_server_process, kill_copy_tools, kill_postgres,
+    server_processes,
+};
+pub use process::{GuardPlan, serve};
+use protocol::{GuardReply, GuardRequest};
+
+/// How long to wait for a reply. A healthy guard replies at once.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a new guard may take until it listens.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause between two attempts to connect to a new guard.
+const CONNECT_INTERVAL: Duration = Duration::from_millis(5);
+
+/// This host's guard. Clones share one connection.
+#[derive(Clone, Debug)]
+pub struct OsGuard(Arc<GuardConnection>);
+
+#[derive(Debug)]
+struct GuardConnection {
+    program: PathBuf,
+    plan: GuardPlan,
+    /// Locked for one request and its reply, because replies come in the order of the requests.
+    stream: Mutex<Option<BufReader<UnixStream>>>,
+}
+
+impl OsGuard {
+    /// The guard with this plan. If none is running, the first request starts `program guard …`.
+    #[must_use]
+    pub fn new(program: &Path, plan: GuardPlan) -> Self {
+        Self(Arc::new(GuardConnection {
+            program: program.to_owned(),
+            plan,
+            stream: Mutex::default(),
+        }))
+    }
+
+    /// Ends the guard, which first kills PostgreSQL if it still runs. For a node that shuts down.
+    /// Does nothing if no guard is running.
+    pub async fn shut_down(&self) {
+        if UnixStream::connect(&self.0.plan.socket).await.is_ok() {
+            let _ = self.request(GuardRequest::Shutdown).await;
+        }
+    }
+
+    async fn request(&self, request: GuardRequest) -> Result<GuardReply, GuardError> {
+        let mut stream = self.0.stream.lock().await;
+        // An open connection may lead to a guard that has ended. In that case, connect again once.
+        if let Some(mut open) = stream.take()
+            && let Ok(reply) = exchange(&mut open, request).await
+        {
+            *stream = Some(open);
+            return Ok(reply);
+        }
+        let gone = |error: io::Error| GuardError::Gone(error.to_string());
+        let mut open = self.0.connect().await.map_err(gone)?;
+        let reply = exchange(&mut open, request).await.map_err(gone)?;
+        *stream = Some(open);
+        Ok(reply)
+    }
+}
+
+async fn exchange(
+    stream: &mut BufReader<UnixStream>,
+    request: GuardRequest,
+) -> io::Result<GuardReply> {
+    let conversation = async {
+        stream.get_mut().write_all(format!("{request}\n").as_bytes()).await?;
+        let mut reply = String::new();
+        stream.read_line(&mut reply).await?;
+        reply.trim().parse().map_err(io::Error::other)
+    };
+    timeout(REPLY_TIMEOUT, conversation).await?
+}
+
+impl GuardConnection {
+    async fn connect(&self) -> io::Result<BufReader<UnixStream>> {
+        if let Ok(stream) = UnixStream::connect(&self.plan.socket).await {
+            return Ok(BufReader::new(stream));
+        }
+        let mut guard = Command::new(&self.program)
+            .args(self.plan.arguments())
+            .current_dir("/")
+            .env_remove("NOTIFY_SOCKET")
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .spawn()?;
+        // Wait for the process, so that it does not stay behind as a zombie when it exits.
+        drop(tokio::spawn(async move {
+            if let Ok(status) = guard.wait().await {
+                tracing::info!("the guard process exited ({status})");
+            }
+        }));
+        let trying = async {
+            loop {
+                if let Ok(stream) = UnixStream::connect(&self.plan.socket).await {
+                    return BufReader::new(stream);
+                }
+                sleep(CONNECT_INTERVAL).await;
+            }
+        };
+        timeout(START_TIMEOUT, trying)
+            .await
+            .map_err(|_| io::Error::other("the guard was started but does not listen"))
+    }
+}
+
+impl Guard for OsGuard {
+    async fn arm(&self, armed: GuardDeadline) -> Result<(), GuardError> {
+        self.request(GuardRequest::Arm(armed)).await.map(|_| ())
+    }
+
+    async fn disarm(&self, epoch: Epoch) -> Result<(), GuardError> {
+        self.request(GuardRequest::Disarm(epoch)).await.map(|_| ())
+    }
+
+    async fn armed(&self) -> Result<Option<GuardDeadline>, GuardError> {
+        match self.request(GuardRequest::Query).await? {
+            GuardReply::Deadline(armed) => Ok(Some(armed)),
+            GuardReply::Done | GuardReply::NoDeadline => Ok(None),
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! The guard's process: one thread that waits for one deadline and then kills PostgreSQL.
+//!
+//! It is small and stays in memory, so that it still works on a host without free memory. It makes
+//! no decisions: the node tells it the deadline.
+
+use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::PathBuf;
+use std::time::Duration;
+use std::{fs, thread};
+
+use pg_replica_protocol::ha::GuardDeadline;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{FlockOperation, flock};
+use rustix::mm::{MlockAllFlags, mlockall};
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
+};
+
+use super::super::clock::boottime;
+use super::kill::kill_postgres;
+use super::protocol::{GuardReply, GuardRequest};
+
+/// How many connections it accepts. Usually there is one, or two while a node is being replaced.
+const CLIENTS_MAX: usize = 8;
+/// The longest request.
+const REQUEST_BYTES_MAX: usize = 128;
+/// A guard without a deadline and without a connected node exits after this time.
+const UNUSED_MAX: Duration = Duration::from_secs(60);
+/// The longest wait between two checks. The watchdog is reset at each check.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The configuration of a guard process.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GuardPlan {
+    /// The Unix socket on which it listens.
+    pub socket: PathBuf,
+    /// The data directory whose PostgreSQL it kills.
+    pub data: PathBuf,
+    /// The kernel's watchdog device, if the guard is to reset it.
+    pub watchdog: Option<PathBuf>,
+    /// Whether to kill PostgreSQL and exit as soon as no node is connected. Used by the demo.
+    pub with_node: bool,
+}
+
+impl GuardPlan {
+    /// The plan as command-line arguments.
+    pub(super) fn arguments(&self) -> Vec<std::ffi::OsString> {
+        let mut arguments: Vec<std::ffi::OsString> =
+            vec!["guard".into(), "--socket".into(), (&self.socket).into()];
+        arguments.extend(["--data".into(), (&self.data).into()]);
+        if let Some(device) = &self.watchdog {
+            arguments.extend(["--watchdog".into(), device.into()]);
+        }
+        if self.with_node {
+            arguments.push("--with-node".into());
+        }
+        arguments
+    }
+}
+
+/// A connected node, and the part of its next request that has arrived.
+struct GuardClient {
+    stream: UnixStream,
+    received: Vec<u8>,
+}
+
+struct GuardProcess {
+    plan: GuardPlan,
+    listener: UnixListener,
+    clients: Vec<GuardClient>,
+    armed: Option<GuardDeadline>,
+    shutdown_requested: bool,
+    unused_since: Duration,
+    watchdog: Option<fs::File>,
+}
+
+/// Runs the guard. Returns when it is no longer needed.
+pub fn serve(plan: GuardPlan) -> io::Result<()> {
+    // A session of its own, so that closing the node's terminal does not end the guard.
+    let _ = rustix::process::setsid();
+    protect_from_memory_pressure();
+    let lock = fs::OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(plan.socket.with_extension("lock"))?;
+    if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+        // Another guard was started at the same time. One is enough.
+        return Ok(());
+    }
+    // A guard that was killed leaves its socket behind.
+    let _ = fs::remove_file(&plan.socket);
+    let listener = UnixListener::bind(&plan.socket)?;
+    listener.set_nonblocking(true)?;
+    let watchdog = plan.watchdog.as_ref().map(|device| {
+        fs::OpenOptions::new().write(true).open(device).map_err(|error| {
+            io::Error::other(format!("cannot open the watchdog {}: {error}", device.display()))
+        })
+    });
+    let unused_since = boottime().since_origin();
+    let watchdog = watchdog.transpose()?;
+    let mut guard = GuardProcess {
+        plan,
+        listener,
+        clients: Vec::new(),
+        armed: None,
+        shutdown_requested: false,
+        unused_since,
+        watchdog,
+    };
+    guard.run()?;
+    let _ = fs::remove_file(&guard.plan.socket);
+    Ok(())
+}
+
+/// Writes to standard error. An error is ignored: the guard has to work without a log.
+fn log(what: &str) {
+    let _ = writeln!(io::stderr(), "guard: {what}");
+}
+
+/// Keeps the guard in memory, and safe from the kernel's out-of-memory killer. A container may
+/// forbid either; the guard works without.
+fn protect_from_memory_pressure() {
+    let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
+    if mlockall(flags).is_err() {
+        log("cannot lock its memory, continuing without (allow it with LimitMEMLOCK=infinity)");
+    }
+    let _ = fs::write("/proc/self/oom_score_adj", "-1000");
+}
+
+impl GuardProcess {
+    fn run(&mut self) -> io::Result<()> {
+        let timer = timerfd_create(
+            TimerfdClockId::Boottime,
+            TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK,
+        )?;
+        loop {
+            let next = self.next_wake();
+            let until = Timespec {
+                tv_sec: i64::try_from(next.as_secs()).unwrap_or(i64::MAX),
+                tv_nsec: i64::from(next.subsec_nanos()),
+            };
+            let never = Timespec { tv_sec: 0, tv_nsec: 0 };
+            let alarm = Itimerspec { it_interval: never, it_value: until };
+            timerfd_settime(&timer, TimerfdTimerFlags::ABSTIME, &alarm)?;
+            let mut sources = vec![
+                PollFd::new(&timer, PollFlags::IN),
+                PollFd::new(&self.listener, PollFlags::IN),
+            ];
+            sources.extend(
+                self.clients
+                    .iter()
+                    .map(|client| PollFd::from_borrowed_fd(client.stream.as_fd(), PollFlags::IN)),
+            );
+            match poll(&mut sources, None) {
+                Ok(_) | Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+            drop(sources);
+            // Read requests first: a new deadline may have arrived before the old one passed.
+            self.serve_clients();
+            self.kill_if_due();
+            if self.should_exit() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn next_wake(&self) -> Duration {
+        let soon = boottime().since_origin() + POLL_INTERVAL;
+        self.armed.map_or(soon, |armed| soon.min(armed.deadline.since_origin()))
+    }
+
+    fn serve_clients(&mut self) {
+        while let Ok((stream, _)) = self.listener.accept() {
+            if self.clients.len() < CLIENTS_MAX && stream.set_nonblocking(true).is_ok() {
+                self.clients.push(GuardClient { stream, received: Vec::new() });
+            }
+        }
+        for mut client in std::mem::take(&mut self.clients) {
+            if self.read_requests(&mut client).is_ok() {
+                self.clients.push(client);
+            }
+        }
+    }
+
+    /// Handles every request that has arrived. An error means that the connection has to be closed.
+    fn read_requests(&mut self, client: &mut GuardClient) -> io::Result<()> {
+        let mut buffer = [0; REQUEST_BYTES_MAX];
+        loop {
+            match client.stream.read(&mut buffer) {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Ok(length) => client.received.extend_from_slice(&buffer[..length]),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        while let Some(end) = client.received.iter().position(|byte| *byte == b'\n') {
+            let request: Vec<u8> = client.received.drain(..=end).collect();
+            let request = String::from_utf8_lossy(&request[..end]).into_owned();
+            let answer = self.handle(request.parse().map_err(io::Error::other)?);
+            client.stream.write_all(format!("{answer}\n").as_bytes())?;
+        }
+        if client.received.len() > REQUEST_BYTES_MAX {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        Ok(())
+    }
+
+    fn handle(&mut self, request: GuardRequest) -> GuardReply {
+        match request {
+            GuardRequest::Arm(wanted) => {
+                // A repeated or late request never moves the deadline back within an epoch.
+                let later = self.armed.is_none_or(|held| {
+                    held.epoch < wanted.epoch
+                        || held.epoch == wanted.epoch && held.deadline < wanted.deadline
+                });
+                if later {
+                    self.armed = Some(wanted);
+                }
+                GuardReply::Done
+            }
+            GuardRequest::Disarm(epoch) => {
+                self.armed = self.armed.filter(|armed| armed.epoch != epoch);
+                GuardReply::Done
+            }
+            GuardRequest::Query => self.armed.map_or(GuardReply::NoDeadline, GuardReply::Deadline),
+            GuardRequest::Shutdown => {
+                // Kill it even if the node says that PostgreSQL has ended.
+                kill_postgres(&self.plan.data);
+                self.armed = None;
+                self.shutdown_requested = true;
+                GuardReply::Done
+            }
+        }
+    }
+
+    fn kill_if_due(&mut self) {
+        let now = boottime();
+        if let Some(armed) = self.armed.filter(|armed| armed.deadline <= now) {
+            self.armed = None;
+            let ended = kill_postgres(&self.plan.data);
+            let (epoch, data) = (armed.epoch, self.plan.data.display());
+            log(&format!(
+                "the lease of {epoch} has expired: killed {ended} PostgreSQL processes in {data}"
+            ));
+        }
+        if let Some(watchdog) = &mut self.watchdog {
+            // Without this write, the kernel's watchdog resets the host.
+            let _ = watchdog.write_all(b"1");
+        }
+    }
+
+    /// Whether the guard is no longer needed: it has no deadline, and no node is connected.
+    fn should_exit(&mut self) -> bool {
+        let now = boottime().since_origin();
+        if self.shutdown_requested {
+            self.close_watchdog();
+            return true;
+        }
+        if !self.clients.is_empty() {
+            self.unused_since = now;
+            return false;
+        }
+        let unused = now.saturating_sub(self.unused_since);
+        if self.plan.with_node && unused > POLL_INTERVAL * 2 {
+            kill_postgres(&self.plan.data);
+            self.close_watchdog();
+            return true;
+        }
+        let done = self.armed.is_none() && unused > UNUSED_MAX;
+        if done {
+            self.close_watchdog();
+        }
+        done
+    }
+
+    /// Tells the kernel that the watchdog device is closed on purpose, so that it does not reset
+    /// the host.
+    fn close_watchdog(&mut self) {
+        if let Some(watchdog) = &mut self.watchdog {
+            let _ = watchdog.write_all(b"V");
+        }
+        // The last reply may still be on its way to the node.
+        thread::yield_now();
+    }
+}

@@ -1,0 +1,23 @@
+//! The traits of [`pg_replica_node::env`], implemented for a real host: its PostgreSQL, its guard,
+//! its clocks and its disk. The simulator has its own implementations, and does not use this crate.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a node gets time, tasks and random numbers from here"
+)]
+
+mod clock;
+mod disk;
+mod entropy;
+mod env;
+pub mod guard;
+pub mod hooks;
+mod no_postgres;
+pub mod ports;
+pub mod postgres;
+pub mod priority;
+
+pub use clock::OsClock;
+pub use disk::OsDisk;
+pub use entropy::OsEntropy;
+pub use env::OsEnv;
+pub use no_postgres::DataMemberOnly;

@@ -1,0 +1,56 @@
+//! Connection strings (`primary_conninfo`) and the addresses in them.
+
+use pg_replica_protocol::postgres::{Upstream, WAL_SENDER_TIMEOUT};
+
+use super::instance::PostgresInstance;
+use super::names::{REPLICATION_ROLE, application_name};
+
+/// `primary_conninfo` for this member's standby. It sets `wal_sender_timeout` for this connection
+/// only: a subscriber or a backup may be silent for longer.
+pub(crate) fn primary_conninfo(instance: &PostgresInstance, upstream: &Upstream) -> String {
+    let name = application_name(instance.node, upstream.epoch);
+    format!(
+        "{} application_name={name} options=-cwal_sender_timeout={}ms",
+        conninfo(instance, &upstream.address),
+        WAL_SENDER_TIMEOUT.as_millis()
+    )
+}
+
+/// How PostgreSQL's programs connect to another member's server at `address`, a `host:port`.
+pub(crate) fn conninfo(instance: &PostgresInstance, address: &str) -> String {
+    let (host, port) = host_and_port(address).unwrap_or((address, 5432));
+    format!(
+        "host={host} port={port} user={REPLICATION_ROLE} passfile={} connect_timeout=3 \
+         keepalives_idle=2 keepalives_interval=1 keepalives_count=3 tcp_user_timeout=5000{}",
+        instance.password_file().display(),
+        tls_options(instance)
+    )
+}
+
+/// Any certificate of the cluster's authority is accepted, whatever host name it contains.
+fn tls_options(instance: &PostgresInstance) -> String {
+    if instance.tls.is_none() {
+        return String::new();
+    }
+    let [authority, certificate, key] = instance.tls_files().map(|file| file.display().to_string());
+    format!(
+        " sslmode=verify-ca sslrootcert={authority} sslcert={certificate} sslkey={key} \
+         gssencmode=disable"
+    )
+}
+
+/// The value of a key in a connection string.
+pub(crate) fn value_of<'a>(conninfo: &'a str, key: &str) -> Option<&'a str> {
+    conninfo.split(' ').find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
+}
+
+/// The host and port in a connection string; `None` if it is empty.
+pub(crate) fn address_in(conninfo: &str) -> Option<(&str, u16)> {
+    Some((value_of(conninfo, "host")?, value_of(conninfo, "port")?.parse().ok()?))
+}
+
+/// Splits `host:port`. An IPv6 address may be in brackets.
+pub(crate) fn host_and_port(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    Some((host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?))
+}

@@ -1,0 +1,283 @@
+//! The PostgreSQL instance that this node manages: its paths, port, account and certificates.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::{self, Read};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, lchown};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use pg_replica_node::net::{TlsError, client_config_for_any_member};
+use pg_replica_protocol::ids::NodeId;
+use rustix::fs::OFlags;
+use rustls::ClientConfig;
+use tokio::net::UnixListener;
+use tokio::process::Command;
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+use crate::guard::check_process_visibility;
+use crate::postgres::files::{remove_file, replace_file};
+
+use super::installation::Installation;
+
+/// The longest path of a Unix socket that the kernel accepts.
+const SOCKET_PATH_MAX: usize = 107;
+
+/// An account of the operating system. A node that runs as root needs one for PostgreSQL, which
+/// refuses to run as root.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Account {
+    /// The user ID.
+    pub user: u32,
+    /// The ID of the user's group.
+    pub group: u32,
+}
+
+impl Account {
+    /// Looks up the account with this name in `/etc/passwd`.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        let list = fs::read_to_string("/etc/passwd").ok()?;
+        list.lines().find_map(|line| {
+            let fields: Vec<&str> = line.split(':').collect();
+            match fields[..] {
+                [found, _, user, group, ..] if found == name => {
+                    Some(Self { user: user.parse().ok()?, group: group.parse().ok()? })
+                }
+                _ => None,
+            }
+        })
+    }
+}
+
+/// The certificates that this member's server and node use to connect to other members' servers.
+#[derive(Clone, Debug)]
+pub struct ServerTls {
+    authority: PathBuf,
+    certificate: PathBuf,
+    key: PathBuf,
+    client: ClientConfig,
+}
+
+impl ServerTls {
+    /// The member has one certificate for its node and its server.
+    pub fn new(authority: &Path, certificate: &Path, key: &Path) -> Result<Self, TlsError> {
+        Ok(Self {
+            authority: authority.to_owned(),
+            certificate: certificate.to_owned(),
+            key: key.to_owned(),
+            client: client_config_for_any_member(authority, Some((certificate, key)))?,
+        })
+    }
+
+    /// For the node's own connections to another member's server.
+    pub(crate) fn connector(&self) -> MakeRustlsConnect {
+        MakeRustlsConnect::new(self.client.clone())
+    }
+}
+
+/// What the node has to know about the PostgreSQL instance that it manages.
+#[derive(Clone, Debug)]
+pub struct PostgresInstance {
+    /// This member.
+    pub node: NodeId,
+    /// The cluster's name. PostgreSQL shows it in its process list (`cluster_name`).
+    pub cluster: String,
+    /// PostgreSQL's programs.
+    pub installation: Installation,
+    /// The data directory. The node also writes to its parent folder: base backups are made there.
+    pub data: PathBuf,
+    /// The folder for the socket, the password file, the server log, and what was moved aside.
+    pub home: PathBuf,
+    /// `listen_addresses`.
+    pub listen: String,
+    /// The port.
+    pub port: u16,
+    /// The folder for a second socket, where programs on this host look for the server.
+    pub public_socket_folder: Option<PathBuf>,
+    /// The account that runs PostgreSQL; `None` if the node is not root and both share an account.
+    pub account: Option<Account>,
+    /// The password of the node's and the members' roles. It is the same on all members.
+    pub secret: String,
+    /// The certificates for connections between members; `None` if these are not encrypted.
+    pub tls: Option<ServerTls>,
+    /// The role that owns a new database cluster.
+    pub superuser: String,
+    /// Further options of `initdb`.
+    pub initdb_options: Vec<String>,
+    /// Lines for `pg_hba.conf` that precede those of the data directory.
+    pub hba: Vec<String>,
+    /// How long data directories and WAL that were moved aside are kept; `None` if only an operator
+    /// deletes them.
+    pub keep_moved_aside: Option<Duration>,
+    /// Server parameters that apply until the cluster has set its own.
+    pub parameters: BTreeMap<String, String>,
+}
+
+impl PostgresInstance {
+    /// Creates the folders and files that PostgreSQL needs outside of its data directory.
+    pub(crate) fn prepare(&self) -> io::Result<()> {
+        check_process_visibility()?;
+        let socket = self.socket_file();
+        if socket.as_os_str().len() > SOCKET_PATH_MAX {
+            return Err(io::Error::other(format!(
+                "the path of PostgreSQL's socket, {}, is longer than {SOCKET_PATH_MAX} bytes: \
+                 choose a shorter state_dir",
+                socket.display()
+            )));
+        }
+        for folder in [self.home.clone(), self.socket_folder(), self.moved_aside_folder()] {
+            self.make_folder(&folder)?;
+        }
+        if let Some(parent) = self.data.parent().filter(|parent| !parent.exists()) {
+            self.make_folder(parent)?;
+        }
+        replace_file(&self.password_file(), format!("*:*:*:*:{}\n", self.secret).as_bytes())?;
+        let Some(tls) = &self.tls else { return Ok(()) };
+        // The server's account may not be allowed to read the node's files, so it gets copies.
+        self.make_folder(&self.tls_folder())?;
+        let sources = [&tls.authority, &tls.certificate, &tls.key];
+        for (source, copy) in sources.into_iter().zip(self.tls_files()) {
+            replace_file(&copy, &fs::read(source)?)?;
+        }
+        Ok(())
+    }
+
+    fn make_folder(&self, folder: &Path) -> io::Result<()> {
+        if !folder.exists() {
+            // The server's account needs access to the parent folders, too.
+            if let Some(parent) = folder.parent().filter(|parent| !parent.exists()) {
+                self.make_folder(parent)?;
+            }
+            DirBuilder::new().mode(0o700).create(folder)?;
+        }
+        self.change_owner(folder)
+    }
+
+    /// Gives a file that the node created to the account that runs PostgreSQL. If a link was put in
+    /// its place, only the link changes its owner, not the file that it leads to.
+    pub(crate) fn change_owner(&self, path: &Path) -> io::Result<()> {
+        match self.account {
+            Some(account) => lchown(path, Some(account.user), Some(account.group)),
+            None => Ok(()),
+        }
+    }
+
+    fn tls_folder(&self) -> PathBuf {
+        self.home.join("tls")
+    }
+
+    /// The server's copies of the authority's certificate, the member's certificate, and its key.
+    pub(crate) fn tls_files(&self) -> [PathBuf; 3] {
+        ["ca.crt", "server.crt", "server.key"].map(|name| self.tls_folder().join(name))
+    }
+
+    /// The folder of the server's Unix socket.
+    #[must_use]
+    pub fn socket_folder(&self) -> PathBuf {
+        self.home.join("socket")
+    }
+
+    /// The server's Unix socket.
+    pub(crate) fn socket_file(&self) -> PathBuf {
+        self.socket_folder().join(format!(".s.PGSQL.{}", self.port))
+    }
+
+    /// The node's own Unix socket, for the SQL functions of the extension.
+    pub(crate) fn api_socket(&self) -> PathBuf {
+        self.socket_folder().join("api.sock")
+    }
+
+    /// Listens on [`Self::api_socket`]. Only the server's account can connect.
+    pub fn listen_for_sql_functions(&self) -> io::Result<UnixListener> {
+        let socket = self.api_socket();
+        remove_file(&socket)?;
+        let listener = UnixListener::bind(&socket)?;
+        self.change_owner(&socket)?;
+        Ok(listener)
+    }
+
+    /// The `pg_hba.conf` that the node writes.
+    pub(crate) fn hba_file(&self) -> PathBuf {
+        self.home.join("hba.conf")
+    }
+
+    /// The file with the password for PostgreSQL's programs. The password is never in arguments,
+    /// which other users can read, and never in a log.
+    pub(crate) fn password_file(&self) -> PathBuf {
+        self.home.join("pgpass")
+    }
+
+    /// The server log.
+    #[must_use]
+    pub fn server_log(&self) -> PathBuf {
+        self.home.join("postgres.log")
+    }
+
+    /// The folder for WAL that was moved aside before a rewind.
+    #[must_use]
+    pub fn moved_aside_folder(&self) -> PathBuf {
+        self.home.join("aside")
+    }
+
+    /// Reads a file that belongs to the server's account. That account may have put a link to a
+    /// file of the node in its place, which the node could read as root.
+    pub(crate) fn read_text(&self, file: &Path) -> io::Result<String> {
+        // A named pipe would block the node.
+        let without_waiting = OFlags::NONBLOCK.bits().cast_signed();
+        let mut opened = OpenOptions::new().read(true).custom_flags(without_waiting).open(file)?;
+        let found = opened.metadata()?;
+        if !found.is_file() {
+            return Err(io::Error::other(format!("{} is not a file", file.display())));
+        }
+        if self.account.is_some_and(|account| account.user != found.uid()) {
+            return Err(io::Error::other(format!(
+                "{} belongs to another user than the data directory: give it to the user that runs \
+                 PostgreSQL",
+                file.display()
+            )));
+        }
+        let mut text = String::new();
+        opened.read_to_string(&mut text)?;
+        Ok(text)
+    }
+
+    /// Runs a program of the operating system as the server's account, and waits for it. Used for
+    /// paths that this account can change: the node may be root, and must not follow them.
+    pub(crate) fn run_as_account(&self, program: &str, arguments: &[&OsStr]) -> io::Result<()> {
+        let mut command = std::process::Command::new(program);
+        command.args(arguments).current_dir("/").stdin(Stdio::null());
+        if let Some(account) = self.account {
+            command.uid(account.user).gid(account.group);
+        }
+        let output = command.output()?;
+        if output.status.success() {
+            return Ok(());
+        }
+        Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
+    }
+
+    /// One of PostgreSQL's programs, run by the server's account, with messages in English.
+    pub(crate) fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(self.installation.program(program));
+        command
+            .current_dir("/")
+            .env("LC_ALL", "C")
+            .env("PGPASSFILE", self.password_file())
+            .env_remove("PGDATA")
+            .env_remove("PGHOST")
+            .env_remove("PGPORT")
+            .env_remove("PGUSER")
+            .env_remove("PGPASSWORD")
+            // PostgreSQL would tell systemd that the service is ready or stopping.
+            .env_remove("NOTIFY_SOCKET")
+            .stdin(Stdio::null());
+        if let Some(account) = self.account {
+            command.uid(account.user).gid(account.group);
+        }
+        command
+    }
+}

@@ -1,0 +1,54 @@
+//! The names that PostgreSQL knows members by: roles, `application_name`, replication slots.
+
+use pg_replica_protocol::ids::{Epoch, NodeId};
+
+/// The role that the node uses on its own host. (PostgreSQL reserves names that begin with `pg_`.)
+pub const NODE_ROLE: &str = "replica_keeper";
+/// The role that members use to stream, copy and rewind from each other.
+pub(crate) const REPLICATION_ROLE: &str = "replica_streamer";
+
+/// The `application_name` under which a member's standby streams. `synchronous_standby_names`
+/// contains the names of one epoch only, so what a standby confirms under the name of another epoch
+/// does not count.
+pub(crate) fn application_name(node: NodeId, epoch: Epoch) -> String {
+    format!("pg_replica_{node}_{epoch}")
+}
+
+/// The member and the epoch in such a name; `None` if it has another form.
+pub(crate) fn parse_application_name(name: &str) -> Option<(NodeId, Epoch)> {
+    let (node, epoch) = name.strip_prefix("pg_replica_n")?.split_once("_e")?;
+    Some((NodeId(node.parse().ok()?), Epoch(epoch.parse().ok()?)))
+}
+
+/// The replication slot that retains WAL for a member.
+pub(crate) fn slot_name(node: NodeId) -> String {
+    format!("pg_replica_{node}")
+}
+
+/// The member that a slot is for; `None` if the slot is not one of ours.
+pub(crate) fn parse_slot_name(slot: &str) -> Option<NodeId> {
+    let node = NodeId(slot.strip_prefix("pg_replica_n")?.parse().ok()?);
+    (slot_name(node) == slot).then_some(node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_application_name_contains_the_member_and_the_epoch() {
+        let name = application_name(NodeId(12), Epoch(345));
+        assert_eq!(parse_application_name(&name), Some((NodeId(12), Epoch(345))));
+        for name in ["walreceiver", "pg_replica_n1", "pg_replica_n1_e", "pg_replica_nx_e1", ""] {
+            assert_eq!(parse_application_name(name), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_slot_name_contains_the_member() {
+        assert_eq!(parse_slot_name(&slot_name(NodeId(12))), Some(NodeId(12)));
+        for other in ["pg_replica_n", "pg_replica_n01", "pg_replica_n1_e2", "backup", ""] {
+            assert_eq!(parse_slot_name(other), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! The server parameters that the cluster has set: stored in the node's home, and checked by
+//! PostgreSQL before they are used.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use futures_util::future::join_all;
+use pg_replica_protocol::postgres::PostgresError;
+
+use crate::postgres::files::{replace_file, transient};
+use crate::postgres::programs::run;
+
+use super::instance::PostgresInstance;
+
+/// The parameters that PostgreSQL has.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClusterParameters {
+    pub(crate) values: BTreeMap<String, String>,
+    /// Those whose new values take effect only after a restart.
+    pub(crate) pending_restart: Vec<String>,
+}
+
+fn file(instance: &PostgresInstance) -> PathBuf {
+    instance.home.join("parameters.json")
+}
+
+/// The parameters that were saved last, or those of the node's configuration if none ever were.
+pub(crate) fn load(instance: &PostgresInstance) -> io::Result<BTreeMap<String, String>> {
+    match fs::read(file(instance)) {
+        Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::other),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(instance.parameters.clone()),
+        Err(error) => Err(error),
+    }
+}
+
+pub(crate) fn save(
+    instance: &PostgresInstance,
+    parameters: &BTreeMap<String, String>,
+) -> io::Result<()> {
+    let bytes = serde_json::to_vec_pretty(parameters).map_err(io::Error::other)?;
+    replace_file(&file(instance), &bytes)
+}
+
+/// Has PostgreSQL read its configuration with these parameters, without starting a server. That
+/// finds invalid names and values. Only a start would show whether the values fit together, and
+/// whether the host has enough memory for them.
+pub(crate) async fn check(
+    instance: &PostgresInstance,
+    parameters: &BTreeMap<String, String>,
+) -> Result<(), PostgresError> {
+    if parameters.is_empty() || !instance.data.join("PG_VERSION").exists() {
+        return Ok(());
+    }
+    let mut command = instance.command("postgres");
+    command.arg("-D").arg(&instance.data).args(["-C", "cluster_name"]);
+    for (name, value) in parameters {
+        command.args(["-c", &format!("{name}={value}")]);
+    }
+    match run(command).await {
+        Ok(_) => Ok(()),
+        Err(why) => Err(PostgresError::Permanent(why.to_string())),
+    }
+}
+
+/// The node adds its own library to this parameter, on the command line of the server. Its
+/// configuration files stay as they are: with them, a service manager may start PostgreSQL, which
+/// then has to load the library that hands over to the node.
+pub(crate) const LIBRARIES: &str = "shared_preload_libraries";
+
+/// The libraries that the server has to load at its next start: those of the cluster's parameters
+/// or else of the user's files, and the node's own one if it is installed.
+pub(crate) async fn libraries(instance: &PostgresInstance) -> Result<String, PostgresError> {
+    const OWN: &str = "pg_replica";
+    let of_cluster = load(instance).map_err(transient)?.remove(LIBRARIES);
+    let chosen = match of_cluster {
+        Some(libraries) => libraries,
+        None => {
+            let mut command = instance.command("postgres");
+            command.arg("-D").arg(&instance.data).args(["-C", LIBRARIES]);
+            run(command).await?.stdout
+        }
+    };
+    let others = chosen.split(',').map(str::trim);
+    let mut all: Vec<&str> = others.filter(|library| !["", OWN].contains(library)).collect();
+    if instance.installation.has_extension() {
+        all.push(OWN);
+    }
+    Ok(all.join(", "))
+}
+
+/// A standby starts only if some parameters are at least as high as on the primary whose WAL it
+/// replays (`minimums`). Returns the minimums that are higher than the configured values: these
+/// values were lowered, and the primary has not been restarted since.
+pub(crate) async fn below_minimum(
+    instance: &PostgresInstance,
+    minimums: Vec<(&'static str, u64)>,
+) -> Result<Vec<(&'static str, u64)>, PostgresError> {
+    let mut unmet = minimums;
+    let configured = join_all(unmet.iter().map(|(name, _)| {
+        let mut command = instance.command("postgres");
+        command.arg("-D").arg(&instance.data).args(["-C", name]);
+        run(command)
+    }));
+    let configured: Result<Vec<_>, PostgresError> = configured.await.into_iter().collect();
+    let mut configured =
+        configured?.into_iter().map(|printed| printed.stdout.trim().parse::<u64>().ok());
+    unmet.retain(|(_, minimum)| configured.next().flatten().is_some_and(|value| value < *minimum));
+    Ok(unmet)
+}
+
+/// Returns those of the `previous` values of a primary that have been raised since. A primary that
+/// restarts after a crash keeps the previous values: standbys with lower ones than their primary
+/// stop replaying.
+pub(crate) fn raised_since(
+    instance: &PostgresInstance,
+    mut previous: Vec<(&'static str, u64)>,
+) -> io::Result<Vec<(&'static str, u64)>> {
+    let parameters = load(instance)?;
+    let configured = |name: &str| parameters.get(name)?.trim().parse::<u64>().ok();
+    previous.retain(|(name, previous)| configured(name).is_some_and(|value| value > *previous));
+    Ok(previous)
+}

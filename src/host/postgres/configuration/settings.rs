@@ -1,0 +1,285 @@
+//! `pg_replica.conf`, the configuration file that the node writes into the data directory.
+//!
+//! The user's files stay as they are, except for one line at the end of `postgresql.conf` that
+//! includes `pg_replica.conf`. PostgreSQL reads `postgresql.auto.conf` (`ALTER SYSTEM`) after that,
+//! so the node removes from it the parameters that safety depends on.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::{fs, io};
+
+use pg_replica_protocol::control::OWN_PARAMETERS;
+use pg_replica_protocol::postgres::Upstream;
+
+use crate::postgres::files::replace_file;
+
+use super::conninfo::{address_in, primary_conninfo};
+use super::hba;
+use super::instance::PostgresInstance;
+use super::names::slot_name;
+use super::parameters::{self, LIBRARIES};
+use super::sync_standby_names::SyncStandbyNames;
+
+/// The file's name, in the data directory.
+pub(crate) const FILE: &str = "pg_replica.conf";
+
+/// Parameters that only the node sets if members use TLS. The three files are in the order of
+/// [`PostgresInstance::tls_files`].
+const OWNED_WITH_TLS: [&str; 4] = ["ssl", "ssl_ca_file", "ssl_cert_file", "ssl_key_file"];
+
+/// Parameters that are always empty. A directory that was once recovered to a point in time still
+/// has a recovery target, and with one its server would never become primary. And a detached
+/// standby must not receive any WAL, not even from an archive, which may contain WAL of abandoned
+/// timelines.
+const EMPTY: [&str; 6] = [
+    "recovery_target",
+    "recovery_target_lsn",
+    "recovery_target_name",
+    "recovery_target_time",
+    "recovery_target_xid",
+    "restore_command",
+];
+
+/// Defaults, which the cluster's parameters override.
+const DEFAULTS: [(&str, &str); 10] = [
+    ("recovery_init_sync_method", "syncfs"),
+    ("wal_level", "replica"),
+    ("max_wal_senders", "50"),
+    ("max_replication_slots", "20"),
+    ("wal_keep_size", "1GB"),
+    ("max_slot_wal_keep_size", "16GB"),
+    ("wal_receiver_status_interval", "1s"),
+    ("wal_receiver_timeout", "1s"),
+    ("wal_retrieve_retry_interval", "200ms"),
+    ("password_encryption", "scram-sha-256"),
+];
+
+/// The parameters that change with the server's role in replication.
+const REPLICATION: [&str; 4] =
+    ["primary_conninfo", "primary_slot_name", "synchronous_standby_names", SYNC_EPOCH];
+
+/// See [`ServerSettings::subscribers_wait_for`].
+const SUBSCRIBERS_WAIT_FOR: &str = "synchronized_standby_slots";
+
+/// A parameter of the node's own: the epoch of `synchronous_standby_names`.
+pub(crate) const SYNC_EPOCH: &str = "pg_replica.sync_epoch";
+
+/// A parameter of the node's own with a new value each time that the file is written. A session
+/// that sees the value began after PostgreSQL had read the file.
+pub(crate) const RELOAD_ID: &str = "pg_replica.reload_id";
+
+/// The settings that the node changes while it manages the server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ServerSettings {
+    /// Empty if the server has no upstream.
+    pub(crate) primary_conninfo: String,
+    pub(crate) sync: SyncStandbyNames,
+    /// The slots of the standbys that must have WAL before PostgreSQL sends it to subscribers.
+    pub(crate) subscribers_wait_for: String,
+    /// Whether `hba.conf` accepts clients.
+    pub(crate) accepts_clients: bool,
+    /// The value of [`RELOAD_ID`].
+    pub(crate) reload_id: u64,
+}
+
+impl ServerSettings {
+    /// The settings that were written last.
+    pub(crate) fn read(instance: &PostgresInstance) -> Self {
+        let text = fs::read_to_string(instance.data.join(FILE)).unwrap_or_default();
+        let [primary_conninfo, _, names, epoch] = REPLICATION.map(|name| value_in(&text, name));
+        Self {
+            primary_conninfo,
+            sync: SyncStandbyNames { names, epoch },
+            subscribers_wait_for: value_in(&text, SUBSCRIBERS_WAIT_FOR),
+            accepts_clients: hba::accepts_clients(instance),
+            reload_id: value_in(&text, RELOAD_ID).parse().unwrap_or_default(),
+        }
+    }
+
+    /// Sets or clears `primary_conninfo`.
+    pub(crate) fn set_upstream(
+        &mut self,
+        instance: &PostgresInstance,
+        upstream: Option<&Upstream>,
+    ) {
+        self.primary_conninfo =
+            upstream.map_or(String::new(), |upstream| primary_conninfo(instance, upstream));
+    }
+
+    /// The host and port of the upstream, if one is set.
+    pub(crate) fn upstream(&self) -> Option<(&str, u16)> {
+        address_in(&self.primary_conninfo)
+    }
+
+    fn replication(&self, instance: &PostgresInstance) -> [(&'static str, String); 4] {
+        let slot =
+            if self.primary_conninfo.is_empty() { String::new() } else { slot_name(instance.node) };
+        let values =
+            [self.primary_conninfo.clone(), slot, self.sync.names.clone(), self.sync.epoch.clone()];
+        let mut values = values.into_iter();
+        REPLICATION.map(|name| (name, values.next().unwrap_or_default()))
+    }
+}
+
+/// Writes all configuration files. PostgreSQL reads them when it starts or reloads.
+pub(crate) fn write(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<()> {
+    include_last(instance)?;
+    remove_managed(instance, &managed_names(instance)?)?;
+    hba::write(instance, settings.accepts_clients)?;
+    let text = text(instance, settings)?;
+    replace_file(&instance.data.join(FILE), text.as_bytes())
+}
+
+/// Whether the cluster has logical replication slots.
+pub(crate) fn is_logical(parameters: &BTreeMap<String, String>) -> bool {
+    parameters.get("wal_level").is_some_and(|level| level.eq_ignore_ascii_case("logical"))
+}
+
+impl PostgresInstance {
+    /// Whether PostgreSQL can keep subscribers from getting ahead of the standbys.
+    pub(crate) fn has_failover_slots(&self) -> io::Result<bool> {
+        Ok(self.installation.major() >= 17 && is_logical(&parameters::load(self)?))
+    }
+}
+
+/// The value of a parameter in a configuration file. The last line counts.
+pub(crate) fn value_in(text: &str, name: &str) -> String {
+    let value = text.lines().rev().find_map(|line| {
+        let (key, value) = line.split_once('=')?;
+        (key.trim() == name).then(|| value.trim())
+    });
+    let value = value.unwrap_or_default();
+    let quoted = value.strip_prefix('\'').and_then(|value| value.strip_suffix('\''));
+    quoted.unwrap_or(value).replace("''", "'")
+}
+
+/// Turns the commit fence off, for repairs. Only the cluster's parameters can do that.
+const COMMIT_FENCE: &str = "pg_replica.commit_fence";
+
+/// The parameters that no other file may set: those that the node owns, and those of the cluster.
+pub(crate) fn managed_names(instance: &PostgresInstance) -> io::Result<BTreeSet<String>> {
+    let with_tls = OWNED_WITH_TLS.iter().filter(|_| instance.tls.is_some());
+    let own = OWN_PARAMETERS.iter().chain([&COMMIT_FENCE]).chain(with_tls);
+    let cluster = parameters::load(instance)?.into_keys().filter(|name| name != LIBRARIES);
+    Ok(own.map(|name| (*name).to_owned()).chain(cluster).collect())
+}
+
+fn text(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<String> {
+    let mut cluster = parameters::load(instance)?;
+    cluster.remove(LIBRARIES);
+    // The later ones override the earlier ones.
+    let mut all: BTreeMap<&str, String> = BTreeMap::new();
+    all.extend(DEFAULTS.map(|(name, value)| (name, value.to_owned())));
+    if is_logical(&cluster) {
+        // The primary keeps the catalog rows that the standbys' copies of logical slots need.
+        all.insert("hot_standby_feedback", "on".into());
+    }
+    if instance.has_failover_slots()? {
+        all.insert(SUBSCRIBERS_WAIT_FOR, settings.subscribers_wait_for.clone());
+    }
+    all.extend(cluster.iter().map(|(name, value)| (name.as_str(), value.clone())));
+    all.extend(owned(instance));
+    all.insert(RELOAD_ID, settings.reload_id.to_string());
+    all.extend(EMPTY.map(|name| (name, String::new())));
+    if instance.tls.is_some() {
+        let files = instance.tls_files().map(|file| file.display().to_string());
+        all.extend(OWNED_WITH_TLS.into_iter().zip(["on".to_owned()].into_iter().chain(files)));
+    }
+    all.extend(settings.replication(instance));
+    let mut text = String::from("# Written by pg_replica, which overwrites changes.\n");
+    for (name, value) in all {
+        let _ = writeln!(text, "{name} = '{}'", value.replace('\'', "''"));
+    }
+    Ok(text)
+}
+
+fn owned(instance: &PostgresInstance) -> [(&'static str, String); 17] {
+    [
+        // A commit that was acknowledged is on the disk.
+        ("fsync", "on".into()),
+        ("full_page_writes", "on".into()),
+        ("data_sync_retry", "off".into()),
+        // pg_rewind needs it to find every page that was changed.
+        ("wal_log_hints", "on".into()),
+        ("hba_file", instance.hba_file().display().to_string()),
+        ("hot_standby", "on".into()),
+        // The node reads the server log to learn why an upstream refuses to stream.
+        ("lc_messages", "C".into()),
+        ("log_destination", "stderr".into()),
+        // With `%b`, a client cannot write a line that looks like one of the WAL receiver.
+        ("log_line_prefix", "%m [%p] %b %q%u@%d ".into()),
+        ("logging_collector", "off".into()),
+        ("listen_addresses", instance.listen.clone()),
+        ("port", instance.port.to_string()),
+        ("recovery_target_timeline", "latest".into()),
+        // A server that restarts by itself would accept clients before the standbys have what it
+        // recovered.
+        ("restart_after_crash", "off".into()),
+        // A role, a database or a session may still choose another value for itself.
+        ("synchronous_commit", "on".into()),
+        ("unix_socket_directories", instance.socket_folder().display().to_string()),
+        ("cluster_name", format!("{} {}", instance.cluster, instance.node)),
+    ]
+}
+
+/// Makes `pg_replica.conf` the last file that `postgresql.conf` includes: if a parameter is set
+/// twice, PostgreSQL uses the later value.
+fn include_last(instance: &PostgresInstance) -> io::Result<()> {
+    let file = instance.data.join("postgresql.conf");
+    match with_include(&instance.read_text(&file)?) {
+        Some(text) => replace_file(&file, text.as_bytes()),
+        None => Ok(()),
+    }
+}
+
+/// The text with the include as its last line; `None` if it has that already.
+fn with_include(text: &str) -> Option<String> {
+    let include = format!("include_if_exists = '{FILE}'");
+    if text.lines().rev().find(|line| !line.trim().is_empty()).is_some_and(|last| last == include) {
+        return None;
+    }
+    let others: Vec<&str> = text.lines().filter(|line| line.trim() != include).collect();
+    Some(format!("{}\n\n{include}\n", others.join("\n").trim_end()))
+}
+
+/// Removes these parameters from `postgresql.auto.conf`.
+fn remove_managed(instance: &PostgresInstance, names: &BTreeSet<String>) -> io::Result<()> {
+    let file = instance.data.join("postgresql.auto.conf");
+    let text = match instance.read_text(&file) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(error),
+    };
+    match without_managed(&text, names) {
+        Some(text) => replace_file(&file, text.as_bytes()),
+        None => Ok(()),
+    }
+}
+
+/// The text without these parameters; `None` if the text sets none of them.
+fn without_managed(text: &str, names: &BTreeSet<String>) -> Option<String> {
+    let is_managed =
+        |line: &&str| names.contains(line.split('=').next().unwrap_or_default().trim());
+    if !text.lines().any(|line| is_managed(&line)) {
+        return None;
+    }
+    let others: Vec<&str> = text.lines().filter(|line| !is_managed(line)).collect();
+    Some(format!("{}\n", others.join("\n")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_users_files_keep_everything_except_the_nodes_parameters() {
+        let managed = OWN_PARAMETERS.iter().map(|name| (*name).to_owned()).collect();
+        let auto = "# x\nwork_mem = '8MB'\nprimary_conninfo = 'host=old'\nfsync = 'off'\n";
+        let kept = "# x\nwork_mem = '8MB'\n";
+        assert_eq!(without_managed(auto, &managed).as_deref(), Some(kept));
+        assert_eq!(without_managed(kept, &managed), None);
+        let included = with_include("include_if_exists = 'pg_replica.conf'\nport = 1\n").unwrap();
+        assert_eq!(included, "port = 1\n\ninclude_if_exists = 'pg_replica.conf'\n");
+        assert_eq!(with_include(&included), None);
+    }
+}

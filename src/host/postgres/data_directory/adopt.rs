@@ -1,0 +1,208 @@
+//! `node adopt`: preparing an existing database so that a new cluster can take it over. Repeating
+//! it changes nothing.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use pg_replica_protocol::ids::{SystemId, Timeline};
+use rustix::process::geteuid;
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::settings::{self, ServerSettings};
+use crate::postgres::files::{remove_file, replace_file, sync_file_system};
+use crate::postgres::process::postmaster::is_running;
+use crate::postgres::wal::control_file::ControlFile;
+use crate::postgres::wal::timeline_epochs::{self, TimelineEpochs};
+
+use super::roles::create_roles;
+use super::{check_startable, unneeded_file};
+
+/// Where Debian keeps `postgresql.conf`, in a folder per version and cluster.
+const DEBIAN_FOLDER: &str = "/etc/postgresql";
+/// Parameters with paths of this host. Members copy the configuration together with the data
+/// directory, and PostgreSQL finds these files without the parameters.
+const PATH_PARAMETERS: [&str; 4] =
+    ["data_directory", "hba_file", "ident_file", "external_pid_file"];
+
+/// A database that a cluster can take over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Adopted {
+    /// Its system identifier.
+    pub system_id: SystemId,
+    /// The timeline that it is on.
+    pub timeline: Timeline,
+}
+
+/// Prepares the instance's data directory, whose server must be stopped. `config_dir` is the folder
+/// of `postgresql.conf`; without it, the data directory and Debian's folder are searched.
+pub async fn adopt(
+    instance: &PostgresInstance,
+    config_dir: Option<&Path>,
+) -> Result<Adopted, String> {
+    let control = check(instance).await?;
+    let data = instance.data.display();
+    let cannot_prepare = |why: io::Error| format!("cannot prepare {data}: {why}");
+    let signal = instance.data.join("standby.signal");
+    instance.prepare().map_err(cannot_prepare)?;
+    remove_file(&unneeded_file(&instance.data)).map_err(cannot_prepare)?;
+    copy_configuration(instance, config_dir)?;
+    settings::write(instance, &ServerSettings::default()).map_err(cannot_prepare)?;
+    // The roles are created by a single-user server, which does not start as a standby.
+    remove_file(&signal).map_err(cannot_prepare)?;
+    create_roles(instance, &instance.data).await.map_err(|why| why.to_string())?;
+    replace_file(&signal, b"").map_err(cannot_prepare)?;
+    sync_file_system(instance.data.clone()).await.map_err(cannot_prepare)?;
+    Ok(Adopted { system_id: control.system_id, timeline: control.timeline })
+}
+
+/// Refuses a directory that a cluster could not take over safely.
+async fn check(instance: &PostgresInstance) -> Result<ControlFile, String> {
+    let data = instance.data.display();
+    check_startable(instance).map_err(|why| why.to_string())?;
+    check_stopped(instance)?;
+    let epochs = TimelineEpochs::read(&instance.data).map_err(|why| why.to_string())?;
+    if epochs.has_any() {
+        return Err(format!(
+            "{data} already belongs to a pg_replica cluster: it contains {}. To begin a new \
+             cluster with a backup of that cluster, run `pg_replica restore`",
+            timeline_epochs::FILE
+        ));
+    }
+    let control = ControlFile::read(instance).await.map_err(|why| why.to_string())?;
+    // An interrupted attempt may have created standby.signal already.
+    let was_prepared = instance.data.join(settings::FILE).exists();
+    let is_standby = instance.data.join("standby.signal").exists() && !was_prepared;
+    if control.in_recovery || is_standby {
+        return Err(format!(
+            "{data} belongs to a standby: run this on the primary's host instead. This member will \
+             copy the primary and move its own directory aside"
+        ));
+    }
+    // The server that creates the roles recovers what an interrupted attempt has left.
+    if !control.clean && !was_prepared {
+        return Err(format!(
+            "PostgreSQL was not shut down cleanly on {data}: start it once more as before, and \
+             stop it with `pg_ctl stop -m fast`"
+        ));
+    }
+    Ok(control)
+}
+
+/// Fails if PostgreSQL is running on the data directory, or could not run there.
+pub(super) fn check_stopped(instance: &PostgresInstance) -> Result<(), String> {
+    if is_running(&instance.data) {
+        return Err(format!(
+            "PostgreSQL is running on {}: stop it and make sure that nothing starts it again, for \
+             example with `systemctl disable --now postgresql`",
+            instance.data.display()
+        ));
+    }
+    let owner = fs::metadata(&instance.data).map_err(|why| why.to_string())?.uid();
+    let runs_as = instance.account.map_or_else(|| geteuid().as_raw(), |account| account.user);
+    if owner == runs_as {
+        return Ok(());
+    }
+    Err(format!(
+        "{} belongs to user {owner}, but PostgreSQL would run as user {runs_as}: set postgres.user \
+         to the owner, or run this command as the owner",
+        instance.data.display()
+    ))
+}
+
+/// Copies the configuration files into the data directory, where base backups include them.
+fn copy_configuration(
+    instance: &PostgresInstance,
+    config_dir: Option<&Path>,
+) -> Result<(), String> {
+    if instance.data.join("postgresql.conf").exists() {
+        return Ok(());
+    }
+    let folder = match config_dir {
+        Some(folder) => folder.to_owned(),
+        None => debian_config_dir(instance).ok_or_else(|| {
+            format!(
+                "postgresql.conf was not found: it is not in {}, and no file in {DEBIAN_FOLDER} \
+                 has this data_directory; name its folder with --config-dir",
+                instance.data.display()
+            )
+        })?,
+    };
+    let cannot_copy =
+        |file: &Path, why: io::Error| format!("cannot copy {}: {why}", file.display());
+    for name in ["pg_hba.conf", "pg_ident.conf"] {
+        let file = folder.join(name);
+        let bytes = fs::read(&file).map_err(|why| cannot_copy(&file, why))?;
+        replace_file(&instance.data.join(name), &bytes).map_err(|why| cannot_copy(&file, why))?;
+    }
+    copy_conf_d(instance, &folder).map_err(|why| cannot_copy(&folder.join("conf.d"), why))?;
+    // This file comes last: if it exists, all others were copied.
+    let file = folder.join("postgresql.conf");
+    let text = fs::read_to_string(&file).map_err(|why| cannot_copy(&file, why))?;
+    let text = without_path_parameters(&text);
+    let copy = instance.data.join("postgresql.conf");
+    replace_file(&copy, text.as_bytes()).map_err(|why| cannot_copy(&file, why))
+}
+
+fn copy_conf_d(instance: &PostgresInstance, config_dir: &Path) -> io::Result<()> {
+    let folder = config_dir.join("conf.d");
+    if !folder.is_dir() {
+        return Ok(());
+    }
+    let copy = instance.data.join("conf.d");
+    fs::create_dir_all(&copy)?;
+    instance.change_owner(&copy)?;
+    for entry in fs::read_dir(&folder)? {
+        let entry = entry?;
+        if entry.path().extension().is_some_and(|extension| extension == "conf") {
+            replace_file(&copy.join(entry.file_name()), &fs::read(entry.path())?)?;
+        }
+    }
+    Ok(())
+}
+
+/// Debian's folder with the configuration of this data directory.
+fn debian_config_dir(instance: &PostgresInstance) -> Option<PathBuf> {
+    let version = Path::new(DEBIAN_FOLDER).join(instance.installation.major().to_string());
+    let mut folders = fs::read_dir(version).ok()?.flatten().map(|entry| entry.path());
+    let is_ours = |text: &str| {
+        text.lines().any(|line| {
+            let Some((key, value)) = line.split_once('=') else { return false };
+            let value = value.split('#').next().unwrap_or_default().trim().trim_matches('\'');
+            key.trim() == "data_directory" && Path::new(value) == instance.data
+        })
+    };
+    folders.find(|folder| {
+        fs::read_to_string(folder.join("postgresql.conf")).is_ok_and(|text| is_ours(&text))
+    })
+}
+
+/// Comments out the parameters with paths of this host.
+fn without_path_parameters(text: &str) -> String {
+    let has_path = |line: &str| {
+        let key = line.split(['=', ' ']).next().unwrap_or_default().trim();
+        PATH_PARAMETERS.contains(&key)
+    };
+    let mut changed = String::new();
+    for line in text.lines() {
+        if has_path(line.trim_start()) {
+            changed.push('#');
+        }
+        changed.push_str(line);
+        changed.push('\n');
+    }
+    changed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_with_paths_of_one_host_are_commented_out() {
+        let text = "data_directory = '/var/lib/postgresql/15/main'\nwork_mem=4MB\n hba_file='x'\n";
+        let expected =
+            "#data_directory = '/var/lib/postgresql/15/main'\nwork_mem=4MB\n# hba_file='x'\n";
+        assert_eq!(without_path_parameters(text), expected);
+    }
+}

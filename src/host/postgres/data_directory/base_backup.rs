@@ -1,0 +1,186 @@
+//! Replacing the data directory with a copy of another member's (`pg_basebackup`).
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use pg_replica_protocol::postgres::{PostgresError, Upstream};
+use tokio::time::{sleep, timeout};
+
+use crate::guard::kill_copy_tools;
+use crate::postgres::configuration::conninfo::conninfo;
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::files::{
+    is_empty, remove_file, remove_folder, replace_file, sibling, sync_file_system, sync_folder,
+    transient,
+};
+use crate::postgres::process::POLL_INTERVAL;
+use crate::postgres::process::session::{Session, SessionError, connect_to};
+use crate::postgres::wal::completeness;
+
+use super::copy_progress::CopyProgress;
+use super::tablespaces::{self, CopiedTablespace};
+use super::{
+    QUERY_TIMEOUT, SIZE_TIMEOUT, end_leftover_programs, move_into_place, moved_aside,
+    unfinished_rewind_file, unneeded_file,
+};
+
+/// How long a standby may take to replay what the primary has written.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the checkpoints on both may take. After that the primary is copied.
+const CHECK_TIMEOUT: Duration = Duration::from_mins(10);
+
+/// Copies the source. The present data directory stays in place until the copy is complete, and is
+/// then moved aside.
+pub(crate) async fn base_backup(
+    instance: &PostgresInstance,
+    sources: &[Upstream],
+    progress: &CopyProgress,
+) -> Result<(), PostgresError> {
+    let Some((primary, standbys)) = sources.split_last() else {
+        return Err(PostgresError::Transient("there is no member to copy".into()));
+    };
+    let client = connect_to(instance, &primary.address).await?;
+    check_version(instance, primary, &client).await?;
+    let source = tablespaces::of_source(&client).await.map_err(not_begun)?;
+    let copy = sibling(&instance.data, "copy");
+    let (leftover, of_instance) = (copy.clone(), instance.clone());
+    let clear = move || {
+        remove_folder(&leftover)?;
+        tablespaces::remove_leftovers(&of_instance)?;
+        fs::create_dir(&leftover)
+    };
+    // A leftover pg_rewind has the home as its working directory. It would go on writing to the
+    // path of the data directory, where the copy will be.
+    let folders = vec![copy.clone(), instance.home.clone()];
+    end_leftover_programs(folders, clear).await.map_err(transient)?;
+    let tablespaces = tablespaces::plan(instance, source)?;
+    // This costs a checkpoint, so everything else that could fail comes before it.
+    let source = choose_source(instance, primary, &client, standbys).await;
+    drop(client);
+    instance.change_owner(&copy).map_err(transient)?;
+    fs::set_permissions(&copy, fs::Permissions::from_mode(0o700)).map_err(transient)?;
+    let mut command = instance.command("pg_basebackup");
+    // pg_basebackup has a second process, which outlives it if it is killed. Both are found by
+    // their working directory.
+    command.current_dir(&copy).arg("-D").arg(&copy);
+    command.args(["-d", &conninfo(instance, &source.address), "-X", "stream", "-c", "fast"]);
+    command.arg("--no-password");
+    tablespaces::create(instance, &tablespaces)?;
+    for CopiedTablespace { from, to } in &tablespaces {
+        let escaped = |path: &str| path.replace('=', "\\=");
+        let mapping = format!("{}={}", escaped(from), escaped(&to.to_string_lossy()));
+        command.args(["--tablespace-mapping", &mapping]);
+    }
+    let running = RunningBackup(&copy);
+    progress.run(command).await?;
+    drop(running);
+    replace_file(&copy.join("standby.signal"), b"").map_err(transient)?;
+    sync_file_system(copy.clone()).await.map_err(transient)?;
+    for tablespace in tablespaces {
+        sync_file_system(tablespace.to).await.map_err(transient)?;
+    }
+    if is_empty(&instance.data).map_err(transient)? {
+        move_into_place(&copy, &instance.data).map_err(transient)?;
+    } else {
+        moved_aside::replace_data(instance, &copy)?;
+        sync_folder(instance.data.parent().unwrap_or(Path::new("/"))).map_err(transient)?;
+    }
+    tablespaces::keep(instance).map_err(transient)?;
+    // These files were about the directory that was replaced.
+    remove_file(&unneeded_file(&instance.data)).map_err(transient)?;
+    remove_file(&unfinished_rewind_file(&instance.data)).map_err(transient)?;
+    completeness::set_complete(&instance.data).map_err(transient)
+}
+
+/// A standby that can be copied, or else the primary.
+async fn choose_source<'a>(
+    instance: &PostgresInstance,
+    primary: &'a Upstream,
+    of_primary: &Session,
+    standbys: &'a [Upstream],
+) -> &'a Upstream {
+    for standby in standbys {
+        let check = async {
+            let client = connect_to(instance, &standby.address).await?;
+            can_be_copied(&client, of_primary).await
+        };
+        if let Ok(Ok(true)) = timeout(CHECK_TIMEOUT, check).await {
+            tracing::info!("copying {}, which is a standby, to spare the primary", standby.node);
+            return standby;
+        }
+    }
+    primary
+}
+
+/// I3: the copy has to contain every commit that this member may have confirmed before it lost its
+/// data. The primary has all of them, but a standby may be behind. A copy of a standby contains the
+/// WAL up to its minimum recovery point, so that one has to include everything that the primary has
+/// now. A checkpoint on both sees to that.
+async fn can_be_copied(standby: &Session, primary: &Session) -> Result<bool, SessionError> {
+    const STREAMS: &str = "select exists (select from pg_stat_wal_receiver \
+         where status = 'streaming') and pg_is_in_recovery()";
+    const END_OF_WAL: &str = "select pg_current_wal_insert_lsn()";
+    if !standby.row(STREAMS, QUERY_TIMEOUT).await?.is_true(0) {
+        return Ok(false);
+    }
+    let end_of_wal = async || -> Result<String, SessionError> {
+        let row = primary.row(END_OF_WAL, QUERY_TIMEOUT).await?;
+        Ok(row.text(0).unwrap_or_default().to_owned())
+    };
+    let required = end_of_wal().await?;
+    primary.execute("checkpoint", Duration::MAX).await?;
+    let replayed = format!("select pg_last_wal_replay_lsn() >= '{}'", end_of_wal().await?);
+    let caught_up = async {
+        while !standby.row(&replayed, QUERY_TIMEOUT).await?.is_true(0) {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok::<(), SessionError>(())
+    };
+    match timeout(CATCH_UP_TIMEOUT, caught_up).await {
+        Ok(done) => done?,
+        Err(_) => return Ok(false),
+    }
+    standby.execute("checkpoint", Duration::MAX).await?;
+    let included =
+        format!("select min_recovery_end_lsn >= '{required}' from pg_control_recovery()");
+    Ok(standby.row(&included, SIZE_TIMEOUT).await?.is_true(0))
+}
+
+/// Kills all processes of the base backup when it ends or is cancelled.
+struct RunningBackup<'a>(&'a Path);
+
+impl Drop for RunningBackup<'_> {
+    fn drop(&mut self) {
+        // A program that waits for the disk cannot die, and the node must not wait for it. The next
+        // copy does.
+        let folder = self.0.to_owned();
+        drop(std::thread::spawn(move || kill_copy_tools(&folder)));
+    }
+}
+
+/// A copy has the version of its source, and the installed programs could not start it if theirs is
+/// another one.
+async fn check_version(
+    instance: &PostgresInstance,
+    source: &Upstream,
+    client: &Session,
+) -> Result<(), PostgresError> {
+    let answer = client.row("show server_version_num", QUERY_TIMEOUT).await.map_err(not_begun)?;
+    let number = answer.number::<u32>(0).unwrap_or_default();
+    let (theirs, ours) = (number / 10_000, instance.installation.major());
+    if theirs == ours {
+        return Ok(());
+    }
+    Err(PostgresError::Transient(format!(
+        "cannot copy {}: it runs PostgreSQL {theirs}, but the programs on this host are version \
+         {ours}; install PostgreSQL {theirs} here and set postgres.bin_dir to its programs",
+        source.node
+    )))
+}
+
+/// Not `Unknown`: the base backup has not begun.
+fn not_begun(why: SessionError) -> PostgresError {
+    PostgresError::Transient(PostgresError::from(why).to_string())
+}

@@ -1,0 +1,55 @@
+//! Creating a new database cluster with `initdb`.
+
+use pg_replica_protocol::ids::{Epoch, SystemId};
+use pg_replica_protocol::postgres::PostgresError;
+
+use crate::guard::kill_postgres;
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::settings::{self, ServerSettings};
+use crate::postgres::files::{is_empty, remove_folder, sibling, sync_file_system, transient};
+use crate::postgres::programs::run;
+use crate::postgres::wal::control_file::ControlFile;
+use crate::postgres::wal::timeline_epochs::TimelineEpochs;
+
+use super::roles::create_roles;
+use super::{end_leftover_programs, move_into_place};
+
+/// Creates a database cluster whose first timeline belongs to `epoch`.
+pub(crate) async fn initdb(
+    instance: &PostgresInstance,
+    epoch: Epoch,
+) -> Result<SystemId, PostgresError> {
+    if !is_empty(&instance.data).map_err(transient)? {
+        let data = instance.data.display();
+        let why = format!("cannot create a database cluster in {data}: it is not empty");
+        return Err(PostgresError::Permanent(why));
+    }
+    let new = sibling(&instance.data, "new");
+    let leftover = new.clone();
+    let clear = move || {
+        // A single-user server of an interrupted attempt may still run there.
+        kill_postgres(&leftover);
+        remove_folder(&leftover)
+    };
+    end_leftover_programs(vec![instance.home.clone()], clear).await.map_err(transient)?;
+    let mut command = instance.command("initdb");
+    // If the node is killed, the next one finds the program by its working directory.
+    command.current_dir(&instance.home);
+    command
+        .arg("-D")
+        .arg(&new)
+        .args(["-U", &instance.superuser, "--encoding", "UTF8", "--locale", "C.UTF-8"])
+        .args(["--data-checksums", "--auth-local", "peer", "--auth-host", "scram-sha-256"])
+        .arg("--no-instructions")
+        // Of two contradicting options, the last one counts.
+        .args(&instance.initdb_options);
+    run(command).await?;
+    create_roles(instance, &new).await?;
+    TimelineEpochs::of_new_cluster(epoch).write(&new).map_err(transient)?;
+    let new_instance = PostgresInstance { data: new.clone(), ..instance.clone() };
+    settings::write(&new_instance, &ServerSettings::default()).map_err(transient)?;
+    let system_id = ControlFile::read(&new_instance).await?.system_id;
+    sync_file_system(new.clone()).await.map_err(transient)?;
+    move_into_place(&new, &instance.data).map_err(transient)?;
+    Ok(system_id)
+}

@@ -1,0 +1,168 @@
+//! What base backups and rewinds have moved aside (I7): old data directories, and WAL that only
+//! this member had. It is kept until somebody deletes it, or for as long as the configuration says.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
+use std::{fs, io};
+
+use pg_replica_protocol::postgres::PostgresError;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::postgres::configuration::instance::PostgresInstance;
+
+use super::tablespaces;
+
+/// What the names of these folders contain after the name of the data directory.
+const DATA: &str = "data-aside";
+const WAL: &str = "wal-aside";
+
+/// Moves the data directory aside and `new` into its place. At no time is there no data directory:
+/// in plugin mode, the service could not start without one.
+pub(super) fn replace_data(instance: &PostgresInstance, new: &Path) -> Result<(), PostgresError> {
+    // In the same folder, because a rename cannot move a directory to another file system.
+    let aside = unused_path(instance, data_parent(instance), DATA);
+    let data = &instance.data;
+    let replace = || {
+        fs::rename(new, &aside)?;
+        if renameat_with(CWD, &aside, CWD, data, RenameFlags::EXCHANGE).is_ok() {
+            return Ok(());
+        }
+        // Some file systems cannot exchange two directories.
+        fs::rename(&aside, new)?;
+        fs::rename(data, &aside)?;
+        fs::rename(new, data)
+    };
+    let to = aside.display();
+    replace().map_err(|error: io::Error| {
+        let data = data.display();
+        PostgresError::Transient(format!("cannot move {data} aside to {to}: {error}"))
+    })?;
+    tracing::info!("moved the old data directory aside to {to}");
+    Ok(())
+}
+
+/// An unused name for a folder with WAL.
+pub(super) fn wal_path(instance: &PostgresInstance) -> PathBuf {
+    unused_path(instance, &instance.moved_aside_folder(), WAL)
+}
+
+fn data_parent(instance: &PostgresInstance) -> &Path {
+    instance.data.parent().unwrap_or(Path::new("/"))
+}
+
+fn name_of(instance: &PostgresInstance, what: &str) -> String {
+    let data = instance.data.file_name().unwrap_or_default().to_string_lossy();
+    format!("{data}.{what}-")
+}
+
+fn unused_path(instance: &PostgresInstance, folder: &Path, what: &str) -> PathBuf {
+    let now = clock_gettime(ClockId::Realtime).tv_sec;
+    let name = name_of(instance, what);
+    let mut number = 0;
+    loop {
+        let suffix = if number == 0 { String::new() } else { format!("-{number}") };
+        let path = folder.join(format!("{name}{now}{suffix}"));
+        if !path.exists() {
+            return path;
+        }
+        number += 1;
+    }
+}
+
+/// Deletes what was moved aside more than `older_than` ago.
+pub(crate) fn delete(instance: &PostgresInstance, older_than: Duration) -> io::Result<()> {
+    let mut result = Ok(());
+    for folder in list(instance)? {
+        let age = SystemTime::now().duration_since(moved_at(&folder)).unwrap_or_default();
+        if age < older_than {
+            continue;
+        }
+        // If one of them cannot be deleted, the others still are.
+        match delete_one(instance, &folder) {
+            Ok(()) => tracing::info!("deleted {}, which was moved aside earlier", folder.display()),
+            Err(why) => result = Err(why),
+        }
+    }
+    result
+}
+
+fn delete_one(instance: &PostgresInstance, folder: &Path) -> io::Result<()> {
+    for tablespace in tablespaces::used_by(folder).unwrap_or_default() {
+        // If an earlier deletion was interrupted, a newer copy may use the same folder.
+        if !tablespaces::is_in_use(instance, &tablespace) {
+            tablespaces::delete(instance, &tablespace)?;
+        }
+    }
+    tablespaces::delete_folder(instance, folder)
+}
+
+/// How many bytes everything has that was moved aside. It does not change there, so its size is
+/// counted once.
+#[derive(Debug, Default)]
+pub(crate) struct MovedAside(Mutex<BTreeMap<PathBuf, u64>>);
+
+impl MovedAside {
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).values().sum()
+    }
+
+    pub(crate) fn update(&self, instance: &PostgresInstance) -> io::Result<()> {
+        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut sizes = BTreeMap::new();
+        for folder in list(instance)? {
+            let size = known.get(&folder).copied().map_or_else(|| size_of(&folder), Ok)?;
+            sizes.insert(folder, size);
+        }
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = sizes;
+        Ok(())
+    }
+}
+
+fn list(instance: &PostgresInstance) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    let places = [(data_parent(instance), DATA), (&instance.moved_aside_folder(), WAL)];
+    for (folder, what) in places {
+        let name = name_of(instance, what);
+        for entry in fs::read_dir(folder)? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with(&name) {
+                found.push(entry.path());
+            }
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// When a folder was moved aside, according to its name.
+fn moved_at(folder: &Path) -> SystemTime {
+    let name = folder.to_string_lossy();
+    let seconds = name.rsplit_once("-aside-").and_then(|(_, rest)| rest.split('-').next());
+    let seconds = seconds.and_then(|seconds| seconds.parse().ok()).unwrap_or_default();
+    SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
+}
+
+/// The size of a folder, with the tablespaces that it links to.
+fn size_of(folder: &Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    let mut folders = vec![folder.to_owned()];
+    for tablespace in tablespaces::used_by(folder).unwrap_or_default() {
+        folders.extend(tablespaces::contents(&tablespace)?);
+    }
+    while let Some(next) = folders.pop() {
+        // Somebody may have deleted a tablespace already, or be deleting this folder now.
+        for entry in fs::read_dir(next).into_iter().flatten() {
+            let entry = entry?;
+            let Ok(data) = entry.metadata() else { continue };
+            if data.is_dir() {
+                folders.push(entry.path());
+            } else {
+                bytes += data.len();
+            }
+        }
+    }
+    Ok(bytes)
+}

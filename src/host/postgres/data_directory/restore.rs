@@ -1,0 +1,263 @@
+//! `pg_replica restore`: completing the recovery of a backup that was copied to the data directory.
+//!
+//! The node never reads the WAL archive, because the archive also has WAL of abandoned timelines.
+//! So this is done before the node starts, by a PostgreSQL that rejects all clients.
+
+use std::process::Stdio;
+use std::time::Duration;
+use std::{fs, io};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::process::Child;
+use tokio::time::{Instant, sleep};
+
+use crate::postgres::configuration::hba;
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::settings::value_in;
+use crate::postgres::files::{remove_file, replace_file, sync_file_system};
+use crate::postgres::process::{POLL_INTERVAL, server_log};
+use crate::postgres::programs::error_lines;
+use crate::postgres::wal::completeness;
+use crate::postgres::wal::control_file::ControlFile;
+use crate::postgres::wal::timeline_epochs::{self, TimelineEpochs};
+use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
+
+use super::adopt::check_stopped;
+use super::{check_startable, unfinished_rewind_file};
+
+/// Where `pg_replica restore` and backup tools write the settings of a recovery.
+const SETTINGS_FILE: &str = "postgresql.auto.conf";
+/// How often the progress is reported.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What PostgreSQL logs if there is no WAL left and the target was not reached.
+const TARGET_NOT_REACHED: &str = "recovery ended before configured recovery target was reached";
+
+/// The settings of a recovery. At most one of the targets may have a value, and an empty one
+/// cancels those before it.
+const SETTINGS: [&str; 8] = [
+    "restore_command",
+    "recovery_target_timeline",
+    "recovery_target_inclusive",
+    "recovery_target",
+    "recovery_target_name",
+    "recovery_target_xid",
+    "recovery_target_lsn",
+    "recovery_target_time",
+];
+
+/// Values that replace the settings of the member that the backup is from.
+const OVERRIDES: [(&str, &str); 10] = [
+    ("recovery_target_action", "promote"),
+    ("hot_standby", "off"),
+    ("archive_mode", "off"),
+    ("listen_addresses", ""),
+    ("ssl", "off"),
+    ("primary_conninfo", ""),
+    ("primary_slot_name", ""),
+    ("synchronous_standby_names", ""),
+    ("logging_collector", "off"),
+    ("log_destination", "stderr"),
+];
+
+/// What to recover a backup for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// A new cluster is to begin with it.
+    NewCluster,
+    /// A member of the running cluster is to continue from it as a standby.
+    Standby,
+}
+
+/// Recovers the backup in the instance's data directory. `wanted` has settings that replace those
+/// of the backup tool. `report` gets the progress. Returns when the last transaction was committed;
+/// `None` if there was none after the backup.
+pub async fn restore(
+    instance: &PostgresInstance,
+    purpose: Purpose,
+    wanted: &[(&'static str, String)],
+    mut report: impl FnMut(&str),
+) -> Result<Option<String>, String> {
+    check_stopped(instance)?;
+    let data = instance.data.display();
+    let [signal, standby_signal, label] =
+        ["recovery.signal", "standby.signal", "backup_label"].map(|name| instance.data.join(name));
+    if !signal.exists() && !label.exists() {
+        return Err(format!(
+            "{data} contains no backup that was just restored: neither backup_label nor \
+             recovery.signal exists there. Copy the backup to this directory first"
+        ));
+    }
+    let arguments = arguments(instance, purpose, wanted)?;
+    let cannot_prepare = |why: io::Error| format!("cannot prepare {data}: {why}");
+    // These are about the directory that the backup has replaced.
+    remove_file(&unfinished_rewind_file(&instance.data)).map_err(cannot_prepare)?;
+    completeness::set_complete(&instance.data).map_err(cannot_prepare)?;
+    check_startable(instance).map_err(|why| why.to_string())?;
+    instance.prepare().map_err(cannot_prepare)?;
+    hba::write(instance, false).map_err(cannot_prepare)?;
+    if purpose == Purpose::NewCluster {
+        remove_file(&instance.data.join(timeline_epochs::FILE)).map_err(cannot_prepare)?;
+    }
+    replace_file(&signal, b"").map_err(cannot_prepare)?;
+    remove_file(&standby_signal).map_err(cannot_prepare)?;
+    remove_file(&instance.data.join("postmaster.pid")).map_err(cannot_prepare)?;
+
+    let log_from = server_log::length(instance);
+    let server =
+        start(instance, &arguments).map_err(|why| format!("cannot run postgres: {why}"))?;
+    let ended_itself = recover(instance, server, log_from, &mut report).await?;
+    let text = server_log::read_since(&instance.server_log(), log_from);
+    let reached_end = text.contains(TARGET_NOT_REACHED);
+    let last_commit = text.lines().rev().find_map(|line| {
+        line.split_once("last completed transaction was at log time ").map(|(_, time)| time.into())
+    });
+    match purpose {
+        Purpose::Standby if reached_end => {
+            add_epochs(instance).map_err(cannot_prepare)?;
+            completeness::set_restored(&instance.data).map_err(cannot_prepare)?;
+            replace_file(&standby_signal, b"").map_err(cannot_prepare)?;
+            remove_file(&signal).map_err(cannot_prepare)?;
+        }
+        Purpose::NewCluster if !ended_itself => {}
+        Purpose::NewCluster if reached_end => {
+            let end = match last_commit {
+                Some(last) => format!("its last commit is of {last}"),
+                None => "it has no commit after the backup".into(),
+            };
+            return Err(format!(
+                "the archive ends before the recovery target: {end}. To restore everything up to \
+                 there, copy the backup to the empty data directory again, without a target"
+            ));
+        }
+        Purpose::NewCluster | Purpose::Standby => {
+            return Err(format!(
+                "the recovery of {data} failed: {}. The log is {}",
+                error_lines(&text),
+                instance.server_log().display()
+            ));
+        }
+    }
+    sync_file_system(instance.data.clone()).await.map_err(cannot_prepare)?;
+    Ok(last_commit)
+}
+
+fn add_epochs(instance: &PostgresInstance) -> io::Result<()> {
+    let mut epochs = TimelineEpochs::read(&instance.data)?;
+    let newest = newest_with_wal(&instance.data);
+    epochs.add_archived(&TimelineHistory::read(&instance.data, newest)?);
+    epochs.write(&instance.data)
+}
+
+/// The server's arguments. They take precedence over all configuration files.
+fn arguments(
+    instance: &PostgresInstance,
+    purpose: Purpose,
+    wanted: &[(&'static str, String)],
+) -> Result<Vec<String>, String> {
+    let file = instance.data.join(SETTINGS_FILE);
+    let text = fs::read_to_string(&file).unwrap_or_default();
+    let has_target = wanted.iter().any(|(name, _)| is_target(name)) || purpose == Purpose::Standby;
+    let mut settings = SETTINGS.map(|name| {
+        let wanted = wanted.iter().find(|(other, _)| *other == name);
+        let value = match wanted {
+            Some((_, value)) => value.clone(),
+            None if has_target && is_target(name) => String::new(),
+            None => value_in(&text, name),
+        };
+        (name, value)
+    });
+    if settings[0].1.is_empty() {
+        return Err(format!(
+            "no restore_command is known, so PostgreSQL cannot read the archive: name it with \
+             --restore-command, or let the backup tool write it to {}",
+            file.display()
+        ));
+    }
+    if settings[1].1.is_empty() {
+        "latest".clone_into(&mut settings[1].1);
+    }
+    if settings[2].1.is_empty() {
+        "on".clone_into(&mut settings[2].1);
+    }
+    if purpose == Purpose::Standby {
+        // It is never reached. So the server replays all WAL and ends without a promotion.
+        "FFFFFFFF/FFFFFFFF".clone_into(&mut settings[6].1);
+    }
+    // An empty target cancels the one before it.
+    settings.sort_by_key(|(_, value)| !value.is_empty());
+    let own = [
+        ("port", instance.port.to_string()),
+        ("unix_socket_directories", instance.socket_folder().display().to_string()),
+        ("hba_file", instance.hba_file().display().to_string()),
+    ];
+    let overrides = OVERRIDES.map(|(name, value)| (name, value.to_owned()));
+    let all = overrides.into_iter().chain(own).chain(settings);
+    Ok(all.flat_map(|(name, value)| ["-c".into(), format!("{name}={value}")]).collect())
+}
+
+fn is_target(name: &str) -> bool {
+    name.starts_with("recovery_target")
+        && !matches!(name, "recovery_target_timeline" | "recovery_target_inclusive")
+}
+
+fn start(instance: &PostgresInstance, arguments: &[String]) -> io::Result<Child> {
+    let log = server_log::open(instance)?;
+    let mut command = instance.command("postgres");
+    command.arg("-D").arg(&instance.data).args(arguments);
+    command.stdout(Stdio::from(log.try_clone()?)).stderr(Stdio::from(log));
+    command.kill_on_drop(true).spawn()
+}
+
+/// Waits until the recovery has ended, and shuts the server down. Returns whether it has ended by
+/// itself.
+async fn recover(
+    instance: &PostgresInstance,
+    mut server: Child,
+    log_from: u64,
+    report: &mut impl FnMut(&str),
+) -> Result<bool, String> {
+    let mut reported = Instant::now();
+    loop {
+        if server.try_wait().map_err(|why| why.to_string())?.is_some() {
+            return Ok(true);
+        }
+        // PostgreSQL removes recovery.signal before it ends the recovery. Until then, the control
+        // file may still be that of the backed-up primary. `crashed` also means a running primary.
+        let is_promoted = !instance.data.join("recovery.signal").exists()
+            && ControlFile::read(instance).await.map_err(|why| why.to_string())?.crashed;
+        if is_promoted {
+            let process = server.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+            if let Some(process) = process {
+                kill_process(process, Signal::INT).map_err(|why| why.to_string())?;
+            }
+            let status = server.wait().await.map_err(|why| why.to_string())?;
+            return Ok(!status.success());
+        }
+        if reported.elapsed() > REPORT_INTERVAL {
+            reported = Instant::now();
+            let text = server_log::read_since(&instance.server_log(), log_from);
+            let file = text.lines().rev().find_map(|line| {
+                line.split_once("restored log file ").map(|(_, file)| file.to_owned())
+            });
+            let what =
+                file.map_or("waiting for the archive".into(), |it| format!("replaying {it}"));
+            report(&what);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_settings_of_a_backup_tool_are_read() {
+        let text = "# Removed by pgBackRest: # restore_command = 'old'\n\
+                    restore_command = 'tool ''x'' %f \"%p\"'\nrecovery_target_time = '2026'\n";
+        assert_eq!(value_in(text, "restore_command"), "tool 'x' %f \"%p\"");
+        assert_eq!(value_in(text, "recovery_target_time"), "2026");
+        assert_eq!(value_in(text, "recovery_target_lsn"), "");
+    }
+}

@@ -1,0 +1,184 @@
+//! Rewinding a diverged data directory to the history of another member (`pg_rewind`).
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use pg_replica_protocol::ids::Lsn;
+use pg_replica_protocol::postgres::{Observation, PostgresError, RewindReport, Upstream};
+use rustix::fs::syncfs;
+
+use crate::postgres::configuration::conninfo::conninfo;
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::files::{
+    blocking, remove_file, remove_folder, replace_file, sync_folder, transient,
+};
+use crate::postgres::process::postmaster::is_running;
+use crate::postgres::process::session::{Session, connect_to};
+use crate::postgres::replication::upstream::UpstreamQueries;
+use crate::postgres::wal::control_file::ControlFile;
+use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal, wal_files};
+use crate::postgres::wal::waldump::WalReader;
+use crate::postgres::wal::{archive, completeness, parse_lsn};
+
+use super::copy_progress::CopyProgress;
+use super::{QUERY_TIMEOUT, end_leftover_programs, moved_aside, unfinished_rewind_file};
+
+/// Rewinds the directory of a stopped server to the point where its history and the source's
+/// diverged. `seen` is what was observed before.
+pub(crate) async fn rewind(
+    instance: &PostgresInstance,
+    source: &Upstream,
+    seen: &Observation,
+    queries: &UpstreamQueries,
+    progress: &CopyProgress,
+) -> Result<RewindReport, PostgresError> {
+    let ended = end_leftover_programs(vec![instance.home.clone()], || Ok(())).await;
+    ended.map_err(transient)?;
+    if is_running(&instance.data) {
+        let why = "cannot rewind the data directory while PostgreSQL is running on it";
+        return Err(PostgresError::Transient(why.into()));
+    }
+    queries.checkpoint(instance, source).await?;
+    let Some(history) = queries.info(instance, source).await?.history else {
+        let why = format!("cannot rewind to {}: it is in recovery", source.node);
+        return Err(PostgresError::Transient(why));
+    };
+    let end = save_own_wal(instance, &history, seen.flush_lsn).await?;
+    make_room(&connect_to(instance, &source.address).await?, source).await?;
+    let unfinished = unfinished_rewind_file(&instance.data);
+    let signal = instance.data.join("standby.signal");
+    replace_file(&unfinished, b"").map_err(transient)?;
+    completeness::set_rewound(&instance.data).map_err(transient)?;
+    // pg_rewind recovers a crashed primary first, but refuses a crashed standby.
+    remove_file(&signal).map_err(transient)?;
+    let mut command = instance.command("pg_rewind");
+    // If the node is killed, the next one finds the program by its working directory. That must not
+    // be the data directory: pg_rewind runs `postgres -V`, which would look like a server there.
+    command.current_dir(&instance.home);
+    let source_server = format!("{} dbname=postgres", conninfo(instance, &source.address));
+    command.arg("-D").arg(&instance.data).args(["--source-server", &source_server]);
+    let printed = progress.run(command).await?.stderr;
+    // It may begin after the point where the histories diverged.
+    let archive_slot = instance.data.join("pg_replslot").join(archive::SLOT);
+    remove_folder(&archive_slot).map_err(transient)?;
+    remove_file(&unfinished).map_err(transient)?;
+    replace_file(&signal, b"").map_err(transient)?;
+    let diverged_at = printed.lines().find_map(|line| {
+        line.split_once("servers diverged at WAL location")?.1.split_whitespace().next()
+    });
+    let diverged_from = diverged_at.and_then(parse_lsn).unwrap_or(end);
+    Ok(RewindReport { diverged_from, diverged_to: end.max(diverged_from) })
+}
+
+/// `pg_rewind` needs ordinary connections to the source. If clients have taken all of them, those
+/// that have been idle for longest lose theirs.
+async fn make_room(client: &Session, source: &Upstream) -> Result<(), PostgresError> {
+    const MAKE_ROOM: &str = "select pg_terminate_backend(pid, 1000) from (\
+         select pid from pg_stat_activity join pg_roles on pg_roles.oid = usesysid \
+         where backend_type = 'client backend' and not rolsuper and (\
+             select count(*) from pg_stat_activity where backend_type = 'client backend' \
+         ) + 2 + current_setting('superuser_reserved_connections')::int \
+         + coalesce(current_setting('reserved_connections', true), '0')::int \
+         > current_setting('max_connections')::int \
+         order by state <> 'idle', state_change limit 3) as longest_idle";
+    let ended = client.rows(MAKE_ROOM, QUERY_TIMEOUT).await?.len();
+    if ended > 0 {
+        tracing::warn!(
+            "ended {ended} client connections to {}: all were in use, and pg_rewind needs some",
+            source.node
+        );
+    }
+    Ok(())
+}
+
+/// I7: copies the WAL that only this directory has, before the rewind removes it. Returns where the
+/// directory's WAL ends; `known_end` is that, if it was observed.
+async fn save_own_wal(
+    instance: &PostgresInstance,
+    source: &TimelineHistory,
+    known_end: Option<Lsn>,
+) -> Result<Lsn, PostgresError> {
+    let control = ControlFile::read(instance).await?;
+    let timeline = newest_with_wal(&instance.data).max(control.timeline);
+    let history = TimelineHistory::read(&instance.data, timeline).map_err(transient)?;
+    let end = match known_end {
+        Some(end) => end,
+        None => {
+            let start_lsn = history.start_lsn().unwrap_or_default();
+            let wal = WalReader::new(instance, control.segment_bytes);
+            let end = wal.end_of_wal(timeline, control.checkpoint, start_lsn).await;
+            // `pg_rewind` may still be able to recover the directory.
+            end.unwrap_or(Lsn(u64::MAX))
+        }
+    };
+    let Some(fork) = history.fork_with(source).filter(|fork| *fork < end) else { return Ok(end) };
+    let (node, instance) = (instance.node, instance.clone());
+    let save = move || save_wal(&instance, control.segment_bytes, fork, end);
+    let saved = blocking(save).await.map_err(|error| {
+        PostgresError::Transient(format!("cannot save the WAL that only this member has: {error}"))
+    })?;
+    tracing::info!(
+        "saved the WAL that only this member has, from {fork} on, in {}; `pg_replica purge {node}` \
+         deletes it",
+        saved.display()
+    );
+    Ok(end)
+}
+
+/// Copies the WAL files with the WAL between these LSNs. An incomplete copy is deleted, so that
+/// repeated attempts do not fill a full disk further.
+fn save_wal(
+    instance: &PostgresInstance,
+    segment_bytes: u64,
+    from: Lsn,
+    to: Lsn,
+) -> io::Result<PathBuf> {
+    let partial = instance.moved_aside_folder().join("wal-aside.partial");
+    remove_folder(&partial)?;
+    let files = wal_files(&instance.data)?.into_iter().map(|(_, file)| file);
+    let files = files.filter(|file| {
+        let start = start_of_file(file, segment_bytes).unwrap_or_default();
+        start < to && from.0 < start.0 + segment_bytes
+    });
+    let copied = copy_files(instance, files, &partial);
+    if copied.is_err() {
+        remove_folder(&partial)?;
+    }
+    copied?;
+    let saved = moved_aside::wal_path(instance);
+    fs::rename(&partial, &saved)?;
+    sync_folder(&instance.moved_aside_folder())?;
+    Ok(saved)
+}
+
+/// Where the WAL in this file begins, according to its name.
+fn start_of_file(file: &Path, segment_bytes: u64) -> Option<Lsn> {
+    archive::start_of(file.file_name()?.to_str()?, segment_bytes)
+}
+
+fn copy_files(
+    instance: &PostgresInstance,
+    files: impl Iterator<Item = PathBuf>,
+    to: &Path,
+) -> io::Result<()> {
+    instance.run_as_account("mkdir", &[OsStr::new("--"), to.as_os_str()])?;
+    for file in files {
+        let copy = to.join(file.file_name().unwrap_or_default());
+        let arguments = [OsStr::new("--"), file.as_os_str(), copy.as_os_str()];
+        instance.run_as_account("cp", &arguments)?;
+    }
+    Ok(syncfs(fs::File::open(to)?)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_wal_file_tells_where_it_begins() {
+        let start = |name: &str| start_of_file(Path::new(name), 16 << 20);
+        assert_eq!(start("/x/000000020000000100000003"), Some(Lsn(0x1_0300_0000)));
+        assert_eq!(start("/x/00000002.history"), None);
+    }
+}

@@ -1,0 +1,204 @@
+//! The folders of tablespaces in a base backup.
+//!
+//! A tablespace lies outside of the data directory, at the same path on every member.
+//! `pg_basebackup` needs an empty folder there. If the old data directory still uses that one, the
+//! copy gets another one inside of it.
+//!
+//! The server's account decides what these paths are, and the node may be root. So everything is
+//! created and deleted as that account.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use pg_replica_protocol::postgres::PostgresError;
+use rustix::fs::statvfs;
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::files::{is_empty, remove_file, replace_file, sync_folder, transient};
+use crate::postgres::process::session::{Session, SessionError};
+
+use super::SIZE_TIMEOUT;
+
+/// What the name of a folder begins with, before a number, if the usual folder was in use.
+const COPY: &str = "copy-";
+
+/// A tablespace of the source.
+pub(super) struct SourceTablespace {
+    /// Its folder; empty for the one in the data directory.
+    location: String,
+    bytes: u64,
+}
+
+/// A tablespace of the copy.
+pub(super) struct CopiedTablespace {
+    /// The folder on the source.
+    pub(super) from: String,
+    /// The folder on this host.
+    pub(super) to: PathBuf,
+}
+
+/// The file that lists the folders which an unfinished copy may have filled.
+fn unfinished_file(instance: &PostgresInstance) -> PathBuf {
+    instance.home.join("unfinished_tablespaces")
+}
+
+/// The source's tablespaces. It looks at the size of every file, which may take a while.
+pub(super) async fn of_source(client: &Session) -> Result<Vec<SourceTablespace>, SessionError> {
+    const ALL: &str = "select pg_tablespace_location(oid), pg_tablespace_size(oid) \
+         from pg_tablespace where spcname <> 'pg_global'";
+    let rows = client.rows(ALL, SIZE_TIMEOUT).await?;
+    let tablespaces = rows.iter().map(|row| SourceTablespace {
+        location: row.text(0).unwrap_or_default().to_owned(),
+        bytes: row.number(1).unwrap_or_default(),
+    });
+    Ok(tablespaces.collect())
+}
+
+/// Chooses a folder for each tablespace, and fails if one has too little space. A copy that fills a
+/// disk would also stop what else writes to it, for example this node.
+pub(super) fn plan(
+    instance: &PostgresInstance,
+    source: Vec<SourceTablespace>,
+) -> Result<Vec<CopiedTablespace>, PostgresError> {
+    let mut planned = Vec::new();
+    for SourceTablespace { location, bytes } in source {
+        let to = if location.is_empty() {
+            instance.data.clone()
+        } else {
+            free_folder(&location).map_err(transient)?
+        };
+        let disk = to.ancestors().find(|folder| folder.exists());
+        let disk = disk.unwrap_or(Path::new("/"));
+        let usage = statvfs(disk).map_err(|error| transient(error.into()))?;
+        let free = usage.f_bavail.saturating_mul(usage.f_frsize);
+        if bytes > free {
+            return Err(PostgresError::Transient(format!(
+                "cannot copy the database: {} needs {} MB, and {} MB are free. The old copy stays \
+                 until the new one is complete; `pg_replica purge {}` deletes what was moved aside \
+                 before",
+                to.display(),
+                bytes >> 20,
+                free >> 20,
+                instance.node
+            )));
+        }
+        if !location.is_empty() {
+            planned.push(CopiedTablespace { from: location, to });
+        }
+    }
+    Ok(planned)
+}
+
+/// Empties the folders that an interrupted copy has filled.
+pub(super) fn remove_leftovers(instance: &PostgresInstance) -> io::Result<()> {
+    // After a power failure the list may be back although the copy was completed.
+    let in_use = used_by(&instance.data).unwrap_or_default();
+    for folder in unfinished(instance).iter().filter(|folder| !in_use.contains(folder)) {
+        delete(instance, folder)?;
+    }
+    remove_file(&unfinished_file(instance))
+}
+
+/// The folders that an unfinished copy may have filled.
+fn unfinished(instance: &PostgresInstance) -> Vec<PathBuf> {
+    let text = fs::read_to_string(unfinished_file(instance)).unwrap_or_default();
+    text.lines().map(PathBuf::from).collect()
+}
+
+/// Whether the data directory or a copy in progress uses this folder.
+pub(super) fn is_in_use(instance: &PostgresInstance, folder: &Path) -> bool {
+    // In this order, because a completed copy is removed from the list after it is in place.
+    let mut in_use = unfinished(instance);
+    in_use.extend(used_by(&instance.data).unwrap_or_default());
+    in_use.iter().any(|used| used == folder)
+}
+
+/// The copy is complete, and its folders are in use.
+pub(super) fn keep(instance: &PostgresInstance) -> io::Result<()> {
+    remove_file(&unfinished_file(instance))?;
+    sync_folder(&instance.home)
+}
+
+/// Creates the folders.
+pub(super) fn create(
+    instance: &PostgresInstance,
+    planned: &[CopiedTablespace],
+) -> Result<(), PostgresError> {
+    let list: String = planned.iter().map(|it| format!("{}\n", it.to.display())).collect();
+    replace_file(&unfinished_file(instance), list.as_bytes()).map_err(transient)?;
+    for CopiedTablespace { to, .. } in planned {
+        let arguments = ["-p", "-m", "700", "--"].map(OsStr::new).into_iter();
+        let arguments: Vec<&OsStr> = arguments.chain([to.as_os_str()]).collect();
+        instance.run_as_account("mkdir", &arguments).map_err(|why| {
+            PostgresError::Transient(format!(
+                "cannot create {} for a tablespace: {why}; create it, and give it to the Linux \
+                 user that runs PostgreSQL",
+                to.display()
+            ))
+        })?;
+    }
+    Ok(())
+}
+
+/// The usual folder if it is free, otherwise one inside of it: the server's account may not be able
+/// to create folders elsewhere.
+fn free_folder(location: &str) -> io::Result<PathBuf> {
+    let usual = match location.rsplit_once('/') {
+        Some((usual, last)) if last.starts_with(COPY) => usual,
+        _ => location,
+    };
+    if is_empty(Path::new(usual))? {
+        return Ok(usual.into());
+    }
+    let mut number = 1;
+    loop {
+        let folder = PathBuf::from(format!("{usual}/{COPY}{number}"));
+        if is_empty(&folder)? {
+            return Ok(folder);
+        }
+        number += 1;
+    }
+}
+
+/// What a tablespace has in its folder. PostgreSQL keeps everything in folders such as
+/// `PG_15_202209061`. A newer copy of the tablespace may be beside them.
+pub(super) fn contents(tablespace: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(tablespace) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(error),
+    };
+    let mut found = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with("PG_") {
+            found.push(entry.path());
+        }
+    }
+    Ok(found)
+}
+
+/// Deletes a tablespace, and its folder, unless that is a mount point or has something else.
+pub(super) fn delete(instance: &PostgresInstance, folder: &Path) -> io::Result<()> {
+    for path in contents(folder)? {
+        delete_folder(instance, &path)?;
+    }
+    // It fails if the folder is still needed.
+    let _ = instance.run_as_account("rmdir", &[OsStr::new("--"), folder.as_os_str()]);
+    Ok(())
+}
+
+/// Deletes a folder with everything in it, but nothing that a link in it leads to.
+pub(super) fn delete_folder(instance: &PostgresInstance, folder: &Path) -> io::Result<()> {
+    instance.run_as_account(
+        "rm",
+        &["-rf", "--"].map(OsStr::new).into_iter().chain([folder.as_os_str()]).collect::<Vec<_>>(),
+    )
+}
+
+/// The folders that the links in `pg_tblspc` lead to.
+pub(super) fn used_by(data: &Path) -> io::Result<Vec<PathBuf>> {
+    let links = fs::read_dir(data.join("pg_tblspc"))?;
+    links.map(|link| fs::read_link(link?.path())).collect()
+}

@@ -1,0 +1,128 @@
+//! Managing the real PostgreSQL server of this host.
+//!
+//! This file implements the contract [`Postgres`]. The folders, each of which uses only those
+//! before it:
+//!
+//! - `configuration`: the instance's paths and programs, and the configuration files that the node
+//!   writes
+//! - `wal`: the control file, WAL and timelines of a data directory
+//! - `process`: starting and stopping the server, its log, and sessions
+//! - `replication`: upstreams, synchronous standbys, replication slots
+//! - `data_directory`: `initdb`, base backup, rewind, and taking over an existing database
+//! - `observe`: the state of the server
+//! - `operations`: everything that changes a running server, and its start
+
+mod configuration;
+mod data_directory;
+mod files;
+mod observe;
+mod operations;
+mod process;
+mod programs;
+mod replication;
+mod wal;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pg_replica_node::env::Postgres;
+use pg_replica_node::event_log::RecentHistory;
+use pg_replica_protocol::ids::{Epoch, Moment, NodeId, SystemId};
+use pg_replica_protocol::postgres::{
+    Observation, PostgresError, RewindReport, StartMode, StopMode, SyncStandbys, TimelineOrigin,
+    Upstream,
+};
+
+pub use configuration::installation::{Installation, InstallationError};
+pub use configuration::instance::{Account, PostgresInstance, ServerTls};
+pub use configuration::names::NODE_ROLE;
+pub use data_directory::adopt::{Adopted, adopt};
+pub use data_directory::leave_until_copied;
+pub use data_directory::restore::{Purpose, restore};
+pub use files::{remove_file, replace_file, sibling};
+pub use operations::OsPostgres;
+
+use data_directory::initdb::initdb;
+use process::server;
+
+impl Postgres for OsPostgres {
+    async fn observe(&self) -> Result<Observation, PostgresError> {
+        self.observation().await
+    }
+
+    async fn ended(&self) {
+        self.server_ended().await;
+    }
+
+    async fn initdb(&self, epoch: Epoch) -> Result<SystemId, PostgresError> {
+        self.run(initdb(self.instance(), epoch)).await
+    }
+
+    async fn base_backup(&self, sources: &[Upstream]) -> Result<(), PostgresError> {
+        self.copy_from(sources).await
+    }
+
+    async fn rewind(&self, source: &Upstream) -> Result<RewindReport, PostgresError> {
+        self.rewind_to(source).await
+    }
+
+    async fn start(&self, mode: &StartMode) -> Result<(), PostgresError> {
+        self.run(self.start_server(mode, None)).await
+    }
+
+    async fn promote(&self, epoch: Epoch) -> Result<TimelineOrigin, PostgresError> {
+        self.promote_server(epoch).await
+    }
+
+    async fn follow(&self, upstream: &Upstream) -> Result<(), PostgresError> {
+        self.run(self.follow_upstream(upstream)).await
+    }
+
+    async fn detach(&self) -> Result<(), PostgresError> {
+        self.run(self.detach_from_upstream()).await
+    }
+
+    async fn set_sync_standbys(&self, sync: &SyncStandbys) -> Result<(), PostgresError> {
+        self.run(self.change_sync_standbys(sync)).await
+    }
+
+    async fn set_parameters(
+        &self,
+        parameters: &BTreeMap<String, String>,
+    ) -> Result<(), PostgresError> {
+        self.run(self.change_parameters(parameters)).await
+    }
+
+    async fn maintain(&self, members: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
+        self.do_maintenance(members).await
+    }
+
+    async fn checkpoint(&self) -> Result<(), PostgresError> {
+        self.run(self.begin_checkpoint()).await
+    }
+
+    async fn purge(&self) -> Result<(), PostgresError> {
+        self.begin_purge();
+        Ok(())
+    }
+
+    async fn accept_clients(&self) -> Result<(), PostgresError> {
+        self.run(self.allow_clients()).await
+    }
+
+    async fn extend_lease(&self, epoch: Epoch, until: Moment) -> Result<(), PostgresError> {
+        self.extend_commit_lease(epoch, until)
+    }
+
+    async fn record_history(&self, history: &RecentHistory) -> Result<(), PostgresError> {
+        self.write_history(history).await
+    }
+
+    async fn stop(&self, mode: StopMode) -> Result<(), PostgresError> {
+        self.cancel_operation().await;
+        match mode {
+            StopMode::Fast => server::stop_fast(&self.instance().data).await,
+            StopMode::Immediate => server::kill(&self.instance().data).await,
+        }
+        Ok(())
+    }
+}

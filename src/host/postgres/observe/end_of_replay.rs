@@ -1,0 +1,145 @@
+//! Whether a standby without a WAL receiver has replayed all WAL on its disk.
+//!
+//! When a receiver ends, the startup process waits for `wal_retrieve_retry_interval` before it
+//! reads what the receiver wrote last. During that time it looks as if it had replayed everything.
+//! So if more was received than replayed, one of two things has to be true:
+//!
+//! - `pg_waldump` finds no complete record after the replay LSN.
+//! - The replay LSN has not changed for longer than that interval, and the startup process has
+//!   polled for WAL in that time. The kernel's count of its waits shows that. Time alone proves
+//!   nothing: the process, or the whole host, may have been frozen.
+
+use std::fs;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use pg_replica_protocol::ids::Lsn;
+use tokio::time::Instant;
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::wal::timeline_history::newest_with_wal;
+use crate::postgres::wal::waldump::WalReader;
+
+use super::from_server::ServerState;
+
+/// More than the startup process needs to read its WAL directory again.
+const READ_TIME: Duration = Duration::from_secs(1);
+
+/// So many more waits mean that the startup process has polled again. One of them may have begun
+/// before the count was first read.
+const POLLED_WAITS: u64 = 2;
+
+/// Since when the replay LSN of a standby without a receiver has not changed.
+#[derive(Debug, Default)]
+pub(super) struct IdleReplay(Mutex<Option<IdleSince>>);
+
+#[derive(Clone, Copy, Debug)]
+struct IdleSince {
+    position: ReplayPosition,
+    at: Instant,
+    /// How often the startup process had waited by then.
+    waits: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ReplayPosition {
+    receive_lsn: Option<Lsn>,
+    replay_lsn: Lsn,
+    startup_pid: i32,
+}
+
+impl IdleReplay {
+    fn lock(&self) -> MutexGuard<'_, Option<IdleSince>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the startup process has polled for WAL since its replay LSN last changed. This has
+    /// to be read before the server is queried, because the answer does not show what happens
+    /// later.
+    pub(super) fn has_polled(&self) -> bool {
+        let idle = *self.lock();
+        idle.is_some_and(|idle| {
+            waits_of(idle.position.startup_pid) >= Some(idle.waits + POLLED_WAITS)
+        })
+    }
+
+    /// Whether the server is a standby without a receiver that has replayed all WAL on its disk.
+    pub(super) async fn is_complete(
+        &self,
+        instance: &PostgresInstance,
+        state: &ServerState,
+        has_polled: bool,
+    ) -> bool {
+        if !state.in_recovery || !state.waits_for_wal() || state.receiver.is_some() {
+            *self.lock() = None;
+            return false;
+        }
+        let (receive_lsn, Some(replay_lsn)) = (state.receive_lsn(), state.replay_lsn()) else {
+            return false;
+        };
+        if receive_lsn <= Some(replay_lsn) {
+            return true;
+        }
+        let timeline = state.timeline.max(newest_with_wal(&instance.data));
+        let wal = WalReader::new(instance, state.segment_bytes);
+        if !wal.may_have_record(timeline, replay_lsn).await {
+            return true;
+        }
+        // The record may also be one that this server never replays, because it belongs to a
+        // timeline that ended before it.
+        let startup_pid = state.startup_pid.unwrap_or_default();
+        let position = ReplayPosition { receive_lsn, replay_lsn, startup_pid };
+        let retry_interval = Duration::from_secs_f64(state.retry_seconds.max(0.0));
+        self.is_idle(position, retry_interval, has_polled, Instant::now())
+    }
+
+    fn is_idle(
+        &self,
+        position: ReplayPosition,
+        retry_interval: Duration,
+        has_polled: bool,
+        now: Instant,
+    ) -> bool {
+        let mut idle = self.lock();
+        match *idle {
+            Some(idle) if idle.position == position => {
+                has_polled && now.duration_since(idle.at) > retry_interval + READ_TIME
+            }
+            Some(_) | None => {
+                let waits = waits_of(position.startup_pid).unwrap_or(u64::MAX - POLLED_WAITS);
+                *idle = Some(IdleSince { position, at: now, waits });
+                false
+            }
+        }
+    }
+}
+
+/// How often a process has waited for something, according to the kernel.
+fn waits_of(pid: i32) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?;
+    count.trim().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replay_is_idle_once_the_startup_process_has_polled_after_the_retry_interval() {
+        let (idle_replay, start) = (IdleReplay::default(), Instant::now());
+        let is_idle = |replay_lsn, ms, has_polled| {
+            let (receive_lsn, replay_lsn) = (Some(Lsn(0x3100)), Lsn(replay_lsn));
+            let position = ReplayPosition { receive_lsn, replay_lsn, startup_pid: 0 };
+            let now = start + Duration::from_millis(ms);
+            idle_replay.is_idle(position, Duration::from_millis(200), has_polled, now)
+        };
+        assert!(!is_idle(0x3000, 10, false));
+        assert!(!is_idle(0x3000, 200, true));
+        // It replayed more in the meantime.
+        assert!(!is_idle(0x3080, 220, true));
+        assert!(!is_idle(0x3080, 1_300, true));
+        assert!(!is_idle(0x3080, 9_000, false), "it may have been frozen");
+        assert!(is_idle(0x3080, 9_100, true));
+    }
+}

@@ -1,0 +1,70 @@
+//! What the data directory shows about a server that cannot be queried.
+
+use pg_replica_protocol::ids::Lsn;
+use pg_replica_protocol::postgres::{Observation, PostgresError, Process, Side, TimelineOrigin};
+
+use crate::postgres::configuration::hba::accepts_clients;
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::settings::ServerSettings;
+use crate::postgres::files::transient;
+use crate::postgres::wal::completeness::{self, Missing};
+use crate::postgres::wal::control_file::ControlFile;
+use crate::postgres::wal::timeline_epochs::TimelineEpochs;
+use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
+use crate::postgres::wal::waldump::WalReader;
+
+/// `process` is what is known about the server's process. For `Down`, the control file tells
+/// whether it was shut down cleanly.
+pub(super) async fn from_files(
+    instance: &PostgresInstance,
+    process: Process,
+) -> Result<Observation, PostgresError> {
+    let control = ControlFile::read(instance).await?;
+    let is_down = matches!(process, Process::Down { .. });
+    let has_signal = instance.data.join("standby.signal").exists();
+    let mut epochs = TimelineEpochs::read(&instance.data).map_err(transient)?;
+    let timeline = control.timeline.max(newest_with_wal(&instance.data));
+    if !has_signal && epochs.note_promotion(timeline) {
+        epochs.write(&instance.data).map_err(transient)?;
+    }
+    // A promotion removes standby.signal early and updates the control file last. If it was
+    // interrupted in between, a start without the signal would continue the old timeline as a
+    // primary. Such a directory is a standby's, and has to be promoted again.
+    let is_standby = has_signal || epochs.has_requested_promotion() || control.timeline < timeline;
+    let history = TimelineHistory::read(&instance.data, timeline).map_err(transient)?;
+    let flush_lsn = if is_down && control.clean && !control.in_recovery {
+        // The checkpoint of a shutdown is the last record of a primary's WAL.
+        let wal = WalReader::new(instance, control.segment_bytes);
+        wal.end_of_record(control.timeline, control.checkpoint).await
+    } else {
+        // Only a recovery finds the end of the WAL.
+        None
+    };
+    let missing = completeness::missing(&instance.data);
+    Ok(Observation {
+        system_id: Some(control.system_id),
+        ever_started: epochs.started,
+        process: if is_down { Process::Down { clean: control.clean } } else { process },
+        side: if is_standby { Side::Standby } else { Side::Primary },
+        complete: missing == Missing::Nothing,
+        restored: missing == Missing::RecentCommits,
+        history: without_unreached_timelines(epochs.origins(&history), flush_lsn),
+        flush_lsn,
+        replay_lsn: flush_lsn,
+        accepts_clients: !is_down && accepts_clients(instance),
+        awaits_upstream: !is_down && ServerSettings::read(instance).upstream().is_some(),
+        ..Observation::of_empty_directory()
+    })
+}
+
+/// Removes the last timelines if the directory has no WAL of them yet.
+pub(super) fn without_unreached_timelines(
+    mut history: Vec<TimelineOrigin>,
+    flush_lsn: Option<Lsn>,
+) -> Vec<TimelineOrigin> {
+    let Some(flush_lsn) = flush_lsn else { return history };
+    while history.len() > 1 && history.last().is_some_and(|last| flush_lsn <= last.start_lsn) {
+        history.pop();
+    }
+    history
+}

@@ -1,0 +1,155 @@
+//! Observing the server. If it cannot be queried, its data directory is read.
+
+mod cancelled_waits;
+mod end_of_replay;
+mod from_files;
+mod from_server;
+mod stream_refusal;
+
+use std::fmt::Display;
+
+use pg_replica_protocol::postgres::{Observation, PostgresError, Process, Side};
+use tokio::sync::Mutex;
+
+use super::configuration::instance::PostgresInstance;
+use super::data_directory::is_unneeded;
+use super::files::transient;
+use super::process::postmaster::{Postmaster, Status, may_serve_clients, postmaster};
+use super::process::server_end::ServerEnd;
+use super::process::session::{Session, SessionError};
+use super::process::{pending_promotion, stuck_startup};
+use super::replication::sync_standbys::SettledSync;
+use super::replication::upstream::FollowedUpstream;
+
+use cancelled_waits::CancelledWaits;
+use end_of_replay::IdleReplay;
+use from_files::{from_files, without_unreached_timelines};
+use stream_refusal::StreamRefusals;
+
+/// What one observation keeps for the next.
+#[derive(Default)]
+pub(super) struct Observer {
+    /// The connection with the prepared query. A new connection for each observation would cost the
+    /// server a new process, and planning the query again.
+    session: Mutex<Option<Session>>,
+    idle_replay: IdleReplay,
+    refusals: StreamRefusals,
+    cancelled_waits: CancelledWaits,
+    pub(super) server_end: ServerEnd,
+}
+
+impl Observer {
+    /// Opens a new session for the next observation.
+    pub(super) async fn reconnect(&self) {
+        *self.session.lock().await = None;
+    }
+
+    /// Reads in the server log how many clients have cancelled the wait for standbys.
+    pub(super) fn count_cancelled_waits(&self, instance: &PostgresInstance) {
+        self.cancelled_waits.update(instance);
+    }
+
+    /// How many clients have cancelled the wait for standbys since the node started.
+    pub(super) fn cancelled_waits(&self) -> u64 {
+        self.cancelled_waits.total()
+    }
+
+    /// Observes the server without changing it.
+    pub(super) async fn observe(
+        &self,
+        instance: &PostgresInstance,
+        upstream: &FollowedUpstream,
+    ) -> Result<Observation, PostgresError> {
+        if !has_database(instance)? {
+            return Ok(Observation::of_empty_directory());
+        }
+        let Some(server) = postmaster(&instance.data) else {
+            // Backends may outlive their postmaster. The node cannot connect to them, but clients
+            // that were connected before are still served.
+            if may_serve_clients(&instance.data) {
+                return from_files(instance, Process::Hung).await;
+            }
+            return from_files(instance, Process::Down { clean: false }).await;
+        };
+        self.server_end.watch(&instance.data, &server);
+        if let Some(flush_lsn) = stuck_startup::flush_lsn(instance, &server) {
+            let seen = from_files(instance, Process::Starting).await?;
+            let mut seen = with_pending_promotion(instance, &server, seen)?;
+            seen.history = without_unreached_timelines(seen.history, Some(flush_lsn));
+            return Ok(stuck_startup::observation(flush_lsn, seen));
+        }
+        if server.status == Status::Stopping {
+            // It still answers the node while it writes its last checkpoint.
+            let seen = from_files(instance, Process::Stopping).await?;
+            return with_pending_promotion(instance, &server, seen);
+        }
+        let mut session = self.session.lock().await;
+        // Both have to be read before the server is queried. What changes later is then not taken
+        // for a part of the answer.
+        let settled = SettledSync::read(instance, &server);
+        let has_polled = self.idle_replay.has_polled();
+        match from_server::query(instance, &mut session).await {
+            Ok(state) => {
+                let at_end = self.idle_replay.is_complete(instance, &state, has_polled).await;
+                let seen = from_server::interpret(instance, &state, upstream, at_end, settled);
+                let mut seen = seen.map_err(|error| {
+                    let why =
+                        format!("cannot interpret the state that PostgreSQL reports: {error}");
+                    PostgresError::Transient(why)
+                })?;
+                seen.stream_refusal = upstream
+                    .log_from
+                    .and_then(|from| self.refusals.last(instance, from, state.is_streaming()));
+                with_pending_promotion(instance, &server, seen)
+            }
+            Err(error) => {
+                *session = None;
+                let process = process_after(error, server.status)?;
+                let seen = from_files(instance, process).await?;
+                let mut seen = with_pending_promotion(instance, &server, seen)?;
+                seen.stream_refusal =
+                    upstream.log_from.and_then(|from| self.refusals.last(instance, from, false));
+                Ok(seen)
+            }
+        }
+    }
+}
+
+/// What the server is doing if it did not answer the query.
+fn process_after(error: SessionError, status: Status) -> Result<Process, PostgresError> {
+    match (error, status) {
+        (SessionError::Stopping, _) | (_, Status::Stopping) => Ok(Process::Stopping),
+        (SessionError::Starting | SessionError::NotListening(_), _) | (_, Status::Starting) => {
+            Ok(Process::Starting)
+        }
+        (SessionError::TimedOut(_), Status::Ready) => Ok(Process::Hung),
+        (SessionError::Failed(why), Status::Ready) => Err(PostgresError::Transient(why)),
+    }
+}
+
+fn with_pending_promotion(
+    instance: &PostgresInstance,
+    server: &Postmaster,
+    mut seen: Observation,
+) -> Result<Observation, PostgresError> {
+    // On a primary, the promotion is complete.
+    if seen.side == Side::Standby {
+        seen.promoting = pending_promotion::epoch(instance, server).map_err(transient)?;
+    }
+    Ok(seen)
+}
+
+/// Whether the data directory contains a database that the cluster needs. That it cannot be read
+/// does not mean that it is empty, and neither does a missing file while a server is running on it.
+fn has_database(instance: &PostgresInstance) -> Result<bool, PostgresError> {
+    let version = instance.data.join("PG_VERSION");
+    let unknown = |why: &dyn Display| {
+        let data = instance.data.display();
+        PostgresError::Transient(format!("cannot tell whether {data} contains a database: {why}"))
+    };
+    let exists = version.try_exists().map_err(|error| unknown(&error))?;
+    if !exists && may_serve_clients(&instance.data) {
+        return Err(unknown(&"PG_VERSION is missing, but PostgreSQL is running there"));
+    }
+    Ok(exists && !is_unneeded(&instance.data).map_err(|error| unknown(&error))?)
+}

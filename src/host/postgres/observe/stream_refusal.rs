@@ -1,0 +1,140 @@
+//! Why an upstream will never stream to this standby. PostgreSQL writes that to the server log
+//! only.
+//!
+//! Clients can write to that log, too: their queries appear in it. So a line counts only if it has
+//! the form that the WAL receiver's own errors have.
+
+use std::sync::{Mutex, PoisonError};
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::process::server_log;
+
+/// Searches the part of the server log that was written since the standby got its upstream.
+#[derive(Debug, Default)]
+pub(super) struct StreamRefusals(Mutex<Scan>);
+
+#[derive(Debug, Default)]
+struct Scan {
+    /// How long the log was at that time.
+    from: u64,
+    /// How much of it was read.
+    read: u64,
+    /// The last permanent refusal.
+    last: Option<String>,
+}
+
+impl StreamRefusals {
+    /// The last permanent refusal since the server log was `from` bytes long, or since the standby
+    /// last streamed.
+    pub(super) fn last(
+        &self,
+        instance: &PostgresInstance,
+        from: u64,
+        is_streaming: bool,
+    ) -> Option<String> {
+        let mut scan = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if is_streaming {
+            *scan = Scan { from, read: server_log::length(instance), last: None };
+            return None;
+        }
+        if scan.from != from || server_log::length(instance) < scan.read {
+            *scan = Scan { from, read: from, last: None };
+        }
+        let (lines, read) = server_log::read_lines(&instance.server_log(), scan.read);
+        scan.read = read;
+        scan.last = refusal_in(&lines).or(scan.last.take());
+        scan.last.clone()
+    }
+}
+
+/// The last error of the WAL receiver that says that its upstream will never stream to it.
+fn refusal_in(log: &str) -> Option<String> {
+    log.lines().rev().find_map(refusal)
+}
+
+/// The reason, if this line has such an error.
+///
+/// `log_line_prefix` puts the time and the type of the process at the beginning. A client can put a
+/// line break into its user name, and so begin a line. But a name has 63 bytes at most, which is
+/// too short for all of this, and an `@` follows it.
+fn refusal(line: &str) -> Option<String> {
+    const BY_RECEIVER: [&str; 3] = [
+        "could not start WAL streaming: ",
+        "could not receive data from WAL stream: ",
+        "could not receive timeline history file from the primary server: ",
+    ];
+    const PERMANENT: [&str; 5] = [
+        // The upstream was copied after that timeline had ended.
+        ".history\": No such file",
+        "requested WAL segment",
+        "is not in this server's history",
+        "is not a child of this server's history",
+        "is ahead of the WAL flush position of this server",
+    ];
+    const TIME: &[u8] = b"0000-00-00 00:00:00.000 ";
+    let time = line.as_bytes().get(..TIME.len())?;
+    let has_time = time.iter().zip(TIME).all(|(byte, like)| match like {
+        b'0' => byte.is_ascii_digit(),
+        _ => byte == like,
+    });
+    let (_, rest) = line.split_once(" [").filter(|_| has_time)?;
+    let error = rest.split_once("] ")?.1.strip_prefix("walreceiver FATAL:  ")?;
+    // With `log_error_verbosity = verbose`, the error's code comes first.
+    let error = match error.split_once(": ") {
+        Some((code, text)) if code.len() == 5 => text,
+        _ => error,
+    };
+    let why = BY_RECEIVER.iter().find_map(|begin| error.strip_prefix(begin))?;
+    let why = why.strip_prefix("ERROR:  ")?;
+    let is_permanent = PERMANENT.iter().any(|sign| why.contains(sign));
+    is_permanent.then(|| why.trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REMOVED: &str =
+        "ERROR:  requested WAL segment 000000010000000000000003 has already been removed";
+
+    fn by_receiver(text: &str) -> String {
+        format!("2026-12-22 02:00:00.123 UTC [7] walreceiver FATAL:  {text}")
+    }
+
+    #[test]
+    fn only_refusals_that_the_wal_receiver_got_count() {
+        let own = by_receiver(&format!("could not receive data from WAL stream: {REMOVED}"));
+        let of_another = format!(
+            "2026-12-22 02:00:00.123 UTC [8] walsender pg_replica_member@[unknown] {REMOVED}"
+        );
+        assert_eq!(refusal_in(&of_another), None);
+        let refusal = refusal_in(&format!("{own}\n{of_another}\n")).unwrap();
+        assert!(refusal.starts_with("requested WAL segment"), "{refusal}");
+        let verbose = own.replace("FATAL:  ", "FATAL:  08P01: ");
+        assert_eq!(refusal_in(&verbose).as_ref(), Some(&refusal));
+        let history = by_receiver(
+            "could not receive timeline history file from the primary server: ERROR:  could not \
+             open file \"pg_wal/00000002.history\": No such file",
+        );
+        let refusal = refusal_in(&history).unwrap();
+        assert!(refusal.ends_with("00000002.history\": No such file"), "{refusal}");
+    }
+
+    /// A client chooses its user name, its database and the text of its queries.
+    #[test]
+    fn a_client_cannot_write_a_refusal() {
+        let text = format!("walreceiver FATAL:  could not start WAL streaming: {REMOVED}");
+        for line in [
+            format!("2026-12-22 02:00:00.123 UTC [8] client backend {text}@x ERROR:  syntax error"),
+            format!("2026-12-22 02:00:00.123 UTC [8] client backend x@[9] {text} FATAL:  no"),
+            format!(
+                "2026-12-22 02:00:00.123 UTC [8] client backend x@x STATEMENT:  select [9] {text}"
+            ),
+            format!("\t[9] {text}"),
+            // The second line of a failed login, whose user name begins with a line break.
+            " [] walreceiver FATAL:  could not start WAL streaming: @requested WAL segment".into(),
+        ] {
+            assert_eq!(refusal_in(&line), None, "{line}");
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Keeping the WAL archive complete when the primary changes.
+
+use std::time::Duration;
+
+use pg_replica_protocol::ids::Lsn;
+use pg_replica_protocol::postgres::{Observation, PostgresError};
+use tokio::time::timeout;
+
+use crate::postgres::files::{blocking, transient};
+use crate::postgres::process::session::{
+    LOCAL_TIMEOUT, REMOTE_TIMEOUT, Row, Session, connect_to_host,
+};
+use crate::postgres::replication::slots;
+use crate::postgres::wal::timeline_history::TimelineHistory;
+use crate::postgres::wal::{archive, parse_lsn};
+
+use super::{OsPostgres, lock};
+
+/// The position of the replication slot that retains the WAL that is not archived yet.
+const SLOT: &str = "select restart_lsn::text from pg_replication_slots \
+     where slot_name = 'pg_replica_archive' and wal_status <> 'lost'";
+const DROP_SLOT: &str = "select pg_drop_replication_slot(slot_name) from pg_replication_slots \
+     where slot_name = 'pg_replica_archive'";
+const CREATE_SLOT: &str = "select pg_create_physical_replication_slot('pg_replica_archive', true)";
+const STATE: &str = "select current_setting('archive_mode'), \
+     pg_size_bytes(current_setting('wal_segment_size'))::text, \
+     case when not pg_is_in_recovery() then pg_current_wal_flush_lsn()::text end, \
+     (select last_failed_wal from pg_stat_archiver \
+      where last_failed_time > coalesce(last_archived_time, '-infinity'))";
+/// The promotion does not wait for longer until the files are marked.
+const MARK_LIMIT: Duration = Duration::from_millis(500);
+
+fn lsn(row: &Row, column: usize) -> Option<Lsn> {
+    row.text(column).and_then(parse_lsn)
+}
+
+impl OsPostgres {
+    /// Looks at what this primary has yet to archive, and has every member retain that WAL.
+    pub(super) async fn maintain_archive(&self, client: &Session) -> Result<(), PostgresError> {
+        let row = client.row(STATE, LOCAL_TIMEOUT).await?;
+        if row.text(0) == Some("off") {
+            *lock(&self.0.archive) = None;
+            return Ok(client.execute(DROP_SLOT, LOCAL_TIMEOUT).await?);
+        }
+        let segment_bytes = row.number(1).unwrap_or(16 << 20);
+        let archived_to = if let Some(flush_lsn) = lsn(&row, 2) {
+            Some(self.check_archive(row.text(3), flush_lsn, segment_bytes).await?)
+        } else {
+            *lock(&self.0.archive) = None;
+            let settings = lock(&self.0.settings).clone();
+            let Some(address) = settings.upstream() else { return Ok(()) };
+            let upstream = connect_to_host(self.instance(), address).await?;
+            upstream.rows(SLOT, REMOTE_TIMEOUT).await?.first().and_then(|row| lsn(row, 0))
+        };
+        // Unknown if the upstream has lost its slot, because too much WAL was waiting.
+        let Some(archived_to) = archived_to else { return Ok(()) };
+        let retained = client.rows(SLOT, LOCAL_TIMEOUT).await?.first().and_then(|row| lsn(row, 0));
+        if let Some(retained) = retained {
+            if retained < archived_to {
+                let advance = format!(
+                    "select pg_replication_slot_advance('pg_replica_archive', '{archived_to}')"
+                );
+                client.execute(&advance, LOCAL_TIMEOUT).await?;
+            }
+            return Ok(());
+        }
+        // A new slot begins at the last checkpoint. It must not hide that older files are missing.
+        let begins = slots::restart_point(client).await?.0;
+        if begins - begins % segment_bytes <= archived_to.0 {
+            client.execute(DROP_SLOT, LOCAL_TIMEOUT).await?;
+            client.execute(CREATE_SLOT, LOCAL_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the LSN up to which this primary has archived everything.
+    async fn check_archive(
+        &self,
+        failed: Option<&str>,
+        flush_lsn: Lsn,
+        segment_bytes: u64,
+    ) -> Result<Lsn, PostgresError> {
+        let data = self.instance().data.clone();
+        let failed = failed.map(ToOwned::to_owned);
+        let read = move || {
+            archive::mark_histories(&data)?;
+            archive::state(&data, failed.as_deref(), flush_lsn, segment_bytes)
+        };
+        let (state, archived_to) = blocking(read).await.map_err(transient)?;
+        let before = lock(&self.0.archive).replace(state.clone());
+        if let Some(file) = &state.failed_file
+            && before.is_none_or(|before| before.failed_file.is_none())
+        {
+            tracing::warn!(
+                "archiving fails for {file}, and PostgreSQL's log says why. Until it succeeds, \
+                 PostgreSQL keeps all new WAL on this disk"
+            );
+        }
+        Ok(archived_to)
+    }
+
+    /// Called before this standby is promoted: marks the WAL files that the former primary may not
+    /// have archived. A failure must not prevent the promotion. `client` is `None` if the standby
+    /// accepts no sessions.
+    pub(super) async fn prepare_archive(&self, seen: &Observation, client: Option<&Session>) {
+        match self.mark_unarchived(seen, client).await {
+            Ok(0) => {}
+            Ok(files) => tracing::info!(
+                "this member archives {files} files that the former primary may not have archived"
+            ),
+            Err(why) => tracing::warn!(
+                "WAL files of the former primary may be missing in the archive: {why}. Take a new \
+                 base backup"
+            ),
+        }
+    }
+
+    async fn mark_unarchived(
+        &self,
+        seen: &Observation,
+        client: Option<&Session>,
+    ) -> Result<usize, PostgresError> {
+        let mut archived_to = None;
+        if let Some(client) = client {
+            let mode = client.row("select current_setting('archive_mode')", LOCAL_TIMEOUT).await?;
+            // With `always`, this standby has archived its WAL itself.
+            if mode.text(0) != Some("on") {
+                return Ok(0);
+            }
+            let slot = client.rows(SLOT, LOCAL_TIMEOUT).await?;
+            archived_to = slot.first().and_then(|row| lsn(row, 0));
+        }
+        let Some((last, flush_lsn)) = seen.history.last().copied().zip(seen.flush_lsn) else {
+            return Err(PostgresError::Transient("the end of its WAL is not known".into()));
+        };
+        let data = self.instance().data.clone();
+        let mark = move || {
+            let history = TimelineHistory::read(&data, last.timeline)?;
+            // If it is not known what was archived, everything on this disk is.
+            archive::mark_ready(&data, &history, archived_to.unwrap_or_default(), flush_lsn)
+        };
+        let marked = timeout(MARK_LIMIT, blocking(mark)).await;
+        marked
+            .unwrap_or_else(|_| {
+                Err(std::io::Error::other("there are many, and this member is still marking them"))
+            })
+            .map_err(transient)
+    }
+}

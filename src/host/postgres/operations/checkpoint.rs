@@ -1,0 +1,41 @@
+//! Checkpoints before a planned shutdown, so that the shutdown has little left to write.
+
+use std::time::Duration;
+
+use pg_replica_protocol::postgres::PostgresError;
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::postgres::process::session::{Session, SessionError, connect};
+
+use super::{OsPostgres, lock};
+
+/// A checkpoint that took longer is repeated: clients have written a lot in the meantime.
+const SHORT: Duration = Duration::from_millis(500);
+/// If the disk is slower than the clients, more checkpoints would not help.
+const CHECKPOINTS_MAX: usize = 3;
+
+impl OsPostgres {
+    /// Begins the checkpoints in the background.
+    pub(in crate::postgres) async fn begin_checkpoint(&self) -> Result<(), PostgresError> {
+        let client = connect(self.instance()).await?;
+        let task = AbortOnDropHandle::new(tokio::spawn(checkpoint_until_short(client)));
+        *lock(&self.0.checkpoint) = Some(task);
+        Ok(())
+    }
+
+    pub(super) fn is_checkpointing(&self) -> bool {
+        lock(&self.0.checkpoint).as_ref().is_some_and(|task| !task.is_finished())
+    }
+}
+
+async fn checkpoint_until_short(client: Session) -> Result<(), SessionError> {
+    for _ in 0..CHECKPOINTS_MAX {
+        let begun = Instant::now();
+        client.execute("checkpoint", Duration::MAX).await?;
+        if begun.elapsed() <= SHORT {
+            break;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,56 @@
+//! Accepting and rejecting client connections.
+
+use pg_replica_protocol::postgres::PostgresError;
+
+use crate::postgres::configuration::names::NODE_ROLE;
+use crate::postgres::configuration::settings::ServerSettings;
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session};
+
+use super::{OsPostgres, lock};
+
+impl OsPostgres {
+    pub(in crate::postgres) async fn allow_clients(&self) -> Result<(), PostgresError> {
+        let reload_id = self.change_settings(|settings| settings.accepts_clients = true)?;
+        self.check_hba(&self.reloaded(reload_id).await?).await
+    }
+
+    /// Closes the server to clients before a promotion whose commits will wait for standbys.
+    /// Otherwise clients that are connected could read rows that no standby has confirmed.
+    pub(super) async fn reject_clients(&self) -> Result<Session, PostgresError> {
+        // The change of the synchronous standbys has rejected them already, except after a failure.
+        let ServerSettings { accepts_clients, reload_id, .. } = *lock(&self.0.settings);
+        let reload_id = if accepts_clients {
+            self.change_settings(|settings| settings.accepts_clients = false)?
+        } else {
+            reload_id
+        };
+        let client = self.reloaded(reload_id).await?;
+        end_client_sessions(&client).await?;
+        Ok(client)
+    }
+
+    /// PostgreSQL keeps using the previous `hba.conf`, which rejects clients, if a line of the new
+    /// one is invalid.
+    async fn check_hba(&self, client: &Session) -> Result<(), PostgresError> {
+        const ERRORS: &str =
+            "select line_number, error from pg_hba_file_rules where error is not null";
+        let errors = client.rows(ERRORS, LOCAL_TIMEOUT).await?;
+        let Some(first) = errors.first() else { return Ok(()) };
+        let [line, why] = [0, 1].map(|column| first.text(column).unwrap_or_default());
+        Err(PostgresError::Transient(format!(
+            "PostgreSQL still rejects clients, because line {line} of {} is invalid ({why}): \
+             correct postgres.hba in the node's configuration, or pg_hba.conf in the data \
+             directory",
+            self.instance().hba_file().display()
+        )))
+    }
+}
+
+pub(super) async fn end_client_sessions(client: &Session) -> Result<(), PostgresError> {
+    // A session that is still being authenticated has no `usename`.
+    let terminate = format!(
+        "select pg_terminate_backend(pid) from pg_stat_activity \
+         where backend_type = 'client backend' and usename is distinct from '{NODE_ROLE}'"
+    );
+    Ok(client.execute(&terminate, LOCAL_TIMEOUT).await?)
+}

@@ -1,0 +1,208 @@
+//! Copying the replication slots of users to a standby, so that they are on the next primary.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use pg_replica_protocol::ids::Lsn;
+use pg_replica_protocol::postgres::{PostgresError, Side};
+use rustix::process::{Signal, kill_process};
+use tokio::time::{Instant, sleep};
+
+use crate::postgres::files::transient;
+use crate::postgres::process::postmaster::postmaster;
+use crate::postgres::process::session::{
+    LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError, connect, connect_to_host,
+};
+use crate::postgres::replication::slots;
+use crate::postgres::replication::user_slots::{self, Change, UserSlot};
+use crate::postgres::wal::{archive, parse_lsn};
+
+use super::{OsPostgres, lock};
+
+/// Between two restarts for the same slot. If a copy keeps getting lost, the pause doubles.
+const FIRST_PAUSE: Duration = Duration::from_secs(10);
+const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
+
+/// The next standby may restart when this one streams again, or after this time.
+const RESTART_MAX: Duration = Duration::from_secs(60);
+
+/// The advisory lock on the upstream of the standby that restarts.
+const RESTART_LOCK: &str = "select pg_try_advisory_lock(hashtext('pg_replica restart'))";
+
+/// What the node remembers about the slots of users.
+#[derive(Default)]
+pub(super) struct UserSlotNotes {
+    /// Those that the log has named.
+    named: BTreeSet<String>,
+    /// When the standby may restart again for a slot, and the pause that began then.
+    next_restart: BTreeMap<String, (Instant, Duration)>,
+}
+
+impl UserSlotNotes {
+    /// Whether the standby may restart for this slot now.
+    fn may_restart_for(&self, slot: &str) -> bool {
+        self.next_restart.get(slot).is_none_or(|(at, _)| Instant::now() >= *at)
+    }
+
+    fn note_restart_for(&mut self, slot: &str) {
+        let last = self.next_restart.get(slot).map(|(_, pause)| *pause);
+        let pause = last.map_or(FIRST_PAUSE, |pause| LONGEST_PAUSE.min(pause * 2));
+        self.next_restart.insert(slot.to_owned(), (Instant::now() + pause, pause));
+    }
+}
+
+impl OsPostgres {
+    /// Makes the copies on a standby match the slots of its upstream.
+    pub(super) async fn maintain_user_slots(&self) -> Result<(), PostgresError> {
+        const POSITION: &str = "select pg_is_in_recovery(), pg_last_wal_replay_lsn()::text, \
+             (select name from pg_ls_waldir() where name ~ '^[0-9A-F]{24}$' \
+                 order by substr(name, 9) limit 1), \
+             pg_size_bytes(current_setting('wal_segment_size'))::text";
+        // The first eight digits of a WAL file's name.
+        const TIMELINE: &str = "select left(pg_walfile_name(pg_current_wal_lsn()), 8)";
+        let instance = self.instance();
+        let client = connect(instance).await?;
+        let own = user_slots::read(&client).await?;
+        let row = client.row(POSITION, LOCAL_TIMEOUT).await?;
+        if !row.is_true(0) {
+            self.warn_of_subscribers(&own);
+            return Ok(());
+        }
+        let settings = lock(&self.0.settings).clone();
+        let Some(address) = settings.upstream() else { return Ok(()) };
+        let upstream = connect_to_host(instance, address).await?;
+        let of_upstream = user_slots::read(&upstream).await?;
+        let timeline = upstream.row(TIMELINE, REMOTE_TIMEOUT).await?;
+        let timeline = timeline.text(0).unwrap_or_default();
+        let segment_bytes = row.number(3).unwrap_or(16 << 20);
+        let standby = user_slots::Standby {
+            restart_point: slots::restart_point(&client).await?,
+            replay_lsn: row.text(1).and_then(parse_lsn).unwrap_or_default(),
+            oldest_wal: row
+                .text(2)
+                .and_then(|name| archive::start_of(name, segment_bytes))
+                .unwrap_or(Lsn(u64::MAX)),
+        };
+        let known = user_slots::known(instance, timeline);
+        let (mut failed, mut missing) = (None, Vec::new());
+        for change in user_slots::changes(&own, &of_upstream, &known, standby) {
+            failed = user_slots::apply(&client, &change).await.err().or(failed);
+            if let Change::Load(name) = change {
+                missing.push(name);
+            }
+        }
+        let present = names(&user_slots::read(&client).await?);
+        let undropped = known.intersection(&present).cloned();
+        let remembered = names(&of_upstream).into_iter().chain(undropped).collect();
+        user_slots::remember(instance, timeline, &remembered).map_err(transient)?;
+        missing.retain(|name| lock(&self.0.user_slots).may_restart_for(name));
+        if !missing.is_empty() {
+            self.load_slots(&client, upstream, missing).await?;
+        }
+        failed.map_or(Ok(()), |error| Err(error.into()))
+    }
+
+    /// Copies these logical slots and restarts the standby, which reads them only when it starts.
+    /// Standbys restart one after the other.
+    async fn load_slots(
+        &self,
+        client: &Session,
+        upstream: Session,
+        mut names: Vec<String>,
+    ) -> Result<(), PostgresError> {
+        const FREE: &str = "select greatest(0, current_setting('max_replication_slots')::int \
+             - count(*)) from pg_replication_slots";
+        // With more slots than that, PostgreSQL would not start.
+        let free = client.row(FREE, LOCAL_TIMEOUT).await?.number(0).unwrap_or(0);
+        for name in names.split_off(free.min(names.len())) {
+            if lock(&self.0.user_slots).named.insert(name.clone()) {
+                tracing::warn!(
+                    "cannot copy the replication slot {name}, which would be lost after a \
+                     switchover: raise max_replication_slots"
+                );
+            }
+        }
+        if names.is_empty() || !upstream.row(RESTART_LOCK, REMOTE_TIMEOUT).await?.is_true(0) {
+            return Ok(());
+        }
+        match client.execute("checkpoint", LOCAL_TIMEOUT).await {
+            // It goes on, and the next maintenance finds it complete. Then the restart is short.
+            Err(SessionError::TimedOut(_)) => return Ok(()),
+            done => done?,
+        }
+        let restarting = self.restart_with_slots(client, &upstream, &names);
+        if let Some(ended) = self.run(restarting).await? {
+            let postgres = self.clone();
+            drop(tokio::spawn(async move { postgres.hold_until_streaming(upstream, ended).await }));
+        }
+        Ok(())
+    }
+
+    /// Returns the run of the server that ends, if the standby restarts.
+    async fn restart_with_slots(
+        &self,
+        client: &Session,
+        upstream: &Session,
+        names: &[String],
+    ) -> Result<Option<String>, PostgresError> {
+        let instance = self.instance();
+        let seen = self.observation().await?;
+        let Some(server) = postmaster(&instance.data) else { return Ok(None) };
+        // An election may have begun since the slots were compared.
+        let may_restart = seen.side == Side::Standby
+            && seen.promoting.is_none()
+            && seen.receiver.is_some()
+            && !seen.serves_backup;
+        if !may_restart {
+            return Ok(None);
+        }
+        for name in names {
+            user_slots::load(instance, client, upstream, name).await?;
+            lock(&self.0.user_slots).note_restart_for(name);
+        }
+        tracing::info!(
+            "restarting the standby, so that it has the logical replication slot {}: only then can \
+             the subscriber go on after a switchover",
+            names.join(", ")
+        );
+        // The node starts it again.
+        kill_process(server.pid, Signal::INT).map_err(|error| transient(error.into()))?;
+        Ok(Some(server.run_id))
+    }
+
+    /// Keeps the lock on the upstream, which ends with this session.
+    async fn hold_until_streaming(&self, lock_holder: Session, ended: String) {
+        let begun = Instant::now();
+        while begun.elapsed() < RESTART_MAX && !lock_holder.is_closed() {
+            sleep(Duration::from_secs(1)).await;
+            let server = postmaster(&self.instance().data);
+            let restarted = server.is_some_and(|server| server.run_id != ended);
+            if restarted && self.observation().await.is_ok_and(|seen| seen.receiver.is_some()) {
+                break;
+            }
+        }
+    }
+
+    /// Names the slots on this primary whose subscribers a failover can cost changes, each once.
+    fn warn_of_subscribers(&self, own: &[UserSlot]) {
+        let advice = if self.instance().installation.major() >= 17 {
+            "ALTER SUBSCRIPTION … SET (failover = true) prevents that"
+        } else {
+            "PostgreSQL 17 and later can prevent that"
+        };
+        let mut notes = lock(&self.0.user_slots);
+        for slot in own.iter().filter(|slot| slot.logical && !slot.failover) {
+            if notes.named.insert(slot.name.clone()) {
+                tracing::warn!(
+                    "after a failover, the subscriber of the replication slot {} may have changes \
+                     that the new primary lacks; {advice}",
+                    slot.name
+                );
+            }
+        }
+    }
+}
+
+fn names(slots: &[UserSlot]) -> BTreeSet<String> {
+    slots.iter().map(|slot| slot.name.clone()).collect()
+}

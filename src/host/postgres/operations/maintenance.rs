@@ -1,0 +1,119 @@
+//! What has to be done regularly: updating the replication slots that retain WAL for other members
+//! and for the archive, copying those of users, restoring settings, and counting commits whose
+//! clients did not wait for standbys.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::postgres::PostgresError;
+
+use crate::postgres::configuration::names::slot_name;
+use crate::postgres::data_directory::moved_aside;
+use crate::postgres::files::{blocking, transient};
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect, connect_to_host};
+use crate::postgres::replication::slots;
+use crate::postgres::wal::timeline_history::{newest_with_wal, write_missing_before};
+
+use super::{OsPostgres, lock};
+
+impl OsPostgres {
+    pub(in crate::postgres) async fn do_maintenance(
+        &self,
+        members: &BTreeSet<NodeId>,
+    ) -> Result<(), PostgresError> {
+        // None of these steps may prevent the others.
+        let state = self.0.clone();
+        let read_files = move || {
+            state.observer.count_cancelled_waits(&state.instance);
+            let current = newest_with_wal(&state.instance.data);
+            write_missing_before(&state.instance.data, current, current)?;
+            if let Some(keep_for) = state.instance.keep_moved_aside {
+                moved_aside::delete(&state.instance, keep_for)?;
+            }
+            state.moved_aside.update(&state.instance)
+        };
+        let read = blocking(read_files).await.map_err(transient);
+        let client = connect(self.instance()).await?;
+        let restored = self.restore_settings(&client).await;
+        let archive = self.maintain_archive(&client).await;
+        let slots = self.update_slots(&client, members).await;
+        let user_slots = self.maintain_user_slots().await;
+        slots.and(restored).and(archive).and(user_slots).and(read)
+    }
+
+    /// Deletes what was moved aside, in the background: that may be terabytes.
+    pub(in crate::postgres) fn begin_purge(&self) {
+        let state = self.0.clone();
+        let purge = move || {
+            moved_aside::delete(&state.instance, Duration::ZERO)?;
+            state.moved_aside.update(&state.instance)
+        };
+        drop(tokio::spawn(async move {
+            if let Err(why) = blocking(purge).await {
+                tracing::warn!("cannot delete what was moved aside: {why}");
+            }
+        }));
+    }
+
+    /// On a primary: the slots of the standbys that stream, or did so when this was last called.
+    /// Standbys also leave for an election, and then subscribers must not get ahead of them.
+    ///
+    /// On a standby: the slots of those that may stream from it as soon as it is primary.
+    fn slots_that_subscribers_wait_for(
+        &self,
+        present: &slots::Slots,
+        members: &BTreeSet<NodeId>,
+        in_recovery: bool,
+    ) -> String {
+        let active = if in_recovery {
+            let settings = lock(&self.0.settings).clone();
+            let upstream = settings.upstream().and_then(|at| lock(&self.0.upstream).member_at(at));
+            let others = members.iter().filter(|node| Some(**node) != upstream);
+            others.filter(|node| present.contains_key(node)).copied().collect()
+        } else {
+            slots::active(present)
+        };
+        let before = std::mem::replace(&mut *lock(&self.0.active_slots), active.clone());
+        let before = if in_recovery { BTreeSet::new() } else { before };
+        let names = active.union(&before).map(|node| slot_name(*node));
+        names.collect::<Vec<_>>().join(",")
+    }
+
+    async fn update_slots(
+        &self,
+        client: &Session,
+        members: &BTreeSet<NodeId>,
+    ) -> Result<(), PostgresError> {
+        const IN_RECOVERY: &str = "select pg_is_in_recovery()";
+        let instance = self.instance();
+        let present = slots::read(client).await?;
+        let in_recovery = client.row(IN_RECOVERY, LOCAL_TIMEOUT).await?.is_true(0);
+        let waited_for = if self.instance().has_failover_slots().map_err(transient)? {
+            self.slots_that_subscribers_wait_for(&present, members, in_recovery)
+        } else {
+            String::new()
+        };
+        if lock(&self.0.settings).subscribers_wait_for != waited_for {
+            self.change_settings(|settings| settings.subscribers_wait_for = waited_for)?;
+        }
+        let changes = if in_recovery {
+            let settings = lock(&self.0.settings).clone();
+            // A standby without an upstream will soon get one or become primary.
+            let Some(address) = settings.upstream() else { return Ok(()) };
+            let of_upstream = slots::read(&connect_to_host(instance, address).await?).await?;
+            let upstream = lock(&self.0.upstream).member_at(address);
+            let needed = slots::needed_wal(&of_upstream, upstream);
+            let restart_point = slots::restart_point(client).await?;
+            slots::changes_on_standby(&present, members, &needed, restart_point)
+        } else {
+            slots::changes_on_primary(&present, members)
+        };
+        let mut failed = None;
+        for change in changes {
+            // If one change fails, the others are still made.
+            failed = slots::apply(client, change).await.err().or(failed);
+        }
+        failed.map_or(Ok(()), |error| Err(error.into()))
+    }
+}

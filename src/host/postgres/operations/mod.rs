@@ -1,0 +1,276 @@
+//! What the node does to its server, one operation per file. This file has what they share: the
+//! state, changes of the settings, and waiting until PostgreSQL has read them.
+
+mod archive;
+mod checkpoint;
+mod clients;
+mod copy;
+mod copy_user_slots;
+mod follow;
+mod maintenance;
+mod operation_lock;
+mod promote;
+mod record_history;
+mod restore_settings;
+mod set_parameters;
+mod set_sync_standbys;
+mod stale_history;
+mod start;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fmt, io};
+
+use pg_replica_node::env::Entropy;
+use pg_replica_protocol::ids::{Epoch, Moment, NodeId};
+use pg_replica_protocol::postgres::{
+    ArchiveState, Observation, PostgresError, Process, Side, SyncStandbys,
+};
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::OsEntropy;
+use crate::guard::kill_postgres;
+
+use super::configuration::instance::PostgresInstance;
+use super::configuration::parameters::{self, ClusterParameters};
+use super::configuration::settings::{self, ServerSettings};
+use super::data_directory::copy_progress::CopyProgress;
+use super::data_directory::moved_aside::MovedAside;
+use super::files::{blocking, transient};
+use super::observe::Observer;
+use super::process::lease_file::LeaseFile;
+use super::process::postmaster::postmaster;
+use super::process::session::{LOCAL_TIMEOUT, Session, SessionError, connect};
+use super::process::{POLL_INTERVAL, progress, server, stuck_startup};
+use super::replication::upstream::{FollowedUpstream, UpstreamQueries};
+use super::replication::user_slots;
+
+use copy_user_slots::UserSlotNotes;
+use operation_lock::OperationLock;
+
+/// The PostgreSQL server of this host. Clones share their state.
+#[derive(Clone)]
+pub struct OsPostgres(Arc<State>);
+
+struct State {
+    instance: PostgresInstance,
+    observer: Observer,
+    operations: OperationLock,
+    /// The settings that were written last.
+    settings: Mutex<ServerSettings>,
+    parameters: Mutex<ClusterParameters>,
+    /// The synchronous standbys that were requested last; `None` if none were since the last start.
+    requested_sync: Mutex<Option<SyncStandbys>>,
+    /// A session with the local PostgreSQL that the promotion can reuse, and the ID of the settings
+    /// that were in force when it began.
+    session_for_promotion: Mutex<Option<(u64, Session)>>,
+    /// After a change of the synchronous standbys has failed, the next attempt waits until then.
+    retry_sync_at: Mutex<Option<Instant>>,
+    upstream: Mutex<FollowedUpstream>,
+    upstream_queries: UpstreamQueries,
+    /// The last checkpoint that was requested.
+    checkpoint: Mutex<Option<AbortOnDropHandle<Result<(), SessionError>>>>,
+    copy_progress: CopyProgress,
+    moved_aside: MovedAside,
+    /// What the primary had yet to archive when it was last maintained.
+    archive: Mutex<Option<ArchiveState>>,
+    /// The members whose slots subscribers waited for when the server was last maintained.
+    active_slots: Mutex<BTreeSet<NodeId>>,
+    user_slots: Mutex<UserSlotNotes>,
+    lease_file: LeaseFile,
+}
+
+impl fmt::Debug for OsPostgres {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "OsPostgres({})", self.instance().data.display())
+    }
+}
+
+impl OsPostgres {
+    /// Manages this instance, whose server may be running already.
+    pub fn new(instance: PostgresInstance) -> io::Result<Self> {
+        instance.prepare()?;
+        let values = parameters::load(&instance)?;
+        let lease_file = LeaseFile::default();
+        open_lease_file(&instance, &lease_file);
+        Ok(Self(Arc::new(State {
+            lease_file,
+            settings: Mutex::new(ServerSettings::read(&instance)),
+            parameters: Mutex::new(ClusterParameters { values, pending_restart: Vec::new() }),
+            instance,
+            observer: Observer::default(),
+            operations: OperationLock::default(),
+            requested_sync: Mutex::default(),
+            session_for_promotion: Mutex::default(),
+            retry_sync_at: Mutex::default(),
+            upstream: Mutex::default(),
+            upstream_queries: UpstreamQueries::default(),
+            checkpoint: Mutex::default(),
+            copy_progress: CopyProgress::default(),
+            moved_aside: MovedAside::default(),
+            archive: Mutex::default(),
+            active_slots: Mutex::default(),
+            user_slots: Mutex::default(),
+        })))
+    }
+
+    /// Refuses all further operations except a stop. When a node ends, operations that it began may
+    /// still be on their way here.
+    pub fn retire(&self) {
+        self.0.operations.refuse_new();
+    }
+
+    /// Writes the configuration files again, which contain lines of the user's, and makes the
+    /// server read them. Does nothing while no server runs: its start does the same.
+    pub async fn reload(&self) -> Result<(), PostgresError> {
+        let operation = async {
+            let runs = postmaster(&self.instance().data).is_some();
+            if runs { self.write_settings_again() } else { Ok(()) }
+        };
+        self.run(operation).await
+    }
+
+    /// Keeps the ID: an operation may be waiting until PostgreSQL has read it.
+    fn write_settings_again(&self) -> Result<(), PostgresError> {
+        settings::write(self.instance(), &lock(&self.0.settings)).map_err(transient)?;
+        server::reload(&self.instance().data);
+        Ok(())
+    }
+
+    /// Whether PostgreSQL accepts these changes of its parameters (`None`: back to the default). An
+    /// error says why not.
+    pub async fn check_parameters(
+        &self,
+        changes: &BTreeMap<String, Option<String>>,
+    ) -> Result<(), String> {
+        let new = changes.clone().into_iter();
+        let new = new.filter_map(|(name, value)| Some((name, value?))).collect();
+        parameters::check(self.instance(), &new).await.map_err(|why| why.to_string())?;
+        // A server that is down cannot tell, and it has to be possible to correct its parameters.
+        let Ok(client) = connect(self.instance()).await else { return Ok(()) };
+        let own = user_slots::read(&client).await.unwrap_or_default();
+        user_slots::check_parameters(&own, changes)
+    }
+
+    pub(super) fn extend_commit_lease(
+        &self,
+        epoch: Epoch,
+        until: Moment,
+    ) -> Result<(), PostgresError> {
+        self.lease_file().extend(epoch, until).map_err(transient)
+    }
+
+    /// The lease file. An earlier node process may have started the server just before this one
+    /// began, and then it has not been opened yet.
+    fn lease_file(&self) -> &LeaseFile {
+        if !self.0.lease_file.is_open() {
+            open_lease_file(self.instance(), &self.0.lease_file);
+        }
+        &self.0.lease_file
+    }
+
+    pub(super) fn instance(&self) -> &PostgresInstance {
+        &self.0.instance
+    }
+
+    /// Runs an operation when no other one is running. A stop cancels it.
+    pub(super) async fn run<T>(
+        &self,
+        operation: impl Future<Output = Result<T, PostgresError>>,
+    ) -> Result<T, PostgresError> {
+        self.0.operations.run(operation).await
+    }
+
+    /// Cancels the operation that is running, if any, and waits until nothing of it is left.
+    pub(super) async fn cancel_operation(&self) {
+        self.0.operations.cancel().await;
+    }
+
+    pub(super) async fn server_ended(&self) {
+        self.0.observer.server_end.wait().await;
+    }
+
+    pub(super) async fn observation(&self) -> Result<Observation, PostgresError> {
+        let upstream = lock(&self.0.upstream).clone();
+        let seen = self.0.observer.observe(self.instance(), &upstream).await?;
+        let ClusterParameters { values, pending_restart } = lock(&self.0.parameters).clone();
+        let checkpointing = self.is_checkpointing();
+        let is_busy = checkpointing
+            || seen.promoting.is_some()
+            || matches!(seen.process, Process::Starting | Process::Stopping);
+        let copying = self.0.copy_progress.get();
+        let of_server = if is_busy && copying.is_none() {
+            // It reads something about every process of the host.
+            let data = self.instance().data.clone();
+            blocking(move || Ok(progress::of_server(&data))).await.map_err(transient)?
+        } else {
+            None
+        };
+        Ok(Observation {
+            parameters: values,
+            pending_restart,
+            checkpointing,
+            progress: copying.or(of_server),
+            cancelled_waits: self.0.observer.cancelled_waits(),
+            moved_aside_bytes: self.0.moved_aside.total_bytes(),
+            archive: lock(&self.0.archive).clone().filter(|_| seen.side == Side::Primary),
+            ..seen
+        })
+    }
+
+    /// Whether the server is a consistent standby that accepts no sessions, so that it cannot be
+    /// queried (see [`stuck_startup`]).
+    fn is_stuck_in_startup(&self) -> bool {
+        let server = postmaster(&self.instance().data);
+        server.is_some_and(|server| stuck_startup::flush_lsn(self.instance(), &server).is_some())
+    }
+
+    /// Changes the settings, writes the configuration files and makes a running server read them.
+    /// Returns the ID to wait for with [`Self::reloaded`].
+    fn change_settings(
+        &self,
+        change: impl FnOnce(&mut ServerSettings),
+    ) -> Result<u64, PostgresError> {
+        let mut settings = lock(&self.0.settings);
+        change(&mut settings);
+        settings.reload_id = OsEntropy.next_u64();
+        settings::write(self.instance(), &settings).map_err(transient)?;
+        server::reload(&self.instance().data);
+        Ok(settings.reload_id)
+    }
+
+    /// Waits until the postmaster has read the configuration files with this ID and has told all
+    /// its processes to read them. Returns a session that began after that.
+    async fn reloaded(&self, reload_id: u64) -> Result<Session, PostgresError> {
+        let known = lock(&self.0.session_for_promotion).take();
+        if let Some((_, session)) = known.filter(|(id, it)| *id == reload_id && !it.is_closed()) {
+            return Ok(session);
+        }
+        let query = format!("select current_setting('{}', true)", settings::RELOAD_ID);
+        loop {
+            // Each time a new session: it has the postmaster's values, an old one may be late.
+            let session = connect(self.instance()).await?;
+            let row = session.row(&query, LOCAL_TIMEOUT).await?;
+            if row.text(0) == Some(reload_id.to_string().as_str()) {
+                return Ok(session);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Opens the lease file of the running server. If it is gone, the server can never commit again. It
+/// is killed, and the node starts it with a new file.
+fn open_lease_file(instance: &PostgresInstance, lease_file: &LeaseFile) {
+    let Some(server) = postmaster(&instance.data) else { return };
+    if let Err(why) = lease_file.open_of_running(&server) {
+        tracing::warn!("restarting PostgreSQL: it cannot commit without its lease file ({why})");
+        kill_postgres(&instance.data);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

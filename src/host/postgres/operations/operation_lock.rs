@@ -1,0 +1,52 @@
+//! Operations on the server run one at a time, and a stop cancels the one that is running.
+
+use std::future::Future;
+use std::mem;
+use std::pin::pin;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::future::{Either, select};
+use pg_replica_protocol::postgres::PostgresError;
+use tokio_util::sync::CancellationToken;
+
+use super::lock;
+
+#[derive(Default)]
+pub(super) struct OperationLock {
+    /// Held until nothing is left of the running operation.
+    running: tokio::sync::Mutex<()>,
+    /// Cancels the running operation and those that wait for it.
+    cancellation: Mutex<CancellationToken>,
+    refuses_new: AtomicBool,
+}
+
+impl OperationLock {
+    pub(super) async fn run<T>(
+        &self,
+        operation: impl Future<Output = Result<T, PostgresError>>,
+    ) -> Result<T, PostgresError> {
+        let _running = self.running.lock().await;
+        if self.refuses_new.load(Ordering::SeqCst) {
+            return Err(PostgresError::Transient("the node is shutting down".into()));
+        }
+        let cancellation = lock(&self.cancellation).clone();
+        let cancelled = pin!(cancellation.cancelled());
+        match select(cancelled, pin!(operation)).await {
+            Either::Left(_) => {
+                Err(PostgresError::Unknown("cancelled because PostgreSQL is to be stopped".into()))
+            }
+            Either::Right((outcome, _)) => outcome,
+        }
+    }
+
+    pub(super) fn refuse_new(&self) {
+        self.refuses_new.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) async fn cancel(&self) {
+        let cancellation = mem::replace(&mut *lock(&self.cancellation), CancellationToken::new());
+        cancellation.cancel();
+        drop(self.running.lock().await);
+    }
+}

@@ -1,0 +1,115 @@
+//! Taking back what others have changed of the settings that only the node may change: by `ALTER
+//! SYSTEM`, by an edited file, or for a role or a database.
+
+use pg_replica_protocol::postgres::PostgresError;
+
+use crate::postgres::configuration::settings;
+use crate::postgres::files::transient;
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, literal};
+
+use super::{OsPostgres, lock};
+
+impl OsPostgres {
+    /// Restores the settings, and logs what was changed and how to change it instead.
+    pub(super) async fn restore_settings(&self, client: &Session) -> Result<(), PostgresError> {
+        let managed = settings::managed_names(self.instance()).map_err(transient)?;
+        let names: Vec<String> = managed.iter().map(|name| literal(name)).collect();
+        // The parameters that a file sets after `pg_replica.conf`, which therefore take precedence.
+        let changed = format!(
+            "select name, setting, regexp_replace(sourcefile, '.*/', '') from pg_file_settings \
+             where name = any(array[{}]) and seqno > (select max(seqno) from pg_file_settings \
+             where sourcefile like '%/{}')",
+            names.join(", "),
+            settings::FILE
+        );
+        let changed = client.rows(&changed, LOCAL_TIMEOUT).await?;
+        for row in &changed {
+            let [name, value, file] = [0, 1, 2].map(|column| row.text(column).unwrap_or_default());
+            tracing::warn!(
+                "ignoring `{name} = '{value}'` in {file}: pg_replica sets this parameter. {}",
+                supported_way(name)
+            );
+        }
+        if !changed.is_empty() {
+            self.write_settings_again()?;
+        }
+        if !lock(&self.0.settings).sync.is_async() {
+            match remove_overrides(client).await {
+                // A session keeps the settings with which it began.
+                Ok(true) => self.0.observer.reconnect().await,
+                Ok(false) => {}
+                // Any user can lock its own role. That must not prevent anything else.
+                Err(why) => tracing::warn!(
+                    "cannot remove synchronous_commit from the settings of a role or a database: \
+                     {}",
+                    PostgresError::from(why)
+                ),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// How a user can change the parameter, or what it does.
+fn supported_way(name: &str) -> String {
+    let way = match name {
+        "synchronous_commit" => {
+            "A session or a transaction can still choose another value with SET."
+        }
+        "synchronous_standby_names" => {
+            "Use `pg_replica config set mode=async` or `mode=quorum-sync` instead."
+        }
+        "fsync" | "full_page_writes" | "data_sync_retry" => {
+            "With another value, commits could be lost."
+        }
+        "listen_addresses"
+        | "port"
+        | "hba_file"
+        | "ssl"
+        | "ssl_ca_file"
+        | "ssl_cert_file"
+        | "ssl_key_file"
+        | "unix_socket_directories" => "Change the node's configuration file instead.",
+        name if pg_replica_protocol::control::is_own_parameter(name) => {
+            "Replication or failover relies on it."
+        }
+        _ => {
+            return format!(
+                "Use `pg_replica config set parameters.{name}=VALUE`, which applies to all members."
+            );
+        }
+    };
+    way.to_owned()
+}
+
+/// Removes values of `synchronous_commit` that were set for roles or databases and with which
+/// commits do not wait for standbys. Returns whether there were any. A standby gets this change by
+/// replication.
+async fn remove_overrides(client: &Session) -> Result<bool, SessionError> {
+    const OVERRIDES: &str = "select case \
+         when setrole = 0 and setdatabase = 0 then 'role all' \
+         when setrole = 0 then format('database %I', datname) \
+         when setdatabase = 0 then format('role %I', rolname) \
+         else format('role %I in database %I', rolname, datname) end, setting \
+         from pg_db_role_setting cross join unnest(setconfig) as setting \
+         left join pg_roles on pg_roles.oid = setrole \
+         left join pg_database on pg_database.oid = setdatabase \
+         where not pg_is_in_recovery() and setting like 'synchronous_commit=%' \
+         and lower(split_part(setting, '=', 2)) not in ('on', 'true', 'yes', '1', 'remote_apply')";
+    let overrides = client.rows(OVERRIDES, LOCAL_TIMEOUT).await?;
+    for row in &overrides {
+        let [of, setting] = [0, 1].map(|column| row.text(column).unwrap_or_default());
+        tracing::warn!(
+            "removing {setting} from the settings of {of}: commits would not wait until a standby \
+             has flushed them. {}",
+            supported_way("synchronous_commit")
+        );
+        // Otherwise this change itself would have to wait for standbys.
+        client.execute("set synchronous_commit = local", LOCAL_TIMEOUT).await?;
+        client.execute("set lock_timeout = '300ms'", LOCAL_TIMEOUT).await?;
+        client.execute(&format!("alter {of} reset synchronous_commit"), LOCAL_TIMEOUT).await?;
+        client.execute("reset lock_timeout", LOCAL_TIMEOUT).await?;
+        client.execute("reset synchronous_commit", LOCAL_TIMEOUT).await?;
+    }
+    Ok(!overrides.is_empty())
+}

@@ -1,0 +1,173 @@
+//! Changing the synchronous standbys, and waiting until the change has settled. Why that takes more
+//! than a reload is explained in [`sync_standbys`].
+
+use std::future::Future;
+use std::time::Duration;
+
+use pg_replica_protocol::postgres::{PostgresError, StartMode, SyncStandbys};
+use tokio::time::{Instant, timeout};
+
+use crate::postgres::configuration::settings::ServerSettings;
+use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
+use crate::postgres::files::transient;
+use crate::postgres::process::postmaster::postmaster;
+use crate::postgres::process::server;
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, connect};
+use crate::postgres::replication::sync_standbys::{self, SettledSync};
+
+use super::{OsPostgres, lock};
+
+/// How long a change may take to settle, and how long the node waits before it tries again.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long it may take until no walsender considers itself synchronous. No commit is acknowledged
+/// during this time.
+const WALSENDER_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl OsPostgres {
+    pub(in crate::postgres) async fn change_sync_standbys(
+        &self,
+        sync: &SyncStandbys,
+    ) -> Result<(), PostgresError> {
+        *lock(&self.0.requested_sync) = Some(sync.clone());
+        if self.is_stuck_in_startup() {
+            self.change_sync_while_stuck(sync).await
+        } else {
+            self.change_and_settle(sync).await
+        }
+    }
+
+    async fn change_and_settle(&self, sync: &SyncStandbys) -> Result<(), PostgresError> {
+        let instance = self.instance();
+        let names = SyncStandbyNames::of(sync);
+        let client = connect(instance).await?;
+        let (in_recovery, shown) = query_sync(&client).await?;
+        let before = lock(&self.0.settings).clone();
+        let settled = postmaster(&instance.data)
+            .and_then(|server| SettledSync::read(instance, &server))
+            .map(|settled| settled.names)
+            // A user may have changed the setting since.
+            .filter(|settled| *settled == shown);
+        if before.sync == names && settled.as_ref() == Some(&names) {
+            return Ok(());
+        }
+        sync_standbys::forget(instance).map_err(transient)?;
+        self.restore_settings(&client).await?;
+        let old = settled.as_ref().and_then(SyncStandbyNames::parse);
+        let is_direct = old.is_some_and(|old| sync_standbys::can_change_directly(&old, sync));
+        if !in_recovery && !names.is_async() && !is_direct {
+            self.block_commits(&client, &before, settled.is_some()).await?;
+        }
+        let reload_id = self.change_settings(|settings| {
+            settings.sync = names.clone();
+            // A standby gets this setting only just before its promotion. Clients must not read
+            // rows that the new standbys have not confirmed, so the same reload rejects clients.
+            settings.accepts_clients &= !in_recovery || names.is_async();
+        })?;
+        let settling = async {
+            let session = self.reloaded(reload_id).await?;
+            if in_recovery {
+                // On a standby, no walsender treats its peer as synchronous: nothing to wait for.
+                *lock(&self.0.session_for_promotion) = Some((reload_id, session));
+                return Ok(());
+            }
+            let standbys = SyncStandbyNames::application_names(sync);
+            sync_standbys::walsenders_use(&client, &standbys).await?;
+            if names.is_async() {
+                sync_standbys::commits_do_not_wait(&client).await?;
+            }
+            Ok::<(), PostgresError>(())
+        };
+        within(SETTLE_TIMEOUT, settling).await?;
+        // A standby has no commits of its own that could be seen to wait. So it is only known that
+        // commits will wait if that was already the case with the previous setting.
+        let waited_before = settled.is_some_and(|settled| !settled.is_async());
+        if !in_recovery || names.is_async() || waited_before {
+            sync_standbys::store(instance, &names).map_err(transient)?;
+        }
+        if !in_recovery && !names.is_async() {
+            sync_standbys::request_confirmations(&client).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until no commit can be acknowledged. Clients have to wait in the meantime, so if this
+    /// takes too long, the setting `before` is restored and the next attempt has to wait.
+    async fn block_commits(
+        &self,
+        client: &Session,
+        before: &ServerSettings,
+        had_settled: bool,
+    ) -> Result<(), PostgresError> {
+        let instance = self.instance();
+        let retry_at = *lock(&self.0.retry_sync_at);
+        let wait = retry_at.map(|at| at.saturating_duration_since(Instant::now()));
+        if let Some(wait) = wait.filter(|wait| !wait.is_zero()) {
+            return Err(PostgresError::Transient(format!(
+                "the last change of synchronous_standby_names has not taken effect; retrying in \
+                 {} s",
+                wait.as_secs() + 1
+            )));
+        }
+        let blocking = async {
+            if before.sync.is_async() {
+                // The checkpointer may not have carried out the last change yet. Then the test
+                // commit below would wait because of the setting before that, which proves nothing.
+                sync_standbys::commits_do_not_wait(client).await?;
+            }
+            let block = SyncStandbyNames::blocking_commits();
+            let reload_id = self.change_settings(|settings| settings.sync = block)?;
+            self.reloaded(reload_id).await?;
+            within(WALSENDER_TIMEOUT, sync_standbys::walsenders_use(client, &[])).await?;
+            Ok::<(), PostgresError>(sync_standbys::commits_wait(instance, client).await?)
+        };
+        let Err(why) = within(SETTLE_TIMEOUT, blocking).await else { return Ok(()) };
+        *lock(&self.0.retry_sync_at) = Some(Instant::now() + SETTLE_TIMEOUT);
+        self.change_settings(|settings| settings.sync = before.sync.clone())?;
+        if had_settled {
+            // In between, every process used this setting or one that is stricter.
+            sync_standbys::store(instance, &before.sync).map_err(transient)?;
+        }
+        Err(why)
+    }
+
+    /// The server accepts no sessions, so the node cannot see when a change settles. If commits
+    /// have been blocked since its start, they stay blocked, and the change is made after the
+    /// promotion. Otherwise the server is restarted with the new setting.
+    async fn change_sync_while_stuck(&self, sync: &SyncStandbys) -> Result<(), PostgresError> {
+        let names = SyncStandbyNames::of(sync);
+        let since_start = lock(&self.0.settings).sync.clone();
+        if since_start.blocks_commits() {
+            return Ok(());
+        }
+        if since_start.names == names.names {
+            return self.change_settings(|settings| settings.sync = names).map(drop);
+        }
+        server::kill(&self.instance().data).await;
+        self.start_server(&StartMode::Standby { upstream: None }, Some(names)).await
+    }
+}
+
+/// Whether the server is in recovery, and the setting that a new session has.
+pub(super) async fn query_sync(client: &Session) -> Result<(bool, SyncStandbyNames), SessionError> {
+    const SHOWN: &str = "select pg_is_in_recovery(), \
+         current_setting('synchronous_standby_names'), \
+         coalesce(current_setting('pg_replica.sync_epoch', true), '')";
+    let row = client.row(SHOWN, LOCAL_TIMEOUT).await?;
+    let [names, epoch] = [1, 2].map(|column| row.text(column).unwrap_or_default().to_owned());
+    Ok((row.is_true(0), SyncStandbyNames { names, epoch }))
+}
+
+/// Waits for a part of a change, but no longer than `limit`.
+async fn within<T, E: Into<PostgresError>>(
+    limit: Duration,
+    change: impl Future<Output = Result<T, E>>,
+) -> Result<T, PostgresError> {
+    match timeout(limit, change).await {
+        Ok(outcome) => outcome.map_err(Into::into),
+        Err(_) => Err(PostgresError::Transient(format!(
+            "the change of synchronous_standby_names has not taken effect within {} s: the \
+             checkpointer may be waiting for a slow disk, or a walsender may be stuck",
+            limit.as_secs()
+        ))),
+    }
+}

@@ -1,0 +1,130 @@
+//! Starting the server. Its settings are written first, and what would prevent the start is
+//! corrected: stale timeline history, and parameters that differ too much from the primary's.
+
+use pg_replica_protocol::postgres::{PostgresError, StartMode};
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::parameters;
+use crate::postgres::configuration::settings::ServerSettings;
+use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
+use crate::postgres::data_directory::{check_startable, note_started};
+use crate::postgres::files::{remove_file, replace_file, transient};
+use crate::postgres::process::session::connect;
+use crate::postgres::process::{server, server_log, stuck_startup};
+use crate::postgres::replication::{sync_standbys, user_slots};
+use crate::postgres::wal::control_file::ControlFile;
+use crate::postgres::wal::timeline_epochs::TimelineEpochs;
+use crate::postgres::wal::timeline_history::TimelineHistory;
+
+use super::{OsPostgres, lock, stale_history};
+
+impl OsPostgres {
+    /// Starts the server and waits until it answers. `standby_sync` is for a standby that is about
+    /// to be promoted: the synchronous standbys that it will need as a primary.
+    pub(in crate::postgres) async fn start_server(
+        &self,
+        mode: &StartMode,
+        standby_sync: Option<SyncStandbyNames>,
+    ) -> Result<(), PostgresError> {
+        let instance = self.instance();
+        lock(&self.0.parameters).pending_restart.clear();
+        *lock(&self.0.requested_sync) = None;
+        server_log::rotate(instance).map_err(transient)?;
+        check_startable(instance)?;
+        let signal = instance.data.join("standby.signal");
+        // An interrupted restore leaves it behind. With it, the next start as a primary would fail.
+        remove_file(&instance.data.join("recovery.signal")).map_err(transient)?;
+        // Without an upstream: as it was before, or as on the server that this is a copy of.
+        let before = ServerSettings::read(instance);
+        let mut upstream_is_async = before.sync.is_async();
+        let subscribers_wait_for = before.subscribers_wait_for.clone();
+        let mut settings = ServerSettings { subscribers_wait_for, ..ServerSettings::default() };
+        match mode {
+            StartMode::Primary { sync, .. } => {
+                check_promoted(instance)?;
+                remove_file(&signal).map_err(transient)?;
+                settings.sync = SyncStandbyNames::of(sync);
+            }
+            StartMode::Standby { upstream } => {
+                replace_file(&signal, b"").map_err(transient)?;
+                settings.accepts_clients =
+                    standby_sync.as_ref().is_none_or(SyncStandbyNames::is_async);
+                settings.set_upstream(instance, upstream.as_ref());
+            }
+        }
+        let mut upstream_history = None;
+        if let StartMode::Standby { upstream: Some(upstream) } = mode {
+            let info = self.0.upstream_queries.info(instance, upstream).await?;
+            upstream_history.clone_from(&info.history);
+            upstream_is_async = info.is_async;
+            let seen = self.observation().await?;
+            self.prepare_to_follow(upstream, info, &seen)?;
+        } else {
+            self.forget_upstream().await;
+        }
+        if matches!(mode, StartMode::Standby { .. }) {
+            let usual = || SyncStandbyNames::of_standby(upstream_is_async);
+            settings.sync = standby_sync.unwrap_or_else(usual);
+        }
+        let sync = settings.sync.clone();
+        sync_standbys::forget(instance).map_err(transient)?;
+        self.change_settings(|present| *present = settings)?;
+        note_started(instance).map_err(transient)?;
+        let overrides = prepare_start(instance, mode, upstream_history.as_ref()).await?;
+        let (epoch, has_no_upstream) = match mode {
+            StartMode::Primary { epoch, .. } => (Some(*epoch), false),
+            StartMode::Standby { upstream } => (None, upstream.is_none()),
+        };
+        let lease_file = self.0.lease_file.create(instance, epoch).map_err(transient)?;
+        let accepts_sessions =
+            server::start(instance, &lease_file, &overrides, has_no_upstream).await?;
+        lock(&self.0.parameters).pending_restart =
+            overrides.iter().map(|(name, _)| (*name).to_owned()).collect();
+        if accepts_sessions {
+            connect(instance).await?;
+        } else if let Err(why) = stuck_startup::store(instance).await {
+            // Without this information the node could not use the server.
+            server::kill(&instance.data).await;
+            return Err(why);
+        }
+        // Every process has begun with this setting, so it has settled.
+        sync_standbys::store(instance, &sync).map_err(transient)
+    }
+}
+
+fn check_promoted(instance: &PostgresInstance) -> Result<(), PostgresError> {
+    let epochs = TimelineEpochs::read(&instance.data).map_err(transient)?;
+    if epochs.has_requested_promotion() {
+        let why = "cannot start as a primary: the last promotion was interrupted, so this is still \
+                   a standby";
+        return Err(PostgresError::Transient(why.into()));
+    }
+    Ok(())
+}
+
+/// Removes stale timeline history from a standby's directory, and returns the parameters that the
+/// server has to start with, whatever its configuration files contain.
+async fn prepare_start(
+    instance: &PostgresInstance,
+    mode: &StartMode,
+    upstream_history: Option<&TimelineHistory>,
+) -> Result<Vec<(&'static str, u64)>, PostgresError> {
+    let control = ControlFile::read(instance).await?;
+    if matches!(mode, StartMode::Primary { .. }) {
+        if !control.crashed {
+            return Ok(Vec::new());
+        }
+        return parameters::raised_since(instance, control.standby_minimums).map_err(transient);
+    }
+    let of_cluster = parameters::load(instance).map_err(transient)?;
+    user_slots::remove_unusable(instance, &of_cluster).map_err(transient)?;
+    let (timeline, lsn) = control.min_recovery_point;
+    if upstream_history.is_some_and(|history| !history.contains((timeline, lsn))) {
+        return Err(PostgresError::Permanent(format!(
+            "the data directory needs WAL of {timeline} up to {lsn} to become consistent, and the \
+             upstream's history does not contain it: it needs a new base backup"
+        )));
+    }
+    stale_history::remove_before_start(instance, &control).await?;
+    parameters::below_minimum(instance, control.standby_minimums).await
+}

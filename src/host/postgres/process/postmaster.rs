@@ -1,0 +1,61 @@
+//! Finding the server's processes, whether or not this node process started them.
+
+use std::fs;
+use std::path::Path;
+
+use rustix::process::Pid;
+
+use crate::guard::{command_line, is_server_process, server_processes};
+
+/// What the server says about itself in `postmaster.pid`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Status {
+    /// In recovery, and not consistent yet.
+    Starting,
+    /// Accepts sessions.
+    Ready,
+    Stopping,
+}
+
+/// The main process of a running server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Postmaster {
+    pub(crate) pid: Pid,
+    pub(crate) status: Status,
+    /// Process ID and start time. No other run of a server on this directory has the same.
+    pub(crate) run_id: String,
+}
+
+/// The postmaster of the data directory, if one runs.
+pub(crate) fn postmaster(data: &Path) -> Option<Postmaster> {
+    let text = fs::read_to_string(data.join("postmaster.pid")).ok()?;
+    let lines: Vec<&str> = text.lines().map(str::trim).collect();
+    let (process, started) = (lines.first()?, lines.get(2)?);
+    // `postgres --single` writes a negative number.
+    let pid = Pid::from_raw(process.parse().ok().filter(|number| *number > 0)?)?;
+    // A killed server leaves the file behind, and another process may have its number by now.
+    is_server_process(pid, data).then_some(())?;
+    let status = match lines.get(7).copied().unwrap_or_default() {
+        "ready" => Status::Ready,
+        "stopping" => Status::Stopping,
+        _ => Status::Starting,
+    };
+    Some(Postmaster { pid, status, run_id: format!("{process} since {started}") })
+}
+
+/// Whether any process of the server exists. Also `true` if that cannot be determined.
+pub(crate) fn is_running(data: &Path) -> bool {
+    server_processes(data).map_or(true, |processes| !processes.is_empty())
+}
+
+/// Whether any process exists that may serve clients. Also `true` if that cannot be determined.
+/// `postgres --single`, which `pg_rewind` runs to recover a directory, serves nobody.
+pub(crate) fn may_serve_clients(data: &Path) -> bool {
+    let Ok(processes) = server_processes(data) else { return true };
+    processes.into_iter().any(|process| {
+        let command = command_line(process);
+        // The command line of a process that has ended is empty.
+        let mut words = command.split(|byte| *byte == 0);
+        words.next().is_some_and(|name| !name.is_empty()) && words.next() != Some(b"--single")
+    })
+}

@@ -1,0 +1,79 @@
+//! The Unix socket where `psql` and other programs on this host look for PostgreSQL.
+//!
+//! The node uses another socket, in a folder that only it and PostgreSQL can open. So a problem
+//! with this one must not keep the server from starting.
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, access};
+use rustix::process::{Pid, test_kill_process};
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::files::remove_file;
+
+/// The value of `unix_socket_directories`: the node's own folder and, if the server can use it, the
+/// public one.
+pub(super) fn socket_folders(instance: &PostgresInstance) -> String {
+    let own = instance.socket_folder().display().to_string();
+    let Some(public) = &instance.public_socket_folder else { return own };
+    match prepare(instance, public) {
+        Ok(()) => format!("{own},{}", public.display()),
+        Err(why) => {
+            let public = public.display();
+            tracing::warn!(
+                node = %instance.node,
+                "PostgreSQL gets no socket in {public}: {why}. On this host, connect with \
+                 `psql -h {own}`"
+            );
+            own
+        }
+    }
+}
+
+/// Creates the folder, and removes the lock of a server that was killed. An error says why the
+/// server cannot have a socket there.
+fn prepare(instance: &PostgresInstance, folder: &Path) -> io::Result<()> {
+    match DirBuilder::new().mode(0o755).create(folder) {
+        Ok(()) => instance.change_owner(folder)?,
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+        Err(error) => return Err(error),
+    }
+    if !is_writable(instance, folder)? {
+        return Err(io::Error::other("the user that runs PostgreSQL may not write there"));
+    }
+    let lock = folder.join(format!(".s.PGSQL.{}.lock", instance.port));
+    let text = match fs::read_to_string(&lock) {
+        Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(error),
+    };
+    // The first line is the process ID, the second one the data directory.
+    let mut lines = text.lines();
+    let pid = lines.next().and_then(|line| Pid::from_raw(line.trim().parse().ok()?));
+    let data = lines.next().map(PathBuf::from).unwrap_or_default();
+    let is_alive = pid.is_some_and(|pid| test_kill_process(pid) != Err(rustix::io::Errno::SRCH));
+    if is_alive && data != instance.data {
+        let (data, port) = (data.display(), instance.port);
+        let why = format!("another server (data directory {data}) has the socket of port {port}");
+        return Err(io::Error::other(why));
+    }
+    remove_file(&lock)
+}
+
+fn is_writable(instance: &PostgresInstance, folder: &Path) -> io::Result<bool> {
+    let Some(account) = instance.account else {
+        return Ok(access(folder, Access::WRITE_OK | Access::EXEC_OK).is_ok());
+    };
+    let found = fs::metadata(folder)?;
+    let shift = if found.uid() == account.user {
+        6
+    } else if found.gid() == account.group {
+        3
+    } else {
+        0
+    };
+    Ok(found.mode() >> shift & 0o3 == 0o3)
+}

@@ -1,0 +1,48 @@
+//! Small files in the node's home that are about the current run of the server.
+//!
+//! The first line identifies the run, so that a node process that starts later can read what an
+//! earlier one knew about the same run, and ignores what was true of another one.
+
+use std::path::PathBuf;
+use std::{fs, io};
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::files::{remove_file, replace_file};
+
+/// Such a file, by its name.
+pub(crate) struct RunFile(pub(crate) &'static str);
+
+impl RunFile {
+    fn path(&self, instance: &PostgresInstance) -> PathBuf {
+        instance.home.join(self.0)
+    }
+
+    /// Stores a text about the run with this ID ([`super::postmaster::Postmaster::run_id`]).
+    pub(crate) fn write(
+        &self,
+        instance: &PostgresInstance,
+        run_id: &str,
+        text: &str,
+    ) -> io::Result<()> {
+        replace_file(&self.path(instance), format!("{run_id}\n{text}\n").as_bytes())
+    }
+
+    /// The text that was stored about this run; `None` if there is none.
+    pub(crate) fn read(
+        &self,
+        instance: &PostgresInstance,
+        run_id: &str,
+    ) -> io::Result<Option<String>> {
+        let text = match fs::read_to_string(self.path(instance)) {
+            Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
+        Ok((first == run_id).then(|| rest.strip_suffix('\n').unwrap_or(rest).to_owned()))
+    }
+
+    pub(crate) fn remove(&self, instance: &PostgresInstance) -> io::Result<()> {
+        remove_file(&self.path(instance))
+    }
+}

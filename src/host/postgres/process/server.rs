@@ -1,0 +1,152 @@
+//! Starting, reloading and stopping the server.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use pg_replica_protocol::postgres::PostgresError;
+use rustix::process::{Signal, kill_process};
+use tokio::process::Child;
+use tokio::time::{Instant, sleep};
+
+use crate::guard::kill_postgres;
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::parameters::{self, LIBRARIES};
+use crate::postgres::files::{remove_file, transient};
+use crate::postgres::programs::{classify, error_lines};
+use crate::priority::make_program_usual;
+
+use super::postmaster::{Status, is_running, postmaster};
+use super::public_socket::socket_folders;
+use super::{POLL_INTERVAL, lease_file, server_log};
+
+/// A consistent standby that accepts no sessions for so long is stuck in its startup.
+const STUCK_AFTER: Duration = Duration::from_millis(500);
+
+/// Starts the server and waits until it accepts sessions. `overrides` are parameters that take
+/// precedence over the configuration files. The commit fence, if it is installed, reads
+/// `lease_file`.
+///
+/// A standby without an upstream may become consistent and never accept sessions. Then this returns
+/// `false` (see [`super::stuck_startup`]).
+pub(crate) async fn start(
+    instance: &PostgresInstance,
+    lease_file: &Path,
+    overrides: &[(&str, u64)],
+    has_no_upstream: bool,
+) -> Result<bool, PostgresError> {
+    remove_stale_locks(instance).map_err(transient)?;
+    let log = server_log::open(instance).map_err(transient)?;
+    let log_from = log.metadata().map_err(transient)?.len();
+    let libraries = parameters::libraries(instance).await?;
+    let mut command = instance.command("postgres");
+    command
+        .arg("-D")
+        .arg(&instance.data)
+        // The command line takes precedence over all configuration files.
+        .args(["-c", &format!("{LIBRARIES}={libraries}")])
+        .args(["-c", &format!("hba_file={}", instance.hba_file().display())])
+        .args(["-c", &format!("{}={}", lease_file::PARAMETER, lease_file.display())])
+        .args(["-c", &format!("pg_replica.api_socket={}", instance.api_socket().display())])
+        .args(["-c", &format!("unix_socket_directories={}", socket_folders(instance))])
+        .stdout(Stdio::from(log.try_clone().map_err(transient)?))
+        .stderr(Stdio::from(log))
+        // Ctrl-C in a terminal must reach the node only.
+        .process_group(0);
+    for (name, value) in overrides {
+        command.args(["-c", &format!("{name}={value}")]);
+    }
+    let child = command.spawn().map_err(transient)?;
+    make_program_usual(child.id());
+    let server = StartingServer(Some(child));
+    wait_until_ready(instance, server, log_from, has_no_upstream).await
+}
+
+/// A killed server leaves lock files behind. If another process has its process ID by now,
+/// PostgreSQL would refuse to start for as long as that process lives.
+fn remove_stale_locks(instance: &PostgresInstance) -> std::io::Result<()> {
+    if is_running(&instance.data) {
+        return Ok(());
+    }
+    let mut socket_lock = instance.socket_file().into_os_string();
+    socket_lock.push(".lock");
+    remove_file(&instance.data.join("postmaster.pid"))?;
+    remove_file(Path::new(&socket_lock))
+}
+
+/// Kills the server if the start is cancelled before it is complete.
+struct StartingServer(Option<Child>);
+
+impl Drop for StartingServer {
+    fn drop(&mut self) {
+        if let Some(mut child) = self.0.take() {
+            // An error means that the process has ended already.
+            let _ = child.start_kill();
+        }
+    }
+}
+
+async fn wait_until_ready(
+    instance: &PostgresInstance,
+    mut server: StartingServer,
+    log_from: u64,
+    has_no_upstream: bool,
+) -> Result<bool, PostgresError> {
+    const CONSISTENT: &str = "consistent recovery state reached";
+    let log = instance.server_log();
+    let mut consistent_since = None;
+    let mut accepts_sessions = true;
+    loop {
+        let ended = server.0.as_mut().and_then(|child| child.try_wait().ok().flatten());
+        if let Some(status) = ended {
+            let why = error_lines(&server_log::read_since(&log, log_from));
+            return Err(classify(format!("PostgreSQL ended during its start ({status}): {why}")));
+        }
+        if postmaster(&instance.data).is_some_and(|server| server.status == Status::Ready) {
+            break;
+        }
+        let is_consistent = || server_log::read_since(&log, log_from).contains(CONSISTENT);
+        if has_no_upstream && (consistent_since.is_some() || is_consistent()) {
+            let since = consistent_since.get_or_insert_with(Instant::now);
+            accepts_sessions = since.elapsed() < STUCK_AFTER;
+            if !accepts_sessions {
+                break;
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    // The server is a child of this process, which has to wait for its end to avoid a zombie.
+    if let Some(mut child) = server.0.take() {
+        drop(tokio::spawn(async move {
+            if let Ok(status) = child.wait().await {
+                tracing::info!("PostgreSQL has stopped ({status})");
+            }
+        }));
+    }
+    Ok(accepts_sessions)
+}
+
+/// Requests a fast shutdown and waits until every process has ended. This has no time limit: the
+/// caller cancels it.
+pub(crate) async fn stop_fast(data: &Path) {
+    if let Some(server) = postmaster(data) {
+        let _ = kill_process(server.pid, Signal::INT);
+    }
+    while is_running(data) {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Kills every process of the server.
+pub(crate) async fn kill(data: &Path) {
+    let data = data.to_owned();
+    // It fails only by a panic. Then the guard has to kill PostgreSQL.
+    let _ = tokio::task::spawn_blocking(move || kill_postgres(&data)).await;
+}
+
+/// Makes the server read its configuration files again.
+pub(crate) fn reload(data: &Path) {
+    if let Some(server) = postmaster(data) {
+        let _ = kill_process(server.pid, Signal::HUP);
+    }
+}

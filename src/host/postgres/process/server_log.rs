@@ -1,0 +1,94 @@
+//! The server log (`postgres.log` in the node's home).
+
+use std::fs;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use rustix::fs::OFlags;
+
+use crate::postgres::configuration::instance::PostgresInstance;
+
+/// A log that is longer than this is rotated before the next start.
+const ROTATE_BYTES: u64 = 64 << 20;
+/// At most so much of the log's end is read.
+const READ_MAX: u64 = 8 << 10;
+/// At most so much is read as lines at a time.
+const LINES_MAX: u64 = 1 << 20;
+
+/// Renames a long log to `postgres.log.1`, which replaces the previous one. A running server would
+/// go on writing to the renamed file, so this is done only before a start.
+pub(crate) fn rotate(instance: &PostgresInstance) -> io::Result<()> {
+    let log = instance.server_log();
+    if fs::metadata(&log).is_ok_and(|log| log.len() > ROTATE_BYTES) {
+        fs::rename(&log, log.with_extension("log.1"))?;
+    }
+    Ok(())
+}
+
+/// Opens the log for the server. A node that runs as root must not follow a link that the server's
+/// account may have created.
+pub(crate) fn open(instance: &PostgresInstance) -> io::Result<fs::File> {
+    let path = instance.server_log();
+    let mut options = fs::OpenOptions::new();
+    options.create(true).append(true);
+    if instance.account.is_some() {
+        if path.is_symlink() {
+            let why = format!(
+                "the server log {} is a symbolic link, which is not allowed while the node runs as \
+                 root: remove the link and let your log collector read this file, or run the node \
+                 as the account that runs PostgreSQL",
+                path.display()
+            );
+            return Err(io::Error::other(why));
+        }
+        options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
+    }
+    let log = options.open(&path)?;
+    instance.change_owner(&path)?;
+    Ok(log)
+}
+
+/// The length of the log in bytes; 0 if the file does not exist.
+pub(crate) fn length(instance: &PostgresInstance) -> u64 {
+    fs::metadata(instance.server_log()).map_or(0, |log| log.len())
+}
+
+/// Complete lines from the position `from`, at most [`LINES_MAX`] bytes, and the position after
+/// them.
+pub(crate) fn read_lines(log: &Path, from: u64) -> (String, u64) {
+    let read = || -> io::Result<(Vec<u8>, u64)> {
+        let mut file = fs::File::open(log)?;
+        let from = position_in(from, file.metadata()?.len());
+        file.seek(SeekFrom::Start(from))?;
+        let mut bytes = Vec::new();
+        file.take(LINES_MAX).read_to_end(&mut bytes)?;
+        Ok((bytes, from))
+    };
+    let (mut bytes, from) = read().unwrap_or_default();
+    // A line that is longer than everything that was read is skipped.
+    let is_full = bytes.len() as u64 == LINES_MAX;
+    let complete = bytes.iter().rposition(|byte| *byte == b'\n').map(|end| end + 1);
+    bytes.truncate(complete.unwrap_or(if is_full { bytes.len() } else { 0 }));
+    let read = from + bytes.len() as u64;
+    (String::from_utf8_lossy(&bytes).into_owned(), read)
+}
+
+/// Where to read on. A log that became shorter was truncated by a program that rotates logs.
+fn position_in(from: u64, length: u64) -> u64 {
+    if from > length { 0 } else { from }
+}
+
+/// What the server has written since its log was `from` bytes long, or the end of that.
+pub(crate) fn read_since(log: &Path, from: u64) -> String {
+    let read = || -> io::Result<String> {
+        let mut file = fs::File::open(log)?;
+        let length = file.metadata()?.len();
+        let from = position_in(from, length);
+        file.seek(SeekFrom::Start(from.max(length.saturating_sub(READ_MAX))))?;
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes)?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    };
+    read().unwrap_or_default()
+}

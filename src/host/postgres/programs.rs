@@ -1,0 +1,117 @@
+//! Running PostgreSQL's programs (`initdb`, `pg_rewind`, `pg_waldump`, …) and judging their errors.
+
+use std::io;
+use std::process::Stdio;
+
+use futures_util::future::try_join;
+use pg_replica_protocol::postgres::PostgresError;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::process::Command;
+
+use crate::priority::make_program_usual;
+
+/// How many lines of a program's output an error message repeats.
+const ERROR_LINES_MAX: usize = 3;
+
+/// What a program printed before it ended with success.
+pub(super) struct Printed {
+    pub(super) stdout: String,
+    pub(super) stderr: String,
+}
+
+/// Runs a program to its end. Kills it if the returned future is dropped.
+pub(super) async fn run(command: Command) -> Result<Printed, PostgresError> {
+    run_with(command, |_| false).await
+}
+
+/// Does the same. `takes` gets each line of the standard error at once, and returns whether to
+/// leave it out of what is returned.
+pub(super) async fn run_with(
+    mut command: Command,
+    mut takes: impl FnMut(&str) -> bool,
+) -> Result<Printed, PostgresError> {
+    let path = command.as_std().get_program().to_string_lossy().into_owned();
+    let name = path.rsplit('/').next().unwrap_or(&path);
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let running = async {
+        let mut child = command.spawn()?;
+        make_program_usual(child.id());
+        let (mut out, err) = (child.stdout.take(), child.stderr.take());
+        let read_out = async {
+            let mut bytes = Vec::new();
+            if let Some(out) = &mut out {
+                out.read_to_end(&mut bytes).await?;
+            }
+            Ok::<_, io::Error>(bytes)
+        };
+        let read_err = async {
+            let mut text = String::new();
+            let Some(err) = err else { return Ok(text) };
+            let mut lines = BufReader::new(err).split(b'\n');
+            while let Some(line) = lines.next_segment().await? {
+                let line = String::from_utf8_lossy(&line);
+                if !takes(&line) {
+                    text.push_str(&line);
+                    text.push('\n');
+                }
+            }
+            Ok(text)
+        };
+        let (stdout, stderr) = try_join(read_out, read_err).await?;
+        Ok::<_, io::Error>((child.wait().await?, stdout, stderr))
+    };
+    let (status, stdout, stderr) = running
+        .await
+        .map_err(|error| PostgresError::Transient(format!("cannot run {path}: {error}")))?;
+    if status.success() {
+        return Ok(Printed { stdout: String::from_utf8_lossy(&stdout).into_owned(), stderr });
+    }
+    Err(classify(format!("{name} failed ({status}): {}", error_lines(&stderr))))
+}
+
+/// The last lines that report errors, without the program's progress messages. If no line does, the
+/// last lines.
+pub(super) fn error_lines(output: &str) -> String {
+    const SIGNS: [&str; 6] = ["error:", "ERROR:", "FATAL:", "PANIC:", "fatal:", "could not"];
+    let lines: Vec<&str> = output.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    let is_error = |line: &&str| SIGNS.iter().any(|sign| line.contains(sign));
+    let errors: Vec<&str> = lines.iter().copied().filter(is_error).collect();
+    let chosen = if errors.is_empty() { lines } else { errors };
+    let from = chosen.len().saturating_sub(ERROR_LINES_MAX);
+    chosen[from..].join("; ")
+}
+
+/// Whether trying again can help. An error is permanent only if it is known to come again.
+pub(super) fn classify(why: String) -> PostgresError {
+    const PERMANENT: [&str; 9] = [
+        "could not find common ancestor",
+        "source and target clusters are from different systems",
+        "database files are incompatible with server",
+        "has wrong ownership",
+        "could not locate required checkpoint record",
+        "could not locate a valid checkpoint record",
+        "could not find previous WAL record",
+        "requested WAL segment",
+        "requested timeline",
+    ];
+    if PERMANENT.iter().any(|sign| why.contains(sign)) {
+        PostgresError::Permanent(why)
+    } else {
+        PostgresError::Transient(why)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_message_repeats_a_programs_errors_without_its_progress() {
+        let output = "pg_rewind: servers diverged at WAL location 0/3000158 on timeline 1\n\
+                      pg_rewind: error: could not find common ancestor of the source and target\n";
+        assert!(error_lines(output).starts_with("pg_rewind: error: could not find common"));
+        assert!(!classify(error_lines(output)).is_transient());
+        assert!(classify("connection refused".into()).is_transient());
+        assert_eq!(error_lines("one\ntwo\n\n"), "one; two");
+    }
+}

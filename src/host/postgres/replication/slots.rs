@@ -1,0 +1,230 @@
+//! Replication slots: which WAL is retained for which member.
+//!
+//! Every member has a slot for every other one, so that whichever becomes primary still has the WAL
+//! that the others need. On a primary, a slot advances as its member confirms WAL. On a standby
+//! nobody streams from the slots, so the node advances them: to where the upstream's slot for the
+//! same member is, but never past the standby's own last restart point. The former primary may need
+//! WAL from there on: a rewind begins at the last checkpoint before the histories diverge, and that
+//! is never earlier than the restart point.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pg_replica_protocol::ids::{Lsn, NodeId};
+
+use crate::postgres::configuration::names::{parse_slot_name, slot_name};
+use crate::postgres::process::session::{
+    LOCAL_TIMEOUT, REMOTE_TIMEOUT, Row, Session, SessionError, literal,
+};
+use crate::postgres::wal::parse_lsn;
+
+/// The slot for a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Slot {
+    /// Whether the member is streaming from it.
+    active: bool,
+    /// The oldest WAL that it retains; `None` if it is invalid because that exceeded
+    /// `max_slot_wal_keep_size`.
+    restart_lsn: Option<Lsn>,
+    /// Whether it prevents vacuum from removing old row versions (`hot_standby_feedback`).
+    holds_back_vacuum: bool,
+}
+
+pub(crate) type Slots = BTreeMap<NodeId, Slot>;
+
+/// The oldest WAL that each member needs; `None` if it needs what a rewind needs.
+pub(crate) type NeededWal = BTreeMap<NodeId, Option<Lsn>>;
+
+/// What members need according to their slots on the upstream. The upstream has no slot for itself,
+/// but may have to be rewound later.
+pub(crate) fn needed_wal(of_upstream: &Slots, upstream: Option<NodeId>) -> NeededWal {
+    let needed = of_upstream.iter().map(|(node, slot)| (*node, slot.restart_lsn));
+    needed.chain(upstream.map(|node| (node, None))).collect()
+}
+
+/// A change of the slot for a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SlotChange {
+    Create(NodeId),
+    Drop(NodeId),
+    Advance(NodeId, Lsn),
+}
+
+/// Reads the members' slots of a server.
+pub(crate) async fn read(client: &Session) -> Result<Slots, SessionError> {
+    const SLOTS: &str = "select slot_name::text, active, \
+         case when wal_status <> 'lost' then restart_lsn::text end, \
+         xmin is not null or catalog_xmin is not null \
+         from pg_replication_slots where slot_type = 'physical'";
+    let rows = client.rows(SLOTS, REMOTE_TIMEOUT).await?;
+    let slot = |row: &Row| {
+        let member = parse_slot_name(row.text(0)?)?;
+        let restart_lsn = row.text(2).and_then(parse_lsn);
+        let (active, holds_back_vacuum) = (row.is_true(1), row.is_true(3));
+        Some((member, Slot { active, restart_lsn, holds_back_vacuum }))
+    };
+    Ok(rows.iter().filter_map(slot).collect())
+}
+
+/// The members that are streaming.
+pub(crate) fn active(slots: &Slots) -> BTreeSet<NodeId> {
+    slots.iter().filter(|(_, slot)| slot.active).map(|(node, _)| *node).collect()
+}
+
+/// The last restart point of this host's standby.
+pub(crate) async fn restart_point(client: &Session) -> Result<Lsn, SessionError> {
+    const REDO: &str = "select redo_lsn::text from pg_control_checkpoint()";
+    let row = client.row(REDO, LOCAL_TIMEOUT).await?;
+    Ok(row.text(0).and_then(parse_lsn).unwrap_or_default())
+}
+
+/// The changes on a primary. It never advances slots itself: the members do that by streaming.
+pub(crate) fn changes_on_primary(present: &Slots, members: &BTreeSet<NodeId>) -> Vec<SlotChange> {
+    let mut changes = drops(present, members);
+    for member in members {
+        match present.get(member) {
+            None => changes.push(SlotChange::Create(*member)),
+            Some(Slot { active: false, restart_lsn: None, .. }) => {
+                changes.extend([SlotChange::Drop(*member), SlotChange::Create(*member)]);
+            }
+            Some(_) => {}
+        }
+    }
+    changes
+}
+
+/// The changes on a standby with this last restart point.
+pub(crate) fn changes_on_standby(
+    present: &Slots,
+    members: &BTreeSet<NodeId>,
+    needed_wal: &NeededWal,
+    restart_point: Lsn,
+) -> Vec<SlotChange> {
+    let mut changes = drops(present, members);
+    for member in members {
+        // If the upstream has no slot for the member, what it needs is unknown, and its slot stays.
+        let needed = needed_wal.get(member).map(|lsn| lsn.unwrap_or(restart_point));
+        let target = needed.map(|lsn| lsn.min(restart_point));
+        match present.get(member) {
+            None => changes.push(SlotChange::Create(*member)),
+            Some(Slot { active: true, .. }) => {}
+            // A new slot begins at the restart point, so it replaces one that begins later or is
+            // invalid. It also replaces one from the time when this member was primary and that
+            // still holds back vacuum: no standby reads those rows any more.
+            Some(slot)
+                if slot.holds_back_vacuum
+                    || slot.restart_lsn.is_none_or(|lsn| lsn > restart_point) =>
+            {
+                changes.extend([SlotChange::Drop(*member), SlotChange::Create(*member)]);
+            }
+            Some(slot) => {
+                let is_behind = |target: &Lsn| slot.restart_lsn.is_some_and(|lsn| lsn < *target);
+                let target = target.filter(is_behind);
+                changes.extend(target.map(|lsn| SlotChange::Advance(*member, lsn)));
+            }
+        }
+    }
+    changes
+}
+
+/// The slot of a former member would retain WAL without end.
+fn drops(present: &Slots, members: &BTreeSet<NodeId>) -> Vec<SlotChange> {
+    let idle = present.iter().filter(|(_, slot)| !slot.active);
+    let former = idle.filter(|(node, _)| !members.contains(node));
+    former.map(|(node, _)| SlotChange::Drop(*node)).collect()
+}
+
+/// Makes the change on this host's server.
+pub(crate) async fn apply(client: &Session, change: SlotChange) -> Result<(), SessionError> {
+    let (action, node) = match change {
+        SlotChange::Create(node) => return create(client, node).await,
+        SlotChange::Drop(node) => ("pg_drop_replication_slot(slot_name)".to_owned(), node),
+        SlotChange::Advance(node, to) => {
+            (format!("pg_replication_slot_advance(slot_name, '{to}')"), node)
+        }
+    };
+    let sql = format!(
+        "select {action} from pg_replication_slots where slot_name = {} and not active",
+        literal(&slot_name(node))
+    );
+    client.execute(&sql, LOCAL_TIMEOUT).await
+}
+
+/// Creates the slot for a member, if there is none. From then on the server retains WAL for it.
+pub(crate) async fn create(client: &Session, node: NodeId) -> Result<(), SessionError> {
+    let slot = literal(&slot_name(node));
+    let exists = format!("select from pg_replication_slots where slot_name = {slot}");
+    // One query instead of two, because the server may be far away.
+    let create = format!(
+        "select pg_create_physical_replication_slot({slot}, true) where not exists ({exists})"
+    );
+    let Err(why) = client.execute(&create, REMOTE_TIMEOUT).await else { return Ok(()) };
+    // The server's own node and the member may both create it at the same time.
+    if client.rows(&exists, REMOTE_TIMEOUT).await?.is_empty() { Err(why) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn members(numbers: &[u64]) -> BTreeSet<NodeId> {
+        numbers.iter().copied().map(NodeId).collect()
+    }
+
+    fn slots(all: &[(u64, bool, Option<u64>)]) -> Slots {
+        let slot = |(node, active, lsn): &(u64, bool, Option<u64>)| {
+            let restart_lsn = lsn.map(Lsn);
+            (NodeId(*node), Slot { active: *active, restart_lsn, holds_back_vacuum: false })
+        };
+        all.iter().map(slot).collect()
+    }
+
+    fn replace(node: u64) -> [SlotChange; 2] {
+        [SlotChange::Drop(NodeId(node)), SlotChange::Create(NodeId(node))]
+    }
+
+    #[test]
+    fn a_primary_has_slots_for_members_only() {
+        let present = slots(&[(2, true, Some(90)), (3, false, Some(10)), (4, false, Some(5))]);
+        let changes = changes_on_primary(&present, &members(&[2, 3, 5]));
+        assert_eq!(changes, [SlotChange::Drop(NodeId(4)), SlotChange::Create(NodeId(5))]);
+    }
+
+    #[test]
+    fn an_invalid_slot_is_replaced() {
+        let present = slots(&[(2, false, None), (3, true, None)]);
+        assert_eq!(changes_on_primary(&present, &members(&[2, 3])), replace(2));
+        let needed = NeededWal::new();
+        let changes = changes_on_standby(&present, &members(&[2, 3]), &needed, Lsn(50));
+        assert_eq!(changes, replace(2));
+    }
+
+    /// n1 is the primary, which has no slot for itself. n3 is behind this standby and n4 is ahead
+    /// of it. The primary has no slot for n5 yet.
+    #[test]
+    fn a_standby_advances_slots_with_its_upstream_but_not_past_its_restart_point() {
+        let upstream = slots(&[(3, false, Some(30)), (4, true, Some(80))]);
+        let needed = needed_wal(&upstream, Some(NodeId(1)));
+        let present = slots(&[1, 3, 4, 5].map(|node| (node, false, Some(20))));
+        let changes = changes_on_standby(&present, &members(&[1, 3, 4, 5]), &needed, Lsn(50));
+        let advance = |node, lsn| SlotChange::Advance(NodeId(node), Lsn(lsn));
+        assert_eq!(changes, [advance(1, 50), advance(3, 30), advance(4, 50)]);
+    }
+
+    #[test]
+    fn a_slot_that_holds_back_vacuum_is_replaced_on_a_standby() {
+        let mut present = slots(&[(3, false, Some(10))]);
+        present.get_mut(&NodeId(3)).unwrap().holds_back_vacuum = true;
+        let needed = needed_wal(&slots(&[(3, true, Some(60))]), None);
+        let changes = changes_on_standby(&present, &members(&[3]), &needed, Lsn(50));
+        assert_eq!(changes, replace(3));
+    }
+
+    /// Such a slot is from the time when this member was primary.
+    #[test]
+    fn a_slot_past_the_restart_point_is_replaced_and_others_never_move_back() {
+        let present = slots(&[(1, false, Some(50)), (3, false, Some(10)), (4, false, Some(70))]);
+        let needed = needed_wal(&slots(&[(3, false, Some(10)), (4, false, Some(20))]), None);
+        let changes = changes_on_standby(&present, &members(&[1, 3, 4]), &needed, Lsn(50));
+        assert_eq!(changes, replace(4));
+    }
+}

@@ -1,0 +1,193 @@
+//! When a change of `synchronous_standby_names` has really taken effect ("settled").
+//!
+//! `SHOW` is no proof, because two other kinds of processes decide when a commit is acknowledged,
+//! and each has its own copy of the setting:
+//!
+//! - Whether commits wait at all is a flag in shared memory. The checkpointer sets it from its
+//!   copy, and may read the new configuration late if the disk is slow.
+//! - A walsender releases waiting commits when, by its copy, enough standbys have confirmed them.
+//!   It counts every standby whose own walsender considers itself synchronous. Only this last fact
+//!   is visible, in `pg_stat_replication.sync_priority`.
+//!
+//! So a change is made in two steps, unless it only adds standbys or needs fewer confirmations.
+//! First, commits are blocked by a name that no standby has. That has settled when no walsender
+//! considers itself synchronous and a commit was seen to wait. Then the new names are written, and
+//! no process is left that could acknowledge a commit by the old ones. A standby blocks commits
+//! from its start if its primary is synchronous.
+//!
+//! The settled value is stored for the current run of the server, so that a restarted node knows
+//! it.
+
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use pg_replica_protocol::postgres::SyncStandbys;
+use tokio::time::sleep;
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
+use crate::postgres::process::POLL_INTERVAL;
+use crate::postgres::process::postmaster::{Postmaster, postmaster};
+use crate::postgres::process::run_file::RunFile;
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, connect, literal};
+
+/// The longest pause between two test commits.
+const TEST_COMMIT_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+const FILE: RunFile = RunFile("settled_sync_standbys");
+
+/// The setting that every process of a certain run of the server uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SettledSync {
+    run_id: String,
+    pub(crate) names: SyncStandbyNames,
+}
+
+impl SettledSync {
+    /// What is known to have settled on this server; `None` if a change may be pending.
+    pub(crate) fn read(instance: &PostgresInstance, server: &Postmaster) -> Option<Self> {
+        Self::of_run(instance, &server.run_id)
+    }
+
+    fn of_run(instance: &PostgresInstance, run_id: &str) -> Option<Self> {
+        let text = FILE.read(instance, run_id).ok().flatten()?;
+        let (names, epoch) = text.split_once('\n')?;
+        let names = SyncStandbyNames { names: names.into(), epoch: epoch.into() };
+        Some(Self { run_id: run_id.to_owned(), names })
+    }
+
+    /// Notes that a user has changed the setting: even if it changes back, it has to settle again.
+    pub(crate) fn invalidate(&self, instance: &PostgresInstance) {
+        if Self::of_run(instance, &self.run_id).as_ref() == Some(self) {
+            // If it cannot be removed, the next observation tries again.
+            let _ = forget(instance);
+        }
+    }
+}
+
+/// Stores that every process of the running server uses this setting.
+pub(crate) fn store(instance: &PostgresInstance, names: &SyncStandbyNames) -> io::Result<()> {
+    let Some(server) = postmaster(&instance.data) else { return forget(instance) };
+    FILE.write(instance, &server.run_id, &format!("{}\n{}", names.names, names.epoch))
+}
+
+/// The setting is about to change, so nothing is known to have settled.
+pub(crate) fn forget(instance: &PostgresInstance) -> io::Result<()> {
+    FILE.remove(instance)
+}
+
+/// Whether the change may be made in one step, because every commit that is acknowledged under the
+/// old setting also has the confirmations that the new one requires. That is not so if a standby
+/// leaves or gets another name: it may still consider itself synchronous, and walsenders that
+/// already use the new setting would count it.
+pub(crate) fn can_change_directly(old: &SyncStandbys, new: &SyncStandbys) -> bool {
+    let only_adds = old.epoch == new.epoch && old.standbys.is_subset(&new.standbys);
+    old.confirmations > 0 && only_adds && old.confirmations >= new.confirmations
+}
+
+/// Waits until exactly the standbys with these names consider themselves synchronous.
+pub(crate) async fn walsenders_use(client: &Session, names: &[String]) -> Result<(), SessionError> {
+    // `sync_priority` is not reliable before a standby has confirmed anything.
+    let names: Vec<String> = names.iter().map(|name| literal(name)).collect();
+    let others = format!(
+        "select from pg_stat_replication \
+         where (sync_priority > 0) <> (application_name = any(array[{}]::text[])) \
+         or (flush_lsn is null and application_name like 'pg\\_replica\\_n%')",
+        names.join(", ")
+    );
+    loop {
+        if client.rows(&others, LOCAL_TIMEOUT).await?.is_empty() {
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The node's test commit: a WAL record without a meaning.
+const TEST_COMMIT: &str = "select pg_logical_emit_message(true, 'pg_replica', '')";
+
+/// Waits until a test commit waits for standbys. Only valid while no standby can confirm it.
+pub(crate) async fn commits_wait(
+    instance: &PostgresInstance,
+    observer: &Session,
+) -> Result<(), SessionError> {
+    let mut pause = POLL_INTERVAL;
+    while !test_commit_waits(instance, observer).await? {
+        // Every test commit syncs a disk that may be busy already.
+        sleep(pause).await;
+        pause = TEST_COMMIT_PAUSE_MAX.min(pause * 2);
+    }
+    Ok(())
+}
+
+async fn test_commit_waits(
+    instance: &PostgresInstance,
+    observer: &Session,
+) -> Result<bool, SessionError> {
+    let writer = connect(instance).await?;
+    writer.execute("set synchronous_commit = on", LOCAL_TIMEOUT).await?;
+    let backend = writer.row("select pg_backend_pid()", LOCAL_TIMEOUT).await?;
+    let backend = backend.text(0).unwrap_or_default();
+    let waits =
+        format!("select from pg_stat_activity where pid = {backend} and wait_event = 'SyncRep'");
+    let mut commit = std::pin::pin!(writer.execute(TEST_COMMIT, Duration::MAX));
+    loop {
+        match select(commit.as_mut(), std::pin::pin!(sleep(POLL_INTERVAL))).await {
+            Either::Left((Ok(()), _)) => return Ok(false),
+            Either::Left((Err(error), _)) => return Err(error),
+            Either::Right(_) => {}
+        }
+        if !observer.rows(&waits, LOCAL_TIMEOUT).await?.is_empty() {
+            let cancel = format!("select pg_cancel_backend({backend})");
+            observer.execute(&cancel, LOCAL_TIMEOUT).await?;
+            return Ok(true);
+        }
+    }
+}
+
+/// Waits until a test commit is acknowledged without waiting for standbys. Only valid while no
+/// walsender considers itself synchronous: otherwise a standby may have confirmed the commit.
+pub(crate) async fn commits_do_not_wait(client: &Session) -> Result<(), SessionError> {
+    client.execute("set synchronous_commit = on", LOCAL_TIMEOUT).await?;
+    client.execute(TEST_COMMIT, Duration::MAX).await
+}
+
+/// Writes a WAL record that every standby confirms. A walsender releases waiting commits when it
+/// receives a confirmation, and on an idle server that may take seconds.
+pub(crate) async fn request_confirmations(client: &Session) -> Result<(), SessionError> {
+    client.execute("set synchronous_commit = local", LOCAL_TIMEOUT).await?;
+    client.execute(TEST_COMMIT, LOCAL_TIMEOUT).await
+}
+
+#[cfg(test)]
+mod tests {
+    use pg_replica_protocol::ids::{Epoch, NodeId};
+
+    use super::*;
+
+    fn sync(epoch: u64, confirmations: u32, standbys: &[u64]) -> SyncStandbys {
+        let standbys = standbys.iter().copied().map(NodeId).collect();
+        SyncStandbys { epoch: Epoch(epoch), confirmations, standbys }
+    }
+
+    #[test]
+    fn adding_standbys_or_needing_fewer_confirmations_takes_one_step() {
+        let one_of_two = sync(1, 1, &[2, 3]);
+        assert!(can_change_directly(&one_of_two, &one_of_two));
+        assert!(can_change_directly(&one_of_two, &sync(1, 1, &[2, 3, 4])));
+        assert!(can_change_directly(&sync(1, 2, &[2, 3]), &one_of_two));
+    }
+
+    #[test]
+    fn every_other_change_blocks_commits_first() {
+        let one_of_two = sync(1, 1, &[2, 3]);
+        assert!(!can_change_directly(&sync(1, 0, &[]), &one_of_two), "commits do not wait yet");
+        let two_of_two = sync(1, 2, &[2, 3]);
+        assert!(!can_change_directly(&one_of_two, &two_of_two), "one confirmation may be enough");
+        assert!(!can_change_directly(&one_of_two, &sync(1, 1, &[2])), "n3 alone may be enough");
+        // n3 still considers itself synchronous, and n2's walsender already needs only one.
+        assert!(!can_change_directly(&two_of_two, &sync(1, 1, &[2])));
+        assert!(!can_change_directly(&one_of_two, &sync(2, 1, &[2, 3])), "other names");
+    }
+}

@@ -1,0 +1,76 @@
+//! Whether the upstream's PostgreSQL answers queries.
+//!
+//! The walsender of an idle primary sends nothing for seconds, so a standby cannot tell from the
+//! stream soon enough whether the primary is alive. It asks the primary's PostgreSQL, not its node:
+//! that the node is silent is another signal, and the two have to be independent.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use pg_replica_node::env::Clock;
+use pg_replica_protocol::postgres::KEEPALIVE;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep};
+
+use crate::OsClock;
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::process::session::{Session, connect_to};
+
+/// If an answer takes longer, the node opens a new connection.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Leaves a third of [`KEEPALIVE`] for the answer.
+const INTERVAL: Duration = KEEPALIVE.saturating_sub(Duration::from_millis(100));
+const IS_PRIMARY: &str = "select not pg_is_in_recovery()";
+
+/// When the upstream answered last.
+type LastAnswer = Arc<Mutex<Option<Instant>>>;
+
+/// Queries the upstream regularly until it is dropped.
+#[derive(Debug)]
+pub(crate) struct UpstreamPing {
+    last_answer: LastAnswer,
+    task: AbortHandle,
+}
+
+impl UpstreamPing {
+    /// Uses the open connection `first`, and opens new ones to `address` when it breaks.
+    pub(crate) fn start(instance: &PostgresInstance, address: &str, first: Session) -> Self {
+        let last_answer = LastAnswer::default();
+        let task = ping(instance.clone(), address.to_owned(), first, last_answer.clone());
+        Self { last_answer, task: tokio::spawn(task).abort_handle() }
+    }
+
+    /// How long ago the upstream last answered as a primary; `None` if it never did.
+    pub(crate) fn silent_for(&self) -> Option<Duration> {
+        let last_answer = *self.last_answer.lock().unwrap_or_else(PoisonError::into_inner);
+        last_answer.map(|at| at.elapsed())
+    }
+}
+
+impl Drop for UpstreamPing {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn ping(
+    instance: PostgresInstance,
+    address: String,
+    first: Session,
+    last_answer: LastAnswer,
+) {
+    let mut connected = Ok(first);
+    loop {
+        if let Ok(session) = connected {
+            while let Ok(row) = session.row(IS_PRIMARY, ANSWER_TIMEOUT).await
+                && row.is_true(0)
+            {
+                let now = Some(Instant::now());
+                *last_answer.lock().unwrap_or_else(PoisonError::into_inner) = now;
+                OsClock.sleep_until(OsClock.now().next_tick(INTERVAL)).await;
+            }
+        }
+        sleep(INTERVAL).await;
+        connected = connect_to(&instance, &address).await;
+    }
+}

@@ -1,0 +1,133 @@
+//! The control file of a data directory, as `pg_controldata` prints it.
+
+use std::collections::BTreeMap;
+
+use pg_replica_protocol::ids::{Lsn, SystemId, Timeline};
+use pg_replica_protocol::postgres::PostgresError;
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::programs::run;
+
+use super::parse_lsn;
+
+/// The fields that the node needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ControlFile {
+    pub(crate) system_id: SystemId,
+    /// Whether the server was shut down cleanly.
+    pub(crate) clean: bool,
+    /// Whether a primary ended without a shutdown.
+    pub(crate) crashed: bool,
+    /// Whether the server was in recovery when the file was written.
+    pub(crate) in_recovery: bool,
+    /// The newest timeline in the file: that of the last checkpoint, or that of the minimum
+    /// recovery point.
+    pub(crate) timeline: Timeline,
+    /// Recovery has to replay WAL up to this point before the directory is consistent.
+    pub(crate) min_recovery_point: (Timeline, Lsn),
+    /// Where the record of the last checkpoint begins.
+    pub(crate) checkpoint: Lsn,
+    /// The size of a WAL file.
+    pub(crate) segment_bytes: u64,
+    /// Parameters and their values on the primary. A standby does not start with lower ones.
+    pub(crate) standby_minimums: Vec<(&'static str, u64)>,
+}
+
+/// The label that `pg_controldata` prints, and the parameter.
+const STANDBY_MINIMUMS: [(&str, &str); 5] = [
+    ("max_connections setting", "max_connections"),
+    ("max_worker_processes setting", "max_worker_processes"),
+    ("max_wal_senders setting", "max_wal_senders"),
+    ("max_prepared_xacts setting", "max_prepared_transactions"),
+    ("max_locks_per_xact setting", "max_locks_per_transaction"),
+];
+
+impl ControlFile {
+    /// Reads the control file of the instance's data directory.
+    pub(crate) async fn read(instance: &PostgresInstance) -> Result<Self, PostgresError> {
+        let mut command = instance.command("pg_controldata");
+        command.arg("-D").arg(&instance.data);
+        Self::parse(&run(command).await?.stdout).map_err(PostgresError::Transient)
+    }
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let fields: BTreeMap<&str, &str> = text
+            .lines()
+            .filter_map(|line| line.split_once(':'))
+            .map(|(key, value)| (key.trim(), value.trim()))
+            .collect();
+        let field = |key: &str| {
+            fields.get(key).copied().ok_or_else(|| format!("pg_controldata did not print `{key}`"))
+        };
+        let invalid = |key: &str, value: &str| {
+            format!("pg_controldata printed an invalid value for `{key}`: `{value}`")
+        };
+        let number = |key: &str| {
+            let value = field(key)?;
+            value.parse::<u64>().map_err(|_| invalid(key, value))
+        };
+        let timeline = |key: &str| {
+            u32::try_from(number(key)?).map(Timeline).map_err(|error| error.to_string())
+        };
+        let lsn = |key: &str| {
+            let value = field(key)?;
+            parse_lsn(value).ok_or_else(|| invalid(key, value))
+        };
+        let state = field("Database cluster state")?;
+        let min_recovery_timeline = timeline("Min recovery ending loc's timeline")?;
+        Ok(Self {
+            system_id: SystemId(number("Database system identifier")?),
+            clean: matches!(state, "shut down" | "shut down in recovery"),
+            crashed: matches!(state, "in production" | "in crash recovery"),
+            in_recovery: matches!(state, "shut down in recovery" | "in archive recovery"),
+            timeline: timeline("Latest checkpoint's TimeLineID")?.max(min_recovery_timeline),
+            min_recovery_point: (min_recovery_timeline, lsn("Minimum recovery ending location")?),
+            checkpoint: lsn("Latest checkpoint location")?,
+            segment_bytes: number("Bytes per WAL segment")?,
+            standby_minimums: STANDBY_MINIMUMS
+                .into_iter()
+                .filter_map(|(key, name)| Some((name, number(key).ok()?)))
+                .collect(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SHUT_DOWN: &str = "\
+pg_control version number:            1300
+Database system identifier:           7575757575757575757
+Database cluster state:               shut down
+Latest checkpoint location:           0/1500028
+Latest checkpoint's TimeLineID:       2
+Minimum recovery ending location:     0/1600000
+Min recovery ending loc's timeline:   3
+Bytes per WAL segment:                16777216
+";
+
+    #[test]
+    fn the_output_of_pg_controldata_is_parsed() {
+        let control = ControlFile::parse(SHUT_DOWN).unwrap();
+        assert_eq!(control.system_id, SystemId(7_575_757_575_757_575_757));
+        assert!(control.clean && !control.in_recovery);
+        assert_eq!((control.timeline, control.checkpoint), (Timeline(3), Lsn(0x150_0028)));
+        assert_eq!(control.min_recovery_point, (Timeline(3), Lsn(0x160_0000)));
+        let crashed = SHUT_DOWN.replace("shut down", "in production");
+        let crashed = ControlFile::parse(&crashed).unwrap();
+        assert!(!crashed.clean && crashed.crashed);
+        let error = ControlFile::parse("Database system identifier: 7").unwrap_err();
+        assert!(error.contains("Database cluster state"), "{error}");
+    }
+
+    #[test]
+    fn the_minimums_for_standbys_are_parsed() {
+        let settings = "wal_level setting:                    replica\n\
+                        max_connections setting:              100\n\
+                        max_prepared_xacts setting:           0\n";
+        let control = ControlFile::parse(&(SHUT_DOWN.to_owned() + settings)).unwrap();
+        let expected = [("max_connections", 100), ("max_prepared_transactions", 0)];
+        assert_eq!(control.standby_minimums, expected);
+    }
+}

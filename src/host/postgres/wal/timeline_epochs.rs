@@ -1,0 +1,215 @@
+//! `pg_replica.timelines`: in which epoch each timeline of a data directory was created.
+//!
+//! PostgreSQL only numbers timelines, so two primaries that were promoted independently may both
+//! have created timeline 2. The epoch tells them apart. This file is in the data directory, so base
+//! backups and rewinds copy it; a standby copies the entries of its upstream before it starts to
+//! stream. A promotion is written down before PostgreSQL is asked for it, and its new timeline is
+//! added by whichever node process sees it first. So no crash leaves a timeline without its epoch.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::{fs, io};
+
+use pg_replica_protocol::ids::{Epoch, Lsn, Timeline};
+use pg_replica_protocol::postgres::{TimelineOrigin, timeline_of_promotion};
+use serde::{Deserialize, Serialize};
+
+use crate::postgres::files::replace_file;
+
+use super::timeline_history::TimelineHistory;
+
+/// The file's name, in the data directory.
+pub(crate) const FILE: &str = "pg_replica.timelines";
+
+/// The format that this program writes, and the newest that it reads.
+const FORMAT: u32 = 1;
+
+/// The content of the file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TimelineEpochs {
+    format: u32,
+    /// A timeline that is missing here was created before the cluster managed the directory.
+    epochs: BTreeMap<Timeline, Epoch>,
+    /// A promotion that was requested and whose new timeline was not seen yet: its epoch, and the
+    /// timeline that the server was on.
+    requested_promotion: Option<(Epoch, Timeline)>,
+    /// Whether a server was ever started on the directory.
+    pub(crate) started: bool,
+}
+
+impl TimelineEpochs {
+    /// For a database cluster that was created in `epoch`.
+    pub(crate) fn of_new_cluster(epoch: Epoch) -> Self {
+        let epochs = BTreeMap::from([(Timeline(1), epoch)]);
+        Self { format: FORMAT, epochs, requested_promotion: None, started: false }
+    }
+
+    /// For a directory without the file.
+    fn unknown() -> Self {
+        Self { format: FORMAT, epochs: BTreeMap::new(), requested_promotion: None, started: true }
+    }
+
+    pub(crate) fn read(data: &Path) -> io::Result<Self> {
+        match fs::read(data.join(FILE)) {
+            Ok(bytes) => Self::parse(&bytes),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::unknown()),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) fn parse(bytes: &[u8]) -> io::Result<Self> {
+        let epochs: Self = serde_json::from_slice(bytes)
+            .map_err(|error| io::Error::other(format!("{FILE} is damaged: {error}")))?;
+        if epochs.format > FORMAT {
+            return Err(io::Error::other(format!(
+                "{FILE} has format {}, and this version of pg_replica reads up to {FORMAT}: run \
+                 the newer version that wrote it",
+                epochs.format
+            )));
+        }
+        Ok(epochs)
+    }
+
+    pub(crate) fn write(&self, data: &Path) -> io::Result<()> {
+        replace_file(&data.join(FILE), &serde_json::to_vec(self).map_err(io::Error::other)?)
+    }
+
+    /// Whether a cluster manages, or has managed, this directory.
+    pub(crate) fn has_any(&self) -> bool {
+        !self.epochs.is_empty() || self.requested_promotion.is_some()
+    }
+
+    /// Notes that a promotion from timeline `from` will be requested. If the same promotion is
+    /// requested again, the server may be on the new timeline already, so the first `from` stays.
+    pub(crate) fn request_promotion(&mut self, epoch: Epoch, from: Timeline) {
+        if self.requested_promotion.is_none_or(|(requested, _)| requested != epoch) {
+            self.requested_promotion = Some((epoch, from));
+        }
+    }
+
+    /// Whether a promotion was requested whose new timeline was not seen yet.
+    pub(crate) fn has_requested_promotion(&self) -> bool {
+        self.requested_promotion.is_some()
+    }
+
+    /// Adds the timeline of the requested promotion if `current`, the timeline that the directory
+    /// is on, is a new one. Returns whether anything changed.
+    pub(crate) fn note_promotion(&mut self, current: Timeline) -> bool {
+        let Some((epoch, from)) = self.requested_promotion else { return false };
+        if current == from {
+            return false;
+        }
+        self.requested_promotion = None;
+        self.epochs.insert(current, epoch);
+        true
+    }
+
+    /// Adds the epochs of timelines that came from the WAL archive, which has no epochs. They
+    /// follow from the numbers. See [`pg_replica_protocol::postgres::timeline_of_promotion`].
+    pub(crate) fn add_archived(&mut self, history: &TimelineHistory) {
+        let known =
+            self.origins(history).into_iter().filter(|it| self.epochs.contains_key(&it.timeline));
+        let Timeline(before_cluster) =
+            timeline_of_promotion(&known.collect::<Vec<_>>(), Epoch::default());
+        let newest = self.epochs.last_key_value().map_or(Timeline(0), |(timeline, _)| *timeline);
+        let all = history.switches.iter().map(|switch| switch.timeline).chain([history.timeline]);
+        for timeline in all.filter(|timeline| *timeline > newest) {
+            let epoch = Epoch(u64::from(timeline.0.saturating_sub(before_cluster)));
+            self.epochs.insert(timeline, epoch);
+        }
+    }
+
+    /// Copies what the upstream knows about timelines that this directory, which is on timeline
+    /// `current`, has not reached. Up to `current` its own entries are right, even if the upstream
+    /// has another timeline with the same number.
+    pub(crate) fn copy_from_upstream(&mut self, upstream: &Self, current: Timeline) {
+        self.requested_promotion = None;
+        let newer = upstream.epochs.iter().filter(|(timeline, _)| **timeline > current);
+        self.epochs.retain(|timeline, _| *timeline <= current);
+        self.epochs.extend(newer);
+    }
+
+    /// The upstream is about to be promoted in `epoch` and creates this timeline.
+    pub(crate) fn expect_promotion(&mut self, timeline: Timeline, epoch: Epoch) {
+        self.epochs.insert(timeline, epoch);
+    }
+
+    /// Adds the epochs to a timeline history.
+    pub(crate) fn origins(&self, history: &TimelineHistory) -> Vec<TimelineOrigin> {
+        let mut start_lsn = Lsn(0);
+        let mut origins = Vec::new();
+        let mut add = |timeline: Timeline, start_lsn: Lsn| {
+            let epoch = self.epochs.get(&timeline).copied().unwrap_or_default();
+            origins.push(TimelineOrigin { timeline, epoch, start_lsn });
+        };
+        for switch in &history.switches {
+            add(switch.timeline, start_lsn);
+            start_lsn = switch.lsn;
+        }
+        add(history.timeline, start_lsn);
+        origins
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::timeline_history::Switch;
+    use super::*;
+
+    #[test]
+    fn a_new_timeline_gets_the_epoch_of_the_requested_promotion() {
+        let mut epochs = TimelineEpochs::of_new_cluster(Epoch(1));
+        epochs.request_promotion(Epoch(4), Timeline(1));
+        assert!(!epochs.note_promotion(Timeline(1)), "not promoted yet");
+        assert!(epochs.note_promotion(Timeline(2)));
+        let switches = vec![Switch { timeline: Timeline(1), lsn: Lsn(100) }];
+        let origins = epochs.origins(&TimelineHistory { timeline: Timeline(2), switches });
+        let expected = [
+            TimelineOrigin { timeline: Timeline(1), epoch: Epoch(1), start_lsn: Lsn(0) },
+            TimelineOrigin { timeline: Timeline(2), epoch: Epoch(4), start_lsn: Lsn(100) },
+        ];
+        assert_eq!(origins, expected);
+    }
+
+    #[test]
+    fn repeating_a_promotion_request_does_not_change_the_timeline_that_it_started_from() {
+        let mut epochs = TimelineEpochs::of_new_cluster(Epoch(1));
+        epochs.request_promotion(Epoch(4), Timeline(1));
+        epochs.request_promotion(Epoch(4), Timeline(2));
+        assert!(epochs.note_promotion(Timeline(2)));
+        assert_eq!(epochs.epochs.get(&Timeline(2)), Some(&Epoch(4)));
+    }
+
+    #[test]
+    fn the_epochs_of_archived_timelines_follow_from_their_numbers() {
+        let switches =
+            [7, 9, 10].map(|timeline| Switch { timeline: Timeline(timeline), lsn: Lsn(1) });
+        let history = TimelineHistory { timeline: Timeline(12), switches: switches.to_vec() };
+        // The cluster began with an existing database on timeline 7.
+        let mut epochs = TimelineEpochs::unknown();
+        epochs.epochs.insert(Timeline(9), Epoch(2));
+        epochs.add_archived(&history);
+        let expected = [(9, 2), (10, 3), (12, 5)].map(|(it, epoch)| (Timeline(it), Epoch(epoch)));
+        assert_eq!(epochs.epochs, BTreeMap::from(expected));
+    }
+
+    #[test]
+    fn a_directory_with_a_requested_promotion_is_managed_by_a_cluster() {
+        let mut epochs = TimelineEpochs::unknown();
+        assert!(!epochs.has_any());
+        epochs.request_promotion(Epoch(1), Timeline(1));
+        assert!(epochs.has_any());
+    }
+
+    #[test]
+    fn a_standby_copies_only_the_epochs_of_timelines_that_it_has_not_reached() {
+        let mut own = TimelineEpochs::of_new_cluster(Epoch(1));
+        own.epochs.insert(Timeline(2), Epoch(2));
+        let mut upstream = TimelineEpochs::of_new_cluster(Epoch(1));
+        upstream.epochs.insert(Timeline(2), Epoch(3));
+        upstream.epochs.insert(Timeline(3), Epoch(5));
+        own.copy_from_upstream(&upstream, Timeline(2));
+        assert_eq!(own.epochs.get(&Timeline(2)), Some(&Epoch(2)));
+        assert_eq!(own.epochs.get(&Timeline(3)), Some(&Epoch(5)));
+    }
+}

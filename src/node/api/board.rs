@@ -1,0 +1,306 @@
+//! The status board: the latest state of the node, for everybody who wants to read it.
+//!
+//! It watches the node's main loop without delaying it: a step only copies a few values under a
+//! short lock. It also writes the log line of every role change, feeds the counters, and announces
+//! role changes to the hooks. It judges nothing: `health` does that.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use pg_replica_protocol::control::{Applied, Command, ControlState, OrderOutcome};
+use pg_replica_protocol::ha::{Action, Core, Event, Lease, Operation, RaftView, Report, Role};
+use pg_replica_protocol::ids::{CommandId, Epoch, Moment, NodeId};
+use pg_replica_protocol::postgres::Observation;
+use pg_replica_protocol::rules::Rules;
+use tokio::sync::broadcast;
+
+use crate::runtime::Observer;
+
+use super::counters::Counters;
+use super::role_change::{RoleChange, reason};
+
+/// How many role changes are kept for a slow listener. A failover changes a role a few times. A
+/// listener that is further behind loses the oldest changes and is told how many.
+const ROLE_CHANGES_MAX: usize = 64;
+
+/// The log line for Raft entries whose effect arrived as a snapshot.
+pub const BY_SNAPSHOT: &str = "installed a snapshot of the control state";
+
+/// The state of the node after the last step of its main loop.
+#[derive(Clone, Debug)]
+pub struct Snapshot {
+    /// This member.
+    pub node: NodeId,
+    /// The name of the cluster in this node's configuration.
+    pub cluster: String,
+    /// When the main loop took its last step; before the first one, when the board was created.
+    pub stepped_at: Moment,
+    /// The role.
+    pub role: Role,
+    /// When the role last changed.
+    pub role_since: Moment,
+    /// The control state as this member has applied it.
+    pub control: Arc<ControlState>,
+    /// The lease, once the guard knows when it ends.
+    pub lease: Option<Lease>,
+    /// Raft as this member sees it.
+    pub raft: Arc<RaftView>,
+    /// The last observation of PostgreSQL, and when it was made.
+    pub observed: Option<(Arc<Observation>, Moment)>,
+    /// When the Raft leader last answered a heartbeat of this member.
+    pub leader_answered_at: Option<Moment>,
+    /// Why this member cannot do what the control state requires.
+    pub problem: Option<String>,
+    /// Whether the node is stopping its PostgreSQL.
+    pub stopping: bool,
+    /// The last report that this member sent about itself, and when.
+    pub own_report: Option<(Arc<Report>, Moment)>,
+    /// The last reports of all members, and when they were sent. `None` unless this member is the
+    /// Raft leader.
+    pub reports: Option<Arc<BTreeMap<NodeId, (Report, Moment)>>>,
+    /// Why no primary can be elected. `None` unless this member is the Raft leader.
+    pub election_obstacle: Option<String>,
+    /// The rules that the health checks follow; only simulations break one.
+    pub rules: Rules,
+}
+
+#[derive(Debug)]
+struct BoardState {
+    snapshot: Arc<Snapshot>,
+    counters: Counters,
+}
+
+/// The board. A node has one, and all readers share it.
+#[derive(Debug)]
+pub struct StatusBoard {
+    state: Mutex<BoardState>,
+    is_leaving: AtomicBool,
+    /// The address of this node's HTTP interface, such as `https://10.0.0.1:8008`.
+    api_address: Option<String>,
+    changes: broadcast::Sender<RoleChange>,
+}
+
+impl StatusBoard {
+    /// The board of a node whose main loop has not started yet.
+    #[must_use]
+    pub fn new(node: NodeId, cluster: impl Into<String>, now: Moment) -> Self {
+        let snapshot = Snapshot {
+            node,
+            cluster: cluster.into(),
+            stepped_at: now,
+            role: Role::Idle,
+            role_since: now,
+            control: Arc::default(),
+            lease: None,
+            raft: Arc::default(),
+            observed: None,
+            leader_answered_at: None,
+            problem: None,
+            stopping: false,
+            own_report: None,
+            reports: None,
+            election_obstacle: None,
+            rules: Rules::ALL_KEPT,
+        };
+        let state = BoardState { snapshot: Arc::new(snapshot), counters: Counters::default() };
+        let changes = broadcast::channel(ROLE_CHANGES_MAX).0;
+        let is_leaving = AtomicBool::new(false);
+        Self { state: Mutex::new(state), is_leaving, api_address: None, changes }
+    }
+
+    /// The same board. The reports of this member say that its HTTP interface has this address.
+    #[must_use]
+    pub fn with_api_address(mut self, address: String) -> Self {
+        self.api_address = Some(address);
+        self
+    }
+
+    /// From now on this member reports that its node is about to shut down.
+    pub fn announce_leaving(&self) {
+        self.is_leaving.store(true, Ordering::Relaxed);
+    }
+
+    /// The same board with other rules for its health checks.
+    #[cfg(feature = "sim")]
+    #[must_use]
+    pub fn with_rules(self, rules: Rules) -> Self {
+        Arc::make_mut(&mut self.lock().snapshot).rules = rules;
+        self
+    }
+
+    /// The state after the last step.
+    #[must_use]
+    pub fn snapshot(&self) -> Arc<Snapshot> {
+        self.lock().snapshot.clone()
+    }
+
+    /// The counters since the node started.
+    #[must_use]
+    pub fn counters(&self) -> Counters {
+        self.lock().counters.clone()
+    }
+
+    /// Role changes from now on, in order.
+    #[must_use]
+    pub fn role_changes(&self) -> broadcast::Receiver<RoleChange> {
+        self.changes.subscribe()
+    }
+
+    /// Announces that the node has shut down together with its PostgreSQL. A hook that was told
+    /// that this node is the primary learns that it no longer is.
+    pub fn announce_shutdown(&self) {
+        let last = self.snapshot();
+        if last.role != Role::Idle {
+            let reason = format!("{} was shut down, and its PostgreSQL with it", last.node);
+            let _ =
+                self.changes.send(last.change_to(Role::Idle, last.control.elected.epoch, reason));
+        }
+    }
+
+    /// How an order ended, as far as this member has applied it.
+    #[must_use]
+    pub fn outcome_of(&self, id: CommandId) -> Option<OrderOutcome> {
+        self.snapshot().control.outcome_of(id).cloned()
+    }
+
+    /// Counts an order that was sent through this member, by its outcome.
+    pub fn count_order(&self, outcome: &'static str) {
+        self.lock().counters.order_ended(outcome);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BoardState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes the log lines of a step. The core logs a role change without its reason, so the
+    /// reason is added here.
+    fn log(&self, node: NodeId, actions: &[Action], change: Option<&RoleChange>) {
+        for action in actions {
+            match action {
+                Action::AnnounceDivergence(divergence) => tracing::warn!(%node, "{divergence}"),
+                Action::Log(line) => match change.filter(|change| change.is_logged_by(line)) {
+                    Some(RoleChange { to, epoch, reason, .. }) => {
+                        tracing::info!(%node, role = %to, %epoch, "{line}: {reason}");
+                    }
+                    None => tracing::info!(%node, "{line}"),
+                },
+                Action::Postgres { .. } => tracing::debug!(%node, "{action}"),
+                Action::Observe { .. }
+                | Action::ArmGuard { .. }
+                | Action::DisarmGuard { .. }
+                | Action::SendHeartbeat { .. }
+                | Action::ConfirmLeadership { .. }
+                | Action::AnswerHeartbeat { .. }
+                | Action::AnswerOperator { .. }
+                | Action::Propose { .. }
+                | Action::TransferLeadership { .. }
+                | Action::ChangeVoters { .. } => {}
+            }
+        }
+    }
+}
+
+impl Observer for StatusBoard {
+    fn stepped(&self, now: Moment, event: &Event, actions: &[Action], core: &Core) {
+        let mut state = self.lock();
+        let old = state.snapshot.clone();
+        let next = old.after(now, event, actions, core);
+        let epoch = next.control.elected.epoch;
+        let changed = next.role != old.role;
+        let change =
+            changed.then(|| old.change_to(next.role, epoch, reason(old.role, actions, core)));
+        state.counters.stepped(now, event, actions);
+        if let Some(change) = &change {
+            state.counters.role_changed(change.to);
+        }
+        state.snapshot = Arc::new(next);
+        drop(state);
+        if matches!(event, Event::OperationDone { .. }) {
+            tracing::debug!(node = %core.me(), "{event}");
+        }
+        self.log(core.me(), actions, change.as_ref());
+        if let Some(change) = change {
+            // Fails only if there is no listener.
+            let _ = self.changes.send(change);
+        }
+    }
+
+    fn applied(&self, index: u64, command: &Command, applied: &Applied) {
+        self.lock().counters.applied(index, command, applied);
+        let routine = matches!(
+            command,
+            Command::NotePrimaryPosition { .. }
+                | Command::ProposeSync { .. }
+                | Command::SettleSync { .. }
+        );
+        if routine || *applied != Applied::Done {
+            tracing::debug!(index, "{command}: {applied}");
+        } else {
+            tracing::info!(index, "{command}");
+        }
+    }
+
+    fn complete(&self, report: &mut Report) {
+        report.leaving = self.is_leaving.load(Ordering::Relaxed);
+        report.api.clone_from(&self.api_address);
+    }
+
+    fn installed(&self, index: u64) {
+        self.lock().counters.installed(index);
+        tracing::info!(index, "{BY_SNAPSHOT}");
+    }
+}
+
+impl Snapshot {
+    fn change_to(&self, to: Role, epoch: Epoch, reason: String) -> RoleChange {
+        let (node, cluster) = (self.node, self.cluster.clone());
+        RoleChange { node, cluster, from: self.role, to, epoch, reason }
+    }
+
+    fn after(&self, now: Moment, event: &Event, actions: &[Action], core: &Core) -> Self {
+        let mut next = self.clone();
+        next.stepped_at = now;
+        if core.role() != self.role {
+            next.role = core.role();
+            next.role_since = now;
+        }
+        next.control = core.control().clone();
+        next.lease = core.lease();
+        if *core.raft() != *self.raft {
+            next.raft = Arc::new(core.raft().clone());
+        }
+        next.problem = core.problem();
+        next.election_obstacle = core.obstacle();
+        next.stopping = matches!(core.current_operation(), Some(Operation::Stop(_)));
+        match event {
+            Event::Observed { .. } | Event::OperationDone { .. } => {
+                next.observed = core.postgres().map(|seen| (Arc::new(seen.clone()), now));
+            }
+            Event::Heartbeat { .. } | Event::Raft(_) | Event::LeadershipReady { .. } => {
+                next.reports = core.reports(now).map(|reports| {
+                    let dated = reports.into_iter().map(|(n, (r, age))| (n, (r, now.before(age))));
+                    Arc::new(dated.collect())
+                });
+            }
+            Event::HeartbeatAnswered { answer: Some(answer), .. } if answer.heard => {
+                next.leader_answered_at = Some(now);
+            }
+            Event::HeartbeatAnswered { .. }
+            | Event::Started { .. }
+            | Event::Wake
+            | Event::Control(_)
+            | Event::PostgresEnded
+            | Event::GuardArmed { .. }
+            | Event::ReadConfirmed { .. }
+            | Event::OperatorRequest { .. }
+            | Event::Proposed { .. } => {}
+        }
+        for action in actions {
+            if let Action::SendHeartbeat { report, .. } = action {
+                next.own_report = Some((Arc::new((**report).clone()), now));
+            }
+        }
+        next
+    }
+}

@@ -1,0 +1,474 @@
+//! Sends orders to the Raft leader, and asks other members for what the pages show.
+//!
+//! I10: an order is executed once, refused, or reported as unknown. Every order has an ID, and the
+//! control state executes an ID only once. So if a response is lost, the order is sent again under
+//! the same ID until its outcome is known. Requests go through the same [`Network`] as Raft.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use openraft_rt::AsyncRuntime;
+use pg_replica_protocol::control::{Applied, Command, Order, OrderOutcome, SettingsChange};
+use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId};
+use serde_json::Value;
+
+use crate::env::{Clock, Entropy, Network, NetworkError, Peer};
+use crate::runtime::wire::{MemberReport, Request, Response};
+
+use super::board::StatusBoard;
+
+/// How long one request to another member may take. Raft commits an entry in far less; there is no
+/// use in waiting for a leader that cannot commit.
+const REQUEST_DEADLINE: Duration = Duration::from_secs(2);
+/// How long the leader may take to return the reports. A person waits for the page.
+const REPORTS_DEADLINE: Duration = Duration::from_millis(400);
+/// How often this member's control state is checked for the outcome of an order.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How long an accepted order may take to appear in this member's control state before the order is
+/// sent again. Sending it costs a Raft log entry, checking the control state costs nothing.
+const APPLY_TIMEOUT: Duration = Duration::from_millis(400);
+/// The same for an order that is known to be in progress.
+const PENDING_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for the outcome of an order that may have been accepted: longer than a forced
+/// failover may take, plus the election of a Raft leader.
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long to look for a Raft leader that accepts the order.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The beginning of a refusal that is not about the order itself: this member reaches no Raft
+/// leader, and another member may.
+pub const NO_LEADER_ACCEPTED: &str = "no Raft leader accepted the order";
+
+/// How an order ended, for the client that sent it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OrderEnd {
+    /// The order was executed.
+    Done(String),
+    /// The order was not executed and will not be.
+    Refused(String),
+    /// The outcome is not known. The client may send the same order with the same ID again.
+    Unknown(String),
+    /// The cluster has accepted the order, and the client did not want to wait for its outcome.
+    InProgress,
+}
+
+impl OrderEnd {
+    /// The outcome as a metric label.
+    #[must_use]
+    pub fn label(&self) -> &'static str {
+        match self {
+            Self::Done(_) => "done",
+            Self::Refused(_) => "refused",
+            Self::Unknown(_) => "unknown",
+            Self::InProgress => "in_progress",
+        }
+    }
+}
+
+impl fmt::Display for OrderEnd {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Done(what) => write!(f, "done: {what}"),
+            Self::Refused(why) => write!(f, "refused: {why}"),
+            Self::Unknown(why) => write!(f, "outcome unknown: {why}"),
+            Self::InProgress => f.write_str("in progress"),
+        }
+    }
+}
+
+/// What the Raft leader knows about the members.
+#[derive(Clone, Debug, Default)]
+pub struct LeaderReports {
+    /// The last report of each member, with its age.
+    pub heard: Vec<MemberReport>,
+    /// Why no primary can be elected, if the cluster needs one.
+    pub election_obstacle: Option<String>,
+}
+
+/// What the HTTP interface needs from its node. Production uses [`ClusterClient`].
+pub trait Backend: Send + Sync + 'static {
+    /// The monotonic clock.
+    fn now(&self) -> Moment;
+    /// The wall clock in milliseconds since 1970, for people and for scheduled switchovers.
+    fn wall_ms(&self) -> u64;
+    /// An ID for a new order.
+    fn new_order_id(&self) -> CommandId;
+    /// Sends an order to the Raft leader and waits for its outcome. `by`: who gives it.
+    fn execute_order(
+        &self,
+        id: CommandId,
+        order: Order,
+        by: Option<String>,
+    ) -> BoxFuture<'_, OrderEnd>;
+    /// Sends an order to the Raft leader and waits until the cluster has accepted it.
+    fn begin_order(
+        &self,
+        id: CommandId,
+        order: Order,
+        by: Option<String>,
+    ) -> BoxFuture<'_, OrderEnd>;
+    /// Asks the Raft leader for the members' last reports. An error says why it did not respond.
+    fn reports(&self) -> BoxFuture<'_, Result<LeaderReports, String>>;
+    /// Asks a member to restart, reload or reinitialize its PostgreSQL.
+    fn operator_request(
+        &self,
+        node: NodeId,
+        operator_request: OperatorRequest,
+    ) -> BoxFuture<'_, OrderEnd>;
+    /// Whether this host accepts the new settings. An error says why not.
+    fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), String>>;
+    /// The cluster's history from the event log of this host's PostgreSQL: the last `limit` events,
+    /// and what is derived from them.
+    fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>>;
+    /// Asks the node at `address`, which is about to become a member, for its store ID.
+    fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, Result<StoreId, String>>;
+}
+
+/// The backend of a running node.
+pub struct ClusterClient<Rt, N, C, R> {
+    board: Arc<StatusBoard>,
+    network: N,
+    clock: C,
+    entropy: R,
+    settings_check: Option<SettingsCheck>,
+    history_reader: Option<HistoryReader>,
+    runtime: PhantomData<fn() -> Rt>,
+}
+
+/// Reads the event log of this host's PostgreSQL.
+pub type HistoryReader =
+    Arc<dyn Fn(u32) -> BoxFuture<'static, Result<Value, String>> + Send + Sync>;
+
+/// Checks new settings against this host: its PostgreSQL, if it has one, and its Raft timeouts.
+pub type SettingsCheck =
+    Arc<dyn Fn(SettingsChange) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+impl<Rt, N, C, R> fmt::Debug for ClusterClient<Rt, N, C, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Operator")
+    }
+}
+
+/// The result of sending an order to the Raft leader once.
+enum Attempt {
+    /// The order has ended.
+    Ended(OrderEnd),
+    /// The leader accepted the order. Its outcome should appear in the control state within this
+    /// time.
+    Accepted(Duration),
+    /// The leader may have accepted the order.
+    Uncertain(String),
+    /// The leader did not accept the order, or there is no leader.
+    NotAccepted(String),
+}
+
+impl<Rt, N, C, R> ClusterClient<Rt, N, C, R>
+where
+    Rt: AsyncRuntime + Send + Sync,
+    N: Network<Request = Request<Rt>, Response = Response<Rt>>,
+    C: Clock,
+    R: Entropy,
+{
+    /// A client that reads this member's `board` and sends requests through its `network`.
+    #[must_use]
+    pub fn new(board: Arc<StatusBoard>, network: N, clock: C, entropy: R) -> Self {
+        let history_reader = None;
+        Self {
+            board,
+            network,
+            clock,
+            entropy,
+            settings_check: None,
+            history_reader,
+            runtime: PhantomData,
+        }
+    }
+
+    /// The same client with a check that new settings must pass before they are ordered. A witness
+    /// has none.
+    #[must_use]
+    pub fn with_settings_check(self, settings_check: Option<SettingsCheck>) -> Self {
+        Self { settings_check, ..self }
+    }
+
+    /// The same client for a host that has an event log.
+    #[must_use]
+    pub fn with_history_reader(self, history_reader: Option<HistoryReader>) -> Self {
+        Self { history_reader, ..self }
+    }
+
+    fn member(&self, node: NodeId) -> Option<Peer> {
+        let control = self.board.snapshot().control.clone();
+        let member = control.members.get(&node)?;
+        Some(Peer { node, address: member.address.clone(), store_id: member.store_id })
+    }
+
+    /// The Raft leader, as far as this member knows.
+    fn leader(&self) -> Result<Peer, String> {
+        let snapshot = self.board.snapshot();
+        let leader = snapshot.raft.leader.and_then(|leader| self.member(leader));
+        leader.ok_or_else(|| format!("{} knows no Raft leader", snapshot.node))
+    }
+
+    async fn pause(&self, span: Duration) {
+        self.clock.sleep_until(self.clock.now() + span).await;
+    }
+
+    /// Sends the order until its outcome is known or the time is up. `pending` is the answer for a
+    /// client that does not wait for the outcome of an accepted order.
+    async fn send_until_settled(
+        &self,
+        id: CommandId,
+        command: &Command,
+        pending: Option<OrderEnd>,
+    ) -> OrderEnd {
+        let snapshot = self.board.snapshot();
+        if snapshot.control.cluster.is_empty() {
+            return OrderEnd::Refused(format!(
+                "{NO_LEADER_ACCEPTED}: {} is not a member of a running cluster yet; send the order \
+                 to a member, or wait for the bootstrap",
+                snapshot.node
+            ));
+        }
+        let mut began = self.clock.now();
+        let mut accepted = false;
+        let mut last = String::from("there is no Raft leader");
+        loop {
+            let limit = if accepted { OUTCOME_TIMEOUT } else { ACCEPT_TIMEOUT };
+            if self.clock.now().since(began) >= limit {
+                break;
+            }
+            match self.send(command).await {
+                Attempt::Ended(end) => return end,
+                Attempt::Accepted(timeout) => {
+                    if let Some(end) = pending {
+                        return end;
+                    }
+                    accepted = true;
+                    if timeout == PENDING_TIMEOUT {
+                        // The leader has the order and will end it, however long that takes.
+                        began = self.clock.now();
+                    }
+                    if let Some(end) = self.await_outcome(id, timeout).await {
+                        return end;
+                    }
+                }
+                Attempt::Uncertain(why) => {
+                    accepted = true;
+                    last = why;
+                    self.pause(CHECK_INTERVAL * 2).await;
+                }
+                Attempt::NotAccepted(why) => {
+                    last = why;
+                    self.pause(CHECK_INTERVAL * 2).await;
+                }
+            }
+        }
+        if accepted {
+            OrderEnd::Unknown(format!(
+                "the outcome of order {} is unknown ({last}); repeat the order with the same id to \
+                 learn the outcome, it will not be executed twice",
+                id.0
+            ))
+        } else {
+            OrderEnd::Refused(format!("{NO_LEADER_ACCEPTED}: {last}"))
+        }
+    }
+
+    async fn send_and_log(
+        &self,
+        id: CommandId,
+        order: Order,
+        by: Option<String>,
+        pending: Option<OrderEnd>,
+    ) -> OrderEnd {
+        let command = Command::Operate { id, order: order.clone(), by };
+        let end = self.send_until_settled(id, &command, pending).await;
+        tracing::info!(id = id.0, "order `{order}`: {end}");
+        self.board.count_order(end.label());
+        end
+    }
+
+    /// Sends the order to the Raft leader once. Other members would refuse it.
+    async fn send(&self, command: &Command) -> Attempt {
+        let leader = match self.leader() {
+            Ok(leader) => leader,
+            Err(why) => return Attempt::NotAccepted(why),
+        };
+        let request = Request::Propose(Box::new(command.clone()));
+        match self.network.call(&leader, request, REQUEST_DEADLINE).await {
+            // The control state will show whether the order has ended or has only begun.
+            Ok(Response::Proposed(Applied::Done)) => Attempt::Accepted(APPLY_TIMEOUT),
+            Ok(Response::Proposed(Applied::Refused(why))) => Attempt::Ended(OrderEnd::Refused(why)),
+            Ok(Response::Proposed(Applied::Repeated(OrderOutcome::Pending))) => {
+                Attempt::Accepted(PENDING_TIMEOUT)
+            }
+            Ok(Response::Proposed(Applied::Repeated(outcome))) => {
+                settled(outcome).map_or(Attempt::Accepted(PENDING_TIMEOUT), Attempt::Ended)
+            }
+            Ok(Response::Refused(why)) => Attempt::Uncertain(format!("{}: {why}", leader.node)),
+            Ok(
+                Response::Append(_)
+                | Response::Vote(_)
+                | Response::Snapshot(_)
+                | Response::Transferred(_)
+                | Response::Heartbeat(_)
+                | Response::Hello { .. }
+                | Response::Reports { .. }
+                | Response::Accepted(_),
+            ) => Attempt::Uncertain(unexpected_response(leader.node)),
+            Err(why) if why.outcome_unknown() => Attempt::Uncertain(why.to_string()),
+            Err(why) => Attempt::NotAccepted(why.to_string()),
+        }
+    }
+
+    /// Waits until this member's own control state contains the outcome of the order.
+    async fn await_outcome(&self, id: CommandId, timeout: Duration) -> Option<OrderEnd> {
+        let limit = self.clock.now() + timeout;
+        while self.clock.now() < limit {
+            if let Some(end) = self.board.outcome_of(id).and_then(settled) {
+                return Some(end);
+            }
+            self.pause(CHECK_INTERVAL).await;
+        }
+        None
+    }
+}
+
+fn unexpected_response(node: NodeId) -> String {
+    format!("unexpected response from {node}; does it run another version?")
+}
+
+fn settled(outcome: OrderOutcome) -> Option<OrderEnd> {
+    match outcome {
+        OrderOutcome::Pending => None,
+        OrderOutcome::Done(text) => Some(OrderEnd::Done(text)),
+        OrderOutcome::Refused(why) => Some(OrderEnd::Refused(why)),
+        OrderOutcome::Unknown(why) => Some(OrderEnd::Unknown(why)),
+    }
+}
+
+impl<Rt, N, C, R> Backend for ClusterClient<Rt, N, C, R>
+where
+    Rt: AsyncRuntime + Send + Sync,
+    N: Network<Request = Request<Rt>, Response = Response<Rt>>,
+    C: Clock,
+    R: Entropy,
+{
+    fn now(&self) -> Moment {
+        self.clock.now()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.clock.wall_ms()
+    }
+
+    fn new_order_id(&self) -> CommandId {
+        // IDs must grow with time, even if the clock of this host is behind that of another one.
+        let drawn = CommandId::fresh(self.clock.wall_ms(), self.entropy.next_u64());
+        let control = self.board.snapshot().control.clone();
+        let known =
+            control.orders.iter().map(|known| known.id).chain(control.newest_forgotten_order).max();
+        known.map_or(drawn, |known| drawn.max(CommandId(known.0 + 1)))
+    }
+
+    fn execute_order(
+        &self,
+        id: CommandId,
+        order: Order,
+        by: Option<String>,
+    ) -> BoxFuture<'_, OrderEnd> {
+        self.send_and_log(id, order, by, None).boxed()
+    }
+
+    fn begin_order(
+        &self,
+        id: CommandId,
+        order: Order,
+        by: Option<String>,
+    ) -> BoxFuture<'_, OrderEnd> {
+        self.send_and_log(id, order, by, Some(OrderEnd::InProgress)).boxed()
+    }
+
+    fn reports(&self) -> BoxFuture<'_, Result<LeaderReports, String>> {
+        async move {
+            let leader = self.leader()?;
+            match self.network.call(&leader, Request::Reports, REPORTS_DEADLINE).await {
+                Ok(Response::Reports { heard, obstacle: election_obstacle }) => {
+                    Ok(LeaderReports { heard, election_obstacle })
+                }
+                Ok(Response::Refused(why)) => Err(format!("{}: {why}", leader.node)),
+                Ok(_) => Err(unexpected_response(leader.node)),
+                Err(why) => Err(why.to_string()),
+            }
+        }
+        .boxed()
+    }
+
+    fn operator_request(
+        &self,
+        node: NodeId,
+        operator_request: OperatorRequest,
+    ) -> BoxFuture<'_, OrderEnd> {
+        async move {
+            let Some(peer) = self.member(node) else {
+                return OrderEnd::Refused(format!("{node} is not a member"));
+            };
+            match self
+                .network
+                .call(&peer, Request::OperatorRequest(operator_request), REQUEST_DEADLINE)
+                .await
+            {
+                Ok(Response::Accepted(what)) => OrderEnd::Done(what),
+                Ok(Response::Refused(why)) => OrderEnd::Refused(why),
+                Ok(_) => OrderEnd::Refused(unexpected_response(node)),
+                Err(why) if why.outcome_unknown() => OrderEnd::Unknown(format!(
+                    "{why}; whether {node} executes the request is unknown"
+                )),
+                Err(why) => OrderEnd::Refused(why.to_string()),
+            }
+        }
+        .boxed()
+    }
+
+    fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), String>> {
+        match &self.settings_check {
+            Some(check) => check(change),
+            None => async { Ok(()) }.boxed(),
+        }
+    }
+
+    fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>> {
+        match &self.history_reader {
+            Some(read) => read(limit),
+            None => {
+                let node = self.board.snapshot().node;
+                let why = format!("{node} is a witness and has no event log; ask another member");
+                async move { Err(why) }.boxed()
+            }
+        }
+    }
+
+    fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, Result<StoreId, String>> {
+        async move {
+            let peer = Peer { node, address, store_id: StoreId::default() };
+            match self.network.call(&peer, Request::Hello, REQUEST_DEADLINE).await {
+                Ok(Response::Hello { store_id, .. }) => Ok(store_id),
+                Ok(Response::Refused(why)) => Err(format!("{node} at {}: {why}", peer.address)),
+                Ok(_) => Err(format!("{} at {}", unexpected_response(node), peer.address)),
+                Err(NetworkError::Unreachable(_)) => Err(format!(
+                    "{node} does not respond at {}; start it first, with the same cluster name \
+                     and number {} in its configuration",
+                    peer.address, node.0
+                )),
+                Err(why) => Err(format!("{why} (address {})", peer.address)),
+            }
+        }
+        .boxed()
+    }
+}

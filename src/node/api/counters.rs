@@ -1,0 +1,171 @@
+//! The counters behind `/metrics`: what an operator may want to see as a graph.
+//!
+//! They start at zero with the process and only grow. The status board updates them.
+
+use std::collections::BTreeMap;
+
+use pg_replica_protocol::control::{Applied, Command, ControlState, EndReason};
+use pg_replica_protocol::ha::{Action, Event, Operation, Role};
+use pg_replica_protocol::ids::{ActionId, Moment};
+use pg_replica_protocol::postgres::{Outcome, StopMode};
+
+/// What happened since the node started, as seen by this member.
+#[derive(Clone, Debug, Default)]
+pub struct Counters {
+    /// Steps of the main loop.
+    pub steps: u64,
+    /// Role changes, by the new role.
+    pub role_changes: BTreeMap<Role, u64>,
+    /// Operations on PostgreSQL, by name and outcome.
+    pub operations: BTreeMap<(&'static str, &'static str), u64>,
+    /// How often this node killed its PostgreSQL because it was not allowed to write any longer.
+    pub fences: u64,
+    /// Elections of a primary.
+    pub elections: u64,
+    /// Epochs that ended, by reason.
+    pub epochs_ended: BTreeMap<&'static str, u64>,
+    /// Promotions that were recorded in the control state.
+    pub promotions: u64,
+    /// Outages: periods without a primary that are over.
+    pub outages: u64,
+    /// The duration of all outages together, in milliseconds.
+    pub outage_ms: u64,
+    /// The duration of the last outage, in milliseconds.
+    pub last_outage_ms: u64,
+    /// Leases that the guard took over.
+    pub renewals: u64,
+    /// Leases that the guard did not take over.
+    pub renewals_failed: u64,
+    /// Heartbeats without an answer.
+    pub unanswered: u64,
+    /// Orders that were sent through this member, by outcome.
+    pub orders: BTreeMap<&'static str, u64>,
+    /// The index of the last Raft log entry that this member applied.
+    pub applied_index: u64,
+    /// How often this member installed a snapshot of the control state.
+    pub snapshots: u64,
+    operation: Option<(ActionId, &'static str)>,
+    no_primary_since: Option<Moment>,
+}
+
+impl Counters {
+    pub(super) fn order_ended(&mut self, outcome: &'static str) {
+        *self.orders.entry(outcome).or_default() += 1;
+    }
+
+    pub(super) fn role_changed(&mut self, to: Role) {
+        *self.role_changes.entry(to).or_default() += 1;
+        if to == Role::Fencing {
+            self.fences += 1;
+        }
+    }
+
+    pub(super) fn stepped(&mut self, now: Moment, event: &Event, actions: &[Action]) {
+        self.steps += 1;
+        match event {
+            Event::OperationDone { id, outcome } => self.operation_ended(*id, outcome),
+            Event::GuardArmed { ok: true, .. } => self.renewals += 1,
+            Event::GuardArmed { ok: false, .. } => self.renewals_failed += 1,
+            Event::HeartbeatAnswered { answer: None, .. } => self.unanswered += 1,
+            Event::Control(control) => self.note_outage(now, control),
+            Event::HeartbeatAnswered { answer: Some(_), .. }
+            | Event::Started { .. }
+            | Event::Wake
+            | Event::Raft(_)
+            | Event::LeadershipReady { .. }
+            | Event::OperatorRequest { .. }
+            | Event::Observed { .. }
+            | Event::Heartbeat { .. }
+            | Event::ReadConfirmed { .. }
+            | Event::PostgresEnded
+            | Event::Proposed { .. } => {}
+        }
+        for action in actions {
+            if let Action::Postgres { id, operation, .. } = action {
+                // Stopping PostgreSQL interrupts the operation that was in progress.
+                if let Some((_, interrupted)) = self.operation.replace((*id, label(operation))) {
+                    *self.operations.entry((interrupted, "interrupted")).or_default() += 1;
+                }
+            }
+        }
+    }
+
+    pub(super) fn applied(&mut self, index: u64, command: &Command, applied: &Applied) {
+        self.applied_index = self.applied_index.max(index);
+        if *applied != Applied::Done {
+            return;
+        }
+        match command {
+            Command::Elect { .. } => self.elections += 1,
+            Command::Promoted { .. } => self.promotions += 1,
+            Command::EndEpoch { why, .. } | Command::StepDown { why, .. } => {
+                *self.epochs_ended.entry(reason_label(why)).or_default() += 1;
+            }
+            Command::Bootstrap { .. }
+            | Command::ProposeSync { .. }
+            | Command::SettleSync { .. }
+            | Command::Join { .. }
+            | Command::NotePrimaryPosition { .. }
+            | Command::Operate { .. }
+            | Command::EndHandover { .. } => {}
+        }
+    }
+
+    pub(super) fn installed(&mut self, index: u64) {
+        self.applied_index = self.applied_index.max(index);
+        self.snapshots += 1;
+    }
+
+    fn operation_ended<T>(&mut self, id: ActionId, outcome: &Outcome<T>) {
+        let Some((_, operation)) = self.operation.take_if(|(known, _)| *known == id) else {
+            return;
+        };
+        let end = match outcome {
+            Outcome::Done(_) => "done",
+            Outcome::Failed(_) => "failed",
+            Outcome::Unknown => "unknown",
+        };
+        *self.operations.entry((operation, end)).or_default() += 1;
+    }
+
+    /// An outage lasts from the end of an epoch until the next promotion is recorded.
+    fn note_outage(&mut self, now: Moment, control: &ControlState) {
+        if !control.primary_is_promoted() && control.has_had_primary() {
+            self.no_primary_since.get_or_insert(now);
+        } else if let Some(since) = self.no_primary_since.take() {
+            let lasted = u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX);
+            self.outages += 1;
+            self.outage_ms = self.outage_ms.saturating_add(lasted);
+            self.last_outage_ms = lasted;
+        }
+    }
+}
+
+fn label(operation: &Operation) -> &'static str {
+    match operation {
+        Operation::Initdb => "initdb",
+        Operation::BaseBackup(_) => "base_backup",
+        Operation::Rewind(_) => "rewind",
+        Operation::Start(_) => "start",
+        Operation::Promote(_) => "promote",
+        Operation::Follow(_) => "follow",
+        Operation::Detach => "detach",
+        Operation::SetSyncStandbys(_) => "set_sync_standbys",
+        Operation::AcceptClients => "accept_clients",
+        Operation::Checkpoint => "checkpoint",
+        Operation::Purge => "purge",
+        Operation::SetParameters(_) => "set_parameters",
+        Operation::Stop(StopMode::Fast) => "stop_fast",
+        Operation::Stop(StopMode::Immediate) => "stop_immediate",
+    }
+}
+
+fn reason_label(why: &EndReason) -> &'static str {
+    match why {
+        EndReason::Silent => "silent",
+        EndReason::CannotRenew => "cannot_renew",
+        EndReason::NotPromoted => "not_promoted",
+        EndReason::PostgresFailed(_) => "postgres_failed",
+        EndReason::Operator => "operator",
+    }
+}

@@ -1,0 +1,189 @@
+//! Explains a member: what would keep it from becoming primary, and what it is waiting for.
+//!
+//! These texts decide nothing: an election checks the conditions itself.
+
+use pg_replica_protocol::control::{ControlState, MemberKind, Mode};
+use pg_replica_protocol::ha::Report;
+use pg_replica_protocol::ids::{Moment, NodeId};
+use pg_replica_protocol::postgres::{Process, Side};
+
+use super::reports::ClusterReports;
+use super::status::{PrimaryState, duration_text, millis, primary_state};
+
+/// The explanation of one member.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Explanation {
+    /// Why the member could not be elected if the primary failed now. Empty if it could.
+    pub(super) failover_obstacles: Vec<String>,
+    /// What the member is waiting for.
+    pub(super) waiting_for: Vec<String>,
+}
+
+/// The facts that an explanation is made from.
+pub(super) struct MemberFacts<'a> {
+    pub(super) node: NodeId,
+    pub(super) control: &'a ControlState,
+    pub(super) reports: &'a ClusterReports,
+    /// The member's last report and its time. `None`: the member has not reported yet.
+    pub(super) report: Option<&'a (Report, Moment)>,
+    pub(super) now: Moment,
+}
+
+/// Members report several times a second. A report that is older than this says nothing about the
+/// present.
+pub(super) const REPORT_VALID_MS: u128 = 1_500;
+
+impl MemberFacts<'_> {
+    pub(super) fn explain(&self) -> Explanation {
+        let mut explained = Explanation::default();
+        let Some(member) = self.control.members.get(&self.node) else {
+            explained.failover_obstacles.push(self.not_a_member());
+            return explained;
+        };
+        if member.kind == MemberKind::Witness {
+            explained.failover_obstacles.push("a witness votes and stores no data".into());
+            return explained;
+        }
+        if member.no_failover {
+            explained.failover_obstacles.push("tagged no_failover".into());
+        }
+        match self.report {
+            None => explained.failover_obstacles.push("no report received yet".into()),
+            Some((report, at)) => {
+                let age = self.now.since(*at);
+                if age.as_millis() > REPORT_VALID_MS {
+                    let age = duration_text(millis(age));
+                    explained.failover_obstacles.push(format!("no report received for {age}"));
+                }
+                if self.control.elected.primary == Some(self.node) {
+                    self.explain_elected(report, &mut explained);
+                } else {
+                    self.explain_standby(report, &mut explained);
+                }
+                if !report.pending_restart.is_empty() {
+                    let names = report.pending_restart.join(", ");
+                    let restart = format!("a restart of PostgreSQL, to apply {names}");
+                    explained.waiting_for.push(restart);
+                }
+            }
+        }
+        self.explain_cluster(&mut explained);
+        explained
+    }
+
+    fn not_a_member(&self) -> String {
+        if self.control.removed_members.contains(&self.node) {
+            "removed from the cluster; its number cannot be used again".into()
+        } else {
+            "not a member of the cluster".into()
+        }
+    }
+
+    fn explain_elected(&self, report: &Report, explained: &mut Explanation) {
+        if primary_state(self.control, self.node, Some(report)) == PrimaryState::Promoted {
+            if !report.accepts_clients {
+                explained.waiting_for.push(
+                    "synchronous standbys to confirm the WAL from before its promotion or \
+                     recovery; clients can connect after that"
+                        .into(),
+                );
+            }
+            return;
+        }
+        let epoch = self.control.elected.epoch.0;
+        let elected = format!("elected primary of epoch {epoch}, but not promoted yet");
+        explained.failover_obstacles.push(elected);
+        if !report.leased {
+            explained.waiting_for.push("a lease, which needs a Raft quorum and the guard".into());
+        }
+        if let Some(process) = process_problem(report.process) {
+            explained.waiting_for.push(format!("PostgreSQL to run: {process}"));
+        }
+    }
+
+    fn explain_standby(&self, report: &Report, explained: &mut Explanation) {
+        if !report.has_data() {
+            let empty = "its data directory is empty; it needs a base backup";
+            explained.failover_obstacles.push(empty.into());
+            return;
+        }
+        if let Some(process) = process_problem(report.process) {
+            explained.failover_obstacles.push(process.into());
+        }
+        let newest = self.control.last_timeline().map(|record| record.origin);
+        if let (Some(newest), Some(own)) = (newest, report.origin)
+            && own != newest
+        {
+            explained.failover_obstacles.push(format!(
+                "its data is on timeline {} of epoch {}, and the primary's on timeline {} of epoch \
+                 {}; it has to follow, rewind or take a base backup",
+                own.timeline.0, own.epoch.0, newest.timeline.0, newest.epoch.0
+            ));
+        }
+        self.explain_streaming(report, explained);
+        self.explain_lag(report, explained);
+    }
+
+    fn explain_streaming(&self, report: &Report, explained: &mut Explanation) {
+        let Some(primary) = self.control.elected.primary else { return };
+        let waiting_for = match report.receiver {
+            Some(receiver) if receiver.upstream == primary => return,
+            Some(receiver) => {
+                format!("a switch of its WAL stream from {} to {primary}", receiver.upstream)
+            }
+            None => format!("its WAL stream from {primary} to start"),
+        };
+        explained.waiting_for.push(waiting_for);
+    }
+
+    fn explain_lag(&self, report: &Report, explained: &mut Explanation) {
+        let settings = &self.control.settings;
+        match settings.mode {
+            Mode::Async => {
+                let lag = self.reports.lag(report.position.map(|p| p.flush_lsn));
+                if let Some(lag) = lag.filter(|lag| *lag > settings.max_lag_bytes) {
+                    explained.failover_obstacles.push(format!(
+                        "{lag} bytes behind the primary; max_lag_bytes is {}",
+                        settings.max_lag_bytes
+                    ));
+                }
+            }
+            Mode::QuorumSync => {
+                let sync = self.control.sync.target();
+                if !sync.is_some_and(|sync| sync.standbys.contains(&self.node)) {
+                    let behind = "enough WAL to become a synchronous standby";
+                    explained.waiting_for.push(behind.into());
+                }
+            }
+        }
+    }
+
+    fn explain_cluster(&self, explained: &mut Explanation) {
+        if self.control.has_no_primary()
+            && let Some(obstacle) = &self.reports.election_obstacle
+        {
+            explained.waiting_for.push(format!("the election of a primary: {obstacle}"));
+        }
+        if let Some(handover) = &self.control.handover
+            && handover.to.is_none_or(|to| to == self.node)
+            && self.control.elected.primary != Some(self.node)
+        {
+            explained.waiting_for.push(format!("the handover of order {}", handover.id.0));
+        }
+    }
+}
+
+fn process_problem(process: Process) -> Option<&'static str> {
+    match process {
+        Process::Up => None,
+        Process::Down { .. } => Some("PostgreSQL is down"),
+        Process::Starting => Some("PostgreSQL is starting or recovering"),
+        Process::Stopping => Some("PostgreSQL is shutting down"),
+        Process::Hung => Some("PostgreSQL does not respond"),
+    }
+}
+
+/// Whether the member reports a PostgreSQL that runs as a primary.
+pub(super) fn runs_as_primary(report: &Report) -> bool {
+    report.side == Side::Primary && report.process == Process::Up
+}

@@ -1,0 +1,454 @@
+//! A cluster of three members, a node in it without PostgreSQL, and a backend with fixed responses.
+#![allow(missing_docs, clippy::unwrap_used, clippy::disallowed_methods, reason = "only for tests")]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test picks the one arm it is about")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::http::{Method, Request, StatusCode};
+use axum::response::Response;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use pg_replica_protocol::control::{
+    Applied, Command, ControlState, FencingProof, Member, MemberKind, MemberTags, Mode, Order,
+    Settings, SettingsChange,
+};
+use pg_replica_protocol::ha::{
+    Action, Ask, Core, Event, HeartbeatReply, OperatorRequest, PROTOCOL, RaftView, Report,
+    RequestId,
+};
+use pg_replica_protocol::ids::{
+    CommandId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Term, Timeline, UnixTime, WalPosition,
+};
+use pg_replica_protocol::postgres::{
+    Observation, Outcome, Process, Side, SyncStandbys, TimelineOrigin, WalReceiver,
+};
+use pg_replica_protocol::rules::Rules;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tower::ServiceExt;
+
+use crate::api::{Access, Backend, Caller, LeaderReports, OrderEnd, StatusBoard, router};
+use crate::http::serve;
+use crate::runtime::Observer;
+use crate::runtime::wire::MemberReport;
+use crate::sockets::Tcp;
+
+pub fn at(ms: u64) -> Moment {
+    Moment::from_origin(Duration::from_millis(ms))
+}
+
+pub fn origin(timeline: u32, origin_epoch: u64, start_lsn: u64) -> TimelineOrigin {
+    TimelineOrigin {
+        timeline: Timeline(timeline),
+        epoch: Epoch(origin_epoch),
+        start_lsn: Lsn(start_lsn),
+    }
+}
+
+pub fn apply(control: &mut ControlState, command: &Command) {
+    assert_eq!(control.apply(command, UnixTime(1), Rules::ALL_KEPT), Applied::Done, "{command}");
+}
+
+/// Elects a primary, with the other two members as synchronous standbys.
+pub fn elect(
+    control: &mut ControlState,
+    primary: u64,
+    reports: BTreeMap<NodeId, Option<WalPosition>>,
+) {
+    let after = control.elected.epoch;
+    let standbys = (1..=3).filter(|n| *n != primary).map(NodeId).collect();
+    let elect = Command::Elect {
+        after,
+        primary: NodeId(primary),
+        sync: SyncStandbys { epoch: after.next(), confirmations: 1, standbys },
+        sync_version: control.sync.version,
+        reports,
+        proof: FencingProof::LeaseExpired,
+    };
+    apply(control, &elect);
+}
+
+/// Three data members in mode quorum-sync; n1 is the primary of epoch 1.
+pub fn cluster() -> ControlState {
+    let members = (1..=3).map(|n| {
+        let member = Member {
+            kind: MemberKind::Data,
+            address: format!("10.0.0.{n}:7400"),
+            postgres: format!("10.0.0.{n}:5432"),
+            store_id: StoreId(n),
+            priority: 1,
+            no_failover: false,
+            tags: MemberTags::default(),
+        };
+        (NodeId(n), member)
+    });
+    let settings = Settings { mode: Mode::QuorumSync, ..Settings::default() };
+    let mut control = ControlState::default();
+    let members = members.collect();
+    apply(
+        &mut control,
+        &Command::Bootstrap { cluster: "test".into(), members, settings, adopts: None },
+    );
+    elect(&mut control, 1, BTreeMap::new());
+    let history = vec![origin(1, 1, 0)];
+    apply(&mut control, &Command::Promoted { epoch: Epoch(1), system_id: SystemId(77), history });
+    control
+}
+
+pub fn primary(flush_lsn: u64) -> Observation {
+    Observation {
+        system_id: Some(SystemId(77)),
+        ever_started: true,
+        process: Process::Up,
+        side: Side::Primary,
+        promoting: None,
+        history: vec![origin(1, 1, 0)],
+        complete: true,
+        parameters: BTreeMap::new(),
+        pending_restart: Vec::new(),
+        flush_lsn: Some(Lsn(flush_lsn)),
+        replay_lsn: Some(Lsn(flush_lsn)),
+        awaits_upstream: false,
+        receiver: None,
+        stream_refusal: None,
+        attached_standbys: Vec::new(),
+        sync: cluster().sync.target().cloned().unwrap(),
+        accepts_clients: true,
+        extension: Some(env!("CARGO_PKG_VERSION").into()),
+        ..Observation::of_empty_directory()
+    }
+}
+
+pub fn standby(flush_lsn: u64) -> Observation {
+    let receiver =
+        WalReceiver { upstream: NodeId(1), epoch: Epoch(1), silent_for: Duration::from_millis(5) };
+    Observation {
+        side: Side::Standby,
+        receiver: Some(receiver),
+        sync: SyncStandbys::default(),
+        ..primary(flush_lsn)
+    }
+}
+
+pub fn report(node: u64, seen: &Observation) -> Report {
+    let position = seen.position();
+    Report {
+        node: NodeId(node),
+        version: 0,
+        protocol: PROTOCOL,
+        observed: true,
+        system_id: seen.system_id,
+        process: seen.process,
+        side: seen.side,
+        origin: seen.history.last().copied(),
+        position,
+        replay_lsn: position.map(|p| WalPosition { flush_lsn: seen.replay_lsn.unwrap(), ..p }),
+        primary_position: None,
+        receiver: seen.receiver.map(|receiver| pg_replica_protocol::ha::ReceiverReport {
+            upstream: receiver.upstream,
+            epoch: receiver.epoch,
+            silent_ms: 5,
+        }),
+        detached: None,
+        attached_standbys: Vec::new(),
+        sync: SyncStandbys::default(),
+        accepts_clients: seen.accepts_clients,
+        leased: seen.side == Side::Primary,
+        problem: None,
+        pending_restart: Vec::new(),
+        leaving: false,
+        activity: None,
+        serves_backup: false,
+        cancelled_waits: 0,
+        moved_aside_bytes: 0,
+        archive: None,
+        extension: seen.extension.clone(),
+        api: None,
+        written_history: Default::default(),
+    }
+}
+
+/// The core of a node, driven by hand, and the status board that watches it.
+pub struct TestNode {
+    pub core: Core,
+    pub board: Arc<StatusBoard>,
+    actions: Vec<Action>,
+}
+
+impl TestNode {
+    /// A member of [`cluster`] that has just started. The Raft leader is n3.
+    pub fn new(me: u64) -> Self {
+        let board = Arc::new(StatusBoard::new(NodeId(me), "test", at(0)));
+        let mut node =
+            Self { core: Core::new(NodeId(me), Rules::ALL_KEPT), board, actions: Vec::new() };
+        node.step(0, Event::Control(Arc::new(cluster())));
+        node.step(0, Event::Started { armed: None });
+        let view = RaftView { term: Term(4), leader: Some(NodeId(3)), ..RaftView::default() };
+        node.step(0, Event::Raft(view));
+        node
+    }
+
+    /// n1 as primary, with a lease until 3000 ms. The node stops using it 200 ms earlier.
+    pub fn primary() -> Self {
+        let mut node = Self::new(1);
+        node.renews_lease(1_000);
+        node.observes(1_000, primary(1_000));
+        node
+    }
+
+    /// n2 as a streaming standby.
+    pub fn standby() -> Self {
+        let mut node = Self::new(2);
+        node.observes(1_000, standby(900));
+        node
+    }
+
+    pub fn step(&mut self, ms: u64, event: Event) {
+        let mut actions = Vec::new();
+        self.core.step(at(ms), event.clone(), &mut actions);
+        self.board.stepped(at(ms), &event, &actions, &self.core);
+        self.actions.extend(actions);
+    }
+
+    /// The Raft leader grants the last request for a lease renewal, and the guard takes the lease
+    /// over.
+    pub fn renews_lease(&mut self, ms: u64) {
+        self.step(ms, Event::Wake);
+        let asked = self.actions.iter().rev().find_map(|action| match action {
+            Action::SendHeartbeat { to, sent, ask: Ask::Renewal(epoch), .. } => {
+                Some((*to, *sent, *epoch))
+            }
+            _ => None,
+        });
+        let (to, sent, epoch) = asked.expect("an elected primary asks for renewal");
+        let lease_ms = self.core.control().lease_ms();
+        let answer = HeartbeatReply {
+            leader: Some(to),
+            heard: true,
+            renewed: Some(epoch),
+            lease_ms,
+            current_version: None,
+            promise: None,
+        };
+        self.step(ms, Event::HeartbeatAnswered { to, sent, answer: Some(answer) });
+        let armed = self.actions.iter().rev().find_map(|action| match action {
+            Action::ArmGuard { id, lease, .. } => Some((*id, *lease)),
+            _ => None,
+        });
+        let (id, lease) = armed.expect("the guard gets every renewed lease");
+        self.step(ms, Event::GuardArmed { id, lease, ok: true });
+    }
+
+    /// The node observes its PostgreSQL.
+    pub fn observes(&mut self, ms: u64, observation: Observation) {
+        self.step(ms, Event::Wake);
+        for _ in 0..2 {
+            let asked = self.actions.iter().rev().find_map(|action| match action {
+                Action::Observe { id } => Some(*id),
+                _ => None,
+            });
+            if let Some(id) = asked {
+                let outcome = Outcome::Done(Box::new(observation.clone()));
+                self.step(ms, Event::Observed { id, outcome });
+            }
+        }
+    }
+
+    /// The node becomes Raft leader and receives these reports.
+    pub fn leads(&mut self, ms: u64, reports: Vec<Report>) {
+        let me = self.core.me();
+        let voters = BTreeSet::from([1, 2, 3].map(NodeId));
+        let view = RaftView {
+            term: Term(5),
+            leader: Some(me),
+            leads: true,
+            voters,
+            ..RaftView::default()
+        };
+        self.step(ms, Event::Raft(view));
+        self.step(ms, Event::LeadershipReady { term: Term(5) });
+        self.hears(ms, reports);
+    }
+
+    /// The node, which is the Raft leader, receives these reports.
+    pub fn hears(&mut self, ms: u64, reports: Vec<Report>) {
+        for report in reports {
+            let report = Box::new(report);
+            self.step(ms, Event::Heartbeat { request: RequestId(9), report, ask: Ask::Nothing });
+        }
+    }
+}
+
+/// A backend with fixed responses that counts the requests.
+#[derive(Default)]
+pub struct FakeBackend {
+    pub now: Mutex<Moment>,
+    pub orders: Mutex<Vec<(CommandId, Order)>>,
+    /// How every order ends; `None`: it is done.
+    pub end: Mutex<Option<OrderEnd>>,
+    /// What the Raft leader returns; it does not respond if this is empty.
+    pub reports: Mutex<Vec<MemberReport>>,
+    pub report_requests: Mutex<u32>,
+    pub operator_requests: Mutex<u32>,
+    pub lacks_event_log: Mutex<bool>,
+}
+
+impl FakeBackend {
+    pub fn at(ms: u64) -> Arc<Self> {
+        Arc::new(Self { now: Mutex::new(at(ms)), ..Self::default() })
+    }
+
+    pub fn set_time(&self, ms: u64) {
+        *self.now.lock().unwrap() = at(ms);
+    }
+
+    pub fn ordered(&self) -> Vec<Order> {
+        self.orders.lock().unwrap().iter().map(|(_, order)| order.clone()).collect()
+    }
+}
+
+impl Backend for FakeBackend {
+    fn now(&self) -> Moment {
+        *self.now.lock().unwrap()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        1_700_000_000_000
+    }
+
+    fn new_order_id(&self) -> CommandId {
+        CommandId(4711)
+    }
+
+    fn execute_order(
+        &self,
+        id: CommandId,
+        order: Order,
+        _by: Option<String>,
+    ) -> BoxFuture<'_, OrderEnd> {
+        self.orders.lock().unwrap().push((id, order));
+        let end = self.end.lock().unwrap().clone();
+        async move { end.unwrap_or(OrderEnd::Done("executed".into())) }.boxed()
+    }
+
+    fn begin_order(
+        &self,
+        id: CommandId,
+        order: Order,
+        _by: Option<String>,
+    ) -> BoxFuture<'_, OrderEnd> {
+        self.orders.lock().unwrap().push((id, order));
+        async { OrderEnd::InProgress }.boxed()
+    }
+
+    fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>> {
+        let events: Vec<Value> =
+            (0..limit.min(3)).map(|number| json!({ "event": number })).collect();
+        let history = json!({ "events": events, "outages": [] });
+        let is_there = !*self.lacks_event_log.lock().unwrap();
+        async move { is_there.then_some(history).ok_or_else(|| "no event log".into()) }.boxed()
+    }
+
+    fn reports(&self) -> BoxFuture<'_, Result<LeaderReports, String>> {
+        *self.report_requests.lock().unwrap() += 1;
+        let heard = self.reports.lock().unwrap().clone();
+        let response = if heard.is_empty() {
+            Err("n3 did not answer in time".into())
+        } else {
+            Ok(LeaderReports { heard, election_obstacle: None })
+        };
+        async move { response }.boxed()
+    }
+
+    fn operator_request(
+        &self,
+        node: NodeId,
+        operator_request: OperatorRequest,
+    ) -> BoxFuture<'_, OrderEnd> {
+        *self.operator_requests.lock().unwrap() += 1;
+        let end = match node {
+            NodeId(9) => OrderEnd::Refused("n9 is not a member".into()),
+            NodeId(8) => OrderEnd::Unknown("n8 did not answer".into()),
+            _ => OrderEnd::Done(format!("{operator_request} of {node}")),
+        };
+        async move { end }.boxed()
+    }
+
+    fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), String>> {
+        let invalid = change.parameters.values().flatten().any(|value| value == "banana");
+        let parameters = if invalid { Err("invalid value: \"banana\"".into()) } else { Ok(()) };
+        async move { parameters }.boxed()
+    }
+
+    fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, Result<StoreId, String>> {
+        async move {
+            if address.starts_with("10.0.0.") {
+                Ok(StoreId(node.0 * 100))
+            } else {
+                Err("connection refused".into())
+            }
+        }
+        .boxed()
+    }
+}
+
+/// The HTTP interface of a [`TestNode`], without a socket.
+pub struct TestApi {
+    router: Router,
+    pub backend: Arc<FakeBackend>,
+}
+
+impl TestApi {
+    pub fn new(node: &TestNode, ms: u64) -> Self {
+        Self::with(node, ms, Access::default())
+    }
+
+    pub fn with(node: &TestNode, ms: u64, access: Access) -> Self {
+        let backend = FakeBackend::at(ms);
+        Self { router: router(node.board.clone(), backend.clone(), access), backend }
+    }
+
+    pub async fn respond(&self, request: Request<Body>) -> Response {
+        self.router.clone().oneshot(request).await.unwrap()
+    }
+
+    pub async fn send(&self, request: Request<Body>) -> (StatusCode, Vec<u8>) {
+        let response = self.respond(request).await;
+        let status = response.status();
+        (status, to_bytes(response.into_body(), 1 << 20).await.unwrap().to_vec())
+    }
+
+    /// Sends a request from the same host.
+    pub async fn request(&self, method: Method, path: &str, body: &str) -> (StatusCode, Value) {
+        let mut request = Request::new(Body::from(body.to_owned()));
+        *request.method_mut() = method;
+        *request.uri_mut() = path.parse().unwrap();
+        request.extensions_mut().insert(Caller { loopback: true, ..Caller::default() });
+        let (status, bytes) = self.send(request).await;
+        (status, serde_json::from_slice(&bytes).unwrap_or_default())
+    }
+
+    pub async fn get(&self, path: &str) -> (StatusCode, Value) {
+        self.request(Method::GET, path, "").await
+    }
+
+    pub async fn code(&self, path: &str) -> u16 {
+        self.get(path).await.0.as_u16()
+    }
+
+    pub async fn post(&self, path: &str, body: &str) -> (StatusCode, Value) {
+        self.request(Method::POST, path, body).await
+    }
+}
+
+/// Serves `router` on a free port until the test ends, and returns the address.
+pub async fn serve_here(router: Router) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    drop(tokio::spawn(serve::<Tcp>(listener, router, None)));
+    address
+}

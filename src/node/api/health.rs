@@ -1,0 +1,324 @@
+//! The health checks: each answers yes, or no with a reason.
+//!
+//! They are pure functions of the board and the current time. `200` on `/primary` is a promise:
+//! the lease is checked against the clock at the moment of the response.
+
+use std::time::Duration;
+
+use pg_replica_protocol::ha::Role;
+use pg_replica_protocol::ids::{Lsn, Moment};
+use pg_replica_protocol::postgres::{Observation, Process, Side};
+
+use super::board::Snapshot;
+use super::reports::ClusterReports;
+use super::status::{duration_text, is_synchronous, millis};
+
+/// How old an observation of PostgreSQL may be. The node observes PostgreSQL several times a
+/// second; without a result for this long, the node or PostgreSQL is stuck.
+const OBSERVATION_MAX_AGE: Duration = Duration::from_secs(5);
+
+/// The health checks. The comments say when the response is 200.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HealthCheck {
+    /// PostgreSQL accepts writes here.
+    Primary,
+    /// This member is the elected primary and has a valid lease.
+    Leader,
+    /// This member is a standby that accepts queries.
+    Replica,
+    /// `Primary` or `Replica`.
+    ReadOnly,
+    /// A standby that has every acknowledged commit on disk.
+    Sync,
+    /// A standby whose confirmation counts for commits.
+    Quorum,
+    /// A standby that no commit waits for.
+    Async,
+    /// `Primary` or `Sync`.
+    ReadOnlySync,
+    /// `Primary` or `Quorum`.
+    ReadOnlyQuorum,
+    /// PostgreSQL runs, in any role.
+    Health,
+    /// The main loop of the node runs.
+    Liveness,
+    /// The member does its part in the cluster.
+    Readiness,
+    /// Never: there are no standby clusters.
+    StandbyLeader,
+}
+
+/// Which LSN of a standby its lag is measured by.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum LagKind {
+    /// The replay LSN: what queries can see.
+    #[default]
+    Replay,
+    /// The flush LSN: what is on disk.
+    Flush,
+}
+
+/// Further conditions for standbys, from the query of the request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct HealthFilter {
+    /// How many bytes the standby may be behind the primary. `None`: any number.
+    pub(super) lag_max: Option<u64>,
+    /// How the lag is measured.
+    pub(super) lag_kind: LagKind,
+    /// Whether the standby must be streaming.
+    pub(super) streaming: bool,
+}
+
+type Verdict = Result<(), String>;
+
+impl HealthCheck {
+    /// Whether the check needs the primary's flush LSN, which only the reports contain.
+    pub(super) fn needs_reports(self, filter: &HealthFilter) -> bool {
+        match self {
+            Self::Readiness => true,
+            Self::Primary | Self::Leader | Self::Health | Self::Liveness | Self::StandbyLeader => {
+                false
+            }
+            Self::Replica
+            | Self::ReadOnly
+            | Self::Sync
+            | Self::Quorum
+            | Self::Async
+            | Self::ReadOnlySync
+            | Self::ReadOnlyQuorum => filter.lag_max.is_some(),
+        }
+    }
+
+    /// The verdict as of `now`.
+    pub(super) fn evaluate(
+        self,
+        filter: &HealthFilter,
+        snapshot: &Snapshot,
+        reports: &ClusterReports,
+        now: Moment,
+    ) -> Verdict {
+        let replica = || {
+            takes_queries(snapshot)?;
+            replica(snapshot, reports, filter, now)
+        };
+        let or_primary =
+            |verdict: Verdict| verdict.or_else(|why| primary(snapshot, now).map_err(|_| why));
+        match self {
+            Self::Primary => primary(snapshot, now),
+            Self::Leader => has_lease(snapshot, now),
+            Self::Replica => replica(),
+            Self::ReadOnly => or_primary(replica()),
+            Self::Sync => synchronous(snapshot).and_then(|()| replica()),
+            Self::Quorum => quorum(snapshot).and_then(|()| replica()),
+            Self::Async => asynchronous(snapshot).and_then(|()| replica()),
+            Self::ReadOnlySync => or_primary(synchronous(snapshot).and_then(|()| replica())),
+            Self::ReadOnlyQuorum => or_primary(quorum(snapshot).and_then(|()| replica())),
+            Self::Health => running(snapshot, now).map(drop),
+            Self::Liveness => alive(snapshot, now),
+            Self::Readiness => {
+                primary(snapshot, now).or_else(|_| ready(snapshot, reports, filter, now))
+            }
+            Self::StandbyLeader => Err("standby clusters are not supported".into()),
+        }
+    }
+}
+
+/// Whether load balancers may send queries to this member while it is a standby.
+fn takes_queries(snapshot: &Snapshot) -> Verdict {
+    let member = snapshot.control.members.get(&snapshot.node);
+    if member.is_some_and(|member| member.tags.no_load_balance) {
+        return Err(format!("{} has the tag no_load_balance", snapshot.node));
+    }
+    Ok(())
+}
+
+/// Whether PostgreSQL is the primary, is up, accepts clients, and is covered by its lease now.
+pub(super) fn primary(snapshot: &Snapshot, now: Moment) -> Verdict {
+    let is_elected = snapshot.control.elected.primary == Some(snapshot.node);
+    if is_elected && !snapshot.rules.health_check_requires_lease() {
+        return Ok(());
+    }
+    if snapshot.role != Role::Primary {
+        return Err(not_primary(snapshot));
+    }
+    has_lease(snapshot, now)?;
+    if snapshot.stopping {
+        return Err("PostgreSQL is being stopped".into());
+    }
+    let observed = running(snapshot, now)?;
+    let epoch = snapshot.control.elected.epoch;
+    let timeline_epoch = observed.history.last().map(|origin| origin.epoch);
+    if observed.side != Side::Primary || timeline_epoch != Some(epoch) {
+        return Err(format!("PostgreSQL is not promoted for epoch {} yet", epoch.0));
+    }
+    if !observed.accepts_clients {
+        return Err("PostgreSQL does not accept clients until standbys have caught up".into());
+    }
+    Ok(())
+}
+
+/// I5: whether this member is the elected primary and its lease covers `now`.
+pub(super) fn has_lease(snapshot: &Snapshot, now: Moment) -> Verdict {
+    let control = &snapshot.control;
+    let epoch = control.elected.epoch;
+    if control.elected.primary != Some(snapshot.node) {
+        return Err(not_primary(snapshot));
+    }
+    let covered =
+        |lease: pg_replica_protocol::ha::Lease| lease.covers(epoch, now, &control.settings.timing);
+    match snapshot.lease {
+        Some(lease) if covered(lease) => Ok(()),
+        Some(lease) if lease.epoch == epoch => {
+            Err(format!("the lease of {} for epoch {} has expired", snapshot.node, epoch.0))
+        }
+        Some(_) | None => Err(format!("{} has no lease for epoch {}", snapshot.node, epoch.0)),
+    }
+}
+
+fn not_primary(snapshot: &Snapshot) -> String {
+    let Snapshot { node, role, control, .. } = snapshot;
+    let epoch = control.elected.epoch.0;
+    match control.elected.primary {
+        Some(primary) if primary == *node => {
+            format!("{node} is elected for epoch {epoch}, but its role is still {role}")
+        }
+        Some(primary) => {
+            format!("{node} is not the primary (role {role}); epoch {epoch} belongs to {primary}")
+        }
+        None => format!("{node} is not the primary (role {role}); the cluster has no primary"),
+    }
+}
+
+/// The last observation of a PostgreSQL that runs.
+fn running(snapshot: &Snapshot, now: Moment) -> Result<&Observation, String> {
+    let Some((observed, at)) = &snapshot.observed else {
+        return Err("the node has not checked PostgreSQL yet".into());
+    };
+    let age = now.since(*at);
+    if age > OBSERVATION_MAX_AGE {
+        let age = duration_text(millis(age));
+        return Err(format!("the node last checked PostgreSQL {age} ago"));
+    }
+    match observed.process {
+        Process::Up if observed.side == Side::Standby && !observed.accepts_clients => {
+            Err("this standby accepts clients only after it has contacted the primary".into())
+        }
+        Process::Up => Ok(observed),
+        Process::Down { .. } => Err("PostgreSQL is down".into()),
+        Process::Starting => Err("PostgreSQL is starting".into()),
+        Process::Stopping => Err("PostgreSQL is shutting down".into()),
+        Process::Hung => Err("PostgreSQL does not respond".into()),
+    }
+}
+
+fn replica(
+    snapshot: &Snapshot,
+    reports: &ClusterReports,
+    filter: &HealthFilter,
+    now: Moment,
+) -> Verdict {
+    let is_standby = match snapshot.role {
+        Role::Standby | Role::Detached => true,
+        Role::Idle
+        | Role::Witness
+        | Role::Rejoining
+        | Role::Preparing
+        | Role::Primary
+        | Role::Fencing
+        | Role::Removed => false,
+    };
+    if !is_standby {
+        return Err(format!("{} is not a standby (role {})", snapshot.node, snapshot.role));
+    }
+    let observed = running(snapshot, now)?;
+    if observed.side != Side::Standby {
+        return Err("PostgreSQL does not run as a standby".into());
+    }
+    if filter.streaming && observed.receiver.is_none() {
+        return Err("the standby is not streaming".into());
+    }
+    match filter.lag_max {
+        None => Ok(()),
+        Some(limit) => check_lag(limit, filter.lag_kind, observed, reports),
+    }
+}
+
+fn check_lag(
+    limit: u64,
+    kind: LagKind,
+    observed: &Observation,
+    reports: &ClusterReports,
+) -> Verdict {
+    let own: Option<Lsn> = match kind {
+        LagKind::Replay => observed.replay_lsn,
+        LagKind::Flush => observed.flush_lsn,
+    };
+    match reports.lag(own) {
+        Some(lag) if lag <= limit => Ok(()),
+        Some(lag) => Err(format!("the standby is {lag} bytes behind; the limit is {limit}")),
+        None => Err("the lag is unknown: no report of the primary was received yet".into()),
+    }
+}
+
+/// Every acknowledged commit is on this standby only if commits wait for all synchronous standbys.
+fn synchronous(snapshot: &Snapshot) -> Verdict {
+    quorum(snapshot)?;
+    let all = snapshot
+        .control
+        .sync
+        .configs
+        .iter()
+        .all(|sync| sync.confirmations as usize >= sync.standbys.len());
+    if all { Ok(()) } else { Err("commits wait for some synchronous standbys, not for all".into()) }
+}
+
+fn quorum(snapshot: &Snapshot) -> Verdict {
+    if is_synchronous(&snapshot.control, snapshot.node) {
+        Ok(())
+    } else {
+        Err(format!("{} is not a synchronous standby", snapshot.node))
+    }
+}
+
+fn asynchronous(snapshot: &Snapshot) -> Verdict {
+    match quorum(snapshot) {
+        Ok(()) => Err(format!("{} is a synchronous standby", snapshot.node)),
+        Err(_) => Ok(()),
+    }
+}
+
+/// The main loop wakes several times a second. On the elected primary it must not be stuck for
+/// longer than a lease: PostgreSQL has been fenced by then. Other members get twice as long.
+fn alive(snapshot: &Snapshot, now: Moment) -> Verdict {
+    let lease = Duration::from_millis(snapshot.control.lease_ms());
+    let is_elected = snapshot.control.elected.primary == Some(snapshot.node);
+    let limit = if is_elected { lease } else { lease * 2 };
+    let stuck_for = now.since(snapshot.stepped_at);
+    if stuck_for <= limit {
+        Ok(())
+    } else {
+        let stuck_for = duration_text(millis(stuck_for));
+        Err(format!("the main loop of the node has been stuck for {stuck_for}"))
+    }
+}
+
+/// A standby is ready if it streams and its lag is small, a witness if the Raft leader answers it.
+fn ready(
+    snapshot: &Snapshot,
+    reports: &ClusterReports,
+    filter: &HealthFilter,
+    now: Moment,
+) -> Verdict {
+    let settings = &snapshot.control.settings;
+    if snapshot.role == Role::Witness {
+        let lease = Duration::from_millis(snapshot.control.lease_ms());
+        let answered = snapshot.leader_answered_at.is_some_and(|at| now.since(at) <= lease);
+        if answered || snapshot.raft.leads {
+            return Ok(());
+        }
+        return Err(format!("no Raft leader answers the witness {}", snapshot.node));
+    }
+    let lag_max = filter.lag_max.or(Some(settings.max_lag_bytes));
+    let filter = HealthFilter { lag_max, streaming: true, ..*filter };
+    replica(snapshot, reports, &filter, now)
+}

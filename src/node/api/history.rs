@@ -1,0 +1,85 @@
+//! The pages that show the cluster's history, from the event log in PostgreSQL.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use axum::response::Response;
+use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::ids::Moment;
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+
+use super::Shared;
+use super::cluster_client::Backend;
+use super::response::{ApiError, json_response};
+
+/// How many events, outages and orders a page shows unless it is asked for more.
+const LIMIT: u32 = 100;
+const LIMIT_MAX: u32 = 10_000;
+
+/// How long the last answer is used again.
+const MAX_AGE: Duration = Duration::from_secs(1);
+
+/// Keeps the last answer of PostgreSQL. Everybody may read the history, and each query needs one of
+/// the few connections that PostgreSQL keeps for the node. So there is one query at a time.
+#[derive(Debug, Default)]
+pub(super) struct HistoryCache(Mutex<Option<CachedHistory>>);
+
+#[derive(Debug)]
+struct CachedHistory {
+    limit: u32,
+    asked_at: Moment,
+    history: Result<Value, String>,
+}
+
+impl HistoryCache {
+    async fn get(&self, backend: &dyn Backend, limit: u32) -> Result<Value, String> {
+        let mut cached = self.0.lock().await;
+        if let Some(last) = &*cached
+            && last.limit == limit
+            && backend.now().since(last.asked_at) < MAX_AGE
+        {
+            return last.history.clone();
+        }
+        let history = backend.history(limit).await;
+        let asked_at = backend.now();
+        *cached = Some(CachedHistory { limit, asked_at, history: history.clone() });
+        history
+    }
+}
+
+/// `GET /events`: what happened to the cluster, oldest first. Without an event log, only the latest
+/// events are known.
+pub(super) async fn events(State(api): State<Shared>, uri: Uri) -> Result<Response, ApiError> {
+    let events = match api.history_cache.get(&*api.backend, limit(&uri)?).await {
+        Ok(mut history) => history["events"].take(),
+        Err(_) => latest_events(&api.board.snapshot().control),
+    };
+    Ok(json_response(StatusCode::OK, &events))
+}
+
+/// `GET /audit`: the events, and what follows from them: who was primary, when clients could not
+/// write, what operators ordered, and the availability of each month.
+pub(super) async fn audit(State(api): State<Shared>, uri: Uri) -> Result<Response, ApiError> {
+    let history = api.history_cache.get(&*api.backend, limit(&uri)?).await;
+    let unavailable = |why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why);
+    Ok(json_response(StatusCode::OK, &history.map_err(unavailable)?))
+}
+
+fn limit(uri: &Uri) -> Result<u32, ApiError> {
+    let Some(query) = uri.query().filter(|query| !query.is_empty()) else { return Ok(LIMIT) };
+    let limit = query.strip_prefix("limit=").and_then(|text| text.parse().ok());
+    limit.filter(|limit| (1..=LIMIT_MAX).contains(limit)).ok_or_else(|| {
+        let why = format!("expected limit=N with a number from 1 to {LIMIT_MAX}, not {query}");
+        ApiError::bad_request(why)
+    })
+}
+
+fn latest_events(control: &ControlState) -> Value {
+    let entries = control.history.iter().map(|entry| {
+        let at = (entry.at.0 > 0).then(|| entry.at.to_string());
+        json!({ "happened_at": at, "epoch": entry.epoch.0, "event": entry.what })
+    });
+    entries.collect()
+}

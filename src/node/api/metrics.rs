@@ -1,0 +1,334 @@
+//! `/metrics` in Prometheus' text format: Patroni's names for what Patroni has, and `pg_replica_*`.
+
+use std::fmt::{Display, Write};
+
+use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::ha::Role;
+use pg_replica_protocol::ids::Moment;
+use pg_replica_protocol::postgres::{Observation, Process, Side};
+
+use super::board::Snapshot;
+use super::counters::Counters;
+use super::health;
+use super::patroni::{self, PATRONI_VERSION, dcs_last_seen, own_lag};
+use super::reports::ClusterReports;
+use super::status::{is_synchronous, lease_left};
+
+const ROLES: [Role; 9] = [
+    Role::Idle,
+    Role::Witness,
+    Role::Standby,
+    Role::Detached,
+    Role::Rejoining,
+    Role::Preparing,
+    Role::Primary,
+    Role::Fencing,
+    Role::Removed,
+];
+
+/// The inputs of the page.
+pub(super) struct MetricsPage<'a> {
+    pub(super) snapshot: &'a Snapshot,
+    pub(super) counters: &'a Counters,
+    pub(super) reports: &'a ClusterReports,
+    pub(super) now: Moment,
+    pub(super) wall_ms: u64,
+}
+
+/// Writes metrics, each with the labels that all of them have.
+struct MetricsWriter {
+    text: String,
+    labels: String,
+}
+
+impl MetricsWriter {
+    /// The header of a metric, to be followed by its samples.
+    fn header(&mut self, name: &str, kind: &str, help: &str) {
+        // Writing to a string cannot fail.
+        let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
+    }
+
+    fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: impl Display) {
+        let _ = write!(self.text, "{name}{{{}", self.labels);
+        for (label, text) in labels {
+            let _ = write!(self.text, ",{label}=\"{}\"", escaped(text));
+        }
+        let _ = writeln!(self.text, "}} {value}");
+    }
+
+    fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
+        self.header(name, "gauge", help);
+        self.sample(name, &[], value);
+    }
+
+    fn flag(&mut self, name: &str, help: &str, value: bool) {
+        self.gauge(name, help, u8::from(value));
+    }
+
+    fn counter(&mut self, name: &str, help: &str, value: impl Display) {
+        self.header(name, "counter", help);
+        self.sample(name, &[], value);
+    }
+
+    /// A gauge that is left out while its value is unknown.
+    fn optional(&mut self, name: &str, help: &str, value: Option<impl Display>) {
+        if let Some(value) = value {
+            self.gauge(name, help, value);
+        }
+    }
+}
+
+fn escaped(text: &str) -> String {
+    text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+}
+
+fn seconds(ms: u64) -> String {
+    format!("{}.{:03}", ms / 1_000, ms % 1_000)
+}
+
+impl MetricsPage<'_> {
+    /// The page.
+    pub(super) fn text(&self) -> String {
+        let labels = format!(
+            "scope=\"{}\",name=\"{}\"",
+            escaped(&self.snapshot.cluster),
+            self.snapshot.node
+        );
+        let mut out = MetricsWriter { text: String::new(), labels };
+        self.patroni(&mut out);
+        self.patroni_lsns(&mut out);
+        self.patroni_server(&mut out);
+        self.elected(&mut out);
+        self.lag(&mut out);
+        self.raft(&mut out);
+        self.counters(&mut out);
+        self.operation_counters(&mut out);
+        out.text
+    }
+
+    fn observed(&self) -> Option<&Observation> {
+        self.snapshot.observed.as_ref().map(|(observed, _)| &**observed)
+    }
+
+    fn patroni(&self, out: &mut MetricsWriter) {
+        let snapshot = self.snapshot;
+        let control = &snapshot.control;
+        let observed = self.observed();
+        let up = observed.is_some_and(|observed| observed.process == Process::Up);
+        let standby = matches!(snapshot.role, Role::Standby | Role::Detached);
+        let sync = standby && is_synchronous(control, snapshot.node);
+        let timeline = observed.and_then(|observed| observed.history.last());
+        let timeline = timeline.map(|origin| origin.timeline.0);
+        out.header("pg_replica_build_info", "gauge", "The version of pg_replica, as a label.");
+        out.sample("pg_replica_build_info", &[("version", env!("CARGO_PKG_VERSION"))], 1);
+        let [major, minor, patch] = PATRONI_VERSION;
+        let help = "The version of Patroni whose metrics have the same names here.";
+        out.gauge("patroni_version", help, major * 10_000 + minor * 100 + patch);
+        out.flag("patroni_postgres_running", "1 if PostgreSQL runs.", up);
+        let primary = health::primary(snapshot, self.now).is_ok();
+        let help = "1 if this member is the primary and accepts writes.";
+        out.flag("patroni_primary", help, primary);
+        out.flag("patroni_replica", "1 if this member is a standby.", standby);
+        let help = "Always 0; see patroni_quorum_standby.";
+        out.flag("patroni_sync_standby", help, false);
+        let help = "1 if this member is a standby whose confirmation counts for commits.";
+        out.flag("patroni_quorum_standby", help, sync);
+        let help = "Always 0; standby clusters are not supported.";
+        out.flag("patroni_standby_leader", help, false);
+        let streaming = observed.is_some_and(|observed| observed.receiver.is_some());
+        out.flag("patroni_postgres_streaming", "1 if the WAL receiver is connected.", streaming);
+        out.optional("patroni_postgres_timeline", "The timeline of PostgreSQL.", timeline);
+        let help = "1 if the cluster has no elected primary.";
+        out.flag("patroni_cluster_unlocked", help, control.has_no_primary());
+        let help = "1 if automatic failover is switched off.";
+        out.flag("patroni_is_paused", help, control.settings.paused);
+        let seen = dcs_last_seen(snapshot, self.now, self.wall_ms);
+        let help = "Unix time of the last answer from the Raft leader.";
+        out.optional("patroni_dcs_last_seen", help, seen);
+    }
+
+    fn patroni_lsns(&self, out: &mut MetricsWriter) {
+        let Some((observed, _)) = &self.snapshot.observed else { return };
+        let flush_lsn = observed.flush_lsn.map(|lsn| lsn.0);
+        match observed.side {
+            Side::Primary => {
+                let help = "The flush LSN of the primary, in bytes.";
+                out.optional("patroni_xlog_location", help, flush_lsn);
+            }
+            Side::Standby => {
+                let help = "The flush LSN of the standby, in bytes.";
+                out.optional("patroni_xlog_received_location", help, flush_lsn);
+                let replay_lsn = observed.replay_lsn.map(|lsn| lsn.0);
+                let help = "The replay LSN of the standby, in bytes.";
+                out.optional("patroni_xlog_replayed_location", help, replay_lsn);
+            }
+        }
+    }
+
+    fn patroni_server(&self, out: &mut MetricsWriter) {
+        let observed = self.observed();
+        let server = observed.and_then(|observed| observed.server);
+        let help = "The version of PostgreSQL: 150004 is 15.4. 0 while it does not answer.";
+        let version = server.map_or(0, |server| server.version);
+        out.gauge("patroni_postgres_server_version", help, version);
+        let help = "Unix time of the last start of PostgreSQL.";
+        let started = server.map(|server| seconds(server.started_ms));
+        out.optional("patroni_postmaster_start_time", help, started);
+        let help = "Unix time of the commit of the last transaction that the standby has replayed.";
+        let replayed = server.and_then(|server| server.replayed_ms).map(seconds);
+        out.optional("patroni_xlog_replayed_timestamp", help, replayed);
+        let help = "1 if somebody has paused the replay of this standby.";
+        let paused = server.is_some_and(|server| server.replay_paused);
+        out.flag("patroni_xlog_paused", help, paused);
+        let help = "1 if changed parameters wait for a restart of PostgreSQL.";
+        let pending = observed.is_some_and(|observed| !observed.pending_restart.is_empty());
+        out.flag("patroni_pending_restart", help, pending);
+        let help = "Always 0; standbys receive WAL only from the primary.";
+        out.flag("patroni_postgres_in_archive_recovery", help, false);
+        let help = "Always 0; without a majority there is no primary.";
+        out.flag("patroni_failsafe_mode_is_active", help, false);
+        let help = "The state of PostgreSQL: 4 its data is being copied, 5 it runs, 6 it is \
+                    starting, 11 it is stopping, 12 it is down, -1 unknown.";
+        out.gauge("patroni_postgres_state", help, patroni::state(self.snapshot).1);
+    }
+
+    fn elected(&self, out: &mut MetricsWriter) {
+        let snapshot = self.snapshot;
+        let control = &snapshot.control;
+        out.header("pg_replica_role", "gauge", "1 for the current role of this node, else 0.");
+        for role in ROLES {
+            let current = u8::from(role == snapshot.role);
+            out.sample("pg_replica_role", &[("role", &role.to_string())], current);
+        }
+        let help = "The current epoch: how many primaries were elected so far.";
+        out.gauge("pg_replica_epoch", help, control.elected.epoch.0);
+        let left = lease_left(snapshot, self.now).unwrap_or_default();
+        let help = "Seconds until the lease of this member expires; 0 without a lease.";
+        out.gauge("pg_replica_lease_left_seconds", help, seconds(left));
+        let help = "1 if the guard will kill PostgreSQL when the lease expires.";
+        out.flag("pg_replica_guard_armed", help, left > 0);
+        let fence = self.observed().is_some_and(|observed| observed.extension.is_some());
+        let help = "1 if PostgreSQL has loaded the extension with the commit fence.";
+        out.flag("pg_replica_commit_fence", help, fence);
+        let quorum = control.settings.mode == Mode::QuorumSync;
+        out.flag("pg_replica_quorum_sync", "1 if the mode is quorum-sync, 0 if async.", quorum);
+        let help = "How many standbys must confirm a commit.";
+        out.gauge("pg_replica_confirmations_required", help, control.confirmations());
+        out.gauge("pg_replica_members", "The number of members.", control.members.len());
+        let handover = control.handover.is_some();
+        let help = "1 while a switchover or failover that an operator ordered is in progress.";
+        out.flag("pg_replica_handover_in_progress", help, handover);
+        let problem = snapshot.problem.is_some();
+        let help = "1 if this member cannot do what the cluster state requires; see /status.";
+        out.flag("pg_replica_problem", help, problem);
+    }
+
+    fn lag(&self, out: &mut MetricsWriter) {
+        let help = "How many bytes of WAL this standby has yet to replay.";
+        out.optional("pg_replica_lag_bytes", help, own_lag(self.snapshot, self.reports));
+        let Some((observed, _)) = &self.snapshot.observed else { return };
+        let Some(flush_lsn) = observed.flush_lsn.filter(|_| observed.side == Side::Primary) else {
+            return;
+        };
+        let name = "pg_replica_standby_lag_bytes";
+        out.header(name, "gauge", "How many bytes of WAL a standby has yet to confirm.");
+        for attached in &observed.attached_standbys {
+            let standby = attached.node.to_string();
+            out.sample(name, &[("standby", &standby)], flush_lsn.ahead_of(attached.flush_lsn));
+        }
+    }
+
+    fn raft(&self, out: &mut MetricsWriter) {
+        let raft = &self.snapshot.raft;
+        out.gauge("pg_replica_raft_term", "The Raft term.", raft.term.0);
+        out.flag("pg_replica_raft_is_leader", "1 if this member is the Raft leader.", raft.leads);
+        let known = raft.leader.is_some();
+        out.flag("pg_replica_raft_leader_known", "1 if this member knows a Raft leader.", known);
+        out.gauge("pg_replica_raft_voters", "The number of Raft voters.", raft.voters.len());
+        let applied = self.counters.applied_index;
+        let help = "The index of the last Raft log entry that this member applied.";
+        out.gauge("pg_replica_raft_applied_index", help, applied);
+        if raft.leads && !raft.behind.is_empty() {
+            let name = "pg_replica_raft_member_lag_entries";
+            out.header(name, "gauge", "How many Raft log entries a member has yet to receive.");
+            for (node, entries) in &raft.behind {
+                out.sample(name, &[("member", &node.to_string())], entries);
+            }
+        }
+        let version = self.snapshot.control.version;
+        out.gauge("pg_replica_control_version", "The version of the control state.", version);
+        let version = self.snapshot.control.settings.version;
+        out.gauge("pg_replica_settings_version", "The version of the cluster settings.", version);
+    }
+
+    fn counters(&self, out: &mut MetricsWriter) {
+        let counters = self.counters;
+        let name = "pg_replica_role_changes_total";
+        out.header(name, "counter", "Role changes of this node, by the new role.");
+        for role in ROLES {
+            let count = counters.role_changes.get(&role).copied().unwrap_or_default();
+            out.sample(name, &[("role", &role.to_string())], count);
+        }
+        let help = "How often this node killed PostgreSQL because it had to stop writing.";
+        out.counter("pg_replica_fences_total", help, counters.fences);
+        out.counter("pg_replica_elections_total", "Elections of a primary.", counters.elections);
+        let help = "Promotions that the cluster recorded.";
+        out.counter("pg_replica_promotions_total", help, counters.promotions);
+        let name = "pg_replica_epochs_ended_total";
+        out.header(name, "counter", "Epochs that ended, by reason.");
+        for (reason, count) in &counters.epochs_ended {
+            out.sample(name, &[("reason", reason)], count);
+        }
+        let help = "Periods without a primary that are over.";
+        out.counter("pg_replica_outages_total", help, counters.outages);
+        let help = "The total duration of these periods.";
+        out.counter("pg_replica_outage_seconds_total", help, seconds(counters.outage_ms));
+        let help = "The duration of the last of these periods.";
+        out.gauge("pg_replica_last_outage_seconds", help, seconds(counters.last_outage_ms));
+        let help = "Lease renewals of this node.";
+        out.counter("pg_replica_lease_renewals_total", help, counters.renewals);
+        let name = "pg_replica_lease_renewals_failed_total";
+        let help = "Lease renewals that failed because the guard did not respond.";
+        out.counter(name, help, counters.renewals_failed);
+    }
+
+    fn operation_counters(&self, out: &mut MetricsWriter) {
+        let counters = self.counters;
+        let seen = self.observed();
+        let help =
+            "Commits whose clients cancelled the wait for a standby. A failover can lose them.";
+        let cancelled = seen.map_or(0, |seen| seen.cancelled_waits);
+        out.counter("pg_replica_cancelled_waits_total", help, cancelled);
+        let help = "The size of the data directories and WAL that were moved aside.";
+        out.gauge(
+            "pg_replica_moved_aside_bytes",
+            help,
+            seen.map_or(0, |seen| seen.moved_aside_bytes),
+        );
+        let archive = seen.and_then(|seen| seen.archive.as_ref());
+        let help = "How many WAL files the primary has yet to archive.";
+        let waiting = archive.map(|archive| archive.waiting_files);
+        out.optional("pg_replica_archive_waiting_files", help, waiting);
+        let help = "For how long the oldest of these files has been waiting.";
+        let waiting = archive.map(|archive| seconds(archive.waiting_ms));
+        out.optional("pg_replica_archive_waiting_seconds", help, waiting);
+        let help = "1 if archiving failed and has not succeeded since then.";
+        let failing = archive.map(|archive| u8::from(archive.failed_file.is_some()));
+        out.optional("pg_replica_archive_failing", help, failing);
+        let help = "Heartbeats of this node that got no answer from the Raft leader.";
+        out.counter("pg_replica_heartbeats_unanswered_total", help, counters.unanswered);
+        let name = "pg_replica_postgres_operations_total";
+        out.header(name, "counter", "Operations on PostgreSQL, by name and outcome.");
+        for ((operation, outcome), count) in &counters.operations {
+            out.sample(name, &[("operation", operation), ("outcome", outcome)], count);
+        }
+        let name = "pg_replica_orders_total";
+        out.header(name, "counter", "Orders sent through this node, by outcome.");
+        for (outcome, count) in &counters.orders {
+            out.sample(name, &[("outcome", outcome)], count);
+        }
+        let help = "Raft snapshots that this node installed.";
+        out.counter("pg_replica_raft_snapshots_total", help, counters.snapshots);
+        out.counter("pg_replica_steps_total", "Steps of the node's main loop.", counters.steps);
+    }
+}

@@ -1,0 +1,275 @@
+//! The HTTP interface of a node: health checks for load balancers, status pages, and the orders of
+//! operators.
+//!
+//! It follows Patroni's conventions, so that tools written for Patroni keep working; `docs/api.md`
+//! lists the endpoints and the differences.
+//!
+//! * The [`StatusBoard`] watches the node's main loop and keeps its latest state.
+//! * The pages (`health`, `status`, `patroni`, `metrics`) are pure functions of that state and the
+//!   current time.
+//! * An order is sent to the Raft leader through the [`Backend`], as a command like any other.
+//!
+//! This module opens no socket: `http` serves the [`router`].
+
+mod access;
+mod board;
+mod cluster_client;
+mod counters;
+mod explain;
+#[cfg(any(test, feature = "fixtures"))]
+pub mod fixtures;
+mod health;
+mod history;
+mod metrics;
+mod orders;
+mod page;
+mod patroni;
+mod reports;
+mod response;
+mod role_change;
+mod schedule;
+mod settings;
+mod status;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodRouter, get, patch, post};
+
+pub use access::{Access, Caller, TokenCheck};
+pub use board::{BY_SNAPSHOT, Snapshot, StatusBoard};
+pub use cluster_client::{
+    Backend, ClusterClient, HistoryReader, LeaderReports, NO_LEADER_ACCEPTED, OrderEnd,
+    SettingsCheck,
+};
+pub use counters::Counters;
+pub use role_change::RoleChange;
+pub use schedule::begin_scheduled_switchovers;
+pub use status::{ASYNC_WITHOUT_FENCE, MemberStatus, Status, bytes_text, duration_text};
+
+use pg_replica_protocol::ha::OperatorRequest;
+
+use health::{HealthCheck, HealthFilter, LagKind};
+use history::HistoryCache;
+use metrics::MetricsPage;
+use orders::RequestFields;
+use reports::{ClusterReports, ReportCache};
+use response::{ApiError, json_response, response};
+
+/// What all handlers share.
+struct ApiState {
+    board: Arc<StatusBoard>,
+    backend: Arc<dyn Backend>,
+    report_cache: ReportCache,
+    history_cache: HistoryCache,
+    access: Access,
+}
+
+type Shared = Arc<ApiState>;
+
+impl ApiState {
+    /// The latest reports of all members.
+    async fn reports(&self) -> ClusterReports {
+        self.report_cache.get(&self.board, &*self.backend).await
+    }
+}
+
+/// The paths of the health checks. One of them is Patroni's older name for the primary.
+const CHECKS: [(&str, HealthCheck); 19] = [
+    ("/", HealthCheck::Primary),
+    ("/primary", HealthCheck::Primary),
+    (concat!("/mas", "ter"), HealthCheck::Primary),
+    ("/read-write", HealthCheck::Primary),
+    ("/leader", HealthCheck::Leader),
+    ("/standby-leader", HealthCheck::StandbyLeader),
+    ("/standby_leader", HealthCheck::StandbyLeader),
+    ("/replica", HealthCheck::Replica),
+    ("/read-only", HealthCheck::ReadOnly),
+    ("/synchronous", HealthCheck::Sync),
+    ("/sync", HealthCheck::Sync),
+    ("/read-only-sync", HealthCheck::ReadOnlySync),
+    ("/quorum", HealthCheck::Quorum),
+    ("/read-only-quorum", HealthCheck::ReadOnlyQuorum),
+    ("/asynchronous", HealthCheck::Async),
+    ("/async", HealthCheck::Async),
+    ("/health", HealthCheck::Health),
+    ("/liveness", HealthCheck::Liveness),
+    ("/readiness", HealthCheck::Readiness),
+];
+
+/// All endpoints. The transport adds a [`Caller`] to every request.
+pub fn router(board: Arc<StatusBoard>, backend: Arc<dyn Backend>, access: Access) -> Router {
+    let (report_cache, history_cache) = (ReportCache::default(), HistoryCache::default());
+    let api = Arc::new(ApiState { board, backend, report_cache, history_cache, access });
+    let mut router = Router::new();
+    for (path, check) in CHECKS {
+        router = router.route(path, health_route(check));
+    }
+    router
+        .route("/patroni", get(patroni_page))
+        .route("/cluster", get(cluster_page))
+        .route("/history", get(history_page))
+        .route("/events", get(history::events))
+        .route("/audit", get(history::audit))
+        .route("/orders", get(orders_page))
+        .route("/config", get(config_page))
+        .route("/metrics", get(metrics_page))
+        .route("/status", get(status_page))
+        .merge(orders_router(&api))
+        .fallback(not_found)
+        .method_not_allowed_fallback(method_not_allowed)
+        .with_state(api)
+}
+
+fn orders_router(api: &Shared) -> Router<Shared> {
+    Router::new()
+        .route("/config", patch(orders::configure))
+        .route("/switchover", post(orders::switchover).delete(orders::cancel_switchover))
+        .route("/failover", post(orders::failover))
+        .route("/members", post(orders::add_member))
+        .route("/members/{node}", patch(orders::tag_member).delete(orders::remove_member))
+        .route("/restart", operator_route(OperatorRequest::Restart))
+        .route("/reload", operator_route(OperatorRequest::Reload))
+        .route("/reinitialize", operator_route(OperatorRequest::Reinitialise))
+        .route("/purge", operator_route(OperatorRequest::Purge))
+        .route_layer(middleware::from_fn_with_state(api.clone(), check_access))
+}
+
+fn operator_route(request: OperatorRequest) -> MethodRouter<Shared> {
+    post(move |State(api): State<Shared>, fields: RequestFields| {
+        orders::operator_request(api, request, fields)
+    })
+}
+
+async fn check_access(State(api): State<Shared>, request: Request, next: Next) -> Response {
+    let caller = request.extensions().get::<Caller>();
+    match api.access.may_change(request.headers(), caller) {
+        Ok(()) => next.run(request).await,
+        Err(error) => {
+            let (method, path) = (request.method(), request.uri().path());
+            tracing::warn!("refused {method} {path}: {}", error.message);
+            error.into_response()
+        }
+    }
+}
+
+async fn not_found(uri: Uri) -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, format!("there is no endpoint {}", uri.path()))
+}
+
+async fn method_not_allowed(request: Request) -> ApiError {
+    let (method, path) = (request.method(), request.uri().path());
+    let message = format!("{path} does not support {method}");
+    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, message)
+}
+
+/// `HEAD` and `OPTIONS` get the status code of `GET`, without a body.
+fn health_route(check: HealthCheck) -> MethodRouter<Shared> {
+    let with_body = move |State(api): State<Shared>, headers: HeaderMap, uri: Uri| async move {
+        let answer = health_check(&api, check, &uri).await;
+        if uri.path() == "/" && page::is_wanted(&headers) {
+            return page::page(answer.status());
+        }
+        answer
+    };
+    let code_only = move |State(api): State<Shared>, uri: Uri| async move {
+        let (parts, _) = health_check(&api, check, &uri).await.into_parts();
+        let mut response = StatusCode::OK.into_response();
+        *response.status_mut() = parts.status;
+        response
+    };
+    get(with_body).options(code_only)
+}
+
+async fn health_check(api: &ApiState, check: HealthCheck, uri: &Uri) -> Response {
+    let filter = match health_filter(uri.query().unwrap_or_default()) {
+        Ok(filter) => filter,
+        Err(message) => return ApiError::bad_request(message).into_response(),
+    };
+    let reports =
+        if check.needs_reports(&filter) { api.reports().await } else { ClusterReports::default() };
+    // Read the state and the clock after everything that takes time: the answer is true when it is
+    // sent.
+    let snapshot = api.board.snapshot();
+    let now = api.backend.now();
+    let verdict = check.evaluate(&filter, &snapshot, &reports, now);
+    let mut body = patroni::member(&snapshot, &reports, now, api.backend.wall_ms());
+    match verdict {
+        Ok(()) => json_response(StatusCode::OK, &body),
+        Err(why) => {
+            body["error"] = why.into();
+            json_response(StatusCode::SERVICE_UNAVAILABLE, &body)
+        }
+    }
+}
+
+/// `lag=10MB`, `mode=apply|write`, `replication_state=streaming`. Any other filter is an error: a
+/// load balancer must not trust a filter that has no effect.
+fn health_filter(query: &str) -> Result<HealthFilter, String> {
+    let mut filter = HealthFilter::default();
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+        match pair.split_once('=').unwrap_or((pair, "")) {
+            ("lag", text) => {
+                let bytes = settings::bytes(text).ok_or_else(|| {
+                    format!("lag must be a number of bytes, such as 1048576 or 10MB, not {text:?}")
+                })?;
+                filter.lag_max = Some(bytes);
+            }
+            ("mode", "apply") => filter.lag_kind = LagKind::Replay,
+            ("mode", "write") => filter.lag_kind = LagKind::Flush,
+            ("replication_state", "streaming") => filter.streaming = true,
+            (key, value) => return Err(format!("unknown filter {key}={value}")),
+        }
+    }
+    Ok(filter)
+}
+
+async fn patroni_page(State(api): State<Shared>) -> Response {
+    let reports = api.reports().await;
+    let (snapshot, backend) = (api.board.snapshot(), &api.backend);
+    let body = patroni::member(&snapshot, &reports, backend.now(), backend.wall_ms());
+    json_response(StatusCode::OK, &body)
+}
+
+async fn cluster_page(State(api): State<Shared>) -> Response {
+    let reports = api.reports().await;
+    let body = patroni::cluster(&api.board.snapshot(), &reports, api.backend.now());
+    json_response(StatusCode::OK, &body)
+}
+
+async fn history_page(State(api): State<Shared>) -> Response {
+    json_response(StatusCode::OK, &patroni::history(&api.board.snapshot().control))
+}
+
+async fn orders_page(State(api): State<Shared>) -> Response {
+    json_response(StatusCode::OK, &orders::page(&api.board.snapshot().control))
+}
+
+async fn config_page(State(api): State<Shared>) -> Response {
+    json_response(StatusCode::OK, &settings::show(&api.board.snapshot().control.settings))
+}
+
+async fn metrics_page(State(api): State<Shared>) -> Response {
+    let reports = api.reports().await;
+    let page = MetricsPage {
+        snapshot: &api.board.snapshot(),
+        counters: &api.board.counters(),
+        reports: &reports,
+        now: api.backend.now(),
+        wall_ms: api.backend.wall_ms(),
+    };
+    let content_type = "text/plain; version=0.0.4; charset=utf-8";
+    response(StatusCode::OK, content_type, page.text().into_bytes())
+}
+
+async fn status_page(State(api): State<Shared>) -> Response {
+    let reports = api.reports().await;
+    let status = status::status(&api.board.snapshot(), &reports, api.backend.now());
+    json_response(StatusCode::OK, &status)
+}

@@ -1,0 +1,495 @@
+//! Requests that change the cluster. A valid request becomes an order, and the response says how
+//! the order ended.
+
+use axum::body::{Body, to_bytes};
+use axum::extract::{FromRequest, Path, Request, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use pg_replica_protocol::control::{
+    ControlState, Member, MemberChange, MemberKind, MemberTags, Order,
+};
+use pg_replica_protocol::ha::{OperatorRequest, PROTOCOL};
+use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
+use serde_json::{Map, Value, json};
+
+use super::access::{clean_name, sender};
+use super::cluster_client::{Backend, OrderEnd};
+use super::response::{ApiError, json_response};
+use super::{ApiState, Shared, settings};
+
+/// The largest accepted body: enough for settings with a few hundred parameters.
+const BODY_MAX: usize = 64 << 10;
+
+impl FromRequest<Shared> for RequestFields {
+    type Rejection = ApiError;
+
+    /// Reads the JSON object in the body.
+    async fn from_request(request: Request, _: &Shared) -> Result<Self, ApiError> {
+        let sender = sender(request.headers(), request.extensions().get());
+        Ok(Self { fields: json_object(request.into_body()).await?, sender })
+    }
+}
+
+/// Reads a JSON object. An empty body counts as an empty object.
+async fn json_object(body: Body) -> Result<Map<String, Value>, ApiError> {
+    let bytes = to_bytes(body, BODY_MAX).await.map_err(|_| {
+        let why = format!("the body is incomplete or longer than {BODY_MAX} bytes");
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, why)
+    })?;
+    if bytes.iter().all(u8::is_ascii_whitespace) {
+        return Ok(Map::new());
+    }
+    match serde_json::from_slice(&bytes) {
+        Ok(Value::Object(map)) => Ok(map),
+        Ok(_) => Err(ApiError::bad_request("the body must be a JSON object")),
+        Err(why) => Err(ApiError::bad_request(format!("the body is not valid JSON: {why}"))),
+    }
+}
+
+/// Order IDs are below this number, which every JSON parser reads without rounding.
+const ORDER_ID_END: u64 = 1 << 53;
+
+/// Reads a member's name: `n2`, or only `2`.
+fn node_id(text: &str) -> Option<NodeId> {
+    text.strip_prefix('n').unwrap_or(text).parse().ok().map(NodeId)
+}
+
+/// How an order is sent.
+#[derive(Clone)]
+struct Delivery {
+    /// The client's ID, which lets it repeat the order safely, or a new one.
+    id: CommandId,
+    /// Whether the response comes after the order has ended, and not after it was accepted.
+    wait: bool,
+    /// Who gives the order, as far as that is known.
+    by: Option<String>,
+}
+
+/// A request that changes something.
+pub(super) struct RequestFields {
+    /// The fields of the body. Each is taken out when it is read; the rest are unknown fields.
+    fields: Map<String, Value>,
+    /// Who sent it, as far as that is known.
+    sender: Option<String>,
+}
+
+impl RequestFields {
+    fn node(&mut self, key: &str) -> Result<Option<NodeId>, ApiError> {
+        let named = match self.fields.remove(key) {
+            None | Some(Value::Null) => return Ok(None),
+            Some(Value::Number(number)) => number.as_u64().map(NodeId),
+            Some(Value::String(text)) if text.is_empty() => return Ok(None),
+            Some(Value::String(text)) => node_id(&text),
+            Some(Value::Bool(_) | Value::Array(_) | Value::Object(_)) => None,
+        };
+        let why =
+            || ApiError::bad_request(format!("{key} must be the name of a member, such as \"n2\""));
+        named.map(Some).ok_or_else(why)
+    }
+
+    fn flag(&mut self, key: &str) -> Result<Option<bool>, ApiError> {
+        match self.fields.remove(key) {
+            None | Some(Value::Null) => Ok(None),
+            Some(Value::Bool(flag)) => Ok(Some(flag)),
+            Some(_) => Err(ApiError::bad_request(format!("{key} must be true or false"))),
+        }
+    }
+
+    fn number(&mut self, key: &str) -> Result<Option<u64>, ApiError> {
+        match self.fields.remove(key) {
+            None | Some(Value::Null) => Ok(None),
+            Some(value) => match value.as_u64() {
+                Some(number) => Ok(Some(number)),
+                None => {
+                    Err(ApiError::bad_request(format!("{key} must be a whole number, not {value}")))
+                }
+            },
+        }
+    }
+
+    fn text(&mut self, key: &str) -> Result<Option<String>, ApiError> {
+        match self.fields.remove(key) {
+            None | Some(Value::Null) => Ok(None),
+            Some(Value::String(text)) if !text.is_empty() => Ok(Some(text)),
+            Some(_) => {
+                Err(ApiError::bad_request(format!("{key} must be a string that is not empty")))
+            }
+        }
+    }
+
+    /// What every order can have: an ID, and whether the client waits for the outcome.
+    fn delivery(&mut self, backend: &dyn Backend) -> Result<Delivery, ApiError> {
+        let id = self.number("id")?.map_or_else(|| backend.new_order_id(), CommandId);
+        if id.0 >= ORDER_ID_END {
+            return Err(ApiError::bad_request(format!("id must be below {ORDER_ID_END} (2^53)")));
+        }
+        // The SQL functions name the role that calls them.
+        let named = self.text("by")?.and_then(|name| clean_name(&name));
+        let by = named.or_else(|| self.sender.clone());
+        Ok(Delivery { id, wait: self.flag("wait")?.unwrap_or(true), by })
+    }
+
+    fn reject_unknown(self) -> Result<(), ApiError> {
+        match self.fields.into_iter().next() {
+            None => Ok(()),
+            Some((key, _)) if ["schedule", "scheduled_at"].contains(&key.as_str()) => {
+                let why = "only a switchover can be scheduled: send this request when it should be \
+                           executed";
+                Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, why))
+            }
+            Some((key, _)) => Err(ApiError::bad_request(format!("unknown field {key}"))),
+        }
+    }
+}
+
+/// `GET /orders`: the last orders and how they ended, oldest first.
+pub(super) fn page(control: &ControlState) -> Value {
+    let orders = control.orders.iter().map(|known| {
+        let (outcome, message) = known.outcome.parts();
+        json!({
+            "id": known.id.0,
+            "order": known.order.to_string(),
+            "by": known.by,
+            "outcome": outcome,
+            "message": message,
+        })
+    });
+    orders.collect()
+}
+
+/// `POST /switchover` with Patroni's `leader`, `candidate` and `scheduled_at`; `to` means the same
+/// as `candidate`.
+pub(super) async fn switchover(
+    State(api): State<Shared>,
+    mut fields: RequestFields,
+) -> Result<Response, ApiError> {
+    let delivery = fields.delivery(&*api.backend)?;
+    let leader = fields.node("leader")?;
+    let to = fields.node("to")?.or(fields.node("candidate")?);
+    let interrupt_backups = fields.flag("interrupt_backups")?.unwrap_or_default();
+    let at = fields.text("scheduled_at")?;
+    fields.reject_unknown()?;
+    let control = api.board.snapshot().control.clone();
+    let is_repeated = control.outcome_of(delivery.id).is_some();
+    if is_repeated {
+        // The checks were made the first time, and the answer is known.
+        return execute(&api, delivery, switchover_order(at.as_deref(), leader, to)?).await;
+    }
+    if at.is_none() && !interrupt_backups {
+        check_backups(&api, to).await?;
+    }
+    if let Some(leader) = leader
+        && control.elected.primary != Some(leader)
+    {
+        let why = match control.elected.primary {
+            Some(primary) => format!("the primary is {primary}, not {leader}"),
+            None => format!("the cluster has no primary, so {leader} is not the primary"),
+        };
+        return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, why));
+    }
+    let order = switchover_order(at.as_deref(), leader, to)?;
+    let scheduled_at =
+        if let Order::ScheduleSwitchover { at, .. } = &order { Some(*at) } else { None };
+    if let Some(at) = scheduled_at.filter(|at| at.0 <= api.backend.wall_ms()) {
+        return Err(ApiError::bad_request(format!("{at} is in the past")));
+    }
+    let mut response = execute(&api, delivery, order).await?;
+    if scheduled_at.is_some() {
+        *response.status_mut() = StatusCode::ACCEPTED;
+    }
+    Ok(response)
+}
+
+fn switchover_order(
+    at: Option<&str>,
+    from: Option<NodeId>,
+    to: Option<NodeId>,
+) -> Result<Order, ApiError> {
+    let Some(at) = at else { return Ok(Order::Switchover { to }) };
+    let at: UnixTime = at.parse().map_err(ApiError::bad_request)?;
+    Ok(Order::ScheduleSwitchover { at, from, to })
+}
+
+/// `DELETE /switchover`: cancels the scheduled one.
+pub(super) async fn cancel_switchover(
+    State(api): State<Shared>,
+    mut fields: RequestFields,
+) -> Result<Response, ApiError> {
+    let delivery = fields.delivery(&*api.backend)?;
+    fields.reject_unknown()?;
+    let scheduled = api.board.snapshot().control.scheduled_switchover;
+    let Some(scheduled) = scheduled else {
+        return Err(ApiError::new(StatusCode::NOT_FOUND, "no switchover is scheduled"));
+    };
+    execute(&api, delivery, Order::CancelSwitchover { scheduled: Some(scheduled.id) }).await
+}
+
+/// A base backup ends with a restart or a promotion of the server that it is taken from, and a new
+/// one begins at zero.
+async fn check_backups(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiError> {
+    let reports = api.report_cache.get(&api.board, &*api.backend).await;
+    let primary = api.board.snapshot().control.elected.primary;
+    let source = reports.latest.values().find(|(report, _)| {
+        let is_involved = to.is_none() || to == Some(report.node) || primary == Some(report.node);
+        report.serves_backup && is_involved
+    });
+    let Some((source, _)) = source else { return Ok(()) };
+    let why = format!(
+        "a base backup is being taken from {}, and this switchover would end it; wait until it is \
+         complete (`pg_replica status`), choose another member, or interrupt it \
+         (`--interrupt-backups`, over HTTP `\"interrupt_backups\": true`)",
+        source.node
+    );
+    Err(ApiError::new(StatusCode::CONFLICT, why))
+}
+
+/// `POST /failover` with Patroni's `candidate` (or `to`), and whether data loss is accepted. With
+/// `leader` it is a switchover, as in Patroni.
+pub(super) async fn failover(
+    State(api): State<Shared>,
+    mut fields: RequestFields,
+) -> Result<Response, ApiError> {
+    if fields.fields.get("leader").is_some_and(|leader| !leader.is_null()) {
+        return switchover(State(api), fields).await;
+    }
+    fields.fields.remove("leader");
+    let delivery = fields.delivery(&*api.backend)?;
+    let to = fields.node("to")?.or(fields.node("candidate")?);
+    let accept_data_loss = fields.flag("accept_data_loss")?.unwrap_or_default();
+    fields.reject_unknown()?;
+    if to.is_none() {
+        return Err(ApiError::bad_request(
+            "a failover needs a candidate, such as {\"candidate\": \"n2\"}",
+        ));
+    }
+    execute(&api, delivery, Order::Failover { to, accept_data_loss }).await
+}
+
+/// `POST /restart`, `/reload` and `/reinitialize`, for the member `node` or else for this one.
+pub(super) async fn operator_request(
+    api: Shared,
+    operator_request: OperatorRequest,
+    mut fields: RequestFields,
+) -> Result<Response, ApiError> {
+    let node = fields.node("node")?.unwrap_or(api.board.snapshot().node);
+    if operator_request == OperatorRequest::Restart {
+        check_restart(&api, node, &mut fields).await?;
+    }
+    // These requests do not go through Raft, so the ID has no effect. Patroni's `force` has none
+    // either.
+    let _ = (fields.number("id")?, fields.flag("force")?);
+    fields.reject_unknown()?;
+    match api.backend.operator_request(node, operator_request).await {
+        OrderEnd::Done(what) => Ok(json_response(StatusCode::OK, &json!({ "message": what }))),
+        OrderEnd::InProgress => Ok(json_response(StatusCode::ACCEPTED, &json!({}))),
+        OrderEnd::Refused(why) => Err(ApiError::new(StatusCode::CONFLICT, why)),
+        OrderEnd::Unknown(why) => Err(ApiError::new(StatusCode::GATEWAY_TIMEOUT, why)),
+    }
+}
+
+/// Patroni's conditions for a restart: `restart_pending`, and `role`. Its `timeout` has no effect:
+/// a primary that does not come back is replaced after `timing.restart_ms`.
+async fn check_restart(
+    api: &ApiState,
+    node: NodeId,
+    fields: &mut RequestFields,
+) -> Result<(), ApiError> {
+    fields.fields.remove("timeout");
+    let only_if_pending = fields.flag("restart_pending")?.unwrap_or_default();
+    let only_role = fields.text("role")?;
+    let is_primary = api.board.snapshot().control.elected.primary == Some(node);
+    let unmet = |why| Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why));
+    match only_role.as_deref() {
+        None => {}
+        Some("primary") if !is_primary => return unmet(format!("{node} is not the primary")),
+        Some("replica") if is_primary => return unmet(format!("{node} is the primary")),
+        Some("primary" | "replica") => {}
+        Some(other) => {
+            let why = format!("role must be \"primary\" or \"replica\", not {other:?}");
+            return Err(ApiError::bad_request(why));
+        }
+    }
+    let reports = api.reports().await;
+    let report = reports.latest.get(&node).map(|(report, _)| report);
+    if only_if_pending && report.is_some_and(|report| report.pending_restart.is_empty()) {
+        return unmet(format!("no changed parameter of {node} waits for a restart"));
+    }
+    Ok(())
+}
+
+/// `PATCH /config`.
+pub(super) async fn configure(
+    State(api): State<Shared>,
+    mut fields: RequestFields,
+) -> Result<Response, ApiError> {
+    let delivery = fields.delivery(&*api.backend)?;
+    let present = api.board.snapshot().control.settings.clone();
+    let order = settings::order(&fields.fields, &present).map_err(ApiError::bad_request)?;
+    if let Order::Configure(change) = &order {
+        api.backend.check_settings(change.clone()).await.map_err(ApiError::bad_request)?;
+    }
+    execute(&api, delivery, order).await
+}
+
+/// `POST /members`: adds a member whose node is already running.
+pub(super) async fn add_member(
+    State(api): State<Shared>,
+    mut fields: RequestFields,
+) -> Result<Response, ApiError> {
+    let delivery = fields.delivery(&*api.backend)?;
+    let missing = |key: &str| ApiError::bad_request(format!("{key} is missing"));
+    let node = fields.node("node")?.ok_or_else(|| missing("node"))?;
+    let address = fields.text("address")?.ok_or_else(|| missing("address"))?;
+    let witness = fields.flag("witness")?.unwrap_or_default();
+    let postgres = fields.text("postgres")?;
+    let priority = priority(&mut fields)?.unwrap_or(Member::DEFAULT_PRIORITY);
+    let no_failover = fields.flag("no_failover")?.unwrap_or_default();
+    fields.reject_unknown()?;
+    let kind = if witness { MemberKind::Witness } else { MemberKind::Data };
+    let postgres = match (postgres, kind) {
+        (Some(postgres), _) => postgres,
+        (None, MemberKind::Witness) => String::new(),
+        (None, MemberKind::Data) => return Err(missing("postgres")),
+    };
+    if node == NodeId::default() {
+        return Err(ApiError::bad_request("the numbers of members begin with 1"));
+    }
+    let store_id = api.backend.store_id_at(node, address.clone()).await.map_err(|why| {
+        ApiError::new(StatusCode::BAD_GATEWAY, format!("cannot add {node}: {why}"))
+    })?;
+    if store_id == StoreId::default() {
+        let why = format!("cannot add {node}: its node is still starting; try again");
+        return Err(ApiError::new(StatusCode::BAD_GATEWAY, why));
+    }
+    let tags = MemberTags::default();
+    let member = Member { kind, address, postgres, store_id, priority, no_failover, tags };
+    execute(&api, delivery, Order::AddMember { node, member }).await
+}
+
+/// `DELETE /members/<node>`: the member's number cannot be used again.
+pub(super) async fn remove_member(
+    State(api): State<Shared>,
+    Path(name): Path<String>,
+    mut fields: RequestFields,
+) -> Result<Response, ApiError> {
+    let delivery = fields.delivery(&*api.backend)?;
+    fields.reject_unknown()?;
+    let node = node_in_path(&name)?;
+    execute(&api, delivery, Order::RemoveMember { node }).await
+}
+
+/// `PATCH /members/<node>`: changes the member's tags and addresses.
+pub(super) async fn tag_member(
+    State(api): State<Shared>,
+    Path(name): Path<String>,
+    mut fields: RequestFields,
+) -> Result<Response, ApiError> {
+    let delivery = fields.delivery(&*api.backend)?;
+    let node = node_in_path(&name)?;
+    let change = MemberChange {
+        address: address(&mut fields, "address")?,
+        postgres: address(&mut fields, "postgres")?,
+        priority: priority(&mut fields)?,
+        no_failover: fields.flag("no_failover")?,
+        no_load_balance: fields.flag("no_load_balance")?,
+        no_sync: fields.flag("no_sync")?,
+    };
+    let force = fields.flag("force")?.unwrap_or_default();
+    fields.reject_unknown()?;
+    let control: std::sync::Arc<ControlState> = api.board.snapshot().control.clone();
+    let Some(member) = control.members.get(&node) else {
+        return Err(ApiError::new(StatusCode::NOT_FOUND, format!("{node} is not a member")));
+    };
+    let MemberChange { priority, no_failover, .. } = change;
+    let known_before = MemberChange { priority, no_failover, ..MemberChange::default() };
+    let order = if change == known_before {
+        let priority = priority.unwrap_or(member.priority);
+        let no_failover = no_failover.unwrap_or(member.no_failover);
+        Order::TagMember { node, priority, no_failover }
+    } else {
+        if let Some(address) = change.address.as_ref().filter(|_| !force) {
+            check_address(&api, node, member.store_id, address).await?;
+        }
+        Order::ChangeMember { node, change }
+    };
+    execute(&api, delivery, order).await
+}
+
+/// From now on the others look for the member there, so its node has to answer.
+async fn check_address(
+    api: &ApiState,
+    node: NodeId,
+    store_id: StoreId,
+    address: &str,
+) -> Result<(), ApiError> {
+    let why = match api.backend.store_id_at(node, address.to_owned()).await {
+        Ok(found) if found == store_id => return Ok(()),
+        Ok(_) => format!("another node than that of {node} answers at {address}"),
+        Err(why) => why,
+    };
+    let why = format!("cannot move {node}: {why}. Start its node at the new address first");
+    Err(ApiError::new(StatusCode::CONFLICT, why))
+}
+
+/// An address that the other members can use.
+fn address(fields: &mut RequestFields, key: &str) -> Result<Option<String>, ApiError> {
+    let Some(text) = fields.text(key)? else { return Ok(None) };
+    let is_valid = text.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+    });
+    if is_valid {
+        return Ok(Some(text));
+    }
+    Err(ApiError::bad_request(format!("{key} must be HOST:PORT, not {text:?}")))
+}
+
+fn node_in_path(name: &str) -> Result<NodeId, ApiError> {
+    let why = || ApiError::bad_request(format!("{name:?} is not the name of a member, such as n2"));
+    node_id(name).ok_or_else(why)
+}
+
+fn priority(fields: &mut RequestFields) -> Result<Option<u32>, ApiError> {
+    let Some(number) = fields.number("priority")? else { return Ok(None) };
+    let why = |_| ApiError::bad_request("priority must be a whole number up to 4294967295");
+    u32::try_from(number).map(Some).map_err(why)
+}
+
+/// A member of the previous version could not read the Raft log after a newer order.
+async fn check_versions(api: &ApiState) -> Result<(), ApiError> {
+    let reports = api.reports().await;
+    let outdated = reports.latest.values().find(|(report, _)| report.protocol < PROTOCOL);
+    let Some((outdated, _)) = outdated else { return Ok(()) };
+    let why = format!(
+        "{} still runs the previous version of pg_replica, which does not know this order: update \
+         all members first",
+        outdated.node
+    );
+    Err(ApiError::new(StatusCode::CONFLICT, why))
+}
+
+/// Sends the order and responds with its outcome.
+async fn execute(api: &ApiState, delivery: Delivery, order: Order) -> Result<Response, ApiError> {
+    let Delivery { id, wait, by } = delivery;
+    if !order.is_known_to_previous_version() {
+        check_versions(api).await?;
+    }
+    let end = if wait {
+        api.backend.execute_order(id, order, by).await
+    } else {
+        api.backend.begin_order(id, order, by).await
+    };
+    let refused = |status, message| ApiError { status, message, id: Some(id.0) };
+    match end {
+        OrderEnd::Done(text) => {
+            let body = json!({ "id": id.0, "outcome": "done", "message": text });
+            Ok(json_response(StatusCode::OK, &body))
+        }
+        OrderEnd::InProgress => {
+            let message = format!("accepted; GET /orders shows the outcome of order {}", id.0);
+            let body = json!({ "id": id.0, "outcome": "in progress", "message": message });
+            Ok(json_response(StatusCode::ACCEPTED, &body))
+        }
+        OrderEnd::Refused(why) => Err(refused(StatusCode::CONFLICT, why)),
+        OrderEnd::Unknown(why) => Err(refused(StatusCode::GATEWAY_TIMEOUT, why)),
+    }
+}

@@ -1,0 +1,120 @@
+//! The latest reports of all members, and the last known flush LSN of the primary.
+//!
+//! Every member reports to the Raft leader. The other members ask the leader for these reports when
+//! a client needs them, and keep the response for half a second: an idle cluster sends nothing, and
+//! many readers cause one request. While the leader cannot be reached, the old reports stay and
+//! show their age.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use pg_replica_protocol::ha::Report;
+use pg_replica_protocol::ids::{Epoch, Lsn, Moment, NodeId};
+use pg_replica_protocol::postgres::Side;
+use tokio::sync::Mutex;
+
+use super::board::{Snapshot, StatusBoard};
+use super::cluster_client::{Backend, LeaderReports};
+
+/// How long the leader's response is used again. The reports in it are as old anyway.
+const MAX_AGE: Duration = Duration::from_millis(500);
+
+/// What is known of all members.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ClusterReports {
+    /// The last report of each member, and when the member sent it, on this node's clock.
+    pub(super) latest: BTreeMap<NodeId, (Report, Moment)>,
+    /// Why no primary can be elected, if the cluster needs one.
+    pub(super) election_obstacle: Option<String>,
+    /// The highest flush LSN that a primary has reported. While no Raft leader answers, the primary
+    /// sends it to this member, too.
+    pub(super) primary_flush_lsn: Option<(Epoch, Lsn)>,
+    /// Why the Raft leader could not be asked. `None`: the reports are up to date.
+    pub(super) leader_unreachable: Option<String>,
+}
+
+#[derive(Debug, Default)]
+struct CachedReports {
+    reports: ClusterReports,
+    asked_at: Option<Moment>,
+}
+
+/// Gets the reports, and keeps the last ones.
+#[derive(Debug, Default)]
+pub(super) struct ReportCache {
+    cached: Mutex<CachedReports>,
+}
+
+impl ReportCache {
+    /// The reports, at most [`MAX_AGE`] after the leader sent them.
+    pub(super) async fn get(&self, board: &StatusBoard, backend: &dyn Backend) -> ClusterReports {
+        // A second caller waits here for the response to the first one, and uses it.
+        let mut cached = self.cached.lock().await;
+        let snapshot = board.snapshot();
+        if let Some(reports) = &snapshot.reports {
+            cached.reports.keep_newest((**reports).clone());
+            cached.reports.election_obstacle.clone_from(&snapshot.election_obstacle);
+            cached.reports.leader_unreachable = None;
+        } else if cached.asked_at.is_none_or(|at| backend.now().since(at) >= MAX_AGE) {
+            let response = backend.reports().await;
+            let now = backend.now();
+            cached.asked_at = Some(now);
+            cached.reports.update(response, now);
+        }
+        cached.reports.latest.retain(|node, _| snapshot.control.members.contains_key(node));
+        cached.reports.add_own(&snapshot);
+        cached.reports.note_primary(&snapshot);
+        cached.reports.clone()
+    }
+}
+
+impl ClusterReports {
+    fn update(&mut self, response: Result<LeaderReports, String>, now: Moment) {
+        match response {
+            Ok(LeaderReports { heard, election_obstacle }) => {
+                self.keep_newest(heard.into_iter().map(|heard| {
+                    let age = Duration::from_millis(heard.age_ms);
+                    (heard.report.node, (heard.report, now.before(age)))
+                }));
+                self.election_obstacle = election_obstacle;
+                self.leader_unreachable = None;
+            }
+            Err(why) => self.leader_unreachable = Some(why),
+        }
+    }
+
+    /// A new Raft leader has not heard from all members yet, so older reports stay. They show their
+    /// age.
+    fn keep_newest(&mut self, reports: impl IntoIterator<Item = (NodeId, (Report, Moment))>) {
+        for (node, (report, at)) in reports {
+            if self.latest.get(&node).is_none_or(|(_, known)| *known <= at) {
+                self.latest.insert(node, (report, at));
+            }
+        }
+    }
+
+    /// This member's own report may be newer than what the leader has of it.
+    fn add_own(&mut self, snapshot: &Snapshot) {
+        let Some((own, at)) = &snapshot.own_report else { return };
+        self.keep_newest([(snapshot.node, (Report::clone(own), *at))]);
+    }
+
+    fn note_primary(&mut self, snapshot: &Snapshot) {
+        let Some(primary) = snapshot.control.elected.primary else { return };
+        let report = self.latest.get(&primary).filter(|(report, _)| report.side == Side::Primary);
+        let told = snapshot.own_report.as_ref().and_then(|(own, _)| own.primary_position);
+        let Some(position) = report.and_then(|(report, _)| report.position).max(told) else {
+            return;
+        };
+        let reported = (position.epoch, position.flush_lsn);
+        if self.primary_flush_lsn.is_none_or(|known| known <= reported) {
+            self.primary_flush_lsn = Some(reported);
+        }
+    }
+
+    /// How many bytes `lsn` is behind the primary's flush LSN; `None` if either is unknown.
+    pub(super) fn lag(&self, lsn: Option<Lsn>) -> Option<u64> {
+        let (_, primary) = self.primary_flush_lsn?;
+        Some(primary.ahead_of(lsn?))
+    }
+}

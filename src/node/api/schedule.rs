@@ -1,0 +1,84 @@
+//! Scheduled switchovers: the node of the Raft leader begins them when they are due, by the clock
+//! of its host.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use pg_replica_protocol::control::Order;
+
+use crate::env::Clock;
+
+use super::board::{Snapshot, StatusBoard};
+use super::cluster_client::{Backend, OrderEnd};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A switchover that cannot begin within this time is cancelled, so that it surprises nobody hours
+/// later. Either the cluster was down, or a base backup was running, which it would have ended.
+const LATE_MAX_MS: u64 = 5 * 60_000;
+
+/// Begins scheduled switchovers, for as long as the node runs.
+pub async fn begin_scheduled_switchovers(
+    board: &StatusBoard,
+    backend: &dyn Backend,
+    clock: &impl Clock,
+) -> Infallible {
+    loop {
+        clock.sleep_until(clock.now().next_tick(CHECK_INTERVAL)).await;
+        let Some(order) = order_that_is_due(&board.snapshot(), backend.wall_ms()) else { continue };
+        let what = if matches!(order, Order::CancelSwitchover { .. }) {
+            "the scheduled switchover could not begin within 5 minutes, because the cluster was \
+             down or a base backup was running"
+        } else {
+            "the time of the scheduled switchover has come"
+        };
+        match backend.execute_order(backend.new_order_id(), order, by()).await {
+            end @ (OrderEnd::Done(_) | OrderEnd::InProgress) => tracing::info!("{what}: {end}"),
+            end @ (OrderEnd::Refused(_) | OrderEnd::Unknown(_)) => tracing::warn!("{what}: {end}"),
+        }
+    }
+}
+
+fn by() -> Option<String> {
+    Some("the schedule".into())
+}
+
+fn order_that_is_due(snapshot: &Snapshot, wall_ms: u64) -> Option<Order> {
+    let scheduled = snapshot.control.scheduled_switchover.filter(|_| snapshot.raft.leads)?;
+    let late_ms = wall_ms.checked_sub(scheduled.at.0)?;
+    if late_ms > LATE_MAX_MS {
+        return Some(Order::CancelSwitchover { scheduled: Some(scheduled.id) });
+    }
+    let mut reports = snapshot.reports.iter().flat_map(|reports| reports.values());
+    let is_backing_up = reports.any(|(report, _)| report.serves_backup);
+    (!is_backing_up).then_some(Order::BeginScheduledSwitchover { scheduled: scheduled.id })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use pg_replica_protocol::control::{ControlState, ScheduledSwitchover};
+    use pg_replica_protocol::ids::{CommandId, UnixTime};
+
+    use crate::api::fixtures::TestNode;
+
+    use super::*;
+
+    #[test]
+    fn only_the_raft_leader_begins_a_switchover_and_only_when_it_is_due() {
+        let id = CommandId(7);
+        let mut snapshot = (*TestNode::standby().board.snapshot()).clone();
+        let scheduled = ScheduledSwitchover { id, at: UnixTime(10_000), from: None, to: None };
+        let control = ControlState::clone(&snapshot.control);
+        let scheduled_switchover = Some(scheduled);
+        snapshot.control = Arc::new(ControlState { scheduled_switchover, ..control });
+        assert_eq!(order_that_is_due(&snapshot, 10_000), None, "another member is the leader");
+        snapshot.raft =
+            Arc::new(pg_replica_protocol::ha::RaftView { leads: true, ..(*snapshot.raft).clone() });
+        assert_eq!(order_that_is_due(&snapshot, 9_999), None);
+        let begin = Order::BeginScheduledSwitchover { scheduled: id };
+        assert_eq!(order_that_is_due(&snapshot, 10_000), Some(begin));
+        let cancel = Order::CancelSwitchover { scheduled: Some(id) };
+        assert_eq!(order_that_is_due(&snapshot, 10_001 + LATE_MAX_MS), Some(cancel));
+    }
+}

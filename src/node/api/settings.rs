@@ -1,0 +1,277 @@
+//! `/config`: the cluster settings as JSON, and a patch of them as an order.
+//!
+//! Settings that Patroni has as well appear under Patroni's names, too. Unknown keys are errors: an
+//! operator must not believe in a setting that has no effect.
+
+use pg_replica_protocol::control::{
+    Mode, Order, Settings, SettingsChange, Timing, is_own_parameter,
+};
+use serde_json::{Map, Value, json};
+
+/// The settings as JSON.
+pub(super) fn show(settings: &Settings) -> Value {
+    let synchronous = match settings.mode {
+        Mode::Async => Value::Bool(false),
+        Mode::QuorumSync => "quorum".into(),
+    };
+    json!({
+        "version": settings.version,
+        "mode": settings.mode,
+        "synchronous_mode": synchronous,
+        "max_lag_bytes": settings.max_lag_bytes,
+        "maximum_lag_on_failover": settings.max_lag_bytes,
+        "pause": settings.paused,
+        "timing": settings.timing,
+        "longest_lease_ms": settings.longest_lease_ms,
+        "postgresql": { "parameters": settings.parameters },
+    })
+}
+
+/// Converts a patch into an order. An error says what is wrong with the patch.
+pub(super) fn order(patch: &Map<String, Value>, present: &Settings) -> Result<Order, String> {
+    if patch.is_empty() {
+        return Err("the patch is empty: name at least one setting".into());
+    }
+    if let Some(pause) = patch.get("pause") {
+        if patch.len() > 1 {
+            return Err("pause cannot be combined with other settings: send it alone".into());
+        }
+        return match pause {
+            Value::Bool(true) => Ok(Order::Pause),
+            Value::Bool(false) | Value::Null => Ok(Order::Resume),
+            Value::Number(_) | Value::String(_) | Value::Array(_) | Value::Object(_) => {
+                Err(format!("pause must be true or false, not {pause}"))
+            }
+        };
+    }
+    let mut change = SettingsChange::default();
+    for (key, value) in patch {
+        take(&mut change, key, value, present)?;
+    }
+    Ok(Order::Configure(change))
+}
+
+fn take(
+    change: &mut SettingsChange,
+    key: &str,
+    value: &Value,
+    present: &Settings,
+) -> Result<(), String> {
+    match key {
+        "version" | "expected_version" => change.expected_version = Some(number(key, value)?),
+        "mode" => change.mode = Some(mode(value)?),
+        "synchronous_mode" => change.mode = Some(synchronous_mode(value)?),
+        "max_lag_bytes" | "maximum_lag_on_failover" => {
+            change.max_lag_bytes = Some(bytes_of(key, value)?);
+        }
+        "timing" => {
+            change.timing = Some(timing(value, &present.timing)?);
+            // All durations are written together, so somebody else's change must not be
+            // overwritten.
+            change.expected_version.get_or_insert(present.version);
+        }
+        "parameters" => parameters(change, value)?,
+        "postgresql" => {
+            let Value::Object(inner) = value else {
+                return Err("postgresql must be an object with the key parameters".into());
+            };
+            for (key, value) in inner {
+                if key != "parameters" {
+                    return Err(format!(
+                        "unknown setting postgresql.{key}; only postgresql.parameters can be set"
+                    ));
+                }
+                parameters(change, value)?;
+            }
+        }
+        "ttl" => return Err("instead of ttl, set timing.lease_ms (milliseconds)".into()),
+        "loop_wait" => {
+            return Err("instead of loop_wait, set timing.heartbeat_ms (milliseconds)".into());
+        }
+        "retry_timeout" | "master_start_timeout" | "primary_start_timeout" => {
+            return Err(format!("instead of {key}, set timing.restart_ms (milliseconds)"));
+        }
+        "master_stop_timeout" | "primary_stop_timeout" => {
+            return Err(format!("instead of {key}, set timing.stop_ms (milliseconds)"));
+        }
+        "longest_lease_ms" => {
+            return Err("longest_lease_ms cannot be set; it follows from timing.lease_ms".into());
+        }
+        other => {
+            return Err(format!(
+                "unknown setting {other}; there are mode, max_lag_bytes, pause, timing and \
+                 postgresql.parameters"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn number(key: &str, value: &Value) -> Result<u64, String> {
+    value.as_u64().ok_or_else(|| format!("{key} must be a whole number, not {value}"))
+}
+
+fn bytes_of(key: &str, value: &Value) -> Result<u64, String> {
+    let parsed = match value {
+        Value::Number(number) => number.as_u64(),
+        Value::String(text) => bytes(text),
+        Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_) => None,
+    };
+    parsed.ok_or_else(|| format!("{key} must be a number of bytes, such as 1048576 or \"1MB\""))
+}
+
+/// Reads `10MB`, `64kB` or `1048576`, with the units of PostgreSQL (powers of 1024).
+pub(super) fn bytes(text: &str) -> Option<u64> {
+    let text = text.trim();
+    let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
+    let number: u64 = text[..digits].parse().ok()?;
+    let factor: u64 = match text[digits..].trim().to_ascii_lowercase().as_str() {
+        "" | "b" => 1,
+        "kb" | "k" => 1 << 10,
+        "mb" | "m" => 1 << 20,
+        "gb" | "g" => 1 << 30,
+        "tb" | "t" => 1 << 40,
+        _ => return None,
+    };
+    number.checked_mul(factor)
+}
+
+fn mode(value: &Value) -> Result<Mode, String> {
+    serde_json::from_value(value.clone())
+        .map_err(|_| format!("mode must be \"async\" or \"quorum-sync\", not {value}"))
+}
+
+fn synchronous_mode(value: &Value) -> Result<Mode, String> {
+    match value {
+        Value::Bool(false) | Value::Null => Ok(Mode::Async),
+        Value::String(text) if text == "off" => Ok(Mode::Async),
+        Value::String(text) if text == "quorum" => Ok(Mode::QuorumSync),
+        Value::Bool(true)
+        | Value::Number(_)
+        | Value::String(_)
+        | Value::Array(_)
+        | Value::Object(_) => Err(format!(
+            "synchronous_mode must be false or \"quorum\", not {value}: commits wait for any \
+             sufficient number of standbys, never for a particular one"
+        )),
+    }
+}
+
+fn timing(value: &Value, present: &Timing) -> Result<Timing, String> {
+    let Value::Object(wanted) = value else {
+        return Err("timing must be an object of durations in milliseconds".into());
+    };
+    let Ok(Value::Object(mut all)) = serde_json::to_value(present) else {
+        return Err("the current durations cannot be read".into());
+    };
+    for (key, value) in wanted {
+        let Some(known) = all.get_mut(key) else {
+            let names: Vec<&str> = all.keys().map(String::as_str).collect();
+            return Err(format!("unknown setting timing.{key}; there are {}", names.join(", ")));
+        };
+        *known = number(&format!("timing.{key}"), value)?.into();
+    }
+    serde_json::from_value(Value::Object(all)).map_err(|why| format!("timing: {why}"))
+}
+
+fn parameters(change: &mut SettingsChange, value: &Value) -> Result<(), String> {
+    let Value::Object(wanted) = value else {
+        return Err("parameters must be an object of PostgreSQL parameters".into());
+    };
+    for (key, value) in wanted {
+        let name = !key.is_empty()
+            && key.chars().all(|letter| letter.is_ascii_alphanumeric() || "_.".contains(letter));
+        if !name {
+            return Err(format!("{key:?} is not the name of a PostgreSQL parameter"));
+        }
+        if is_own_parameter(key) {
+            return Err(format!("{key} cannot be changed: pg_replica sets it"));
+        }
+        let text = match value {
+            Value::Null => None,
+            Value::Bool(true) => Some("on".to_owned()),
+            Value::Bool(false) => Some("off".to_owned()),
+            Value::Number(number) => Some(number.to_string()),
+            Value::String(text) => Some(text.clone()),
+            Value::Array(_) | Value::Object(_) => {
+                return Err(format!("{key} must be a string, a number, true, false or null"));
+            }
+        };
+        change.parameters.insert(key.clone(), text);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn patched(json: Value) -> Result<Order, String> {
+        let Value::Object(patch) = json else { panic!("an object") };
+        order(&patch, &Settings { version: 4, ..Settings::default() })
+    }
+
+    fn change(json: Value) -> SettingsChange {
+        match patched(json) {
+            Ok(Order::Configure(change)) => change,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn bytes_are_read_with_the_units_of_postgres() {
+        assert_eq!(bytes("10MB"), Some(10 << 20));
+        assert_eq!(bytes(" 64 kB "), Some(64 << 10));
+        assert_eq!(bytes("1048576"), Some(1 << 20));
+        for wrong in ["", "MB", "-1", "1.5MB", "10XB", "99999999999999TB"] {
+            assert_eq!(bytes(wrong), None, "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn patronis_names_are_accepted_for_equal_settings() {
+        assert_eq!(patched(json!({ "pause": true })), Ok(Order::Pause));
+        assert_eq!(patched(json!({ "pause": null })), Ok(Order::Resume));
+        let both = change(json!({
+            "synchronous_mode": "quorum",
+            "maximum_lag_on_failover": 33554432,
+            "postgresql": { "parameters": { "work_mem": "8MB", "jit": false, "gone": null } },
+        }));
+        assert_eq!(both.mode, Some(Mode::QuorumSync));
+        assert_eq!(both.max_lag_bytes, Some(32 << 20));
+        assert_eq!(both.parameters.get("jit"), Some(&Some("off".to_owned())));
+        assert_eq!(both.parameters.get("gone"), Some(&None));
+    }
+
+    #[test]
+    fn a_patch_of_one_duration_keeps_the_others() {
+        let timing = change(json!({ "timing": { "lease_ms": 3000 } }));
+        assert_eq!(timing.timing, Some(Timing { lease_ms: 3_000, ..Timing::default() }));
+        assert_eq!(
+            timing.expected_version,
+            Some(4),
+            "somebody else's change must not be overwritten"
+        );
+    }
+
+    #[test]
+    fn an_invalid_patch_is_refused_with_a_remedy() {
+        for (patch, remedy) in [
+            (json!({}), "at least one"),
+            (json!({ "ttl": 30 }), "timing.lease_ms"),
+            (json!({ "synchronous_mode": true }), "quorum"),
+            (json!({ "mode": "sync" }), "quorum-sync"),
+            (json!({ "timing": { "lease": 3 } }), "lease_ms"),
+            (json!({ "timing": { "lease_ms": -3 } }), "whole number"),
+            (json!({ "pause": true, "mode": "async" }), "alone"),
+            (json!({ "postgresql": { "pg_hba": [] } }), "parameters"),
+            (json!({ "parameters": { "primary_conninfo": "host=x" } }), "pg_replica sets it"),
+            (json!({ "parameters": { "FSync": false } }), "pg_replica sets it"),
+            (json!({ "parameters": { "a b": "x" } }), "not the name"),
+            (json!({ "standby_cluster": {} }), "unknown setting"),
+        ] {
+            let error = patched(patch).unwrap_err();
+            assert!(error.contains(remedy), "{error}");
+        }
+    }
+}

@@ -1,0 +1,431 @@
+//! `/status`: the state of the cluster in one document, from any member.
+//!
+//! The command line reads the same types that are written here.
+
+use pg_replica_protocol::control::{ControlState, HandoverKind, MemberKind, Mode};
+use pg_replica_protocol::ha::{Activity, PROTOCOL, Report, Role};
+use pg_replica_protocol::ids::{Lsn, Moment, NodeId};
+use pg_replica_protocol::postgres::{ArchiveState, Process, Progress};
+use serde::{Deserialize, Serialize};
+
+use super::board::Snapshot;
+use super::explain::{MemberFacts, REPORT_VALID_MS, runs_as_primary};
+use super::health;
+use super::reports::ClusterReports;
+
+/// The document.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+// During an update, the nodes of the previous version leave out some fields.
+#[serde(default)]
+pub struct Status {
+    /// The version of the node that responds.
+    pub version: String,
+    /// The cluster's name.
+    pub cluster: String,
+    /// The node that responds.
+    pub node: String,
+    /// The role of this node.
+    pub role: String,
+    /// For how long this node has had that role.
+    pub role_for_ms: u64,
+    /// The current epoch; 0 before the first election.
+    pub epoch: u64,
+    /// The elected primary of this epoch; `None` if the epoch has ended.
+    pub primary: Option<String>,
+    /// Why the epoch has ended; `None` if it has not.
+    pub epoch_end_reason: Option<String>,
+    /// How much of this node's lease is left; `None` if it has no valid lease.
+    pub lease_left_ms: Option<u64>,
+    /// Whether the guard of this node will kill PostgreSQL when the lease expires.
+    pub guard_armed: bool,
+    /// Whether `/primary` returns 200 on this node now.
+    pub accepts_writes: bool,
+    /// Why this node does not accept writes; `None` if it does.
+    pub no_writes_reason: Option<String>,
+    /// The Raft leader, as far as this node knows.
+    pub raft_leader: Option<String>,
+    /// The Raft term.
+    pub raft_term: u64,
+    /// The Raft voters.
+    pub raft_voters: Vec<String>,
+    /// Whether commits wait for standbys.
+    pub mode: Mode,
+    /// The mode changes to quorum-sync as soon as one standby has a copy of the adopted database.
+    pub quorum_sync_after_copy: bool,
+    /// The standbys that a commit waits for, such as `ANY 1 (n2, n3)`, or `none`.
+    pub synchronous_standbys: String,
+    /// Whether automatic failover is switched off.
+    pub paused: bool,
+    /// The switchover or failover that an operator ordered and that is still in progress.
+    pub handover: Option<String>,
+    /// The switchover that begins at a set time, such as `to n2 at 2026-12-24 02:00:00+00:00`.
+    pub scheduled_switchover: Option<String>,
+    /// Why no primary can be elected; `None` if there is a primary or nothing is in the way.
+    pub election_obstacle: Option<String>,
+    /// Why this node cannot do what the cluster state requires.
+    pub problem: Option<String>,
+    /// Why this node could not get the other members' reports from the Raft leader. If it is set,
+    /// the data about other members may be outdated.
+    pub raft_leader_unreachable: Option<String>,
+    /// The members.
+    pub members: Vec<MemberStatus>,
+    /// The lowest number that no member has or ever had, and so have all numbers above it.
+    pub next_number: u64,
+}
+
+impl Status {
+    /// The member with this name, such as `n2` or `2`.
+    #[must_use]
+    pub fn member(&self, name: &str) -> Option<&MemberStatus> {
+        let is_named = |node: &str| node == name || node.strip_prefix('n') == Some(name);
+        self.members.iter().find(|member| is_named(&member.node))
+    }
+}
+
+/// One member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberStatus {
+    /// The member's name.
+    pub node: String,
+    /// `primary`, `preparing` (elected and not promoted yet), `standby`, `synchronous standby`,
+    /// `witness` or `unknown`.
+    pub role: String,
+    /// The state of its PostgreSQL.
+    pub state: String,
+    /// The timeline of its data.
+    pub timeline: Option<u32>,
+    /// The epoch in which that timeline began.
+    pub timeline_epoch: Option<u64>,
+    /// The end of the WAL on its disk.
+    pub flush_lsn: Option<String>,
+    /// How many bytes its flush LSN is behind the primary's.
+    pub flush_lag_bytes: Option<u64>,
+    /// How many bytes its replay LSN is behind the primary's flush LSN.
+    pub replay_lag_bytes: Option<u64>,
+    /// Whether it has a valid lease.
+    pub has_lease: bool,
+    /// How much of its lease is left; known only for the node that responds.
+    pub lease_left_ms: Option<u64>,
+    /// Whether it is the primary.
+    pub is_primary: bool,
+    /// Whether clients can connect to its PostgreSQL.
+    pub accepts_clients: bool,
+    /// Why it could not be elected if the primary failed now. Empty if it could.
+    pub failover_obstacles: Vec<String>,
+    /// What it is waiting for.
+    pub waiting_for: Vec<String>,
+    /// Why it cannot do what the cluster state requires.
+    pub problem: Option<String>,
+    /// What its node does to PostgreSQL, and how far it is, such as
+    /// `taking a base backup (412.0 GB of 980.0 GB, about 40 min left)`.
+    pub in_progress: Option<String>,
+    /// Whether a base backup is being taken from it.
+    pub serves_backup: bool,
+    /// How many of its commits were acknowledged without the confirmations of standbys, because
+    /// their clients cancelled the wait, since its node started.
+    pub cancelled_waits: u64,
+    /// The size of the data directories and WAL that were moved aside on its host.
+    pub moved_aside_bytes: u64,
+    /// The WAL files that it has yet to archive; `None` if it is not the primary or archives none.
+    pub archive: Option<ArchiveState>,
+    /// The version of the extension `pg_replica` that its PostgreSQL has loaded; `None` without the
+    /// extension, and while PostgreSQL is down.
+    pub extension: Option<String>,
+    /// What is not promised because its PostgreSQL has no commit fence, in one sentence.
+    pub no_commit_fence: Option<String>,
+    /// The age of its last report; `None` if it has not reported yet.
+    pub report_age_ms: Option<u64>,
+    /// The address of its node.
+    pub address: String,
+    /// The address of its HTTP interface, such as `https://10.0.0.1:8008`; `None` before it has
+    /// reported.
+    pub api: Option<String>,
+    /// The address of its PostgreSQL; empty for a witness.
+    pub postgres: String,
+    /// If several standbys have the same WAL, the one with the highest priority is elected.
+    pub priority: u32,
+    /// Whether it must not become primary.
+    pub no_failover: bool,
+    /// Whether load balancers send it no queries.
+    pub no_load_balance: bool,
+    /// Whether commits wait for it only if too few other standbys are connected.
+    pub no_sync: bool,
+    /// The changed parameters of its PostgreSQL that wait for a restart.
+    pub pending_restart: Vec<String>,
+}
+
+/// How far a member is on its way to being the primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PrimaryState {
+    /// The member was elected, and its PostgreSQL runs as the primary of this epoch.
+    Promoted,
+    /// The member was elected, and its PostgreSQL is not the primary of this epoch yet.
+    Elected,
+    /// The member is not the elected primary.
+    NotElected,
+}
+
+/// Combines the control state with the member's own report.
+pub(super) fn primary_state(
+    control: &ControlState,
+    node: NodeId,
+    report: Option<&Report>,
+) -> PrimaryState {
+    if control.elected.primary != Some(node) {
+        return PrimaryState::NotElected;
+    }
+    let timeline_epoch = report.and_then(|report| report.origin).map(|origin| origin.epoch);
+    let of_this_epoch = timeline_epoch == Some(control.elected.epoch);
+    if report.is_some_and(runs_as_primary) && of_this_epoch {
+        PrimaryState::Promoted
+    } else {
+        PrimaryState::Elected
+    }
+}
+
+pub(super) fn millis(span: std::time::Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// A duration for people: `40 ms`, `0.7 s`, `75 s`, `40 min`.
+#[must_use]
+pub fn duration_text(ms: u64) -> String {
+    match ms {
+        0..100 => format!("{ms} ms"),
+        100..60_000 => format!("{}.{} s", ms / 1_000, ms % 1_000 / 100),
+        60_000..600_000 => format!("{} s", ms / 1_000),
+        _ => format!("{} min", ms / 60_000),
+    }
+}
+
+/// A number of bytes for people: `980.0 GB`.
+#[must_use]
+pub fn bytes_text(bytes: u64) -> String {
+    for (unit, size) in [("GB", 1 << 30), ("MB", 1 << 20), ("kB", 1 << 10)] {
+        if bytes >= size {
+            return format!("{}.{} {unit}", bytes / size, bytes % size * 10 / size);
+        }
+    }
+    format!("{bytes} B")
+}
+
+/// What a node does to PostgreSQL, with everything that is known of its progress.
+fn activity_text(activity: &Activity) -> String {
+    let Activity { what, for_ms, progress } = activity;
+    let details = match progress {
+        Some(Progress { done_bytes: done, total_bytes: Some(total), .. }) if done <= total => {
+            let left = u128::from(*for_ms) * u128::from(total - done) / u128::from((*done).max(1));
+            let left = duration_text(u64::try_from(left).unwrap_or(u64::MAX));
+            let (done, total) = (bytes_text(*done), bytes_text(*total));
+            format!("{done} of {total}, about {left} left")
+        }
+        _ => duration_text(*for_ms),
+    };
+    format!("{what} ({details})")
+}
+
+/// How much of the lease is left, if it is a lease of the current epoch.
+pub(super) fn lease_left(snapshot: &Snapshot, now: Moment) -> Option<u64> {
+    let lease = snapshot.lease.filter(|l| l.epoch == snapshot.control.elected.epoch)?;
+    let left = lease.until.since(now);
+    (!left.is_zero()).then(|| millis(left))
+}
+
+/// The document as of `now`.
+pub(super) fn status(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> Status {
+    let control = &snapshot.control;
+    let accepts_writes = health::primary(snapshot, now);
+    let name = |node: NodeId| node.to_string();
+    Status {
+        version: env!("CARGO_PKG_VERSION").into(),
+        cluster: snapshot.cluster.clone(),
+        node: snapshot.node.to_string(),
+        role: snapshot.role.to_string(),
+        role_for_ms: millis(now.since(snapshot.role_since)),
+        epoch: control.elected.epoch.0,
+        primary: control.elected.primary.map(name),
+        epoch_end_reason: control.elected.end_reason.as_ref().map(ToString::to_string),
+        lease_left_ms: lease_left(snapshot, now),
+        guard_armed: lease_left(snapshot, now).is_some(),
+        accepts_writes: accepts_writes.is_ok(),
+        no_writes_reason: accepts_writes.err(),
+        raft_leader: snapshot.raft.leader.map(name),
+        raft_term: snapshot.raft.term.0,
+        raft_voters: snapshot.raft.voters.iter().copied().map(name).collect(),
+        mode: control.settings.mode,
+        quorum_sync_after_copy: control.quorum_sync_after_copy,
+        synchronous_standbys: synchronous_standbys(control),
+        paused: control.settings.paused,
+        handover: handover(control),
+        scheduled_switchover: control.scheduled_switchover.as_ref().map(ToString::to_string),
+        election_obstacle: reports.election_obstacle.clone().filter(|_| control.has_no_primary()),
+        problem: snapshot.problem.clone(),
+        raft_leader_unreachable: reports.leader_unreachable.clone(),
+        members: members(snapshot, reports, now),
+        next_number: next_number(control),
+    }
+}
+
+fn next_number(control: &ControlState) -> u64 {
+    let used = control.members.keys().chain(&control.removed_members);
+    used.map(|node| node.0).max().unwrap_or_default() + 1
+}
+
+fn synchronous_standbys(control: &ControlState) -> String {
+    let Some(target) = control.sync.target() else { return "none".into() };
+    // Until a change is settled, commits may still wait for the old set.
+    let pending = if control.sync.is_joint() { ", change pending" } else { "" };
+    format!("{target}{pending}")
+}
+
+fn handover(control: &ControlState) -> Option<String> {
+    let handover = control.handover.as_ref()?;
+    let kind = match handover.kind {
+        HandoverKind::Switchover => "switchover",
+        HandoverKind::Failover { accept_data_loss: false } => "failover",
+        HandoverKind::Failover { accept_data_loss: true } => "failover with data loss accepted",
+    };
+    let to =
+        handover.to.map_or_else(|| "the standby with the most WAL".into(), |to| to.to_string());
+    Some(format!("{kind} to {to} (order {})", handover.id.0))
+}
+
+/// All members, in the order of their numbers.
+pub(super) fn members(
+    snapshot: &Snapshot,
+    reports: &ClusterReports,
+    now: Moment,
+) -> Vec<MemberStatus> {
+    let nodes = snapshot.control.members.keys();
+    nodes.map(|node| member(*node, snapshot, reports, now)).collect()
+}
+
+fn member(
+    node: NodeId,
+    snapshot: &Snapshot,
+    reports: &ClusterReports,
+    now: Moment,
+) -> MemberStatus {
+    let control = &snapshot.control;
+    let last = reports.latest.get(&node);
+    let report = last.map(|(report, _)| report);
+    let age = last.map(|(_, at)| now.since(*at));
+    let valid = report.filter(|_| age.is_some_and(|age| age.as_millis() <= REPORT_VALID_MS));
+    let facts = MemberFacts { node, control, reports, report: last, now };
+    let mut explained = facts.explain();
+    let own = snapshot.observed.as_ref().filter(|_| node == snapshot.node);
+    if let Some(why) = own.and_then(|(observed, _)| observed.stream_refusal.as_ref()) {
+        let refused = format!("new data, because the primary refuses to stream WAL to it: {why}");
+        explained.waiting_for.push(refused);
+    }
+    let is_outdated = |node| {
+        let report = reports.latest.get(&node).map(|(report, _)| report);
+        report.is_some_and(|report| report.protocol < PROTOCOL)
+    };
+    // A Raft leader of the previous version passes on no versions.
+    let leader = snapshot.raft.leader.filter(|leader| *leader != node);
+    if valid.is_some() && is_outdated(node) && !leader.is_some_and(is_outdated) {
+        explained.waiting_for.push("an update of pg_replica: this node has a newer version".into());
+    }
+    let is_primary = primary_state(control, node, valid) == PrimaryState::Promoted;
+    let flush_lsn = report.and_then(|report| report.position).map(|position| position.flush_lsn);
+    let replay_lsn = report.and_then(|report| report.replay_lsn).map(|replay| replay.flush_lsn);
+    let has_lag = !is_primary && report.is_some_and(Report::has_data);
+    let lag = |lsn: Option<Lsn>| reports.lag(lsn).filter(|_| has_lag);
+    let known = control.members.get(&node);
+    MemberStatus {
+        node: node.to_string(),
+        role: role_text(control, node, valid).into(),
+        state: postgres_state(snapshot, node, valid).into(),
+        timeline: report.and_then(|r| r.origin).map(|origin| origin.timeline.0),
+        timeline_epoch: report.and_then(|r| r.origin).map(|origin| origin.epoch.0),
+        flush_lsn: flush_lsn.map(|lsn| lsn.to_string()),
+        flush_lag_bytes: lag(flush_lsn),
+        replay_lag_bytes: lag(replay_lsn),
+        has_lease: valid.is_some_and(|report| report.leased),
+        lease_left_ms: lease_left(snapshot, now).filter(|_| node == snapshot.node),
+        is_primary,
+        accepts_clients: valid.is_some_and(|report| report.accepts_clients),
+        failover_obstacles: explained.failover_obstacles,
+        waiting_for: explained.waiting_for,
+        problem: report.and_then(|report| report.problem.clone()),
+        in_progress: valid.and_then(|report| report.activity.as_ref()).map(activity_text),
+        serves_backup: valid.is_some_and(|report| report.serves_backup),
+        cancelled_waits: report.map_or(0, |report| report.cancelled_waits),
+        moved_aside_bytes: report.map_or(0, |report| report.moved_aside_bytes),
+        archive: valid.and_then(|report| report.archive.clone()),
+        extension: valid.and_then(|report| report.extension.clone()),
+        no_commit_fence: valid
+            .filter(|report| report.lacks_commit_fence())
+            .map(|_| no_commit_fence(control.settings.mode)),
+        report_age_ms: age.map(millis),
+        address: known.map(|m| m.address.clone()).unwrap_or_default(),
+        api: report.and_then(|report| report.api.clone()),
+        postgres: known.map(|m| m.postgres.clone()).unwrap_or_default(),
+        priority: known.map_or(0, |m| m.priority),
+        no_failover: known.is_some_and(|m| m.no_failover),
+        no_load_balance: known.is_some_and(|m| m.tags.no_load_balance),
+        no_sync: known.is_some_and(|m| m.tags.no_sync),
+        pending_restart: report.map(|r| r.pending_restart.clone()).unwrap_or_default(),
+    }
+}
+
+/// What async mode does not promise without the commit fence.
+pub const ASYNC_WITHOUT_FENCE: &str = "if the node and its guard are both killed or frozen, this \
+                                       server can accept writes beside a new primary";
+
+/// What a server without the commit fence does not promise.
+fn no_commit_fence(mode: Mode) -> String {
+    let risk = match mode {
+        Mode::Async => ASYNC_WITHOUT_FENCE,
+        Mode::QuorumSync => {
+            "a client that cancels the wait for a standby is told that its commit succeeded, \
+             although a failover can lose it"
+        }
+    };
+    format!(
+        "PostgreSQL has not loaded the extension pg_replica, so {risk}. Install it as in \
+         docs/extension.md, then run `pg_replica restart`"
+    )
+}
+
+fn role_text(control: &ControlState, node: NodeId, valid: Option<&Report>) -> &'static str {
+    let member = control.members.get(&node);
+    if member.is_some_and(|member| member.kind == MemberKind::Witness) {
+        return "witness";
+    }
+    match primary_state(control, node, valid) {
+        PrimaryState::Promoted => "primary",
+        PrimaryState::Elected if valid.is_some() => "preparing",
+        PrimaryState::Elected => "unknown",
+        PrimaryState::NotElected if is_synchronous(control, node) => "synchronous standby",
+        PrimaryState::NotElected => "standby",
+    }
+}
+
+/// Whether the confirmation of this member counts for a commit.
+pub(super) fn is_synchronous(control: &ControlState, node: NodeId) -> bool {
+    let target = control.sync.target().filter(|sync| sync.epoch == control.elected.epoch);
+    target.is_some_and(|sync| sync.confirmations > 0 && sync.standbys.contains(&node))
+}
+
+/// The state of a member's PostgreSQL, in Patroni's words where Patroni has one.
+fn postgres_state(snapshot: &Snapshot, node: NodeId, valid: Option<&Report>) -> &'static str {
+    let member = snapshot.control.members.get(&node);
+    if member.is_some_and(|member| member.kind == MemberKind::Witness) {
+        return if valid.is_some() { "running" } else { "unknown" };
+    }
+    if node == snapshot.node && snapshot.role == Role::Rejoining {
+        return "creating replica";
+    }
+    let Some(report) = valid else { return "unknown" };
+    match report.process {
+        Process::Up if report.receiver.is_some() => "streaming",
+        Process::Up => "running",
+        Process::Starting => "starting",
+        Process::Stopping => "stopping",
+        Process::Down { .. } => "stopped",
+        Process::Hung => "unresponsive",
+    }
+}

@@ -1,0 +1,7 @@
+//! Tests of the HTTP interface, on a node that is driven by hand.
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test picks the one arm it is about")]
+
+mod board;
+mod cluster_client;
+mod orders;
+mod pages;

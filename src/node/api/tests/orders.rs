@@ -1,0 +1,252 @@
+//! Orders over HTTP: what is accepted, from whom, and the responses.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::{Method, Request, StatusCode};
+use pg_replica_protocol::control::{Command, MemberChange, MemberKind, Mode, Order};
+use pg_replica_protocol::ha::{Event, Report};
+use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
+use serde_json::json;
+
+use crate::api::{Access, Caller, OrderEnd};
+use crate::runtime::wire::MemberReport;
+
+use crate::api::fixtures::{TestApi, TestNode, apply, cluster, report, standby};
+
+const TWO: Option<NodeId> = Some(NodeId(2));
+
+#[tokio::test]
+async fn patronis_fields_for_a_switchover_are_accepted() {
+    let api = TestApi::new(&TestNode::primary(), 1_001);
+    let body = r#"{"leader": "n1", "candidate": "n2"}"#;
+    let (status, body) = api.post("/switchover", body).await;
+    assert_eq!((status, &body["outcome"]), (StatusCode::OK, &"done".into()));
+    assert_eq!(body["id"], 4711);
+    assert_eq!(api.post("/switchover", "").await.0, StatusCode::OK);
+    let forced = r#"{"candidate": 2, "accept_data_loss": true}"#;
+    assert_eq!(api.post("/failover", forced).await.0, StatusCode::OK);
+    let ordered = api.backend.ordered();
+    assert_eq!(ordered[0], Order::Switchover { to: TWO });
+    assert_eq!(ordered[1], Order::Switchover { to: None });
+    assert_eq!(ordered[2], Order::Failover { to: TWO, accept_data_loss: true });
+}
+
+#[tokio::test]
+async fn a_switchover_is_scheduled_as_in_patroni() {
+    let mut node = TestNode::primary();
+    let api = TestApi::new(&node, 1_001);
+    let body = r#"{"leader": "n1", "candidate": "n2", "scheduled_at": "2030-01-01T01:00+01:00"}"#;
+    assert_eq!(api.post("/switchover", body).await.0, StatusCode::ACCEPTED);
+    let at = UnixTime(1_893_456_000_000);
+    let order = Order::ScheduleSwitchover { at, from: Some(NodeId(1)), to: TWO };
+    assert_eq!(api.backend.ordered(), std::slice::from_ref(&order));
+    assert_eq!(api.request(Method::DELETE, "/switchover", "").await.0, StatusCode::NOT_FOUND);
+    let mut control = cluster();
+    apply(&mut control, &Command::Operate { id: CommandId(5), order, by: None });
+    node.step(1_100, Event::Control(Arc::new(control)));
+    let shown = json!({ "at": "2030-01-01 00:00:00+00:00", "from": "n1", "to": "n2" });
+    assert_eq!(api.get("/cluster").await.1["scheduled_switchover"], shown);
+    assert_eq!(api.request(Method::DELETE, "/switchover", "").await.0, StatusCode::OK);
+    let cancelled = Order::CancelSwitchover { scheduled: Some(CommandId(5)) };
+    assert_eq!(api.backend.ordered()[1], cancelled);
+}
+
+#[tokio::test]
+async fn a_failover_from_a_leader_is_a_switchover_as_in_patroni() {
+    let api = TestApi::new(&TestNode::primary(), 1_001);
+    let body = r#"{"leader": "n1", "candidate": "n2"}"#;
+    assert_eq!(api.post("/failover", body).await.0, StatusCode::OK);
+    assert_eq!(api.backend.ordered(), [Order::Switchover { to: TWO }]);
+}
+
+#[tokio::test]
+async fn an_order_that_a_member_of_the_previous_version_does_not_know_is_refused() {
+    let api = TestApi::new(&TestNode::primary(), 1_001);
+    let outdated = Report { protocol: 1, ..report(3, &standby(900)) };
+    *api.backend.reports.lock().unwrap() = vec![MemberReport { report: outdated, age_ms: 20 }];
+    let patch = r#"{"no_sync": true}"#;
+    let (status, body) = api.request(Method::PATCH, "/members/n2", patch).await;
+    assert_eq!(status, StatusCode::CONFLICT);
+    assert!(body["error"].as_str().unwrap().starts_with("n3 still runs the previous"), "{body}");
+    api.request(Method::PATCH, "/members/n2", r#"{"priority": 3}"#).await;
+    let tagged = Order::TagMember { node: NodeId(2), priority: 3, no_failover: false };
+    assert_eq!(api.backend.ordered(), [tagged]);
+}
+
+#[tokio::test]
+async fn an_order_keeps_the_id_that_the_client_chose() {
+    let api = TestApi::new(&TestNode::primary(), 1_001);
+    let end = OrderEnd::Unknown("repeat the order".into());
+    *api.backend.end.lock().unwrap() = Some(end);
+    let (status, body) = api.post("/switchover", r#"{"to": "n2", "id": 99}"#).await;
+    assert_eq!(status, StatusCode::GATEWAY_TIMEOUT);
+    assert_eq!((&body["error"], &body["id"]), (&"repeat the order".into(), &99.into()));
+    assert_eq!(api.backend.orders.lock().unwrap()[0].0, CommandId(99));
+    let end = OrderEnd::Refused("n2 is primary already".into());
+    *api.backend.end.lock().unwrap() = Some(end);
+    let (status, body) = api.post("/switchover", r#"{"to": "n2"}"#).await;
+    assert_eq!(status, StatusCode::CONFLICT);
+    assert_eq!(body["error"], "n2 is primary already");
+}
+
+#[tokio::test]
+async fn an_invalid_request_orders_nothing() {
+    let api = TestApi::new(&TestNode::primary(), 1_001);
+    for (path, body, code) in [
+        ("/switchover", r#"{"leader": "n3", "candidate": "n2"}"#, 412),
+        ("/switchover", r#"{"candidate": "two"}"#, 400),
+        ("/switchover", r#"{"candiate": "n2"}"#, 400),
+        ("/switchover", r#"{"scheduled_at": "2030-01-01T00:00"}"#, 400),
+        ("/switchover", r#"{"scheduled_at": "2020-01-01T00:00Z"}"#, 400),
+        ("/failover", r#"{"candidate": "n2", "scheduled_at": "2030-01-01T00:00Z"}"#, 501),
+        ("/failover", r#"{"leader": "n3", "candidate": "n2"}"#, 412),
+        ("/switchover", "[1]", 400),
+        ("/switchover", "{", 400),
+        ("/failover", "{}", 400),
+        ("/failover", r#"{"to": "n2", "accept_data_loss": "yes"}"#, 400),
+        ("/members", r#"{"node": "n4"}"#, 400),
+        ("/members", r#"{"node": "n4", "address": "1.2.3.4:7400", "witness": true}"#, 502),
+        ("/restart", r#"{"node": "n9"}"#, 409),
+        ("/restart", r#"{"schedule": "now"}"#, 501),
+        ("/restart", r#"{"role": "replica"}"#, 503),
+        ("/restart", r#"{"role": "leader"}"#, 400),
+        ("/restart", r#"{"restart_pending": true}"#, 503),
+        ("/reinitialize", "[]", 400),
+    ] {
+        let (status, response) = api.post(path, body).await;
+        assert_eq!(status.as_u16(), code, "{path} {body}");
+        assert!(response["error"].is_string(), "{path} {body}");
+    }
+    let long = format!("{{\"to\": \"{}\"}}", "x".repeat(70_000));
+    assert_eq!(api.post("/switchover", &long).await.0, StatusCode::PAYLOAD_TOO_LARGE);
+    assert_eq!(api.backend.ordered(), []);
+}
+
+#[tokio::test]
+async fn a_restart_is_for_the_named_member_or_else_for_the_member_that_gets_the_request() {
+    let api = TestApi::new(&TestNode::primary(), 1_001);
+    for (path, body, message) in [
+        ("/restart", "", "restart of n1"),
+        ("/reload", r#"{"node": "n2"}"#, "reload of n2"),
+        ("/reinitialize", r#"{"node": 3, "force": true}"#, "reinitialise of n3"),
+    ] {
+        let (status, response) = api.post(path, body).await;
+        assert_eq!(status, StatusCode::OK, "{path} {body}");
+        assert_eq!(response["message"], message);
+    }
+    for (node, status) in [(9, StatusCode::CONFLICT), (8, StatusCode::GATEWAY_TIMEOUT)] {
+        let (code, _) = api.post("/restart", &format!("{{\"node\": {node}}}")).await;
+        assert_eq!(code, status, "n{node}");
+    }
+    assert_eq!(api.backend.ordered(), []);
+}
+
+#[tokio::test]
+async fn a_client_that_does_not_wait_gets_the_id_with_which_it_finds_the_outcome() {
+    let mut node = TestNode::primary();
+    let api = TestApi::new(&node, 1_001);
+    let (status, body) = api.post("/switchover", r#"{"to": "n2", "wait": false}"#).await;
+    assert_eq!((status, &body["outcome"]), (StatusCode::ACCEPTED, &"in progress".into()));
+    assert_eq!(body["id"], 4711);
+    let mut control = cluster();
+    let (id, order) = (CommandId(4711), Order::Switchover { to: TWO });
+    apply(&mut control, &Command::Operate { id, order, by: None });
+    node.step(1_100, Event::Control(Arc::new(control)));
+    let shown = json!([{
+        "id": 4711, "order": "switchover to n2", "outcome": "in progress", "message": "",
+        "by": null,
+    }]);
+    assert_eq!(api.get("/orders").await, (StatusCode::OK, shown));
+}
+
+#[tokio::test]
+async fn a_parameter_that_postgres_rejects_is_not_ordered() {
+    let api = TestApi::new(&TestNode::primary(), 1_001);
+    let patch = r#"{"parameters": {"work_mem": "banana"}}"#;
+    let (status, body) = api.request(Method::PATCH, "/config", patch).await;
+    assert_eq!(status, StatusCode::BAD_REQUEST);
+    assert!(body["error"].as_str().unwrap().contains("banana"));
+    assert_eq!(api.backend.ordered(), []);
+    let patch = r#"{"parameters": {"work_mem": "8MB", "jit": null}}"#;
+    assert_eq!(api.request(Method::PATCH, "/config", patch).await.0, StatusCode::OK);
+    assert_eq!(api.backend.ordered().len(), 1);
+}
+
+#[tokio::test]
+async fn settings_and_members_are_changed_by_orders() {
+    let api = TestApi::new(&TestNode::primary(), 1_001);
+    let (status, _) = api.request(Method::PATCH, "/config", r#"{"mode": "async"}"#).await;
+    assert_eq!(status, StatusCode::OK);
+    api.request(Method::PATCH, "/config", r#"{"pause": true}"#).await;
+    let added = r#"{"node": "n4", "address": "10.0.0.4:7400", "postgres": "10.0.0.4:5432"}"#;
+    assert_eq!(api.post("/members", added).await.0, StatusCode::OK);
+    api.request(Method::PATCH, "/members/n3", r#"{"no_failover": true}"#).await;
+    let moved = r#"{"address": "10.0.0.9:7400", "no_load_balance": true}"#;
+    let (status, body) = api.request(Method::PATCH, "/members/n3", moved).await;
+    assert_eq!(status, StatusCode::CONFLICT);
+    assert!(body["error"].as_str().unwrap().contains("another node than that of n3"), "{body}");
+    let moved = r#"{"address": "10.0.0.9:7400", "no_load_balance": true, "force": true}"#;
+    assert_eq!(api.request(Method::PATCH, "/members/n3", moved).await.0, StatusCode::OK);
+    let nowhere = r#"{"address": "10.0.0.9"}"#;
+    let (status, _) = api.request(Method::PATCH, "/members/n3", nowhere).await;
+    assert_eq!(status, StatusCode::BAD_REQUEST);
+    api.request(Method::DELETE, "/members/3", "").await;
+    let mut ordered = api.backend.ordered().into_iter();
+    let Some(Order::Configure(change)) = ordered.next() else { panic!("a change") };
+    assert_eq!(change.mode, Some(Mode::Async));
+    assert_eq!(ordered.next(), Some(Order::Pause));
+    let Some(Order::AddMember { node, member }) = ordered.next() else { panic!("a new member") };
+    assert_eq!((node, member.kind), (NodeId(4), MemberKind::Data));
+    assert_eq!(member.priority, 100, "the default, also for the first members");
+    assert_eq!(member.store_id, StoreId(400), "the store of the node at that address");
+    let tagged = Order::TagMember { node: NodeId(3), priority: 1, no_failover: true };
+    assert_eq!(ordered.next(), Some(tagged));
+    let change = MemberChange {
+        address: Some("10.0.0.9:7400".into()),
+        no_load_balance: Some(true),
+        ..MemberChange::default()
+    };
+    assert_eq!(ordered.next(), Some(Order::ChangeMember { node: NodeId(3), change }));
+    assert_eq!(ordered.next(), Some(Order::RemoveMember { node: NodeId(3) }));
+    let (status, _) = api.request(Method::PATCH, "/members/n9", "{}").await;
+    assert_eq!(status, StatusCode::NOT_FOUND);
+}
+
+fn order_from(caller: Option<Caller>, token: Option<&str>) -> Request<Body> {
+    let mut request = Request::post("/switchover").body(Body::empty()).unwrap();
+    if let Some(caller) = caller {
+        request.extensions_mut().insert(caller);
+    }
+    if let Some(token) = token {
+        let value = format!("Bearer {token}").parse().unwrap();
+        request.headers_mut().insert("authorization", value);
+    }
+    request
+}
+
+#[tokio::test]
+async fn health_checks_need_no_token_and_changes_do() {
+    let node = TestNode::primary();
+    let other_host = || Some(Caller::default());
+    let same_host = || Some(Caller { loopback: true, ..Caller::default() });
+    let open = TestApi::new(&node, 1_001);
+    assert_eq!(open.send(order_from(other_host(), None)).await.0, StatusCode::FORBIDDEN);
+    assert_eq!(open.send(order_from(None, None)).await.0, StatusCode::FORBIDDEN);
+    assert_eq!(open.send(order_from(same_host(), None)).await.0, StatusCode::OK);
+
+    let closed = TestApi::with(&node, 1_001, Access::with_token("open sesame"));
+    assert_eq!(closed.send(order_from(same_host(), None)).await.0, StatusCode::UNAUTHORIZED);
+    assert_eq!(
+        closed.send(order_from(same_host(), Some("open"))).await.0,
+        StatusCode::UNAUTHORIZED
+    );
+    assert_eq!(closed.send(order_from(other_host(), Some("open sesame"))).await.0, StatusCode::OK);
+    assert_eq!(closed.code("/primary").await, 200);
+    assert_eq!(closed.backend.ordered().len(), 1);
+    for path in ["/failover", "/restart", "/reinitialize", "/reload", "/members"] {
+        assert_eq!(closed.post(path, "").await.0, StatusCode::UNAUTHORIZED, "{path}");
+    }
+    assert_eq!(closed.request(Method::PATCH, "/config", "{}").await.0, StatusCode::UNAUTHORIZED);
+    assert_eq!(closed.request(Method::DELETE, "/members/n3", "").await.0, StatusCode::UNAUTHORIZED);
+}

@@ -1,0 +1,263 @@
+//! The cluster's history as events in PostgreSQL, and the tables that are derived from them.
+//!
+//! The primary's node appends every entry of the [history](pg_replica_protocol::control::HistoryEntry) to a
+//! database of its own, in which no publication, dump or search path of a user finds it. Everything
+//! here is pure; `src/host/postgres` and the simulator do the writing.
+
+mod projection;
+
+use pg_replica_events::{NewEvent, literal};
+use pg_replica_protocol::control::{ClusterEvent, ControlState, HistoryEntry};
+use pg_replica_protocol::ids::UnixTime;
+use serde_json::{Value, json};
+use time::OffsetDateTime;
+use uuid::Uuid;
+
+pub use projection::{ClusterHistory, ORDERS, OUTAGES, PRIMARIES};
+
+/// The database of the event log.
+pub const DATABASE: &str = "pg_replica";
+
+/// The scripts that create the tables of [`ClusterHistory`]. A later version only adds to them.
+pub const SCRIPTS: [&str; 1] = [include_str!("schema.sql")];
+
+/// The actor of an event that no operator ordered.
+const ACTOR: &str = "pg_replica";
+
+/// The version of the events that this program writes, and the newest that it reads.
+const VERSION: u32 = 1;
+
+/// The part of the history that the control state has, for the event log.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RecentHistory {
+    /// Distinguishes this cluster from earlier ones whose events are in the same database.
+    pub id: u64,
+    /// The entries, oldest first.
+    pub entries: Vec<HistoryEntry>,
+}
+
+impl RecentHistory {
+    /// The history of this control state.
+    #[must_use]
+    pub fn of(control: &ControlState) -> Self {
+        Self { id: control.history_id, entries: control.history.iter().cloned().collect() }
+    }
+
+    /// The number of the last entry.
+    #[must_use]
+    pub fn last(&self) -> u64 {
+        self.entries.last().map_or(0, |last| last.number)
+    }
+
+    /// The events that a log lacks whose newest event of this cluster has the number `last`.
+    ///
+    /// If the control state had to drop entries before they were written, an event says so.
+    #[must_use]
+    pub fn events_after(&self, last: Option<u64>) -> Vec<NewEvent> {
+        let is_new = |entry: &&HistoryEntry| entry.number > last.unwrap_or_default();
+        let new = || self.entries.iter().filter(is_new);
+        let gap = new().next().filter(|first| last.is_some_and(|last| first.previous > last));
+        let gap = gap.map(|first| self.missing_events(first));
+        gap.into_iter().chain(new().filter_map(|entry| self.event(entry))).collect()
+    }
+
+    fn event(&self, entry: &HistoryEntry) -> Option<NewEvent> {
+        let event = entry.event.as_ref()?;
+        let mut data = serde_json::to_value(event).ok()?;
+        let fields = data.as_object_mut()?;
+        let Some(Value::String(kind)) = fields.remove("type") else { return None };
+        fields.insert("epoch".into(), entry.epoch.0.into());
+        fields.insert("message".into(), entry.what.clone().into());
+        fields.values_mut().for_each(remove_zero_characters);
+        let by = fields.get("by").and_then(Value::as_str).map(str::to_owned);
+        Some(NewEvent {
+            version: VERSION,
+            id: Some(self.event_id(entry.number)),
+            actor: Some(by.unwrap_or_else(|| ACTOR.into())),
+            happened_at: Some(time_of(entry.at)),
+            ..NewEvent::new(subject(event), kind, data)
+        })
+    }
+
+    /// The event that stands for those between the last one in the log and `next`.
+    fn missing_events(&self, next: &HistoryEntry) -> NewEvent {
+        let message = "events are missing here: the event log could not be written for too long";
+        NewEvent {
+            id: Some(self.event_id(next.previous)),
+            actor: Some(ACTOR.into()),
+            happened_at: Some(time_of(next.at)),
+            ..NewEvent::new(
+                "cluster",
+                "events_missing",
+                json!({ "epoch": next.epoch.0, "message": message }),
+            )
+        }
+    }
+
+    fn event_id(&self, number: u64) -> Uuid {
+        Uuid::from_u64_pair(self.id, number)
+    }
+
+    /// The query for the ID of this cluster's newest event.
+    #[must_use]
+    pub fn newest_event_query(&self) -> String {
+        let [first, last] = [0, u64::MAX].map(|number| literal(&self.event_id(number).to_string()));
+        format!(
+            "select id from replica.events where id between {first} and {last} \
+             order by id desc limit 1"
+        )
+    }
+}
+
+/// The number of the entry with this event ID.
+#[must_use]
+pub fn entry_number(event_id: Uuid) -> u64 {
+    event_id.as_u64_pair().1
+}
+
+/// PostgreSQL cannot store them.
+fn remove_zero_characters(value: &mut Value) {
+    if let Value::String(text) = value {
+        text.retain(|letter| letter != '\0');
+    }
+}
+
+fn subject(event: &ClusterEvent) -> String {
+    match event {
+        ClusterEvent::ClusterCreated { .. } => "cluster".into(),
+        ClusterEvent::PrimaryElected { .. }
+        | ClusterEvent::PrimaryPromoted { .. }
+        | ClusterEvent::EpochEnded { .. } => "primary".into(),
+        ClusterEvent::MemberAdded { node }
+        | ClusterEvent::MemberCaughtUp { node }
+        | ClusterEvent::MemberChanged { node }
+        | ClusterEvent::MemberRemoved { node } => format!("member/{node}"),
+        ClusterEvent::SettingsChanged { .. } => "settings".into(),
+        ClusterEvent::OrderGiven { id, .. } | ClusterEvent::OrderEnded { id, .. } => {
+            format!("order/{id}")
+        }
+    }
+}
+
+fn time_of(at: UnixTime) -> OffsetDateTime {
+    let nanos = i128::from(at.0) * 1_000_000;
+    OffsetDateTime::from_unix_timestamp_nanos(nanos).unwrap_or(OffsetDateTime::UNIX_EPOCH)
+}
+
+#[cfg(test)]
+mod tests {
+    use pg_replica_events::Rows;
+    use pg_replica_protocol::control::EndReason;
+    use pg_replica_protocol::ids::Epoch;
+
+    use super::*;
+
+    /// Entries with these epochs, one second apart.
+    fn history(events: Vec<(u64, ClusterEvent)>) -> RecentHistory {
+        let entry = |(number, (epoch, event))| HistoryEntry {
+            epoch: Epoch(epoch),
+            what: "a sentence".into(),
+            number,
+            previous: number - 1,
+            at: UnixTime(number * 1_000),
+            event: Some(event),
+        };
+        RecentHistory { id: 7, entries: (1..).zip(events).map(entry).collect() }
+    }
+
+    fn elected(node: u64) -> ClusterEvent {
+        ClusterEvent::PrimaryElected { node: format!("n{node}") }
+    }
+
+    fn promoted(node: u64) -> ClusterEvent {
+        let start_lsn = "0/60".into();
+        ClusterEvent::PrimaryPromoted { node: format!("n{node}"), timeline: 3, start_lsn }
+    }
+
+    fn ended(node: u64, down_ms: u64) -> ClusterEvent {
+        let reason = EndReason::Silent.to_string();
+        ClusterEvent::EpochEnded { node: format!("n{node}"), reason, planned: false, down_ms }
+    }
+
+    fn tables(history: &RecentHistory) -> Rows {
+        let mut rows = Rows::default();
+        for (position, new) in (1..).zip(history.events_after(None)) {
+            assert!(new.id.is_some() && new.happened_at.is_some() && new.actor.is_some());
+            let event = new.at_position(position);
+            rows.apply::<ClusterHistory>(&event).unwrap();
+        }
+        rows
+    }
+
+    #[test]
+    fn only_what_the_log_lacks_is_appended() {
+        let history = history((1..=4).map(|epoch| (epoch, elected(1))).collect());
+        let numbers = |last| -> Vec<u64> {
+            history.events_after(last).iter().map(|event| entry_number(event.id.unwrap())).collect()
+        };
+        assert_eq!(numbers(None), [1, 2, 3, 4]);
+        assert_eq!(numbers(Some(2)), [3, 4]);
+        assert_eq!(numbers(Some(4)), [0; 0]);
+    }
+
+    #[test]
+    fn entries_that_were_dropped_too_early_leave_an_event() {
+        let mut history = history((1..=4).map(|epoch| (epoch, elected(1))).collect());
+        history.entries.drain(..2);
+        let kinds = |last| -> Vec<String> {
+            history.events_after(last).into_iter().map(|event| event.kind).collect()
+        };
+        assert_eq!(kinds(Some(2)), ["primary_elected"; 2]);
+        assert_eq!(kinds(Some(1)), ["events_missing", "primary_elected", "primary_elected"]);
+        // A new log begins with what is known.
+        assert_eq!(kinds(None), ["primary_elected"; 2]);
+    }
+
+    #[test]
+    fn an_outage_lasts_until_the_next_promotion() {
+        let history = history(vec![
+            (1, elected(1)),
+            (1, promoted(1)),
+            (1, ended(1, 600)),
+            // n2 was elected and never promoted.
+            (2, elected(2)),
+            (2, ended(2, 0)),
+            (3, elected(3)),
+            (3, promoted(3)),
+        ]);
+        let tables = tables(&history);
+        let outages: Vec<&Value> = tables.of(&OUTAGES).collect();
+        assert_eq!(outages.len(), 1);
+        assert_eq!(outages[0]["began_at"], "1970-01-01T00:00:02.4Z");
+        assert_eq!(outages[0]["ended_at"], "1970-01-01T00:00:07Z");
+        assert_eq!(
+            (&outages[0]["former_primary"], &outages[0]["next_primary"]),
+            (&json!("n1"), &json!("n3"))
+        );
+        let primaries: Vec<_> = tables.of(&PRIMARIES).map(|row| &row["node"]).collect();
+        assert_eq!(primaries, ["n1", "n2", "n3"]);
+    }
+
+    #[test]
+    fn an_order_ends_later_than_it_was_given() {
+        let id = 9;
+        let text = String::from;
+        let given = ClusterEvent::OrderGiven {
+            id,
+            order: text("switchover to n2"),
+            by: Some(text("alice")),
+            outcome: text("in progress"),
+            message: String::new(),
+        };
+        let ended =
+            ClusterEvent::OrderEnded { id, outcome: text("done"), message: text("n2 is primary") };
+        let tables = tables(&history(vec![(1, given), (2, ended)]));
+        let orders: Vec<&Value> = tables.of(&ORDERS).collect();
+        assert_eq!(
+            (&orders[0]["ordered_by"], &orders[0]["outcome"]),
+            (&json!("alice"), &json!("done"))
+        );
+        assert_eq!(orders[0]["given_at"], "1970-01-01T00:00:01Z");
+        assert_eq!(orders[0]["ended_at"], "1970-01-01T00:00:02Z");
+    }
+}

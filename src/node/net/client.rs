@@ -1,0 +1,236 @@
+//! The client side of the network between members: sends requests and returns the responses.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{SinkExt, StreamExt};
+use openraft_rt::{AsyncRuntime, Instant};
+use pg_replica_protocol::ids::{NodeId, StoreId};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::codec::Framed;
+
+use crate::env::{NetworkError, Peer};
+
+use super::super::sockets::{Sockets, with_timeout};
+use super::frame::{Frames, decode, encode};
+use super::tls::Certificates;
+use super::{
+    Envelope, HANDSHAKE_TIMEOUT, Handshake, HandshakeReply, Identity, OLDEST_PROTOCOL, PROTOCOL,
+    PeerWarnings, Request, Response,
+};
+
+/// How many requests may wait to be sent. Further ones fail at once: a peer that is this far behind
+/// is not working.
+const QUEUED_CALLS_MAX: usize = 64;
+/// How long to wait for a new connection, including the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A connection is closed if responses are due and nothing arrives for this long. The peer may have
+/// lost power or its network.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// An unused connection is closed after this time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+type CallResult<Rt> = Result<Response<Rt>, NetworkError>;
+type InstantOf<S> = <<S as Sockets>::Rt as AsyncRuntime>::Instant;
+
+/// A request that waits for its response.
+struct Call<Rt: AsyncRuntime + Send + Sync> {
+    id: u64,
+    frame: Bytes,
+    answer: oneshot::Sender<CallResult<Rt>>,
+}
+
+/// A connection to one peer for one [`Purpose`](super::Purpose). It connects when there is
+/// something to send.
+pub(super) struct PeerConnection<Rt: AsyncRuntime + Send + Sync> {
+    calls: mpsc::Sender<Call<Rt>>,
+    numbers: Arc<AtomicU64>,
+}
+
+impl<Rt: AsyncRuntime + Send + Sync> PeerConnection<Rt> {
+    pub(super) fn open<S: Sockets<Rt = Rt>>(
+        sockets: S,
+        identity: Identity,
+        tls: Option<Certificates>,
+        peer: Peer,
+    ) -> Self {
+        let (calls, waiting) = mpsc::channel(QUEUED_CALLS_MAX);
+        let warnings = PeerWarnings::default();
+        let caller = ConnectionTask { sockets, identity, tls, peer, waiting, warnings };
+        drop(Rt::spawn(caller.run()));
+        Self { calls, numbers: Arc::default() }
+    }
+
+    /// Whether the task of this connection has ended, because the connection was unused.
+    pub(super) fn is_closed(&self) -> bool {
+        self.calls.is_closed()
+    }
+
+    pub(super) async fn call(
+        &self,
+        to: NodeId,
+        request: &Request<Rt>,
+        deadline: Duration,
+    ) -> CallResult<Rt> {
+        let id = self.numbers.fetch_add(1, Ordering::Relaxed);
+        let Ok(frame) = encode(&Envelope { id, body: request }) else {
+            return Err(NetworkError::Unreachable(to));
+        };
+        let (answer, answered) = oneshot::channel();
+        if self.calls.try_send(Call { id, frame, answer }).is_err() {
+            return Err(NetworkError::Unreachable(to));
+        }
+        match Rt::timeout(deadline, answered).await {
+            Ok(Ok(answer)) => answer,
+            // The connection failed after the request was sent.
+            Ok(Err(_)) | Err(_) => Err(NetworkError::TimedOut(to)),
+        }
+    }
+}
+
+// Not derived: `#[derive(Clone)]` would require `Rt: Clone`, which no runtime is.
+impl<Rt: AsyncRuntime + Send + Sync> Clone for PeerConnection<Rt> {
+    fn clone(&self) -> Self {
+        Self { calls: self.calls.clone(), numbers: self.numbers.clone() }
+    }
+}
+
+/// The task that owns the connection.
+struct ConnectionTask<S: Sockets> {
+    sockets: S,
+    identity: Identity,
+    tls: Option<Certificates>,
+    peer: Peer,
+    waiting: mpsc::Receiver<Call<S::Rt>>,
+    warnings: PeerWarnings<InstantOf<S>>,
+}
+
+impl<S: Sockets> ConnectionTask<S> {
+    async fn run(mut self) {
+        while let Ok(Some(call)) = with_timeout::<S::Rt, _>(IDLE_TIMEOUT, self.waiting.recv()).await
+        {
+            if call.answer.is_closed() {
+                continue;
+            }
+            match with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, self.connect()).await {
+                Ok(Ok(stream)) => self.run_connection(stream, call).await,
+                Ok(Err(error)) => self.fail_waiting_calls(call, error),
+                Err(_) => self.fail_waiting_calls(call, NetworkError::Unreachable(self.peer.node)),
+            }
+        }
+    }
+
+    /// Returns `error` to this call and to all that wait for the same connection. Nothing was sent.
+    fn fail_waiting_calls(&mut self, call: Call<S::Rt>, error: NetworkError) {
+        let _ = call.answer.send(Err(error.clone()));
+        while let Ok(call) = self.waiting.try_recv() {
+            let _ = call.answer.send(Err(error.clone()));
+        }
+    }
+
+    fn peer_name(&self) -> String {
+        format!("{} at {}", self.peer.node, self.peer.address)
+    }
+
+    async fn connect(&self) -> Result<Framed<Box<dyn Duplex>, Frames>, NetworkError> {
+        let unreachable = |why: io::Error| {
+            tracing::debug!("cannot connect to {}: {why}", self.peer_name());
+            NetworkError::Unreachable(self.peer.node)
+        };
+        let stream = self.sockets.connect(&self.peer.address).await.map_err(unreachable)?;
+        let stream: Box<dyn Duplex> = match &self.tls {
+            None => Box::new(stream),
+            Some(tls) => {
+                let connecting = tls.connect(stream, self.peer.node, &self.identity.cluster);
+                let connected = connecting.await.inspect_err(|why| {
+                    let own = self.identity.node;
+                    let problem = format!("TLS handshake with {own} failed: {why}; retrying");
+                    self.warnings.warn(&self.peer_name(), &problem);
+                });
+                Box::new(connected.map_err(unreachable)?)
+            }
+        };
+        let mut framed = Framed::new(stream, Frames::new());
+        let handshake = Handshake {
+            protocol: OLDEST_PROTOCOL,
+            newest_protocol: PROTOCOL,
+            cluster: self.identity.cluster.clone(),
+            from: self.identity.node,
+            store_id: self.peer.store_id,
+        };
+        let frame = encode(&handshake).map_err(unreachable)?;
+        framed.send(frame).await.map_err(unreachable)?;
+        let reply = match with_timeout::<S::Rt, _>(HANDSHAKE_TIMEOUT, framed.next()).await {
+            Ok(Some(frame)) => decode(&frame.map_err(unreachable)?).map_err(unreachable)?,
+            Ok(None) | Err(_) => return Err(NetworkError::Unreachable(self.peer.node)),
+        };
+        match reply {
+            HandshakeReply::Accepted(other) => {
+                let expected = self.peer.store_id;
+                let same = expected == StoreId::default() || other.store_id == expected;
+                if other.from != self.peer.node || !same {
+                    return Err(NetworkError::WrongStoreId(self.peer.node));
+                }
+                self.warnings.clear(&self.peer_name());
+                Ok(framed)
+            }
+            HandshakeReply::WrongStoreId(_) => Err(NetworkError::WrongStoreId(self.peer.node)),
+            HandshakeReply::Refused(why) => {
+                let own = self.identity.node;
+                let problem = format!("refused the connection from {own}: {why}; retrying");
+                self.warnings.warn(&self.peer_name(), &problem);
+                Err(NetworkError::Unreachable(self.peer.node))
+            }
+        }
+    }
+
+    /// Sends requests and returns responses, until the connection fails or is unused for too long.
+    async fn run_connection(
+        &mut self,
+        mut stream: Framed<Box<dyn Duplex>, Frames>,
+        first: Call<S::Rt>,
+    ) {
+        let mut pending: BTreeMap<u64, oneshot::Sender<CallResult<S::Rt>>> = BTreeMap::new();
+        let mut next = Some(first);
+        let mut heard = InstantOf::<S>::now();
+        loop {
+            if let Some(Call { id, frame, answer }) = next.take() {
+                if pending.is_empty() {
+                    heard = InstantOf::<S>::now();
+                }
+                pending.insert(id, answer);
+                let sent = with_timeout::<S::Rt, _>(SILENCE_TIMEOUT, stream.send(frame)).await;
+                if !matches!(sent, Ok(Ok(()))) {
+                    return;
+                }
+            }
+            pending.retain(|_, answer| !answer.is_closed());
+            let limit = heard + if pending.is_empty() { IDLE_TIMEOUT } else { SILENCE_TIMEOUT };
+            tokio::select! {
+                biased;
+                frame = S::Rt::timeout_at(limit, stream.next()) => {
+                    let Ok(Some(Ok(frame))) = frame else { return };
+                    let Ok(Envelope { id, body }) = decode(&frame) else { return };
+                    heard = InstantOf::<S>::now();
+                    if let Some(answer) = pending.remove(&id) {
+                        let _ = answer.send(Ok(body));
+                    }
+                }
+                call = self.waiting.recv() => match call {
+                    Some(call) => next = Some(call),
+                    None => return,
+                },
+            }
+        }
+    }
+}
+
+/// A stream that can be read and written.
+pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}

@@ -1,0 +1,266 @@
+//! The network between members: JSON messages over TCP, with mutual TLS if certificates are
+//! configured.
+//!
+//! A connection starts with a handshake. Both sides send their protocol version, cluster, member
+//! number and store ID. If something does not match, the server sends the reason and closes the
+//! connection.
+//!
+//! After that the client sends numbered requests. The responses carry the same numbers and may come
+//! in any order. There is one connection per peer and `Purpose`, so that a large snapshot cannot
+//! delay the renewal of a lease. If a connection fails, the next request opens a new one.
+
+mod client;
+mod frame;
+mod server;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+use std::{fmt, io};
+
+use openraft_rt::{AsyncRuntime, Instant};
+use pg_replica_protocol::ha::PROTOCOL;
+use pg_replica_protocol::ids::{NodeId, StoreId};
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+
+use crate::env::{Incoming, Network, NetworkError, Peer};
+use crate::runtime::wire::{self, Request, Response};
+
+use crate::sockets::{Sockets, Tcp};
+
+use client::PeerConnection;
+pub use frame::FRAME_MAX;
+pub use tls::{
+    Certificates, SERVER_SUFFIX, TlsError, check_certificate, client_config_for_any_member,
+    member_name, server_name,
+};
+pub(crate) use tls::{read_certificates, verify_chain};
+
+/// The oldest version of the protocol between members that this program speaks.
+const OLDEST_PROTOCOL: u32 = PROTOCOL - 1;
+
+/// How many received requests may wait for the node. Further ones are dropped, and their callers
+/// get no response.
+const INBOX_MAX: usize = 1_024;
+/// How long a new connection may take for its handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A warning about a peer is repeated after this time if the problem persists.
+const REPEAT_WARNING_AFTER: Duration = Duration::from_secs(60);
+/// The limit on peers with a recent warning. There are no warnings about further ones.
+const WARNINGS_MAX: usize = 64;
+
+/// This member, as it introduces itself to others.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    /// The member's number.
+    pub node: NodeId,
+    /// The cluster's name.
+    pub cluster: String,
+}
+
+/// The part of the handshake that every version of the protocol has.
+#[derive(Deserialize)]
+struct ProtocolVersions {
+    protocol: u32,
+    #[serde(default)]
+    newest_protocol: u32,
+}
+
+/// The first message in each direction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Handshake {
+    /// The oldest version of the protocol that the sender speaks. Version 1 knows only this field.
+    protocol: u32,
+    /// The newest one.
+    #[serde(default)]
+    newest_protocol: u32,
+    cluster: String,
+    /// The sender.
+    from: NodeId,
+    /// From a client: the store ID that it expects of the server, or zero if it does not know it.
+    /// From a server: its own store ID.
+    store_id: StoreId,
+}
+
+/// The latest warning about each peer. The same warning is logged again only after a while.
+#[derive(Debug)]
+struct PeerWarnings<I>(Mutex<BTreeMap<String, (String, I)>>);
+
+impl<I> Default for PeerWarnings<I> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<I: Instant> PeerWarnings<I> {
+    /// Logs a warning about `peer`, unless the same one was logged recently.
+    fn warn(&self, peer: &str, problem: &str) {
+        let mut recent = lock(&self.0);
+        recent.retain(|_, (_, at)| at.elapsed() < REPEAT_WARNING_AFTER);
+        let is_known = recent.get(peer).is_some_and(|(before, _)| before == problem);
+        // The limit protects the log against many different clients that fail their handshake.
+        if is_known || recent.len() >= WARNINGS_MAX {
+            return;
+        }
+        tracing::warn!("{peer}: {problem}");
+        recent.insert(peer.to_owned(), (problem.to_owned(), I::now()));
+    }
+
+    /// Forgets the warning about `peer`, because the problem is over. The next one is logged at
+    /// once.
+    fn clear(&self, peer: &str) {
+        lock(&self.0).remove(peer);
+    }
+}
+
+/// The server's reply to a handshake.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum HandshakeReply {
+    /// The connection is accepted.
+    Accepted(Handshake),
+    /// The server has another store ID than the client expected: this one.
+    WrongStoreId(StoreId),
+    /// The connection is refused, for this reason.
+    Refused(String),
+}
+
+/// A request or a response, with the number that connects them.
+#[derive(Debug, Serialize, Deserialize)]
+struct Envelope<T> {
+    id: u64,
+    body: T,
+}
+
+/// What a connection is used for. Each purpose has its own connection, so slow messages delay only
+/// messages of the same kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    /// Raft votes and log entries.
+    Raft,
+    /// Raft snapshots, which may be large.
+    Snapshot,
+    /// Reports and lease renewals.
+    Heartbeat,
+    /// Everything else.
+    Other,
+}
+
+impl Purpose {
+    fn of<Rt: AsyncRuntime + Send + Sync>(request: &Request<Rt>) -> Self {
+        match request {
+            wire::Request::Append(_)
+            | wire::Request::Vote(_)
+            | wire::Request::PreVote(_)
+            | wire::Request::TransferLeader(_) => Self::Raft,
+            wire::Request::Snapshot { .. } => Self::Snapshot,
+            wire::Request::Heartbeat { .. } => Self::Heartbeat,
+            wire::Request::Propose(_)
+            | wire::Request::Hello
+            | wire::Request::Reports
+            | wire::Request::OperatorRequest(_) => Self::Other,
+        }
+    }
+}
+
+/// The open connections, by address, expected store ID and purpose.
+type PeerConnections<Rt> = BTreeMap<(String, Purpose), PeerConnection<Rt>>;
+type IncomingRequest<Rt> = Incoming<Request<Rt>, Response<Rt>>;
+
+struct NetworkState<S: Sockets> {
+    sockets: S,
+    identity: Identity,
+    tls: Option<Certificates>,
+    connections: Mutex<PeerConnections<S::Rt>>,
+    arrivals: tokio::sync::Mutex<mpsc::Receiver<IncomingRequest<S::Rt>>>,
+    store_id: OnceLock<StoreId>,
+    warnings: PeerWarnings<<S::Rt as AsyncRuntime>::Instant>,
+}
+
+/// The network of this member. Clones share everything.
+#[derive(Clone)]
+pub struct OsNetwork<S: Sockets = Tcp>(Arc<NetworkState<S>>);
+
+impl<S: Sockets> fmt::Debug for OsNetwork<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "OsNetwork({})", self.0.identity.node)
+    }
+}
+
+impl OsNetwork {
+    /// Listens on `listen`. Without certificates, members communicate in clear text. Needs a
+    /// running Tokio runtime.
+    pub async fn bind(
+        identity: Identity,
+        listen: SocketAddr,
+        tls: Option<Certificates>,
+    ) -> io::Result<Self> {
+        Ok(Self::on(Tcp, TcpListener::bind(listen).await?, identity, tls))
+    }
+}
+
+impl<S: Sockets> OsNetwork<S> {
+    /// The same, over any kind of connection and with an open listener.
+    pub fn on(
+        sockets: S,
+        listener: S::Listener,
+        identity: Identity,
+        tls: Option<Certificates>,
+    ) -> Self {
+        let (inbox, arrivals) = mpsc::channel(INBOX_MAX);
+        let network = Self(Arc::new(NetworkState {
+            sockets,
+            identity,
+            tls,
+            connections: Mutex::default(),
+            arrivals: tokio::sync::Mutex::new(arrivals),
+            store_id: OnceLock::new(),
+            warnings: PeerWarnings::default(),
+        }));
+        // The task ends when the last clone of the network is dropped.
+        drop(S::Rt::spawn(server::listen(listener, Arc::downgrade(&network.0), inbox)));
+        network
+    }
+
+    fn connection(&self, peer: &Peer, purpose: Purpose) -> PeerConnection<S::Rt> {
+        let mut connections = lock(&self.0.connections);
+        // The store ID is part of the key, because the handshake checks it only once.
+        let key = (format!("{} {}", peer.address, peer.store_id), purpose);
+        connections.retain(|_, connection| !connection.is_closed());
+        let NetworkState { sockets, identity, tls, .. } = &*self.0;
+        let open =
+            || PeerConnection::open(sockets.clone(), identity.clone(), tls.clone(), peer.clone());
+        connections.entry(key).or_insert_with(open).clone()
+    }
+}
+
+impl<S: Sockets> Network for OsNetwork<S> {
+    type Request = Request<S::Rt>;
+    type Response = Response<S::Rt>;
+
+    async fn call(
+        &self,
+        peer: &Peer,
+        request: Request<S::Rt>,
+        deadline: Duration,
+    ) -> Result<Response<S::Rt>, NetworkError> {
+        let purpose = Purpose::of(&request);
+        self.connection(peer, purpose).call(peer.node, &request, deadline).await
+    }
+
+    async fn accept(&self, store_id: StoreId) -> Option<IncomingRequest<S::Rt>> {
+        // Setting it again has no effect: the store ID stays the same while the process runs.
+        let _ = self.0.store_id.set(store_id);
+        self.0.arrivals.lock().await.recv().await
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

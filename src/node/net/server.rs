@@ -1,0 +1,214 @@
+//! The server side of the network between members: accepts connections and passes requests on.
+
+use std::io;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{SinkExt, StreamExt};
+use openraft_rt::AsyncRuntime;
+use pg_replica_protocol::ids::{NodeId, StoreId};
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::codec::Framed;
+
+use crate::env::{Incoming, ReplyTo};
+use crate::runtime::wire::{Request, Response};
+
+use super::super::connection_slots::{ConnectionSlot, ConnectionSlots};
+use super::super::sockets::{Socket, Sockets, with_timeout};
+use super::client::Duplex;
+use super::frame::{Frames, decode, encode};
+use super::tls::{is_certificate_of, peer_certificate};
+use super::{
+    Envelope, HANDSHAKE_TIMEOUT, Handshake, HandshakeReply, IncomingRequest, NetworkState,
+    OLDEST_PROTOCOL, PROTOCOL, ProtocolVersions,
+};
+
+/// The limit on open connections. A cluster of 15 members needs 60.
+pub(super) const CONNECTIONS_MAX: usize = 256;
+/// How many requests of one connection may be in progress. The next ones are read later.
+const PENDING_REQUESTS_MAX: usize = 64;
+/// A silent connection is closed after this time. Clients close unused connections earlier.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The pause after a failed `accept`, usually because the process has no free file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+type Inbox<Rt> = mpsc::Sender<IncomingRequest<Rt>>;
+type Stream = Framed<Box<dyn Duplex>, Frames>;
+
+/// Accepts connections until the network is dropped.
+pub(super) async fn listen<S: Sockets>(
+    listener: S::Listener,
+    network: Weak<NetworkState<S>>,
+    inbox: Inbox<S::Rt>,
+) {
+    let slots = ConnectionSlots::new(CONNECTIONS_MAX);
+    loop {
+        let accepted = tokio::select! {
+            biased;
+            () = inbox.closed() => return,
+            accepted = S::accept(&listener) => accepted,
+        };
+        if network.strong_count() == 0 {
+            return;
+        }
+        let (stream, from) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(
+                    "cannot accept connections of other members: {error}; retrying in 100 ms"
+                );
+                S::Rt::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        let Some(mut slot) = slots.acquire() else {
+            tracing::warn!("refused a connection from {from}: {CONNECTIONS_MAX} are open");
+            continue;
+        };
+        let (network, inbox) = (network.clone(), inbox.clone());
+        drop(S::Rt::spawn(async move {
+            let evicted = slot.evicted();
+            tokio::select! {
+                biased;
+                () = evicted => tracing::debug!("closed an idle connection from {from}"),
+                end = serve_connection(stream, &network, inbox, &slot) => if let Err(why) = end {
+                    tracing::debug!("the connection from {from} failed: {why}");
+                },
+            }
+        }));
+    }
+}
+
+async fn serve_connection<S: Sockets>(
+    stream: S::Stream,
+    network: &Weak<NetworkState<S>>,
+    inbox: Inbox<S::Rt>,
+    slot: &ConnectionSlot,
+) -> io::Result<()> {
+    let accepted =
+        with_timeout::<S::Rt, _>(HANDSHAKE_TIMEOUT, handshake(stream, network)).await??;
+    let Some((stream, from)) = accepted else { return Ok(()) };
+    slot.mark_identified();
+    serve_requests::<S::Rt>(stream, from, inbox).await
+}
+
+/// Performs the handshake. Returns the connection and the client's member number, or `None` if the
+/// client was refused.
+async fn handshake<S: Sockets>(
+    stream: S::Stream,
+    network: &Weak<NetworkState<S>>,
+) -> io::Result<Option<(Stream, NodeId)>> {
+    let Some(network) = network.upgrade() else { return Ok(None) };
+    let cluster = &network.identity.cluster;
+    let mut certificate_is_of: Box<dyn Fn(NodeId) -> bool + Send> = Box::new(|_| true);
+    let stream: Box<dyn Duplex> = match &network.tls {
+        None => Box::new(stream),
+        Some(tls) => {
+            let from = stream.peer_address()?.to_string();
+            let stream = tls.accept(stream).await.inspect_err(|why| {
+                let own = network.identity.node;
+                let problem = format!("{own} refused its connection: TLS handshake failed: {why}");
+                network.warnings.warn(&from, &problem);
+            })?;
+            let (certificate, own) = (peer_certificate(&stream), cluster.clone());
+            certificate_is_of = Box::new(move |node| {
+                certificate.as_ref().is_some_and(|c| is_certificate_of(c, node, &own))
+            });
+            Box::new(stream)
+        }
+    };
+    let mut stream = Framed::new(stream, Frames::new());
+    let Some(frame) = stream.next().await else { return Ok(None) };
+    let (from, reply) = check_handshake(&frame?, &network, &*certificate_is_of)?;
+    let accepted = matches!(reply, HandshakeReply::Accepted(_));
+    let peer = from.map_or("a member with another version".to_owned(), |node| node.to_string());
+    match &reply {
+        HandshakeReply::Refused(why) => {
+            let own = network.identity.node;
+            network.warnings.warn(&peer, &format!("{own} refused its connection: {why}"));
+        }
+        HandshakeReply::Accepted(_) => network.warnings.clear(&peer),
+        HandshakeReply::WrongStoreId(_) => {}
+    }
+    stream.send(encode(&reply)?).await?;
+    Ok(from.filter(|_| accepted).map(|from| (stream, from)))
+}
+
+/// Checks a client's handshake. Returns the client's member number, if the versions match, and the
+/// reply.
+fn check_handshake<S: Sockets>(
+    frame: &[u8],
+    network: &NetworkState<S>,
+    certificate_is_of: &dyn Fn(NodeId) -> bool,
+) -> io::Result<(Option<NodeId>, HandshakeReply)> {
+    let identity = &network.identity;
+    let ProtocolVersions { protocol, newest_protocol } = decode(frame)?;
+    let newest = newest_protocol.max(protocol);
+    if protocol > PROTOCOL || newest < OLDEST_PROTOCOL {
+        let why = format!(
+            "the node speaks version {newest} of the protocol, and {} speaks versions \
+             {OLDEST_PROTOCOL} and {PROTOCOL}: update the older one to a release in between first",
+            identity.node
+        );
+        return Ok((None, HandshakeReply::Refused(why)));
+    }
+    let handshake: Handshake = decode(frame)?;
+    let reply = match network.store_id.get() {
+        _ if handshake.cluster != identity.cluster => HandshakeReply::Refused(format!(
+            "{} belongs to the cluster {}, and {} to {}",
+            handshake.from, handshake.cluster, identity.node, identity.cluster
+        )),
+        _ if !certificate_is_of(handshake.from) => {
+            HandshakeReply::Refused(format!("the certificate is not that of {}", handshake.from))
+        }
+        None => HandshakeReply::Refused(format!("{} is still starting", identity.node)),
+        Some(own) if ![StoreId::default(), *own].contains(&handshake.store_id) => {
+            HandshakeReply::WrongStoreId(*own)
+        }
+        Some(own) => HandshakeReply::Accepted(Handshake {
+            protocol: OLDEST_PROTOCOL,
+            newest_protocol: PROTOCOL,
+            cluster: identity.cluster.clone(),
+            from: identity.node,
+            store_id: *own,
+        }),
+    };
+    Ok((Some(handshake.from), reply))
+}
+
+/// Reads requests and writes the responses as they become ready.
+async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
+    stream: Stream,
+    from: NodeId,
+    inbox: Inbox<Rt>,
+) -> io::Result<()> {
+    let (mut sink, mut source) = stream.split();
+    let (answers, mut ready) = mpsc::channel::<Bytes>(PENDING_REQUESTS_MAX);
+    let room = Arc::new(Semaphore::new(PENDING_REQUESTS_MAX));
+    loop {
+        tokio::select! {
+            biased;
+            Some(answer) = ready.recv() => {
+                with_timeout::<Rt, _>(HANDSHAKE_TIMEOUT, sink.send(answer)).await??;
+            }
+            frame = with_timeout::<Rt, _>(SILENCE_TIMEOUT, source.next()),
+                if room.available_permits() > 0 =>
+            {
+                let Some(frame) = frame? else { return Ok(()) };
+                let Envelope { id, body } = decode::<Envelope<Request<Rt>>>(&frame?)?;
+                let permit = room.clone().try_acquire_owned().map_err(io::Error::other)?;
+                let answers = answers.clone();
+                let reply = ReplyTo::new(move |body: Response<Rt>| {
+                    if let Ok(frame) = encode(&Envelope { id, body }) {
+                        // There is always room: the limit on requests also limits the responses.
+                        let _ = answers.try_send(frame);
+                    }
+                    drop(permit);
+                });
+                // If the inbox is full, the request is dropped and its caller times out.
+                let _ = inbox.try_send(Incoming { from, request: body, reply });
+            }
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Starts a new cluster.
+//!
+//! The first members are listed in the configuration. The one with the lowest number initialises
+//! Raft, but only after all others have answered that they belong to the same cluster and have no
+//! Raft log yet. The others wait for it.
+//!
+//! A member may also find a cluster that knows it with another store ID. Then its disk was replaced
+//! and it has forgotten its Raft votes. It stops, because it could vote twice in one term (I8).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft_rt::AsyncRuntime;
+use pg_replica_protocol::control::{Command, Member, MemberTags};
+use pg_replica_protocol::ids::{NodeId, StoreId};
+
+use crate::env::{Network, Peer};
+
+use super::NodeEnv;
+use super::node::{NodeContext, NodeInput};
+use super::raft::RaftNode;
+use super::wire::{Request, Response};
+
+/// How long to wait for a member's answer.
+const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
+/// The pause before all members are asked again.
+const HELLO_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Why a node cannot take part in the cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum BootstrapError {
+    /// The Raft store of this member was replaced by an empty one.
+    #[error(
+        "{node} has an empty Raft store, but cluster {cluster} knows it with another one (was its \
+         disk replaced?); remove the member and add this host under a new number"
+    )]
+    StoreLost {
+        /// The cluster.
+        cluster: String,
+        /// This member.
+        node: NodeId,
+    },
+    /// The cluster that this member belongs to has another name than its configuration says.
+    #[error(
+        "this node is configured for cluster {own}, but it belongs to cluster {found}; correct the \
+         cluster's name in the configuration, or start with an empty data directory"
+    )]
+    OtherCluster {
+        /// The cluster's name in the configuration.
+        own: String,
+        /// The cluster's name in the control state.
+        found: String,
+    },
+}
+
+/// Asks the other first members until Raft is initialised, and initialises it if that is this
+/// member's task. Reports a fatal error if this member has lost its store.
+pub(super) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+    let own = context.config.node;
+    let accept_lost_store = !context.config.rules.refuse_wiped_member();
+    let mut warned = BTreeMap::new();
+    while !context.raft.is_initialised().await {
+        let mut replies = ask_initial_members(&context).await;
+        // Members that are configured for another cluster do not count.
+        let ignored = replies.extract_if(.., |_, reply| reply.cluster != context.config.cluster);
+        for (node, HelloReply { cluster, .. }) in ignored {
+            if warned.insert(node, cluster.clone()).as_ref() != Some(&cluster) {
+                let expected = &context.config.cluster;
+                tracing::warn!(
+                    node = %own,
+                    "ignoring {node}: it is configured for cluster {cluster}, not for {expected}"
+                );
+            }
+        }
+        let old_store = replies.values().find(|reply| {
+            let known = reply.members.get(&own);
+            known.is_some_and(|known| *known != context.raft.store_id())
+        });
+        if let Some(reply) = old_store
+            && !accept_lost_store
+        {
+            let error = BootstrapError::StoreLost { cluster: reply.cluster.clone(), node: own };
+            let _ = context.inbox.send(NodeInput::Fatal(error.into())).await;
+            return;
+        }
+        let is_first = context.config.initial_members.keys().next() == Some(&own);
+        let all_are_new = replies.len() + 1 == context.config.initial_members.len()
+            && replies.values().all(|reply| !reply.initialised);
+        if is_first && all_are_new {
+            start_raft(&context, &replies).await;
+        }
+        E::Rt::sleep(HELLO_INTERVAL).await;
+    }
+}
+
+struct HelloReply {
+    store_id: StoreId,
+    cluster: String,
+    initialised: bool,
+    members: BTreeMap<NodeId, StoreId>,
+}
+
+async fn ask_initial_members<E: NodeEnv>(context: &NodeContext<E>) -> BTreeMap<NodeId, HelloReply> {
+    let mut replies = BTreeMap::new();
+    for (node, member) in &context.config.initial_members {
+        if *node == context.config.node {
+            continue;
+        }
+        let address = member.address.clone();
+        let peer = Peer { node: *node, address, store_id: StoreId::default() };
+        let response = context.env.network().call(&peer, Request::Hello, HELLO_TIMEOUT).await;
+        if let Ok(Response::Hello { store_id, cluster, initialised, members }) = response {
+            replies.insert(*node, HelloReply { store_id, cluster, initialised, members });
+        }
+    }
+    replies
+}
+
+async fn start_raft<E: NodeEnv>(context: &NodeContext<E>, replies: &BTreeMap<NodeId, HelloReply>) {
+    let members = context.config.initial_members.iter().map(|(node, member)| {
+        let store_id =
+            replies.get(node).map_or_else(|| context.raft.store_id(), |reply| reply.store_id);
+        (*node, RaftNode { address: member.address.clone(), store_id })
+    });
+    if let Err(why) = context.raft.initialise(members.collect()).await {
+        let node = context.config.node;
+        tracing::info!(%node, "cannot initialise Raft: {why}; retrying");
+    }
+}
+
+/// Proposes the first command of a new cluster. The first Raft leader calls this.
+pub(super) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) {
+    if !context.raft.control().cluster.is_empty() {
+        return;
+    }
+    let nodes = context.raft.nodes();
+    let members = context.config.initial_members.iter().map(|(node, initial)| {
+        let store_id = nodes.get(node).map(|n| n.store_id).unwrap_or_default();
+        let member = Member {
+            kind: initial.kind,
+            address: initial.address.clone(),
+            postgres: initial.postgres.clone(),
+            store_id,
+            priority: initial.priority,
+            no_failover: initial.no_failover,
+            tags: MemberTags::default(),
+        };
+        (*node, member)
+    });
+    let command = Command::Bootstrap {
+        cluster: context.config.cluster.clone(),
+        members: members.collect(),
+        settings: context.config.settings.clone(),
+        adopts: context.config.adopts,
+    };
+    // If another leader has already done it, the command is refused, which is fine.
+    let _ = context.raft.propose(command).await;
+}

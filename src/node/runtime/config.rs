@@ -1,0 +1,54 @@
+//! The configuration of a node.
+
+use std::collections::BTreeMap;
+
+use pg_replica_protocol::control::{MemberKind, Settings};
+use pg_replica_protocol::ids::{NodeId, SystemId};
+use pg_replica_protocol::rules::Rules;
+
+/// The usual number of Raft log entries between two snapshots. Each entry contains one small
+/// command.
+pub const SNAPSHOT_EVERY: u64 = 500;
+/// The usual interval between two heartbeats of the Raft leader, in milliseconds.
+pub const RAFT_HEARTBEAT_MS: u64 = 100;
+/// The usual shortest and longest Raft election timeout, in milliseconds.
+pub const RAFT_ELECTION_MS: (u64, u64) = (350, 400);
+
+/// A member of a new cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InitialMember {
+    /// Data member or witness.
+    pub kind: MemberKind,
+    /// The address of its node.
+    pub address: String,
+    /// The address of its PostgreSQL.
+    pub postgres: String,
+    /// Among standbys with equally advanced WAL, the one with the highest priority is elected.
+    pub priority: u32,
+    /// Whether automatic failover never elects this member.
+    pub no_failover: bool,
+}
+
+/// A node's configuration.
+#[derive(Clone, Debug)]
+pub struct NodeConfig {
+    /// This member.
+    pub node: NodeId,
+    /// The cluster's name.
+    pub cluster: String,
+    /// The first members of a new cluster, including this one. Empty for a node that joins a
+    /// cluster.
+    pub initial_members: BTreeMap<NodeId, InitialMember>,
+    /// The first settings of a new cluster. After that, the settings in the control state apply.
+    pub settings: Settings,
+    /// The existing database that a new cluster takes over; `None` to create one.
+    pub adopts: Option<SystemId>,
+    /// The interval between two heartbeats of the Raft leader, in milliseconds.
+    pub raft_heartbeat_ms: u64,
+    /// The shortest and the longest Raft election timeout, in milliseconds.
+    pub raft_election_ms: (u64, u64),
+    /// The number of Raft log entries between two snapshots.
+    pub raft_snapshot_every: u64,
+    /// The rules in force: all of them, except in a simulation.
+    pub rules: Rules,
+}

@@ -1,0 +1,370 @@
+//! Carries out the actions of the core. They are started in order. Those that take time continue in
+//! tasks of their own and end with an event.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use pg_replica_protocol::control::{Applied, Command};
+use pg_replica_protocol::ha::{
+    Action, Ask, Event, GuardDeadline, HeartbeatReply, Lease, Report, RequestId,
+};
+use pg_replica_protocol::ids::{ActionId, Epoch, Moment, NodeId};
+use pg_replica_protocol::postgres::{Outcome, PostgresError};
+use tokio::sync::mpsc;
+
+use crate::env::{Clock, Guard, Network, Postgres, ReplyTo};
+
+use super::NodeEnv;
+use super::node::{Node, NodeContext, NodeInput, PendingReply};
+use super::operations::{OperationQueue, QueuedOperation, outcome_of};
+use super::raft::{Proposal, RaftNode};
+use super::wire::{Request, Response};
+
+/// How long to wait until the leader has applied a command that this member sent to it. Then the
+/// command is sent again. A duplicate is refused, because every command names the state that it
+/// expects, or the order that it carries out.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(600);
+/// How often PostgreSQL is maintained. A cluster writes little WAL in this time, so little is kept
+/// longer than necessary.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
+
+impl<E: NodeEnv> Node<E> {
+    pub(super) fn execute(&mut self, action: Action) {
+        let context = self.context.clone();
+        match action {
+            Action::Observe { id } => self.context.spawn(observe(context, id)),
+            Action::Postgres { id, epoch, operation } => {
+                self.queue_operation(QueuedOperation { id, epoch, operation })
+            }
+            Action::ArmGuard { id, lease, deadline } => {
+                self.queue_guard_command(GuardCommand::Arm { id, lease, deadline });
+            }
+            Action::DisarmGuard { epoch } => {
+                self.queue_guard_command(GuardCommand::Disarm { epoch })
+            }
+            Action::SendHeartbeat { to, promise, sent, report, ask } => {
+                self.send_heartbeat(to, promise, sent, report, ask);
+            }
+            Action::ConfirmLeadership { request } => self.context.spawn(confirm(context, request)),
+            Action::AnswerHeartbeat { request, answer } => self.reply_to_heartbeat(request, answer),
+            Action::AnswerOperator { request, answer } => self.reply_to_operator(request, answer),
+            Action::Propose { id, through_leader, command } => {
+                self.context.spawn(propose(context, id, through_leader, *command));
+            }
+            Action::TransferLeadership { to } => self.context.spawn(async move {
+                context.raft.transfer_leadership(to).await;
+            }),
+            Action::ChangeVoters { voters } => self.context.spawn(async move {
+                let members = raft_nodes_for(&context, &voters);
+                if let Err(why) = context.raft.change_voters(voters, members).await {
+                    let node = context.config.node;
+                    tracing::info!(%node, "cannot change the Raft voters: {why}; retrying");
+                }
+            }),
+            // The observer has already received these, and writes them to the log.
+            Action::AnnounceDivergence(_) | Action::Log(_) => {}
+        }
+    }
+
+    fn send_heartbeat(
+        &mut self,
+        to: NodeId,
+        promise: bool,
+        sent: Moment,
+        mut report: Box<Report>,
+        ask: Ask,
+    ) {
+        self.context.observer.complete(&mut report);
+        report.written_history = self.context.written_history.get();
+        // The core forgets the primary's WAL position in a restart; the Raft store keeps it.
+        report.primary_position = report.primary_position.max(self.context.raft.primary_position());
+        let context = self.context.clone();
+        if to != context.config.node {
+            // An earlier version does not know `promise`. `relayed` keeps it from passing this on.
+            let request = Request::Heartbeat { report, ask, relayed: promise, promise };
+            self.context.spawn(exchange_heartbeat(context, to, sent, request));
+            return;
+        }
+        if promise {
+            let answer = Some(promise_lease(&context, &report, ask));
+            let event = Event::HeartbeatAnswered { to, sent, answer };
+            self.context.spawn(async move { context.send_event(event).await });
+            return;
+        }
+        context.note_written_history(&report);
+        let request = self.add_pending_reply(PendingReply::Own { sent });
+        let event = Event::Heartbeat { request, report, ask };
+        self.context.spawn(async move { context.send_event(event).await });
+    }
+
+    fn queue_operation(&self, operation: QueuedOperation) {
+        if let Err(rejected) = self.queued_operations.try_send(operation) {
+            let id = rejected.into_inner().id;
+            let why =
+                PostgresError::Transient("too many operations are waiting for PostgreSQL".into());
+            let event = Event::OperationDone { id, outcome: Outcome::Failed(why) };
+            let context = self.context.clone();
+            self.context.spawn(async move { context.send_event(event).await });
+        }
+    }
+
+    fn queue_guard_command(&self, command: GuardCommand) {
+        if let Err(rejected) = self.guard_commands.try_send(command)
+            && let GuardCommand::Arm { id, lease, .. } = rejected.into_inner()
+        {
+            // The guard is too far behind. Without its deadline, the lease must not be used.
+            let context = self.context.clone();
+            let event = Event::GuardArmed { id, lease, ok: false };
+            self.context.spawn(async move { context.send_event(event).await });
+        }
+    }
+
+    fn reply_to_heartbeat(&mut self, request: RequestId, answer: HeartbeatReply) {
+        match self.pending_replies.remove(&request) {
+            Some(PendingReply::Remote(reply)) => reply.send(Response::Heartbeat(answer)),
+            Some(PendingReply::Own { sent }) => {
+                let context = self.context.clone();
+                let to = context.config.node;
+                let event = Event::HeartbeatAnswered { to, sent, answer: Some(answer) };
+                self.context.spawn(async move { context.send_event(event).await });
+            }
+            Some(PendingReply::Operator(_)) | None => {}
+        }
+    }
+
+    fn reply_to_operator(&mut self, request: RequestId, answer: Result<String, String>) {
+        if let Some(PendingReply::Operator(reply)) = self.pending_replies.remove(&request) {
+            reply.send(match answer {
+                Ok(what) => Response::Accepted(what),
+                Err(why) => Response::Refused(why),
+            });
+        }
+    }
+}
+
+/// The nodes for a change of the Raft voters: all members, and former members that still vote.
+fn raft_nodes_for<E: NodeEnv>(
+    context: &NodeContext<E>,
+    voters: &BTreeSet<NodeId>,
+) -> BTreeMap<NodeId, RaftNode> {
+    let mut nodes = context.raft.nodes();
+    nodes.retain(|node, _| voters.contains(node));
+    let control = context.raft.control();
+    nodes.extend(control.members.iter().map(|(node, member)| {
+        let address = member.address.clone();
+        (*node, RaftNode { address, store_id: member.store_id })
+    }));
+    nodes
+}
+
+async fn observe<E: NodeEnv>(context: Arc<NodeContext<E>>, id: ActionId) {
+    let outcome = outcome_of(context.env.postgres().observe().await.map(Box::new));
+    context.send_event(Event::Observed { id, outcome }).await;
+}
+
+/// Runs the operations on PostgreSQL and passes their results to the loop.
+pub(super) async fn drive_postgres<E: NodeEnv>(
+    context: Arc<NodeContext<E>>,
+    mut operations: mpsc::Receiver<QueuedOperation>,
+) {
+    let rules = context.config.rules;
+    let mut queue =
+        OperationQueue::<E::Postgres, E::Rt>::new(context.env.postgres().clone(), rules);
+    while let Some((id, outcome)) = queue.next(&mut operations).await {
+        context.send_event(Event::OperationDone { id, outcome }).await;
+    }
+}
+
+/// Tells the core at once when PostgreSQL has ended.
+pub(super) async fn await_end_of_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+    loop {
+        context.env.postgres().ended().await;
+        context.send_event(Event::PostgresEnded).await;
+    }
+}
+
+/// Regularly makes PostgreSQL keep the WAL that the other members may need from this one, and
+/// restores its settings.
+pub(super) async fn maintain_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+    let own = context.config.node;
+    let mut failed = String::new();
+    loop {
+        let clock = context.env.clock();
+        clock.sleep_until(clock.now() + MAINTENANCE_INTERVAL).await;
+        let control = context.raft.control();
+        if !control.keeps_data(own) {
+            continue;
+        }
+        let others = control.data_members().filter(|node| *node != own).collect();
+        let why = match context.env.postgres().maintain(&others).await {
+            Ok(()) => String::new(),
+            Err(why) => why.to_string(),
+        };
+        // Log the same problem only once; PostgreSQL may be down for a while.
+        if !why.is_empty() && why == failed {
+            tracing::debug!(node = %own, "maintenance of PostgreSQL still fails: {why}");
+        } else if !why.is_empty() {
+            tracing::info!(
+                node = %own,
+                "cannot update the replication slots or the settings of PostgreSQL: {why}; \
+                 retrying every 10 s"
+            );
+        }
+        failed = why;
+    }
+}
+
+/// A command for the guard.
+pub(super) enum GuardCommand {
+    /// Set the guard's deadline, which belongs to `lease`.
+    Arm { id: ActionId, lease: Lease, deadline: Moment },
+    /// Remove the deadline: PostgreSQL has ended.
+    Disarm { epoch: Epoch },
+}
+
+/// Sends commands to the guard, one after the other. Out of order, a `Disarm` could remove the
+/// deadline of a later `Arm`.
+pub(super) async fn drive_guard<E: NodeEnv>(
+    context: Arc<NodeContext<E>>,
+    mut commands: mpsc::Receiver<GuardCommand>,
+) {
+    while let Some(command) = commands.recv().await {
+        match command {
+            GuardCommand::Arm { id, lease, deadline } => arm(&context, id, lease, deadline).await,
+            // An error means that there is no guard, and so no deadline either.
+            GuardCommand::Disarm { epoch } => drop(context.env.guard().disarm(epoch).await),
+        }
+    }
+}
+
+/// Arms the guard, and only then reports the lease to the core: a lease counts only while the guard
+/// enforces it. The commit fence follows.
+async fn arm<E: NodeEnv>(
+    context: &Arc<NodeContext<E>>,
+    id: ActionId,
+    lease: Lease,
+    deadline: Moment,
+) {
+    let Lease { epoch, until } = lease;
+    let ok = context.env.guard().arm(GuardDeadline { epoch, deadline, until }).await.is_ok();
+    context.send_event(Event::GuardArmed { id, lease, ok }).await;
+    if ok {
+        // In a task of its own, because PostgreSQL may hang. An error is ignored: if PostgreSQL is
+        // down or has no commit fence, there is nothing to extend.
+        let server = context.env.postgres().clone();
+        context.spawn(async move {
+            drop(server.extend_lease(epoch, until).await);
+        });
+    }
+}
+
+async fn exchange_heartbeat<E: NodeEnv>(
+    context: Arc<NodeContext<E>>,
+    to: NodeId,
+    sent: Moment,
+    request: Request<E::Rt>,
+) {
+    let asks_for_promise = matches!(request, Request::Heartbeat { promise: true, .. });
+    // By then the primary has asked again. Long election timeouts are for slow links.
+    let limit = Duration::from_millis(context.config.raft_election_ms.1 * 3 / 4);
+    let answer = match context.peer(to) {
+        None => None,
+        Some(peer) => match context.env.network().call(&peer, request, limit).await {
+            Ok(Response::Heartbeat(answer)) => Some(answer),
+            Ok(_) | Err(_) => None,
+        },
+    };
+    // A missing promise says nothing about the Raft leader.
+    if !asks_for_promise || answer.as_ref().is_some_and(|answer| answer.promise.is_some()) {
+        context.send_event(Event::HeartbeatAnswered { to, sent, answer }).await;
+    }
+}
+
+async fn confirm<E: NodeEnv>(context: Arc<NodeContext<E>>, request: RequestId) {
+    let term = if !context.config.rules.confirm_leadership_before_renewal() {
+        let view = context.raft.view();
+        view.leads.then_some(view.term)
+    } else {
+        context.raft.confirm().await
+    };
+    // First the control state: the core answers the request from it.
+    context.send_event(Event::Control(context.raft.control())).await;
+    context.send_event(Event::ReadConfirmed { request, term }).await;
+}
+
+async fn propose<E: NodeEnv>(
+    context: Arc<NodeContext<E>>,
+    id: ActionId,
+    through_leader: bool,
+    command: Command,
+) {
+    let applied = submit_command(&context, through_leader, command).await;
+    context.send_event(Event::Control(context.raft.control())).await;
+    context.send_event(Event::Proposed { id, applied }).await;
+}
+
+/// Proposes a command. If this member is not the Raft leader and `through_leader` allows it, the
+/// leader is asked to do it. Returns `None` if the outcome is unknown.
+async fn submit_command<E: NodeEnv>(
+    context: &NodeContext<E>,
+    through_leader: bool,
+    command: Command,
+) -> Option<Applied> {
+    let leader = match context.raft.propose(command.clone()).await {
+        Proposal::Applied(applied) => return Some(applied),
+        Proposal::Unknown | Proposal::NotLeader(None) => return None,
+        Proposal::NotLeader(Some(leader)) => leader,
+    };
+    let peer = context.peer(leader).filter(|_| through_leader && leader != context.config.node)?;
+    let request = Request::Propose(Box::new(command));
+    match context.env.network().call(&peer, request, PROPOSAL_TIMEOUT).await {
+        Ok(Response::Proposed(applied)) => Some(applied),
+        Ok(_) | Err(_) => None,
+    }
+}
+
+/// Answers a member that asks this one to promise its lease.
+pub(super) fn promise_lease<E: NodeEnv>(
+    context: &NodeContext<E>,
+    report: &Report,
+    ask: Ask,
+) -> HeartbeatReply {
+    let promise = match ask {
+        Ask::Renewal(epoch) => context.raft.promise_lease(report.node, epoch, report.position),
+        Ask::Nothing | Ask::IsCurrent => None,
+    };
+    HeartbeatReply { promise, ..HeartbeatReply::nothing(context.raft.view().leader) }
+}
+
+/// Passes a heartbeat of another member to the loop.
+pub(super) async fn pass_heartbeat_to_loop<E: NodeEnv>(
+    context: &NodeContext<E>,
+    report: Box<Report>,
+    ask: Ask,
+    reply: ReplyTo<Response<E::Rt>>,
+) {
+    // If the loop has ended, the caller's request times out.
+    let _ = context.inbox.send(NodeInput::Heartbeat { report, ask, reply }).await;
+}
+
+/// Proposes a command that another member or a client has sent to this member.
+pub(super) async fn submit_for_caller<E: NodeEnv>(
+    context: &NodeContext<E>,
+    command: Command,
+    may_forward: bool,
+) -> Response<E::Rt> {
+    if may_forward {
+        return match submit_command(context, true, command).await {
+            Some(applied) => Response::Proposed(applied),
+            None => Response::Refused(
+                "the outcome is unknown; send the order again with the same ID".into(),
+            ),
+        };
+    }
+    match context.raft.propose(command).await {
+        Proposal::Applied(applied) => Response::Proposed(applied),
+        Proposal::NotLeader(_) => Response::Refused("this member is not the Raft leader".into()),
+        Proposal::Unknown => Response::Refused("the outcome is unknown".into()),
+    }
+}

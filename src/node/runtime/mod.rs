@@ -1,0 +1,47 @@
+//! The node: an event loop that passes events to the core and carries out the actions that the core
+//! returns.
+//!
+//! `node` is the loop. `execute` carries out actions, and `operations` runs those on PostgreSQL one
+//! after the other. `record_history` writes the event log. `serve` answers other members, `wire`
+//! defines the messages, and `bootstrap` starts a new cluster. No decision is made here: the
+//! protocol is in `src/protocol`, and everything about the host is behind [`env`](crate::env).
+
+use crate::env::{Env, Network};
+
+mod bootstrap;
+mod config;
+mod execute;
+mod node;
+mod observer;
+mod operations;
+pub mod raft;
+mod record_history;
+mod serve;
+pub mod wire;
+
+pub use bootstrap::BootstrapError;
+pub use config::{InitialMember, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY};
+pub use node::{RunError, run};
+pub use observer::{NoObserver, Observer};
+
+/// An environment whose network carries the messages of [`wire`]. Every such [`Env`] is a
+/// `NodeEnv`.
+pub trait NodeEnv:
+    Env<
+    Network: Network<
+        Request = wire::Request<<Self as Env>::Rt>,
+        Response = wire::Response<<Self as Env>::Rt>,
+    >,
+>
+{
+}
+
+impl<E> NodeEnv for E where
+    E: Env<
+        Network: Network<
+            Request = wire::Request<<E as Env>::Rt>,
+            Response = wire::Response<<E as Env>::Rt>,
+        >,
+    >
+{
+}

@@ -1,0 +1,356 @@
+//! The event loop of a node: wait for an event, let the core decide, start the actions that it
+//! returns.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use openraft_rt::AsyncRuntime;
+use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::ha::{Action, Core, Event, OperatorRequest, RaftView, Report, RequestId};
+use pg_replica_protocol::ids::{Moment, NodeId, StoreId, Term};
+use tokio::sync::{Semaphore, mpsc};
+
+use crate::env::{Clock, Guard, Peer, ReplyTo};
+
+use super::bootstrap::{self, BootstrapError};
+use super::config::NodeConfig;
+use super::execute::{
+    GuardCommand, await_end_of_postgres, drive_guard, drive_postgres, maintain_postgres,
+};
+use super::observer::Observer;
+use super::operations::{QUEUED_OPERATIONS_MAX, QueuedOperation};
+use super::raft::{OpenError, RaftHandle, RaftOptions};
+use super::record_history::{WrittenHistory, record_history};
+use super::wire::{MemberReport, Response};
+use super::{NodeEnv, serve};
+
+/// How many events may wait for the loop. If the queue is full, the host is overloaded, and the
+/// senders wait.
+const INBOX_MAX: usize = 1_024;
+
+/// How many commands may wait for the guard. During one lease there are fewer heartbeats than this,
+/// so a guard that is this far behind does not work, and the leases behind the commands are not
+/// used.
+const GUARD_COMMANDS_MAX: usize = 32;
+
+/// How long to wait for Raft to shut down. Long enough for a slow sync.
+const SHUTDOWN_LIMIT: Duration = Duration::from_secs(1);
+
+/// Why a node ended.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    /// The Raft store cannot be used.
+    #[error("cannot start: {0}")]
+    Open(#[from] OpenError),
+    /// This member cannot take part in the cluster.
+    #[error("cannot start: {0}")]
+    Bootstrap(#[from] BootstrapError),
+    /// The Raft store failed while the node was running.
+    #[error("the Raft store failed and the node has to stop; a primary stops when its lease ends")]
+    StoreFailed,
+}
+
+/// What the loop receives.
+pub(super) enum NodeInput<E: NodeEnv> {
+    /// An event for the core.
+    Event(Box<Event>),
+    /// A heartbeat of another member.
+    Heartbeat {
+        report: Box<Report>,
+        ask: pg_replica_protocol::ha::Ask,
+        reply: ReplyTo<Response<E::Rt>>,
+    },
+    /// A request for the latest reports of all members.
+    Reports { reply: ReplyTo<Response<E::Rt>> },
+    /// An operator's request for this member's PostgreSQL.
+    OperatorRequest { operator_request: OperatorRequest, reply: ReplyTo<Response<E::Rt>> },
+    /// An error after which the node has to stop.
+    Fatal(RunError),
+}
+
+/// Where to send the core's answer to a request.
+pub(super) enum PendingReply<E: NodeEnv> {
+    /// To another member, whose heartbeat it was.
+    Remote(ReplyTo<Response<E::Rt>>),
+    /// Back to the core, because it was this member's own heartbeat.
+    Own { sent: Moment },
+    /// To an operator.
+    Operator(ReplyTo<Response<E::Rt>>),
+}
+
+/// What the loop and its tasks have in common.
+pub(super) struct NodeContext<E: NodeEnv> {
+    pub(super) env: E,
+    pub(super) config: NodeConfig,
+    pub(super) raft: RaftHandle<E>,
+    pub(super) inbox: mpsc::Sender<NodeInput<E>>,
+    pub(super) observer: Arc<dyn Observer>,
+    pub(super) written_history: WrittenHistory,
+    /// Is closed when the node ends, which stops all tasks. It never has a permit.
+    ended: Arc<Semaphore>,
+}
+
+/// Stops all tasks of the node when it is dropped.
+struct StopTasksOnDrop(Arc<Semaphore>);
+
+impl Drop for StopTasksOnDrop {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+impl<E: NodeEnv> NodeContext<E> {
+    /// Sends an event to the loop. Does nothing if the loop has ended.
+    pub(super) async fn send_event(&self, event: Event) {
+        let _ = self.inbox.send(NodeInput::Event(Box::new(event))).await;
+    }
+
+    /// Starts a task that is dropped when the node ends. Boxed, because the future is many
+    /// kilobytes long and would be copied several times.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let (ended, task) = (self.ended.clone(), Box::pin(task));
+        drop(E::Rt::spawn(async move {
+            drop(select(pin!(ended.acquire()), task).await);
+        }));
+    }
+
+    /// From now on, commands that this member proposes say how much of the history the event log
+    /// has.
+    pub(super) fn note_written_history(&self, report: &Report) {
+        let elected = &self.raft.control().elected;
+        let (epoch, written) = report.written_history;
+        if elected.primary == Some(report.node) && elected.epoch == epoch {
+            self.raft.set_written_history(written);
+        }
+    }
+
+    /// The address of a member: from the control state, or in a new cluster from the configuration.
+    pub(super) fn peer(&self, node: NodeId) -> Option<Peer> {
+        let control = self.raft.control();
+        if let Some(member) = control.members.get(&node) {
+            let address = member.address.clone();
+            return Some(Peer { node, address, store_id: member.store_id });
+        }
+        let member = self.config.initial_members.get(&node)?;
+        Some(Peer { node, address: member.address.clone(), store_id: StoreId::default() })
+    }
+}
+
+/// The state of the loop.
+pub(super) struct Node<E: NodeEnv> {
+    pub(super) context: Arc<NodeContext<E>>,
+    pub(super) pending_replies: BTreeMap<RequestId, PendingReply<E>>,
+    pub(super) guard_commands: mpsc::Sender<GuardCommand>,
+    pub(super) queued_operations: mpsc::Sender<QueuedOperation>,
+    next_request: u64,
+}
+
+/// Runs a node until it fails. All of its tasks have ended when this returns.
+///
+/// If the future is dropped, the tasks end soon, but not at once: Raft's own tasks end after all
+/// others. To simulate a crash, kill the process instead.
+pub async fn run<E: NodeEnv>(
+    env: E,
+    config: NodeConfig,
+    observer: Arc<dyn Observer>,
+) -> Result<(), RunError> {
+    let options = RaftOptions {
+        node: config.node,
+        cluster: config.cluster.clone(),
+        rules: config.rules,
+        heartbeat_ms: config.raft_heartbeat_ms,
+        election_min_ms: config.raft_election_ms.0,
+        election_max_ms: config.raft_election_ms.1,
+        snapshot_every: config.raft_snapshot_every,
+        observer: observer.clone(),
+    };
+    let raft = RaftHandle::open(&env, options).await?;
+    let (inbox, events) = mpsc::channel(INBOX_MAX);
+    let ended = Arc::new(Semaphore::new(0));
+    let ending = StopTasksOnDrop(ended.clone());
+    let written_history = WrittenHistory::default();
+    let context =
+        Arc::new(NodeContext { env, config, raft, inbox, observer, written_history, ended });
+    let error = run_loop(&context, events).await;
+    drop(ending);
+    // A disk that hangs must not keep the node running.
+    let _ = E::Rt::timeout(SHUTDOWN_LIMIT, context.raft.shutdown()).await;
+    Err(error)
+}
+
+/// Starts all tasks and runs the loop. Returns the error that ended it.
+async fn run_loop<E: NodeEnv>(
+    context: &Arc<NodeContext<E>>,
+    mut events: mpsc::Receiver<NodeInput<E>>,
+) -> RunError {
+    let mut core = Core::new(context.config.node, context.config.rules);
+    context.spawn(serve::serve(context.clone()));
+    context.spawn(bootstrap::bootstrap_cluster(context.clone()));
+    context.spawn(watch_raft(context.clone()));
+
+    let (guard_commands, commands) = mpsc::channel(GUARD_COMMANDS_MAX);
+    context.spawn(drive_guard(context.clone(), commands));
+    let (queued_operations, operations) = mpsc::channel(QUEUED_OPERATIONS_MAX);
+    context.spawn(drive_postgres(context.clone(), operations));
+    context.spawn(maintain_postgres(context.clone()));
+    context.spawn(await_end_of_postgres(context.clone()));
+    context.spawn(record_history(context.clone()));
+    context.spawn(context.raft.clone().save_primary_positions());
+
+    let pending_replies = BTreeMap::new();
+    let mut node = Node {
+        context: context.clone(),
+        pending_replies,
+        guard_commands,
+        queued_operations,
+        next_request: 0,
+    };
+    let mut actions = Vec::new();
+    if is_other_cluster(context, &context.raft.control()) {
+        return other_cluster_error(context, &context.raft.control()).into();
+    }
+    // The core first gets what the node knew before a restart: the control state and the guard's
+    // deadline.
+    node.step(&mut core, Event::Control(context.raft.control()), &mut actions).await;
+    let armed = context.env.guard().armed().await.ok().flatten();
+    node.step(&mut core, Event::Started { armed }, &mut actions).await;
+    loop {
+        let event = match next_input(context, &mut events, &core).await {
+            None => Event::Wake,
+            Some(NodeInput::Event(event)) => {
+                if let Event::Control(control) = &*event {
+                    // Several tasks send the control state, so an older one can arrive later.
+                    if control.version <= core.control().version {
+                        continue;
+                    }
+                    if is_other_cluster(context, control) {
+                        return other_cluster_error(context, control).into();
+                    }
+                }
+                *event
+            }
+            Some(NodeInput::Heartbeat { report, ask, reply }) => {
+                context.note_written_history(&report);
+                let request = node.add_pending_reply(PendingReply::Remote(reply));
+                Event::Heartbeat { request, report, ask }
+            }
+            Some(NodeInput::Reports { reply }) => {
+                reply.send(reports_of(&core, context.env.clock().now()));
+                continue;
+            }
+            Some(NodeInput::OperatorRequest { operator_request, reply }) => {
+                let request = node.add_pending_reply(PendingReply::Operator(reply));
+                Event::OperatorRequest { request, operator_request }
+            }
+            Some(NodeInput::Fatal(error)) => return error,
+        };
+        node.step(&mut core, event, &mut actions).await;
+    }
+}
+
+/// Whether the cluster in the control state is not the one that this node is configured for.
+fn is_other_cluster<E: NodeEnv>(context: &NodeContext<E>, control: &ControlState) -> bool {
+    !control.cluster.is_empty() && control.cluster != context.config.cluster
+}
+
+fn other_cluster_error<E: NodeEnv>(
+    context: &NodeContext<E>,
+    control: &ControlState,
+) -> BootstrapError {
+    let (own, found) = (context.config.cluster.clone(), control.cluster.clone());
+    BootstrapError::OtherCluster { own, found }
+}
+
+fn reports_of<Rt: AsyncRuntime + Send + Sync>(core: &Core, now: Moment) -> Response<Rt> {
+    let Some(reports) = core.reports(now) else {
+        return Response::Refused("this member is not the Raft leader".into());
+    };
+    let heard = reports.into_values().map(|(report, age)| MemberReport {
+        report,
+        age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+    });
+    Response::Reports { heard: heard.collect(), obstacle: core.obstacle() }
+}
+
+async fn next_input<E: NodeEnv>(
+    context: &NodeContext<E>,
+    events: &mut mpsc::Receiver<NodeInput<E>>,
+    core: &Core,
+) -> Option<NodeInput<E>> {
+    let Some(wake) = core.next_wake() else { return events.recv().await };
+    if let Ok(input) = events.try_recv() {
+        return Some(input);
+    }
+    let input = pin!(events.recv());
+    let sleep = pin!(context.env.clock().sleep_until(wake));
+    match select(input, sleep).await {
+        Either::Left((input, _)) => input,
+        Either::Right(((), _)) => None,
+    }
+}
+
+impl<E: NodeEnv> Node<E> {
+    async fn step(&mut self, core: &mut Core, event: Event, actions: &mut Vec<Action>) {
+        let now = self.context.env.clock().now();
+        core.step(now, event.clone(), actions);
+        self.context.observer.stepped(now, &event, actions, core);
+        for action in actions.drain(..) {
+            self.execute(action);
+        }
+    }
+
+    /// Stores where to send the answer to a request, and returns the request's number.
+    pub(super) fn add_pending_reply(&mut self, pending_replies: PendingReply<E>) -> RequestId {
+        self.next_request += 1;
+        let request = RequestId(self.next_request);
+        self.pending_replies.insert(request, pending_replies);
+        request
+    }
+}
+
+/// Sends an event to the core when the control state or the state of Raft changes.
+async fn watch_raft<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+    let mut reported = RaftView::default();
+    let mut ready: Option<Term> = None;
+    loop {
+        let control = context.raft.control();
+        context.send_event(Event::Control(control)).await;
+        let view = context.raft.view();
+        if view != reported {
+            reported = view.clone();
+            context.send_event(Event::Raft(view.clone())).await;
+        }
+        if view.leads && ready != Some(view.term) {
+            ready = Some(view.term);
+            context.spawn(await_readiness(context.clone(), view.term));
+        }
+        if !context.raft.changed().await {
+            let _ = context.inbox.send(NodeInput::Fatal(RunError::StoreFailed)).await;
+            return;
+        }
+    }
+}
+
+/// Waits until a new Raft leader has applied everything that was committed before its term. Only
+/// then may it decide anything.
+async fn await_readiness<E: NodeEnv>(context: Arc<NodeContext<E>>, term: Term) {
+    loop {
+        if let Some(confirmed) = context.raft.confirm().await {
+            if confirmed == term {
+                bootstrap::propose_bootstrap(&context).await;
+                context.send_event(Event::Control(context.raft.control())).await;
+                context.send_event(Event::LeadershipReady { term }).await;
+            }
+            return;
+        }
+        let view = context.raft.view();
+        if !view.leads || view.term != term {
+            return;
+        }
+        let heartbeat = Duration::from_millis(context.config.raft_heartbeat_ms);
+        E::Rt::sleep(heartbeat).await;
+    }
+}

@@ -1,0 +1,447 @@
+//! Runs operations on PostgreSQL, one after the other.
+//!
+//! A stop is different: it starts at once. Operations that are still waiting fail, and a running
+//! one makes no further call to PostgreSQL. Once the stop has succeeded, the running operation is
+//! dropped.
+//!
+//! All of this happens in a single task. An operation that was decided before a stop can therefore
+//! never reach PostgreSQL after it, however many threads the node has.
+
+use std::collections::VecDeque;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use openraft_rt::AsyncRuntime;
+use pg_replica_protocol::ha::{Operation, OperationResult};
+use pg_replica_protocol::ids::{ActionId, Epoch};
+use pg_replica_protocol::postgres::{Outcome, PostgresError};
+use pg_replica_protocol::rules::Rules;
+use tokio::sync::mpsc;
+
+use crate::env::Postgres;
+
+/// How many operations may wait. The core asks for one at a time, and a stop after it, so a full
+/// queue means that PostgreSQL hangs. Further operations fail.
+pub(super) const QUEUED_OPERATIONS_MAX: usize = 32;
+/// For the mutant `sync-after-promote`: how long a new primary accepts writes without synchronous
+/// standbys.
+const UNSAFE_WRITES_FOR: Duration = Duration::from_millis(500);
+
+/// An operation that the core has asked for.
+pub(super) struct QueuedOperation {
+    pub(super) id: ActionId,
+    pub(super) epoch: Epoch,
+    pub(super) operation: Operation,
+}
+
+type FinishedOperation = (ActionId, Outcome<OperationResult>);
+type OperationFuture = Pin<Box<dyn Future<Output = FinishedOperation> + Send>>;
+
+/// The operations that wait, run, or have just finished.
+pub(super) struct OperationQueue<P, Rt> {
+    postgres: P,
+    rules: Rules,
+    /// Increases with every stop. An operation from before a stop makes no further call to
+    /// PostgreSQL.
+    generation: Arc<AtomicU64>,
+    waiting: VecDeque<QueuedOperation>,
+    running: Option<OperationFuture>,
+    stops: Vec<OperationFuture>,
+    /// Results that `next` has not returned yet.
+    ended: VecDeque<FinishedOperation>,
+    runtime: std::marker::PhantomData<fn() -> Rt>,
+}
+
+impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
+    pub(super) fn new(postgres: P, rules: Rules) -> Self {
+        Self {
+            postgres,
+            rules,
+            generation: Arc::default(),
+            waiting: VecDeque::new(),
+            running: None,
+            stops: Vec::new(),
+            ended: VecDeque::new(),
+            runtime: std::marker::PhantomData,
+        }
+    }
+
+    /// Returns the next result; `None` once the sender of `incoming` is dropped.
+    pub(super) async fn next(
+        &mut self,
+        incoming: &mut mpsc::Receiver<QueuedOperation>,
+    ) -> Option<FinishedOperation> {
+        poll_fn(|context| self.poll_next(incoming, context)).await
+    }
+
+    fn poll_next(
+        &mut self,
+        incoming: &mut mpsc::Receiver<QueuedOperation>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<FinishedOperation>> {
+        loop {
+            // Read all new operations first: there may be a stop among them.
+            let closed = loop {
+                match incoming.poll_recv(context) {
+                    Poll::Ready(Some(queued)) => self.enqueue(queued),
+                    Poll::Ready(None) => break true,
+                    Poll::Pending => break false,
+                }
+            };
+            if let Some(ended) = self.ended.pop_front() {
+                return Poll::Ready(Some(ended));
+            }
+            if closed {
+                return Poll::Ready(None);
+            }
+            let progressed =
+                self.poll_stops(context) || self.poll_running(context) || self.start_next();
+            if !progressed {
+                return Poll::Pending;
+            }
+        }
+    }
+
+    fn enqueue(&mut self, queued: QueuedOperation) {
+        if !matches!(queued.operation, Operation::Stop(_)) {
+            self.waiting.push_back(queued);
+            return;
+        }
+        self.generation.fetch_add(1, Ordering::SeqCst);
+        let overtaken =
+            self.waiting.drain(..).map(|queued| (queued.id, Outcome::Failed(overtaken_by_stop())));
+        self.ended.extend(overtaken);
+        let stop = self.call_postgres(queued);
+        self.stops.push(stop);
+    }
+
+    /// Continues the stops. When one succeeds, the operation that it has interrupted is dropped.
+    fn poll_stops(&mut self, context: &mut Context<'_>) -> bool {
+        let ready = self.stops.iter_mut().enumerate().find_map(|(at, stop)| {
+            match stop.as_mut().poll(context) {
+                Poll::Ready(ended) => Some((at, ended)),
+                Poll::Pending => None,
+            }
+        });
+        let Some((at, ended)) = ready else { return false };
+        drop(self.stops.remove(at));
+        if matches!(ended.1, Outcome::Done(_)) {
+            self.running = None;
+            // Earlier stops are superseded.
+            drop(self.stops.drain(..at));
+        }
+        self.ended.push_back(ended);
+        true
+    }
+
+    fn poll_running(&mut self, context: &mut Context<'_>) -> bool {
+        let Some(running) = &mut self.running else { return false };
+        let Poll::Ready(ended) = running.as_mut().poll(context) else { return false };
+        self.running = None;
+        self.ended.push_back(ended);
+        true
+    }
+
+    fn start_next(&mut self) -> bool {
+        if self.running.is_some() || !self.stops.is_empty() {
+            return false;
+        }
+        let Some(queued) = self.waiting.pop_front() else { return false };
+        self.running = Some(self.call_postgres(queued));
+        true
+    }
+
+    fn call_postgres(&self, queued: QueuedOperation) -> OperationFuture {
+        let QueuedOperation { id, epoch, operation } = queued;
+        let call = OperationCall {
+            postgres: self.postgres.clone(),
+            rules: self.rules,
+            generation_at_start: self.generation.load(Ordering::SeqCst),
+            generation: self.generation.clone(),
+        };
+        Box::pin(async move { (id, outcome_of(call.perform::<Rt>(epoch, &operation).await)) })
+    }
+}
+
+/// One operation on PostgreSQL, which may consist of several calls.
+struct OperationCall<P> {
+    postgres: P,
+    rules: Rules,
+    generation_at_start: u64,
+    generation: Arc<AtomicU64>,
+}
+
+impl<P: Postgres> OperationCall<P> {
+    async fn perform<Rt: AsyncRuntime>(
+        &self,
+        epoch: Epoch,
+        operation: &Operation,
+    ) -> Result<OperationResult, PostgresError> {
+        let postgres = &self.postgres;
+        match operation {
+            Operation::Initdb => postgres.initdb(epoch).await.map(without_result),
+            Operation::BaseBackup(sources) => {
+                postgres.base_backup(sources).await.map(without_result)
+            }
+            Operation::Rewind(source) => {
+                postgres.rewind(source).await.map(OperationResult::Rewound)
+            }
+            Operation::Start(how) => postgres.start(how).await.map(without_result),
+            Operation::Promote(sync) if !self.rules.set_sync_before_promote() => {
+                postgres.promote(epoch).await?;
+                postgres.accept_clients().await?;
+                Rt::sleep(UNSAFE_WRITES_FOR).await;
+                postgres.set_sync_standbys(sync).await.map(without_result)
+            }
+            Operation::Promote(sync) => {
+                // The synchronous standbys must be in force before the first write.
+                postgres.set_sync_standbys(sync).await?;
+                self.check_not_overtaken()?;
+                postgres.promote(epoch).await.map(without_result)
+            }
+            Operation::Follow(upstream) => postgres.follow(upstream).await.map(without_result),
+            Operation::Detach => postgres.detach().await.map(without_result),
+            Operation::SetSyncStandbys(sync) => {
+                postgres.set_sync_standbys(sync).await.map(without_result)
+            }
+            Operation::Checkpoint => postgres.checkpoint().await.map(without_result),
+            Operation::AcceptClients => postgres.accept_clients().await.map(without_result),
+            Operation::SetParameters(parameters) => {
+                postgres.set_parameters(parameters).await.map(without_result)
+            }
+            Operation::Purge => postgres.purge().await.map(without_result),
+            Operation::Stop(how) => postgres.stop(*how).await.map(without_result),
+        }
+    }
+
+    /// Fails if a stop has started since this operation did. Checked between two calls.
+    fn check_not_overtaken(&self) -> Result<(), PostgresError> {
+        if self.generation.load(Ordering::SeqCst) == self.generation_at_start {
+            Ok(())
+        } else {
+            Err(overtaken_by_stop())
+        }
+    }
+}
+
+fn overtaken_by_stop() -> PostgresError {
+    PostgresError::Transient("interrupted by a stop of PostgreSQL".into())
+}
+
+fn without_result<T>(_: T) -> OperationResult {
+    OperationResult::Plain
+}
+
+/// Converts the result of a call for the core.
+pub(super) fn outcome_of<T>(result: Result<T, PostgresError>) -> Outcome<T> {
+    match result {
+        Ok(value) => Outcome::Done(value),
+        Err(why) if why.outcome_unknown() => Outcome::Unknown,
+        Err(why) => Outcome::Failed(why),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::{Mutex, PoisonError};
+    use std::task::Waker;
+
+    use pg_replica_protocol::ids::{Moment, NodeId, SystemId};
+    use pg_replica_protocol::postgres::{
+        Observation, RewindReport, StartMode, StopMode, SyncStandbys, Upstream,
+    };
+
+    use super::*;
+    use crate::event_log::RecentHistory;
+
+    type Runtime = openraft_rt_tokio::TokioRuntime;
+
+    /// Records the calls that it gets. `start` and `set_sync_standbys` return after `release`, a
+    /// fast stop never returns.
+    #[derive(Clone, Default)]
+    struct RecordingPostgres(Arc<Mutex<(Vec<&'static str>, bool)>>);
+
+    impl RecordingPostgres {
+        fn record(&self, call: &'static str) {
+            self.0.lock().unwrap_or_else(PoisonError::into_inner).0.push(call);
+        }
+
+        fn calls(&self) -> Vec<&'static str> {
+            self.0.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
+        }
+
+        fn release(&self) {
+            self.0.lock().unwrap_or_else(PoisonError::into_inner).1 = true;
+        }
+
+        async fn wait(&self) {
+            poll_fn(|_| {
+                let free = self.0.lock().unwrap_or_else(PoisonError::into_inner).1;
+                if free { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+        }
+    }
+
+    impl Postgres for RecordingPostgres {
+        async fn observe(&self) -> Result<Observation, PostgresError> {
+            Err(overtaken_by_stop())
+        }
+        async fn initdb(&self, _: Epoch) -> Result<SystemId, PostgresError> {
+            Err(overtaken_by_stop())
+        }
+        async fn base_backup(&self, _: &[Upstream]) -> Result<(), PostgresError> {
+            Err(overtaken_by_stop())
+        }
+        async fn rewind(&self, _: &Upstream) -> Result<RewindReport, PostgresError> {
+            Err(overtaken_by_stop())
+        }
+        async fn start(&self, _: &StartMode) -> Result<(), PostgresError> {
+            self.record("start");
+            self.wait().await;
+            Ok(())
+        }
+        async fn promote(
+            &self,
+            _: Epoch,
+        ) -> Result<pg_replica_protocol::postgres::TimelineOrigin, PostgresError> {
+            self.record("promote");
+            Err(overtaken_by_stop())
+        }
+        async fn follow(&self, _: &Upstream) -> Result<(), PostgresError> {
+            Ok(())
+        }
+        async fn detach(&self) -> Result<(), PostgresError> {
+            self.record("detach");
+            Ok(())
+        }
+        async fn set_sync_standbys(&self, _: &SyncStandbys) -> Result<(), PostgresError> {
+            self.record("set sync");
+            self.wait().await;
+            Ok(())
+        }
+        async fn set_parameters(
+            &self,
+            _: &std::collections::BTreeMap<String, String>,
+        ) -> Result<(), PostgresError> {
+            Ok(())
+        }
+        async fn maintain(&self, _: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
+            Ok(())
+        }
+        async fn checkpoint(&self) -> Result<(), PostgresError> {
+            Ok(())
+        }
+        async fn purge(&self) -> Result<(), PostgresError> {
+            Ok(())
+        }
+        async fn accept_clients(&self) -> Result<(), PostgresError> {
+            Ok(())
+        }
+        async fn extend_lease(&self, _: Epoch, _: Moment) -> Result<(), PostgresError> {
+            Ok(())
+        }
+        async fn record_history(&self, _: &RecentHistory) -> Result<(), PostgresError> {
+            Ok(())
+        }
+        async fn stop(&self, how: StopMode) -> Result<(), PostgresError> {
+            self.record("stop");
+            if how == StopMode::Fast {
+                std::future::pending::<()>().await;
+            }
+            Ok(())
+        }
+    }
+
+    struct Bench {
+        postgres: RecordingPostgres,
+        queue: OperationQueue<RecordingPostgres, Runtime>,
+        sender: mpsc::Sender<QueuedOperation>,
+        receiver: mpsc::Receiver<QueuedOperation>,
+        next: u64,
+    }
+
+    impl Bench {
+        fn new() -> Self {
+            let postgres = RecordingPostgres::default();
+            let (sender, receiver) = mpsc::channel(QUEUED_OPERATIONS_MAX);
+            let queue = OperationQueue::new(postgres.clone(), Rules::ALL_KEPT);
+            Self { postgres, queue, sender, receiver, next: 0 }
+        }
+
+        fn add(&mut self, operation: Operation) -> &mut Self {
+            self.next += 1;
+            let operation = QueuedOperation { id: ActionId(self.next), epoch: Epoch(1), operation };
+            assert!(self.sender.try_send(operation).is_ok());
+            self
+        }
+
+        /// Runs the queue as far as possible. Returns the operations that ended, and whether they
+        /// succeeded.
+        fn run(&mut self) -> Vec<(u64, bool)> {
+            let mut context = Context::from_waker(Waker::noop());
+            let mut all = Vec::new();
+            while let Poll::Ready(Some((id, outcome))) =
+                self.queue.poll_next(&mut self.receiver, &mut context)
+            {
+                all.push((id.0, matches!(outcome, Outcome::Done(_))));
+            }
+            all
+        }
+    }
+
+    fn start() -> Operation {
+        Operation::Start(StartMode::Standby { upstream: None })
+    }
+
+    #[test]
+    fn an_operation_before_a_stop_never_reaches_postgres_after_it() {
+        let mut bench = Bench::new();
+        bench.add(start()).add(Operation::Stop(StopMode::Immediate));
+        assert_eq!(bench.run(), [(1, false), (2, true)]);
+        assert_eq!(bench.postgres.calls(), ["stop"]);
+    }
+
+    #[test]
+    fn a_stop_during_a_promotion_prevents_its_remaining_calls() {
+        let mut bench = Bench::new();
+        bench.add(Operation::Promote(SyncStandbys::default()));
+        assert_eq!(bench.run(), []);
+        bench.postgres.release();
+        bench.add(Operation::Stop(StopMode::Fast));
+        assert_eq!(bench.run(), [(1, false)]);
+        assert_eq!(
+            bench.postgres.calls(),
+            ["set sync", "stop"],
+            "PostgreSQL must not be promoted after the stop"
+        );
+    }
+
+    #[test]
+    fn operations_run_one_after_the_other() {
+        let mut bench = Bench::new();
+        bench.add(start()).add(Operation::Detach);
+        assert_eq!(bench.run(), []);
+        assert_eq!(bench.postgres.calls(), ["start"]);
+        bench.postgres.release();
+        assert_eq!(bench.run(), [(1, true), (2, true)]);
+        assert_eq!(bench.postgres.calls(), ["start", "detach"]);
+    }
+
+    #[test]
+    fn an_operation_that_hangs_is_dropped_after_a_stop() {
+        let mut bench = Bench::new();
+        bench.add(start()).run();
+        bench.add(Operation::Stop(StopMode::Fast)).run();
+        bench.add(Operation::Stop(StopMode::Immediate));
+        assert_eq!(bench.run(), [(3, true)]);
+        bench.add(Operation::Detach);
+        assert_eq!(bench.run(), [(4, true)], "the next operation can run");
+        assert_eq!(bench.postgres.calls(), ["start", "stop", "stop", "detach"]);
+    }
+}

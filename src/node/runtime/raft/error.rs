@@ -1,0 +1,60 @@
+//! Why Raft could not start on this member.
+
+use pg_replica_protocol::ids::NodeId;
+
+use crate::env::DiskError;
+
+/// Why the Raft store cannot be used. Nothing was written to it.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The file could not be opened.
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    /// The file could not be read or written.
+    #[error("cannot use {file}: {cause}")]
+    Unusable {
+        /// The file's name.
+        file: &'static str,
+        /// The error.
+        cause: std::io::Error,
+    },
+    /// The file's content is not valid.
+    #[error(
+        "{file} is damaged ({cause}); remove this member from the cluster, empty its data \
+         directory, and add it again under a new number"
+    )]
+    Damaged {
+        /// The file's name.
+        file: &'static str,
+        /// The problem.
+        cause: String,
+    },
+    /// The store belongs to another cluster.
+    #[error(
+        "the Raft store belongs to cluster {found:?}, but this node is configured for cluster \
+         {expected:?}; correct the configuration or use another directory"
+    )]
+    OtherCluster {
+        /// The cluster in the store.
+        found: String,
+        /// The cluster in the configuration.
+        expected: String,
+    },
+    /// The store belongs to another member.
+    #[error(
+        "the Raft store belongs to member {found}, but this node is configured as {expected}; \
+         correct the configuration or use another directory"
+    )]
+    OtherNode {
+        /// The member in the store.
+        found: NodeId,
+        /// The member in the configuration.
+        expected: NodeId,
+    },
+    /// A newer version of the program wrote the store.
+    #[error("the Raft store was written by a newer version of pg_replica: {0}")]
+    Newer(String),
+    /// The store is valid, but the Raft library did not start.
+    #[error("cannot start Raft: {0}")]
+    Failed(String),
+}

@@ -1,0 +1,585 @@
+//! Raft, as the rest of the node uses it: propose commands, confirm the leadership, change the
+//! voters.
+//!
+//! It adds a time limit to each call, and turns the library's errors into the few outcomes that the
+//! core distinguishes. It makes no decisions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::type_config::alias::WatchReceiverOf;
+use openraft::{Precondition, Raft, RaftMetrics, ReadPolicy, ServerState, SnapshotPolicy};
+use openraft_rt::{AsyncRuntime, Select2, WatchReceiver};
+use pg_replica_protocol::control::{self, Applied, Command, ControlState, LogEntry, Proposed};
+use pg_replica_protocol::ha::{DecisiveEntry, NEAR_ENTRIES_MAX, PromisedLeases, RaftView};
+use pg_replica_protocol::ids::{Epoch, NodeId, StoreId, Term, UnixTime, WalPosition};
+use pg_replica_protocol::rules::Rules;
+
+use crate::env::{Clock, Entropy, Env};
+use crate::runtime::wire::{Request, Response};
+use crate::runtime::{
+    NoObserver, NodeEnv, Observer, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY,
+};
+
+use super::error::OpenError;
+use super::membership::{MembershipStep, TargetMembership};
+use super::network::PeerConnector;
+use super::state_machine::StateMachine;
+use super::store::{Store, StoreOwner};
+use super::ticks::{DiskContact, LeaderContact, TickPlan, tick_plan};
+use super::types::{Entry, Membership, Payload, RaftNode, Snapshot, TypeConfig};
+use super::watch;
+
+/// After a snapshot, the last fifth of the entries since the previous one is kept in the Raft log.
+/// A member that was away for a short time then needs no snapshot.
+const KEPT_FRACTION: u64 = 5;
+/// How long to wait until a snapshot is sent and installed. It is small and needs a single sync.
+const SNAPSHOT_TIMEOUT_MS: u64 = 2_000;
+/// How long a request waits for a Raft leader that cannot commit, in longest election timeouts.
+const TIMEOUT_ELECTIONS: u32 = 4;
+
+/// How long a heartbeat waits for the library's answer, which may wait for the disk.
+const HEARTBEAT_PATIENCE: Duration = Duration::from_millis(20);
+
+type Config<E> = TypeConfig<<E as Env>::Rt>;
+type Library<E> = Raft<Config<E>, StateMachine<<E as Env>::Disk>>;
+type Instant<E> = <<E as Env>::Rt as AsyncRuntime>::Instant;
+type Metrics<E> = RaftMetrics<Config<E>>;
+
+/// The Raft configuration of this member.
+#[derive(Clone, Debug)]
+pub struct RaftOptions {
+    /// This member.
+    pub node: NodeId,
+    /// The cluster's name.
+    pub cluster: String,
+    /// The rules in force: all of them, except in a simulation.
+    pub rules: Rules,
+    /// The interval between two heartbeats of the leader.
+    pub heartbeat_ms: u64,
+    /// The shortest election timeout.
+    pub election_min_ms: u64,
+    /// The longest election timeout.
+    pub election_max_ms: u64,
+    /// The number of log entries between two snapshots.
+    pub snapshot_every: u64,
+    /// Is told what this member applies.
+    pub observer: Arc<dyn Observer>,
+}
+
+impl RaftOptions {
+    /// With the default timing.
+    #[must_use]
+    pub fn new(node: NodeId, cluster: impl Into<String>) -> Self {
+        Self {
+            node,
+            cluster: cluster.into(),
+            rules: Rules::ALL_KEPT,
+            heartbeat_ms: RAFT_HEARTBEAT_MS,
+            election_min_ms: RAFT_ELECTION_MS.0,
+            election_max_ms: RAFT_ELECTION_MS.1,
+            snapshot_every: SNAPSHOT_EVERY,
+            observer: Arc::new(NoObserver),
+        }
+    }
+
+    /// For so long after a message from the Raft leader, a member starts no election and votes for
+    /// no other member.
+    fn no_election_ms(&self) -> u64 {
+        // The library refuses a timeout of zero.
+        (self.election_max_ms / 2).max(4)
+    }
+
+    fn config(&self) -> Result<openraft::Config, OpenError> {
+        // The library first waits for `election_timeout_max`, and then for a random time between
+        // the two timeouts.
+        let no_election_ms = self.no_election_ms();
+        let shortest_ms = self.election_min_ms.saturating_sub(no_election_ms);
+        let shortest_ms = shortest_ms.clamp(no_election_ms / 2, no_election_ms - 1);
+        openraft::Config {
+            cluster_name: self.cluster.clone(),
+            // Only the time limit for an answer. When heartbeats are sent is decided in `ticks`.
+            heartbeat_interval: shortest_ms - 1,
+            election_timeout_min: shortest_ms,
+            election_timeout_max: no_election_ms,
+            install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
+            max_in_snapshot_log_to_keep: self.snapshot_every / KEPT_FRACTION,
+            enable_pre_vote: Some(true),
+            // A restarted leader has to be elected again.
+            enable_leader_restore: Some(false),
+            ..openraft::Config::default()
+        }
+        .validate()
+        .map_err(|error| OpenError::Failed(error.to_string()))
+    }
+}
+
+/// The outcome of a proposal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Proposal {
+    /// It was committed and applied.
+    Applied(Applied),
+    /// It was refused, because this member is not the leader. The leader, if this member knows it.
+    NotLeader(Option<NodeId>),
+    /// Unknown: it may be committed already, later, or never.
+    Unknown,
+}
+
+/// Raft on this member. Clones share everything.
+pub struct RaftHandle<E: NodeEnv>(pub(super) Arc<RaftInstance<E>>);
+
+pub(super) struct RaftInstance<E: NodeEnv> {
+    pub(super) raft: Library<E>,
+    pub(super) options: RaftOptions,
+    pub(super) clock: E::Clock,
+    /// The leases that this member has promised.
+    pub(super) promised: Mutex<PromisedLeases>,
+    /// The newest WAL position that a primary has sent with a request for a promise.
+    pub(super) primary_position: watch::Sender<Option<WalPosition>>,
+    /// The last entry of the history that the event log has, as far as this member knows.
+    written_history: AtomicU64,
+    control: watch::Receiver<Arc<ControlState>>,
+    /// The members to which Raft cannot connect.
+    refusing: watch::Receiver<BTreeSet<NodeId>>,
+    leader_contact: LeaderContact<Instant<E>>,
+    pub(super) store: Store<E::Disk>,
+    disk_contact: DiskContact<Instant<E>>,
+    last_reported: tokio::sync::Mutex<LastReported<E>>,
+}
+
+/// What `changed` returned last, to detect the next change.
+struct LastReported<E: NodeEnv> {
+    metrics: WatchReceiverOf<Config<E>, Metrics<E>>,
+    control: watch::Receiver<Arc<ControlState>>,
+    refusing: watch::Receiver<BTreeSet<NodeId>>,
+    view: RaftView,
+}
+
+impl<E: NodeEnv> Clone for RaftHandle<E> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<E: NodeEnv> RaftHandle<E> {
+    /// Opens this member's Raft store, or creates it, and starts Raft.
+    pub async fn open(env: &E, options: RaftOptions) -> Result<Self, OpenError> {
+        let config = Arc::new(options.config()?);
+        let owner = StoreOwner {
+            node: options.node,
+            cluster: options.cluster.clone(),
+            new_store_id: StoreId(env.entropy().next_u64()),
+        };
+        let (store, stored) = Store::open(env.disk(), owner, options.rules).await?;
+        let present = stored.control.elected.epoch;
+        // Before the first election there was no lease.
+        let had_leases = present > Epoch::default();
+        let wait = if had_leases { stored.control.longest_lease_wait() } else { Duration::ZERO };
+        let promised = PromisedLeases::new(present, env.clock().now() + wait);
+        let (machine, control) = StateMachine::new(store.clone(), stored, options.rules);
+        let machine = machine.observed_by(options.observer.clone());
+        let (refused, refusing) = watch::channel(BTreeSet::new());
+        let connector = PeerConnector::<E> {
+            network: env.network().clone(),
+            node: options.node,
+            control: control.clone(),
+            refusing: refused,
+            append_deadline: Duration::from_millis(options.election_max_ms),
+        };
+        let raft = Library::<E>::new(options.node.0, config, connector, store.clone(), machine)
+            .await
+            .map_err(|error| OpenError::Failed(error.to_string()))?;
+        let last_reported = tokio::sync::Mutex::new(LastReported {
+            metrics: raft.metrics(),
+            control: control.clone(),
+            refusing: refusing.clone(),
+            view: RaftView::default(),
+        });
+        let leader_contact = LeaderContact::none();
+        let instance = Arc::new(RaftInstance {
+            raft,
+            options,
+            clock: env.clock().clone(),
+            promised: Mutex::new(promised),
+            primary_position: watch::channel(store.primary_position()).0,
+            written_history: AtomicU64::new(0),
+            control,
+            refusing,
+            leader_contact,
+            store,
+            disk_contact: DiskContact::new(),
+            last_reported,
+        });
+        drop(E::Rt::spawn(drive_ticks(Arc::downgrade(&instance))));
+        Ok(Self(instance))
+    }
+
+    /// This member's store ID.
+    #[must_use]
+    pub fn store_id(&self) -> StoreId {
+        self.0.store.store_id()
+    }
+
+    /// Whether this member has ever had a Raft membership, from `initialise` or from a leader.
+    pub async fn is_initialised(&self) -> bool {
+        self.0.raft.is_initialized().await.unwrap_or(false)
+    }
+
+    /// Initialises Raft with these voters. Harmless if several members do it with the same voters.
+    /// Fails if this member already has a Raft log.
+    pub async fn initialise(&self, members: BTreeMap<NodeId, RaftNode>) -> Result<(), String> {
+        let members: BTreeMap<u64, RaftNode> =
+            members.into_iter().map(|(id, node)| (id.0, node)).collect();
+        self.0.raft.initialize(members).await.map_err(|error| error.to_string())
+    }
+
+    /// The library answers once everything that it has accepted is on the disk. A heartbeat need
+    /// not wait for that: it asks only whether this member still follows the leader. Otherwise one
+    /// slow sync would stop the renewal of leases.
+    async fn append_entries(
+        &self,
+        request: AppendEntriesRequest<Config<E>>,
+    ) -> Result<AppendEntriesResponse<Config<E>>, RaftError<Config<E>>> {
+        let (vote, previous) = (request.vote, request.prev_log_id);
+        let is_heartbeat = request.entries.is_empty();
+        let raft = &self.0.raft;
+        let mut answer = pin!(raft.append_entries(request));
+        if is_heartbeat && self.0.store.write_order().unfinished().is_some() {
+            let patience = pin!(E::Rt::sleep(HEARTBEAT_PATIENCE));
+            if let Either::Left((answer, _)) = select(answer.as_mut(), patience).await {
+                return answer;
+            }
+            // The library reads this after it has processed the heartbeat and all votes before it.
+            let follows = raft.with_raft_state(move |state| *state.vote_ref() == vote).await?;
+            if follows && self.0.store.has_synced(vote, previous) {
+                return Ok(AppendEntriesResponse::Success);
+            }
+        }
+        answer.await
+    }
+
+    /// Answers a Raft message of another member.
+    pub async fn serve(&self, request: Request<E::Rt>) -> Response<E::Rt> {
+        let raft = &self.0.raft;
+        match request {
+            Request::Append(request) => {
+                // A majority has already accepted what is committed.
+                let is_new = |entry: &&Entry| Some(entry.log_id) > request.leader_commit;
+                let entries = request.entries.iter().filter(is_new);
+                let entries = entries.filter_map(|entry| self.decisive(entry));
+                let _changes = self.await_promised(entries).await;
+                let outcome = self.append_entries(request).await;
+                if let Ok(response) = &outcome
+                    && !matches!(response, AppendEntriesResponse::HigherVote(_))
+                {
+                    self.0.leader_contact.record_now();
+                }
+                response_of(outcome, Response::Append)
+            }
+            Request::Vote(request) => response_of(raft.vote(request).await, Response::Vote),
+            Request::PreVote(request) => response_of(raft.pre_vote(request).await, Response::Vote),
+            Request::Snapshot { vote, meta, data } => {
+                // Check the snapshot first: if the library cannot install it, Raft ends.
+                if let Err(error) = control::decode(&data) {
+                    return Response::Refused(error.to_string());
+                }
+                let snapshot = Snapshot { meta, snapshot: data };
+                let installed = raft.install_full_snapshot(vote, snapshot).await;
+                response_of(installed, Response::Snapshot)
+            }
+            Request::TransferLeader(request) => {
+                // This member may now become the leader, which needs the library's timers.
+                raft.runtime_config().tick(true);
+                response_of(raft.handle_transfer_leader(request).await, Response::Transferred)
+            }
+            Request::Heartbeat { .. }
+            | Request::Propose(_)
+            | Request::Hello
+            | Request::Reports
+            | Request::OperatorRequest(_) => Response::Refused("not a Raft message".into()),
+        }
+    }
+
+    /// The event log has the history up to this entry.
+    pub fn set_written_history(&self, number: u64) {
+        self.0.written_history.store(number, Ordering::Relaxed);
+    }
+
+    /// Proposes a command. Works only on the leader.
+    pub async fn propose(&self, command: Command) -> Proposal {
+        if !self.0.disk_contact.answers() {
+            return Proposal::NotLeader(None);
+        }
+        self.await_promised(DecisiveEntry::of(&command)).await;
+        let proposed = Proposed {
+            at: UnixTime(self.0.clock.wall_ms()),
+            history_id: self.control().history_id,
+            written_history: self.0.written_history.load(Ordering::Relaxed),
+        };
+        let written = self.0.raft.client_write(LogEntry { command, proposed });
+        match E::Rt::timeout(self.request_timeout(), written).await {
+            Ok(Ok(response)) => Proposal::Applied(response.data),
+            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {
+                Proposal::NotLeader(forward.leader_id.map(NodeId))
+            }
+            Ok(Err(RaftError::APIError(
+                ClientWriteError::LogEntryDiscarded(_)
+                | ClientWriteError::ChangeMembershipError(_)
+                | ClientWriteError::PreconditionFailed(_),
+            )))
+            | Ok(Err(RaftError::Fatal(_)))
+            | Err(_) => Proposal::Unknown,
+        }
+    }
+
+    /// Confirms that this member is the leader (Raft's ReadIndex). Returns its term, or `None` if
+    /// that could not be confirmed.
+    ///
+    /// The confirmation comes from a quorum, after this call began. By then this member has applied
+    /// and published everything that was committed before.
+    pub async fn confirm(&self) -> Option<Term> {
+        if !self.0.disk_contact.answers() {
+            return None;
+        }
+        // A slow disk can block the library, but must not block the caller for long.
+        E::Rt::timeout(self.request_timeout(), self.read_index()).await.ok()?
+    }
+
+    /// The current state of Raft on this member.
+    #[must_use]
+    pub fn view(&self) -> RaftView {
+        view(&self.0.raft.metrics().borrow_watched(), &self.0.refusing.borrow_watched())
+    }
+
+    /// All nodes of the current Raft membership, voters and learners.
+    #[must_use]
+    pub fn nodes(&self) -> BTreeMap<NodeId, RaftNode> {
+        let metrics = self.0.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let nodes = metrics.membership_config.membership().nodes();
+        nodes.map(|(id, node)| (NodeId(*id), node.clone())).collect()
+    }
+
+    /// The control state that this member has applied.
+    #[must_use]
+    pub fn control(&self) -> Arc<ControlState> {
+        self.0.control.borrow_watched().clone()
+    }
+
+    /// Waits until `view` or `control` has changed since the last call. Returns `false` if Raft has
+    /// failed on this member, which then has to exit.
+    ///
+    /// Harmless to cancel. Only one task may call it, because each change is reported once, not
+    /// once per clone.
+    pub async fn changed(&self) -> bool {
+        let last_reported = &mut *self.0.last_reported.lock().await;
+        loop {
+            let (alive, present) = {
+                let metrics = last_reported.metrics.borrow_and_update();
+                let refusing = last_reported.refusing.borrow_and_update();
+                (metrics.running_state.is_ok(), view(&metrics, &refusing))
+            };
+            if !alive {
+                return false;
+            }
+            if present != last_reported.view {
+                last_reported.view = present;
+                return true;
+            }
+            let LastReported { metrics, control, refusing, .. } = last_reported;
+            let raft = E::Rt::select2(metrics.changed(), refusing.changed());
+            match E::Rt::select2(control.changed(), raft).await {
+                Select2::First(Ok(())) => return true,
+                Select2::Second(Select2::First(Ok(())) | Select2::Second(Ok(()))) => {}
+                Select2::First(Err(_))
+                | Select2::Second(Select2::First(Err(_)) | Select2::Second(Err(_))) => {
+                    return false;
+                }
+            }
+        }
+    }
+
+    /// Asks another voter to become the leader. Whether that succeeds shows in `view`. If it fails,
+    /// the cluster loses only the time of an election.
+    pub async fn transfer_leadership(&self, to: NodeId) {
+        let view = self.view();
+        // From here until there is another leader, this one accepts no commands. So this is done
+        // only if the other member can become the leader.
+        if view.leads && to != self.0.options.node && view.voters.contains(&to) {
+            // It fails only if Raft has failed, which `changed` reports.
+            let _ = self.0.raft.trigger().transfer_leader(to.0).await;
+        }
+    }
+
+    /// Makes `voters` the Raft voters and the other `members` learners. Nodes that are not in
+    /// `members` are removed.
+    ///
+    /// It changes the membership step by step. An interrupted change is completed first. If this
+    /// fails half-way, the next call continues there.
+    pub async fn change_voters(
+        &self,
+        voters: BTreeSet<NodeId>,
+        members: BTreeMap<NodeId, RaftNode>,
+    ) -> Result<(), String> {
+        let target = TargetMembership::new(&voters, members)?;
+        loop {
+            let present = self.0.raft.metrics().borrow_watched().membership_config.clone();
+            let MembershipStep::Write { membership, new_voters } =
+                target.next(present.membership())?
+            else {
+                return Ok(());
+            };
+            self.await_replication(&new_voters).await?;
+            let expected =
+                Precondition::LastMembershipLogId { last_membership_log_id: *present.log_id() };
+            self.write_membership(membership, expected).await?;
+        }
+    }
+
+    /// Stops Raft on this member.
+    pub async fn shutdown(&self) {
+        // An error means that Raft has already ended.
+        let _ = self.0.raft.shutdown().await;
+    }
+
+    async fn read_index(&self) -> Option<Term> {
+        if self.view().leads {
+            self.0.leader_contact.record_now();
+        }
+        let linearizer = self.0.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
+        let term = linearizer.read_log_id().log_id().leader_id.term;
+        linearizer.await_ready(&self.0.raft).await.ok()?;
+        Some(Term(term))
+    }
+
+    fn request_timeout(&self) -> Duration {
+        Duration::from_millis(self.0.options.election_max_ms) * TIMEOUT_ELECTIONS
+    }
+
+    /// Waits until these members have nearly the whole Raft log. A voter without it would count for
+    /// the quorum, but could not help to commit.
+    async fn await_replication(&self, new_voters: &BTreeSet<u64>) -> Result<(), String> {
+        let mut metrics = self.0.raft.metrics();
+        let lagging = |behind: &BTreeMap<NodeId, u64>| {
+            let new_voters =
+                new_voters.iter().map(|id| NodeId(*id)).filter(|id| *id != self.0.options.node);
+            new_voters
+                .into_iter()
+                .find(|id| behind.get(id).is_none_or(|lag| *lag > NEAR_ENTRIES_MAX))
+        };
+        let waited = E::Rt::timeout(self.request_timeout(), async {
+            while lagging(&view(&metrics.borrow_and_update(), &BTreeSet::new()).behind).is_some() {
+                if metrics.changed().await.is_err() {
+                    break;
+                }
+            }
+        });
+        // After a timeout, the check below reports what is missing.
+        let _ = waited.await;
+        match lagging(&self.view().behind) {
+            Some(member) => {
+                Err(format!("{member} has not received enough of the Raft log to vote"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    async fn write_membership(
+        &self,
+        membership: Membership,
+        expected: Precondition<Config<E>>,
+    ) -> Result<(), String> {
+        let decisive = self.changes_voters(&membership).then_some(DecisiveEntry::Voters);
+        let changes = self.await_promised(decisive).await;
+        let raft = self.0.raft.clone();
+        let written = E::Rt::spawn(async move {
+            let written = raft.append_membership(membership, Payload::Blank, [expected]).await;
+            // After a timeout, the entry may still get into the log.
+            drop(changes);
+            written.map(drop).map_err(|error| error.to_string())
+        });
+        match E::Rt::timeout(self.request_timeout(), written).await {
+            Ok(Ok(written)) => written,
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err("no quorum confirmed the change of the membership in time".into()),
+        }
+    }
+}
+
+/// Pauses and resumes the library's timers (see [`super::ticks`]) until Raft has ended.
+async fn drive_ticks<E: NodeEnv>(member: Weak<RaftInstance<E>>) {
+    while let Some(instance) = member.upgrade() {
+        let Some(plan) = instance.plan_ticks() else { return };
+        if plan.send_heartbeat {
+            instance.leader_contact.record_now();
+            if instance.raft.trigger().heartbeat().await.is_err() {
+                return;
+            }
+        }
+        drop(instance);
+        E::Rt::sleep(plan.check_after).await;
+    }
+}
+
+impl<E: NodeEnv> RaftInstance<E> {
+    /// Applies the current plan and returns it; `None` if Raft has ended.
+    fn plan_ticks(&self) -> Option<TickPlan> {
+        let (alive, leads) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            (metrics.running_state.is_ok(), metrics.state == ServerState::Leader)
+        };
+        let no_election = Duration::from_millis(self.options.no_election_ms());
+        let heartbeat = Duration::from_millis(self.options.heartbeat_ms);
+        let disk_answers = self.disk_contact.note(self.store.write_order().unfinished());
+        let plan =
+            tick_plan(leads, disk_answers, self.leader_contact.silence(), no_election, heartbeat);
+        self.raft.runtime_config().tick(plan.library_ticks);
+        alive.then_some(plan)
+    }
+}
+
+fn response_of<Rt: AsyncRuntime + Send + Sync, T>(
+    outcome: Result<T, impl Display>,
+    wrap: impl FnOnce(T) -> Response<Rt>,
+) -> Response<Rt> {
+    match outcome {
+        Ok(value) => wrap(value),
+        Err(error) => Response::Refused(error.to_string()),
+    }
+}
+
+fn view<Rt: AsyncRuntime + Send + Sync>(
+    metrics: &RaftMetrics<TypeConfig<Rt>>,
+    refusing: &BTreeSet<NodeId>,
+) -> RaftView {
+    // I8: the library shows a new term before the vote is on disk. A restart would forget the term.
+    let term = metrics.vote.leader_id.term;
+    let is_durable = term == metrics.current_term;
+    let leads = is_durable && metrics.state == ServerState::Leader;
+    let membership = metrics.membership_config.membership();
+    let length = metrics.last_log_index.map_or(0, |last| last + 1);
+    let lag = |held: &Option<_>| -> u64 {
+        let held: &Option<super::types::LogId> = held;
+        length.saturating_sub(held.map_or(0, |id| id.index + 1))
+    };
+    let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
+    RaftView {
+        term: Term(term),
+        leader: metrics.current_leader.filter(|_| is_durable).map(NodeId),
+        leads,
+        voters: membership.get_joint_config().iter().flatten().copied().map(NodeId).collect(),
+        learners: membership.learner_ids().map(NodeId).collect(),
+        behind: others.map(|(id, held)| (NodeId(*id), lag(held))).collect(),
+        changing: membership.get_joint_config().len() > 1,
+        refusing: if leads { refusing.clone() } else { BTreeSet::new() },
+    }
+}

@@ -1,0 +1,186 @@
+//! Plans a change of the Raft membership, one step at a time, as a pure function.
+//!
+//! Each step has a quorum in common with the previous one. A new member first becomes a learner and
+//! receives the Raft log, then it can vote. A removed member first loses its vote.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pg_replica_protocol::ids::NodeId;
+
+use super::types::{Membership, RaftNode};
+
+/// The membership to reach.
+#[derive(Debug)]
+pub(super) struct TargetMembership {
+    voters: BTreeSet<u64>,
+    nodes: BTreeMap<u64, RaftNode>,
+}
+
+/// The next step.
+#[derive(Debug)]
+pub(super) enum MembershipStep {
+    /// None: the target is reached.
+    Done,
+    /// Write this membership, after `new_voters` have received the Raft log.
+    Write {
+        /// The next membership.
+        membership: Membership,
+        /// The members that get a vote in this step.
+        new_voters: BTreeSet<u64>,
+    },
+}
+
+impl TargetMembership {
+    /// Checks that there are voters, and that all of them are members.
+    pub(super) fn new(
+        voters: &BTreeSet<NodeId>,
+        members: BTreeMap<NodeId, RaftNode>,
+    ) -> Result<Self, String> {
+        if voters.is_empty() {
+            return Err("there must be at least one voter".into());
+        }
+        if let Some(unknown) = voters.iter().find(|id| !members.contains_key(id)) {
+            return Err(format!("{unknown} cannot vote, because it is not a member"));
+        }
+        Ok(Self {
+            voters: voters.iter().map(|id| id.0).collect(),
+            nodes: members.into_iter().map(|(id, node)| (id.0, node)).collect(),
+        })
+    }
+
+    /// The step that comes after the membership `present`.
+    pub(super) fn next(&self, present: &Membership) -> Result<MembershipStep, String> {
+        let configs = present.get_joint_config();
+        let known: BTreeMap<u64, RaftNode> =
+            present.nodes().map(|(id, node)| (*id, node.clone())).collect();
+        let Some(last) = configs.last() else {
+            return Err("Raft is not initialised yet".into());
+        };
+        if configs.len() > 1 {
+            // A joint membership is left from an interrupted change. It has to be completed first.
+            return write(vec![last.clone()], known, BTreeSet::new());
+        }
+        let mut union = known.clone();
+        for (id, node) in &self.nodes {
+            union.entry(*id).or_insert_with(|| node.clone());
+        }
+        if union.len() > known.len() {
+            return write(vec![last.clone()], union, BTreeSet::new());
+        }
+        if *last != self.voters {
+            let new_voters = self.voters.difference(last).copied().collect();
+            let one_apart = last.symmetric_difference(&self.voters).count() == 1;
+            let next = if one_apart {
+                vec![self.voters.clone()]
+            } else {
+                vec![last.clone(), self.voters.clone()]
+            };
+            return write(next, known, new_voters);
+        }
+        let kept: BTreeMap<u64, RaftNode> =
+            known.iter().filter(|(id, _)| self.nodes.contains_key(id)).map(clone_pair).collect();
+        if kept.len() < known.len() {
+            return write(vec![last.clone()], kept, BTreeSet::new());
+        }
+        Ok(MembershipStep::Done)
+    }
+}
+
+fn clone_pair((id, node): (&u64, &RaftNode)) -> (u64, RaftNode) {
+    (*id, node.clone())
+}
+
+fn write(
+    configs: Vec<BTreeSet<u64>>,
+    nodes: BTreeMap<u64, RaftNode>,
+    new_voters: BTreeSet<u64>,
+) -> Result<MembershipStep, String> {
+    let membership = Membership::new(configs, nodes).map_err(|error| error.to_string())?;
+    Ok(MembershipStep::Write { membership, new_voters })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may panic")]
+mod tests {
+    use super::*;
+
+    fn node(id: u64) -> RaftNode {
+        RaftNode { address: format!("n{id}"), store_id: pg_replica_protocol::ids::StoreId(id) }
+    }
+
+    fn membership(configs: &[&[u64]], nodes: &[u64]) -> Membership {
+        let configs = configs.iter().map(|c| c.iter().copied().collect()).collect();
+        let nodes: BTreeMap<u64, RaftNode> = nodes.iter().map(|id| (*id, node(*id))).collect();
+        Membership::new(configs, nodes).unwrap()
+    }
+
+    fn target(voters: &[u64], members: &[u64]) -> TargetMembership {
+        let voters = voters.iter().map(|id| NodeId(*id)).collect();
+        let members = members.iter().map(|id| (NodeId(*id), node(*id))).collect();
+        TargetMembership::new(&voters, members).unwrap()
+    }
+
+    /// All memberships on the way from `present` to the target.
+    fn path(target: &TargetMembership, present: Membership) -> Vec<Membership> {
+        let mut path = vec![present];
+        while let MembershipStep::Write { membership, .. } =
+            target.next(path.last().unwrap()).unwrap()
+        {
+            path.push(membership);
+            assert!(path.len() < 10, "the target is never reached");
+        }
+        path.remove(0);
+        path
+    }
+
+    #[test]
+    fn a_reached_target_needs_no_step() {
+        let present = membership(&[&[1, 2, 3]], &[1, 2, 3]);
+        assert!(path(&target(&[1, 2, 3], &[1, 2, 3]), present).is_empty());
+    }
+
+    #[test]
+    fn a_new_member_is_a_learner_before_it_votes() {
+        let present = membership(&[&[1, 2]], &[1, 2]);
+        assert_eq!(
+            path(&target(&[1, 2, 3], &[1, 2, 3]), present),
+            [membership(&[&[1, 2]], &[1, 2, 3]), membership(&[&[1, 2, 3]], &[1, 2, 3])]
+        );
+    }
+
+    #[test]
+    fn two_new_voters_need_a_joint_membership() {
+        let present = membership(&[&[1, 2, 3]], &[1, 2, 3, 4, 5]);
+        assert_eq!(
+            path(&target(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5]), present),
+            [
+                membership(&[&[1, 2, 3], &[1, 2, 3, 4, 5]], &[1, 2, 3, 4, 5]),
+                membership(&[&[1, 2, 3, 4, 5]], &[1, 2, 3, 4, 5]),
+            ]
+        );
+    }
+
+    #[test]
+    fn a_removed_voter_loses_its_vote_before_it_leaves() {
+        let present = membership(&[&[1, 2, 3]], &[1, 2, 3]);
+        assert_eq!(
+            path(&target(&[1, 2], &[1, 2]), present),
+            [membership(&[&[1, 2]], &[1, 2, 3]), membership(&[&[1, 2]], &[1, 2])]
+        );
+    }
+
+    #[test]
+    fn an_interrupted_joint_membership_is_completed_first() {
+        let present = membership(&[&[1, 2, 3], &[1, 4, 5]], &[1, 2, 3, 4, 5]);
+        let path = path(&target(&[1, 2, 3], &[1, 2, 3]), present);
+        assert_eq!(path.first(), Some(&membership(&[&[1, 4, 5]], &[1, 2, 3, 4, 5])));
+        assert_eq!(path.last(), Some(&membership(&[&[1, 2, 3]], &[1, 2, 3])));
+    }
+
+    #[test]
+    fn a_voter_that_is_not_a_member_is_refused() {
+        let voters = BTreeSet::from([NodeId(1), NodeId(9)]);
+        let members = BTreeMap::from([(NodeId(1), node(1))]);
+        assert!(TargetMembership::new(&voters, members).unwrap_err().contains("n9"));
+    }
+}

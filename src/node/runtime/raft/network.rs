@@ -1,0 +1,204 @@
+//! Sends Raft's messages to other members, as requests with a deadline. The Raft library repeats
+//! them if necessary.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
+use openraft::network::{Backoff, RPCOption};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use openraft::{RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use openraft_rt::watch::{WatchReceiver, WatchSender};
+use openraft_rt::{AsyncRuntime, OptionalSend, Select2};
+use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::ids::NodeId;
+
+use crate::env::{Env, Network, NetworkError, Peer};
+use crate::runtime::NodeEnv;
+use crate::runtime::wire::{Request, Response};
+
+use super::types::{RaftNode, Snapshot, TypeConfig, Vote};
+use super::watch;
+
+/// The pause before the next attempt to reach a member. It is reached again within twice this time
+/// after its network has recovered.
+const BACKOFF: Duration = Duration::from_millis(100);
+
+type Config<E> = TypeConfig<<E as Env>::Rt>;
+type RpcFailure<E> = RPCError<Config<E>>;
+
+/// Creates the connections to other members.
+#[derive(Debug)]
+pub(super) struct PeerConnector<E: Env> {
+    pub(super) network: E::Network,
+    pub(super) node: NodeId,
+    pub(super) control: watch::Receiver<Arc<ControlState>>,
+    /// The members to which this one cannot connect.
+    pub(super) refusing: watch::Sender<BTreeSet<NodeId>>,
+    /// The time limit for sending log entries, including the sync on the other member's disk.
+    pub(super) append_deadline: Duration,
+}
+
+/// The connection to one member.
+#[derive(Debug)]
+pub(super) struct Connection<E: Env> {
+    network: E::Network,
+    node: NodeId,
+    /// The member, with the address that it had when it was added.
+    peer: Peer,
+    /// The control state that this member has applied, which knows the present addresses.
+    control: watch::Receiver<Arc<ControlState>>,
+    refusing: watch::Sender<BTreeSet<NodeId>>,
+    append_deadline: Duration,
+}
+
+impl<E: NodeEnv> RaftNetworkFactory<Config<E>> for PeerConnector<E> {
+    type Network = Connection<E>;
+
+    async fn new_client(&mut self, target: u64, node: &RaftNode) -> Connection<E> {
+        Connection {
+            network: self.network.clone(),
+            node: self.node,
+            peer: Peer {
+                node: NodeId(target),
+                address: node.address.clone(),
+                store_id: node.store_id,
+            },
+            control: self.control.clone(),
+            refusing: self.refusing.clone(),
+            append_deadline: self.append_deadline,
+        }
+    }
+}
+
+impl<E: NodeEnv> RaftNetworkV2<Config<E>> for Connection<E> {
+    type SnapshotData = Vec<u8>;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<Config<E>>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<Config<E>>, RpcFailure<E>> {
+        let deadline =
+            if request.entries.is_empty() { option.hard_ttl() } else { self.append_deadline };
+        let request = Request::Append(request);
+        let response = self.call(request, deadline, RPCTypes::AppendEntries).await?;
+        let Response::Append(response) = response else {
+            return Err(self.unexpected_response());
+        };
+        Ok(response)
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<Config<E>>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<Config<E>>, RpcFailure<E>> {
+        let response = self.call(Request::Vote(request), option.hard_ttl(), RPCTypes::Vote).await?;
+        let Response::Vote(response) = response else {
+            return Err(self.unexpected_response());
+        };
+        Ok(response)
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<Config<E>>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<Config<E>>, RpcFailure<E>> {
+        let response =
+            self.call(Request::PreVote(request), option.hard_ttl(), RPCTypes::Vote).await?;
+        let Response::Vote(response) = response else {
+            return Err(self.unexpected_response());
+        };
+        Ok(response)
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<Config<E>>, StreamingError<Config<E>>> {
+        let request = Request::Snapshot { vote, meta: snapshot.meta, data: snapshot.snapshot };
+        let sent = self.call(request, option.hard_ttl(), RPCTypes::InstallSnapshot);
+        match E::Rt::select2(cancel, sent).await {
+            Select2::First(closed) => Err(closed.into()),
+            Select2::Second(Ok(Response::Snapshot(response))) => Ok(response),
+            Select2::Second(Ok(_)) => Err(self.unexpected_response().into()),
+            Select2::Second(Err(error)) => Err(error.into()),
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<Config<E>>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<Config<E>>, RpcFailure<E>> {
+        let request = Request::TransferLeader(request);
+        let response = self.call(request, option.hard_ttl(), RPCTypes::TransferLeader).await?;
+        let Response::Transferred(response) = response else {
+            return Err(self.unexpected_response());
+        };
+        Ok(response)
+    }
+
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(BACKOFF)))
+    }
+}
+
+impl<E: NodeEnv> Connection<E> {
+    async fn call(
+        &self,
+        request: Request<E::Rt>,
+        deadline: Duration,
+        action: RPCTypes,
+    ) -> Result<Response<E::Rt>, RpcFailure<E>> {
+        let mut peer = self.peer.clone();
+        if let Some(member) = self.control.borrow_watched().members.get(&peer.node)
+            && member.store_id == peer.store_id
+        {
+            peer.address.clone_from(&member.address);
+        }
+        let outcome = self.network.call(&peer, request, deadline).await;
+        match &outcome {
+            Ok(_) => self.refusing.send_if_modified(|members| members.remove(&peer.node)),
+            Err(NetworkError::Unreachable(_)) => {
+                self.refusing.send_if_modified(|members| members.insert(peer.node))
+            }
+            Err(NetworkError::TimedOut(_) | NetworkError::WrongStoreId(_)) => false,
+        };
+        match outcome {
+            // Reported as unreachable, so that the library waits before it tries again.
+            Ok(Response::Refused(why)) => {
+                Err(self.unreachable(&format!("{} refused the request: {why}", self.peer.node)))
+            }
+            Ok(response) => Ok(response),
+            Err(NetworkError::TimedOut(_)) => Err(RPCError::Timeout(Timeout {
+                action,
+                id: self.node.0,
+                target: self.peer.node.0,
+                timeout: deadline,
+            })),
+            Err(error @ (NetworkError::Unreachable(_) | NetworkError::WrongStoreId(_))) => {
+                Err(self.unreachable(&error))
+            }
+        }
+    }
+
+    fn unexpected_response(&self) -> RpcFailure<E> {
+        self.unreachable(&format!("{} sent a response to another request", self.peer.node))
+    }
+
+    fn unreachable(&self, why: &impl Display) -> RpcFailure<E> {
+        RPCError::Unreachable(Unreachable::from_string(why))
+    }
+}

@@ -1,0 +1,159 @@
+//! Promises leases, and keeps these promises: until a promised lease is over, this member's Raft
+//! log gets no election that relies on its end, and no change of the voters. The rule itself is in
+//! [`PromisedLeases`].
+//!
+//! I4: without a Raft leader, the control state cannot record how much WAL the primary has written.
+//! So each voter saves that position in its own store, and reports it to the next leader.
+
+use std::collections::BTreeSet;
+use std::sync::{MutexGuard, PoisonError};
+use std::time::Duration;
+
+use openraft_rt::{AsyncRuntime, WatchReceiver, WatchSender};
+use pg_replica_protocol::control::Command;
+use pg_replica_protocol::ha::{DecisiveEntry, LeasePromise, PromisedLeases};
+use pg_replica_protocol::ids::{Epoch, Moment, NodeId, WalPosition};
+
+use crate::env::Clock;
+use crate::runtime::NodeEnv;
+
+use super::handle::RaftHandle;
+use super::types::{Entry, Membership, Payload};
+
+/// The pause after saving the primary's WAL position. It leaves the disk free for Raft votes.
+const SAVE_PAUSE: Duration = Duration::from_millis(400);
+
+/// A change of the voters that may not be in this member's Raft log yet. Dropped once it is, or
+/// never will be.
+pub(super) struct VoterChange<E: NodeEnv>(RaftHandle<E>);
+
+impl<E: NodeEnv> Drop for VoterChange<E> {
+    fn drop(&mut self) {
+        self.0.promised().end_voter_change();
+    }
+}
+
+impl<E: NodeEnv> RaftHandle<E> {
+    /// Promises the lease of this epoch to `primary`, whose WAL ends at `position`. Returns `None`
+    /// if this member may not promise it.
+    #[must_use]
+    pub fn promise_lease(
+        &self,
+        primary: NodeId,
+        epoch: Epoch,
+        position: Option<WalPosition>,
+    ) -> Option<LeasePromise> {
+        let mut promised = self.promised();
+        // Read the Raft log before the control state. Otherwise both reads could miss an entry that
+        // is applied between them.
+        let voters = self.certain_voters(epoch)?;
+        let control = self.control();
+        let is_current = control.elected.epoch == epoch && control.elected.primary == Some(primary);
+        if !is_current && self.0.options.rules.renew_only_current_primary() {
+            return None;
+        }
+        self.0.primary_position.send_if_greater(position);
+        let lease_ms = control.lease_ms();
+        let over_at = self.0.clock.now() + control.settings.timing.lease_wait(lease_ms);
+        let promise = LeasePromise { voter: self.0.options.node, epoch, lease_ms, voters };
+        promised.promise(epoch, over_at).then_some(promise)
+    }
+
+    /// The voters. `None` while they change, or while this member has not applied an entry of its
+    /// log that ends `epoch`: the other members may already have acted on that entry.
+    fn certain_voters(&self, epoch: Epoch) -> Option<BTreeSet<NodeId>> {
+        let metrics = self.0.raft.metrics();
+        let (applied, membership) = {
+            let metrics = metrics.borrow_watched();
+            (metrics.last_applied, metrics.membership_config.clone())
+        };
+        let forbids_promises = |entry: &Entry| match &entry.payload {
+            Payload::Blank => false,
+            Payload::Membership(_) => true,
+            Payload::Normal(entry) => {
+                matches!(
+                    entry.command,
+                    Command::EndEpoch { epoch: ended, .. } | Command::StepDown { epoch: ended, .. }
+                        if ended >= epoch
+                )
+            }
+        };
+        if *membership.log_id() > applied || self.0.store.has_after(applied, forbids_promises) {
+            return None;
+        }
+        let [voters] = &membership.membership().get_joint_config()[..] else { return None };
+        Some(voters.iter().copied().map(NodeId).collect())
+    }
+
+    /// The newest WAL position that a primary has sent with a request for a promise.
+    #[must_use]
+    pub fn primary_position(&self) -> Option<WalPosition> {
+        *self.0.primary_position.borrow_watched()
+    }
+
+    /// Saves the primary's WAL position as it advances. No promise waits for that.
+    pub async fn save_primary_positions(self) {
+        let mut positions = self.0.primary_position.subscribe();
+        while self.0.options.rules.save_primary_position() && positions.changed().await.is_ok() {
+            let control = self.control();
+            let saved = self.0.store.primary_position().max(control.recorded_position);
+            let newest = self.primary_position();
+            if let Some(position) = newest.filter(|it| control.must_record_position(*it, saved)) {
+                if let Err(why) = self.0.store.save_primary_position(position).await {
+                    let node = self.0.options.node;
+                    tracing::warn!(
+                        %node,
+                        "cannot save the primary's WAL position in the Raft store: {why}"
+                    );
+                }
+                E::Rt::sleep(SAVE_PAUSE).await;
+            }
+        }
+    }
+
+    /// The entry, if it may have to wait for the end of a promised lease. A new Raft leader also
+    /// sends entries that are in the log already, which need not wait.
+    pub(super) fn decisive(&self, entry: &Entry) -> Option<DecisiveEntry> {
+        let decisive = match &entry.payload {
+            Payload::Blank => None,
+            Payload::Normal(entry) => DecisiveEntry::of(&entry.command),
+            Payload::Membership(new) => self.changes_voters(new).then_some(DecisiveEntry::Voters),
+        };
+        decisive.filter(|_| !self.0.store.has(entry.log_id))
+    }
+
+    /// Whether others vote with this membership than now.
+    pub(super) fn changes_voters(&self, new: &Membership) -> bool {
+        new.get_joint_config() != self.membership().get_joint_config()
+    }
+
+    /// The newest membership in the log. It need not be committed.
+    fn membership(&self) -> Membership {
+        let metrics = self.0.raft.metrics();
+        let purged = || metrics.borrow_watched().membership_config.membership().clone();
+        self.0.store.newest_membership().unwrap_or_else(purged)
+    }
+
+    /// Waits until the Raft log may get these entries. Returns what the caller has to keep until
+    /// the log has them.
+    pub(super) async fn await_promised(
+        &self,
+        entries: impl IntoIterator<Item = DecisiveEntry>,
+    ) -> Vec<VoterChange<E>> {
+        let (mut changes, mut admitted_at) = (Vec::new(), Moment::default());
+        for entry in entries {
+            admitted_at = admitted_at.max(self.promised().receive(entry, self.0.options.rules));
+            if entry == DecisiveEntry::Voters {
+                changes.push(VoterChange(self.clone()));
+            }
+        }
+        if self.0.clock.now() < admitted_at {
+            self.0.clock.sleep_until(admitted_at).await;
+        }
+        changes
+    }
+
+    fn promised(&self) -> MutexGuard<'_, PromisedLeases> {
+        self.0.promised.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

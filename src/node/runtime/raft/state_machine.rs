@@ -1,0 +1,174 @@
+//! The Raft state machine: applies committed log entries to the control state.
+//!
+//! A new control state is durable before anybody sees it. A restart can therefore never forget a
+//! state on which the node has acted. What a command does is defined in
+//! [`control`](pg_replica_protocol::control).
+
+use std::io;
+use std::sync::Arc;
+
+use futures_util::{Stream, StreamExt};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend};
+use openraft_rt::{AsyncRuntime, WatchSender};
+use pg_replica_protocol::control::{self, Applied, ControlState, LogEntry};
+use pg_replica_protocol::rules::Rules;
+
+use crate::env::Disk;
+use crate::runtime::{NoObserver, Observer};
+
+use super::store::{AppliedProgress, Store, StoredState};
+use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
+use super::watch;
+
+/// The Raft state machine of this member.
+#[derive(Debug)]
+pub struct StateMachine<D: Disk> {
+    store: Store<D>,
+    progress: AppliedProgress,
+    control: Arc<ControlState>,
+    published: watch::Sender<Arc<ControlState>>,
+    rules: Rules,
+    observer: Arc<dyn Observer>,
+}
+
+/// The control state at one log entry, to make a snapshot of.
+#[derive(Debug)]
+pub struct SnapshotSource {
+    progress: AppliedProgress,
+    control: Arc<ControlState>,
+}
+
+impl<D: Disk> StateMachine<D> {
+    /// Continues from the stored state. The receiver gets every new control state.
+    pub fn new(
+        store: Store<D>,
+        stored: StoredState,
+        rules: Rules,
+    ) -> (Self, watch::Receiver<Arc<ControlState>>) {
+        let control = Arc::new(stored.control);
+        let (published, receiver) = watch::channel(control.clone());
+        let observer = Arc::new(NoObserver);
+        let progress = stored.progress;
+        (Self { store, progress, control, published, rules, observer }, receiver)
+    }
+
+    /// Sets an observer, which is told about every applied command.
+    #[must_use]
+    pub fn observed_by(mut self, observer: Arc<dyn Observer>) -> Self {
+        self.observer = observer;
+        self
+    }
+
+    fn snapshot_source(&self) -> SnapshotSource {
+        SnapshotSource { progress: self.progress.clone(), control: self.control.clone() }
+    }
+
+    async fn advance(
+        &mut self,
+        progress: AppliedProgress,
+        control: ControlState,
+    ) -> io::Result<()> {
+        let changed = control != *self.control;
+        if self.rules.persist_applied_state() {
+            let bytes = if changed { Some(encode(&control)?) } else { None };
+            // Entries without an effect may be applied again after a restart. So the first entry of
+            // a new leader, which every lease waits for, needs no sync here.
+            let has_effect = changed || progress.membership != self.progress.membership;
+            self.store.save_applied(&progress, bytes, has_effect).await?;
+        }
+        self.progress = progress;
+        if changed {
+            self.control = Arc::new(control);
+            // An error means that the node is shutting down.
+            let _ = self.published.send(self.control.clone());
+        }
+        Ok(())
+    }
+}
+
+impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftStateMachine<TypeConfig<Rt>> for StateMachine<D> {
+    type SnapshotData = Vec<u8>;
+    type SnapshotBuilder = SnapshotSource;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        Ok((self.progress.last_applied, self.progress.membership.clone()))
+    }
+
+    async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
+    where
+        Strm: Stream<Item = io::Result<EntryResponder<TypeConfig<Rt>>>> + Unpin + OptionalSend,
+    {
+        let mut progress = self.progress.clone();
+        let mut control = (*self.control).clone();
+        let mut answers = Vec::new();
+        while let Some(item) = entries.next().await {
+            let (entry, responder) = item?;
+            progress.last_applied = Some(entry.log_id);
+            let applied = match entry.payload {
+                EntryPayload::Blank => Applied::Done,
+                EntryPayload::Normal(LogEntry { command, proposed }) => {
+                    let applied = control.apply(&command, proposed.at, self.rules);
+                    control.drop_written_history(proposed, self.rules);
+                    self.observer.applied(entry.log_id.index, &command, &applied);
+                    applied
+                }
+                EntryPayload::Membership(membership) => {
+                    progress.membership = StoredMembership::new(Some(entry.log_id), membership);
+                    Applied::Done
+                }
+            };
+            answers.extend(responder.map(|responder| (responder, applied)));
+        }
+        self.advance(progress, control).await?;
+        for (responder, applied) in answers {
+            responder.send(applied);
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotSource {
+        self.snapshot_source()
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Vec<u8>) -> io::Result<()> {
+        let control = control::decode(&data).map_err(io::Error::other)?;
+        let progress = AppliedProgress {
+            last_applied: meta.last_log_id,
+            membership: meta.last_membership.clone(),
+        };
+        self.advance(progress, control).await?;
+        self.observer.installed(meta.last_log_id.map_or(0, |last| last.index));
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        // The applied state is durable, so a snapshot can be made at any time and is not stored.
+        match self.progress.last_applied {
+            Some(_) => self.snapshot_source().snapshot().map(Some),
+            None => Ok(None),
+        }
+    }
+}
+
+impl<Rt: AsyncRuntime + Send + Sync> RaftSnapshotBuilder<TypeConfig<Rt>> for SnapshotSource {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        self.snapshot()
+    }
+}
+
+impl SnapshotSource {
+    fn snapshot(&self) -> io::Result<Snapshot> {
+        let meta = SnapshotMeta {
+            last_log_id: self.progress.last_applied,
+            last_membership: self.progress.membership.clone(),
+        };
+        Ok(Snapshot { meta, snapshot: encode(&self.control)? })
+    }
+}
+
+fn encode(control: &ControlState) -> io::Result<Vec<u8>> {
+    control::encode(control).map_err(io::Error::other)
+}

@@ -1,0 +1,130 @@
+//! Answers the requests of other members. Raft messages go to Raft, heartbeats to the core. A
+//! member that is not the Raft leader relays heartbeats to the leader. Every member may be asked to
+//! promise a lease.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pg_replica_protocol::control::Command;
+use pg_replica_protocol::ha::{Ask, HeartbeatReply, Report};
+use pg_replica_protocol::ids::NodeId;
+
+use crate::env::{Incoming, Network, ReplyTo};
+
+use super::NodeEnv;
+use super::execute::{pass_heartbeat_to_loop, promise_lease, submit_for_caller};
+use super::node::{NodeContext, NodeInput};
+use super::wire::{Request, Response};
+
+/// How long to wait for the leader's reply to a relayed heartbeat.
+const RELAY_TIMEOUT: Duration = Duration::from_millis(300);
+
+type IncomingOf<E> =
+    Incoming<Request<<E as crate::env::Env>::Rt>, Response<<E as crate::env::Env>::Rt>>;
+
+/// Answers requests until the network is shut down.
+pub(super) async fn serve<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+    let store_id = context.raft.store_id();
+    while let Some(incoming) = context.env.network().accept(store_id).await {
+        context.spawn(answer(context.clone(), incoming));
+    }
+}
+
+async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E>) {
+    let Incoming { from, request, reply } = incoming;
+    match request {
+        Request::Heartbeat { report, relayed, .. }
+            if !may_report(&context, from, &report, relayed) =>
+        {
+            reply.send(Response::Refused(format!("{from} cannot report for {}", report.node)));
+        }
+        Request::Heartbeat { report, ask, promise: true, .. } => {
+            reply.send(Response::Heartbeat(promise_lease(&context, &report, ask)));
+            // The next Raft leader may need the report.
+            pass_heartbeat_to_loop(&context, report, Ask::Nothing, ReplyTo::new(drop)).await;
+        }
+        Request::Heartbeat { report, ask, relayed, promise: false } => {
+            heartbeat(&context, report, ask, relayed, reply).await;
+        }
+        Request::Propose(command) => {
+            reply.send(propose(&context, from, *command).await);
+        }
+        Request::Hello => reply.send(hello(&context).await),
+        // If the loop has ended, the caller's request times out.
+        Request::Reports => drop(context.inbox.send(NodeInput::Reports { reply }).await),
+        Request::OperatorRequest(_) if !context.raft.control().members.contains_key(&from) => {
+            reply.send(Response::Refused(format!("{from} is not a member of this cluster")));
+        }
+        Request::OperatorRequest(operator_request) => {
+            drop(context.inbox.send(NodeInput::OperatorRequest { operator_request, reply }).await)
+        }
+        request @ (Request::Append(_)
+        | Request::Vote(_)
+        | Request::PreVote(_)
+        | Request::Snapshot { .. }
+        | Request::TransferLeader(_)) => reply.send(context.raft.serve(request).await),
+    }
+}
+
+/// Members report for themselves. A relayed report may come from any member.
+fn may_report<E: NodeEnv>(
+    context: &NodeContext<E>,
+    from: NodeId,
+    report: &Report,
+    relayed: bool,
+) -> bool {
+    if relayed { context.raft.control().members.contains_key(&from) } else { report.node == from }
+}
+
+async fn heartbeat<E: NodeEnv>(
+    context: &NodeContext<E>,
+    report: Box<Report>,
+    ask: Ask,
+    relayed: bool,
+    reply: ReplyTo<Response<E::Rt>>,
+) {
+    let leader = context.raft.view().leader;
+    let pass_on = leader.filter(|leader| !relayed && *leader != context.config.node);
+    let Some(peer) = pass_on.and_then(|leader| context.peer(leader)) else {
+        pass_heartbeat_to_loop(context, report, ask, reply).await;
+        return;
+    };
+    let request = Request::Heartbeat { report, ask, relayed: true, promise: false };
+    let answer = match context.env.network().call(&peer, request, RELAY_TIMEOUT).await {
+        Ok(Response::Heartbeat(answer)) => answer,
+        Ok(_) | Err(_) => HeartbeatReply::nothing(leader),
+    };
+    reply.send(Response::Heartbeat(answer));
+}
+
+/// Handles a proposed command. Members may propose any command; they know the leader and ask it
+/// directly. Others, such as an operator's command line, may ask any member, and may only send
+/// orders.
+async fn propose<E: NodeEnv>(
+    context: &NodeContext<E>,
+    from: NodeId,
+    command: Command,
+) -> Response<E::Rt> {
+    let is_member = context.raft.control().members.contains_key(&from);
+    if !is_member && !matches!(command, Command::Operate { .. }) {
+        return Response::Refused(format!(
+            "{from} is not a member of this cluster and may only send orders"
+        ));
+    }
+    if !is_member && !context.config.rules.answer_every_order() {
+        return Response::Refused(
+            "the outcome is unknown; send the order again with the same ID".into(),
+        );
+    }
+    submit_for_caller(context, command, !is_member).await
+}
+
+async fn hello<E: NodeEnv>(context: &NodeContext<E>) -> Response<E::Rt> {
+    let control = context.raft.control();
+    Response::Hello {
+        store_id: context.raft.store_id(),
+        cluster: context.config.cluster.clone(),
+        initialised: context.raft.is_initialised().await,
+        members: control.members.iter().map(|(node, m)| (*node, m.store_id)).collect(),
+    }
+}

@@ -1,0 +1,432 @@
+//! What each command does to the control state.
+//!
+//! [`ControlState::apply`] is deterministic: the same state and the same command give the same
+//! result on every member. It reads no clock and draws no random number.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{Epoch, NodeId, SystemId, UnixTime, WalPosition};
+use crate::postgres::{SyncStandbys, TimelineOrigin};
+use crate::rules::Rules;
+
+use super::command::{Command, EndReason, FencingProof, election_basis};
+use super::evidence::missing_evidence;
+use super::history::ClusterEvent;
+use super::members::check_bootstrap;
+use super::settings::{Mode, Settings};
+use super::state::{
+    ControlState, ElectedPrimary, HandoverKind, Member, OrderOutcome, TIMELINES_MAX, TimelineRecord,
+};
+
+/// The result of applying a command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Applied {
+    /// The state has changed.
+    Done,
+    /// The state has not changed. The text says why.
+    Refused(String),
+    /// The order was applied before, with this outcome.
+    Repeated(OrderOutcome),
+}
+
+impl fmt::Display for Applied {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Done => f.write_str("done"),
+            Self::Refused(why) => write!(f, "refused: {why}"),
+            Self::Repeated(outcome) => write!(f, "received before, {outcome}"),
+        }
+    }
+}
+
+/// Why a command is refused, as a sentence.
+pub(super) type Refusal = String;
+
+/// The content of [`Command::Elect`].
+struct Election<'a> {
+    after: Epoch,
+    primary: NodeId,
+    sync: &'a SyncStandbys,
+    sync_version: u64,
+    reports: &'a BTreeMap<NodeId, Option<WalPosition>>,
+    proof: &'a FencingProof,
+}
+
+impl ControlState {
+    /// Applies one command that was proposed at this time. A refused command changes nothing; only
+    /// an operator's order is recorded together with the refusal (I10).
+    pub fn apply(&mut self, command: &Command, at: UnixTime, rules: Rules) -> Applied {
+        let last = self.history.back().map_or(0, |last| last.number);
+        let applied = self.apply_command(command, rules);
+        self.set_time_of_entries_after(last, at);
+        applied
+    }
+
+    fn apply_command(&mut self, command: &Command, rules: Rules) -> Applied {
+        let result = match command {
+            Command::Bootstrap { cluster, members, settings, adopts } => {
+                self.bootstrap(cluster, members, settings, *adopts)
+            }
+            Command::EndEpoch { epoch, why, down_ms }
+            | Command::StepDown { epoch, why, down_ms } => self.end_epoch(*epoch, why, *down_ms),
+            Command::Elect { after, primary, sync, sync_version, reports, proof } => {
+                let (after, primary, sync_version) = (*after, *primary, *sync_version);
+                let election = Election { after, primary, sync, sync_version, reports, proof };
+                self.elect(&election, rules)
+            }
+            Command::Promoted { epoch, system_id, history } => {
+                self.promoted(*epoch, *system_id, history)
+            }
+            Command::ProposeSync { epoch, version, target } => {
+                self.propose_sync(*epoch, *version, target, rules)
+            }
+            Command::SettleSync { epoch, version } => self.settle_sync(*epoch, *version),
+            Command::Join { epoch, node } => self.join(*epoch, *node),
+            Command::NotePrimaryPosition { epoch, position } => {
+                self.note_primary_position(*epoch, *position)
+            }
+            Command::Operate { id, order, by } => {
+                return self.operate(*id, order, by.as_deref(), rules);
+            }
+            Command::EndHandover { id, outcome } => self.end_handover(*id, outcome),
+        };
+        match result {
+            Ok(()) => {
+                self.version += 1;
+                let longest = self.settings.longest_lease_ms.max(self.lease_ms());
+                self.settings.longest_lease_ms = longest;
+                Applied::Done
+            }
+            Err(why) => Applied::Refused(why),
+        }
+    }
+
+    /// Creates the cluster. Only the first such command succeeds, so there is one cluster even if
+    /// several members propose it.
+    fn bootstrap(
+        &mut self,
+        cluster: &str,
+        members: &BTreeMap<NodeId, Member>,
+        settings: &Settings,
+        adopts: Option<SystemId>,
+    ) -> Result<(), Refusal> {
+        if !self.cluster.is_empty() {
+            return Err(format!("cluster {} has been bootstrapped already", self.cluster));
+        }
+        check_bootstrap(members, settings)?;
+        cluster.clone_into(&mut self.cluster);
+        self.members = members.clone();
+        self.join_order = members.keys().copied().collect();
+        self.settings = settings.clone();
+        if adopts.is_some() && self.settings.mode == Mode::QuorumSync {
+            self.settings.mode = Mode::Async;
+            self.quorum_sync_after_copy = true;
+        }
+        self.system_id = adopts;
+        self.history_id = members.values().next().map_or(0, |member| member.store_id.0);
+        let event = ClusterEvent::ClusterCreated {
+            cluster: cluster.to_owned(),
+            members: members.keys().map(ToString::to_string).collect(),
+        };
+        self.note(event, format!("cluster {cluster} bootstrapped with {} members", members.len()));
+        Ok(())
+    }
+
+    /// Ends the current epoch. From here on no lease of this epoch is renewed (L2), and the next
+    /// election may begin.
+    fn end_epoch(&mut self, epoch: Epoch, why: &EndReason, down_ms: u64) -> Result<(), Refusal> {
+        self.require_current_epoch(epoch)?;
+        let primary = self.elected.primary.take();
+        self.elected.end_reason = Some(why.clone());
+        if let Some(node) = primary {
+            let (reason, planned) = (why.to_string(), *why == EndReason::Operator);
+            let event =
+                ClusterEvent::EpochEnded { node: node.to_string(), reason, planned, down_ms };
+            self.note(event, format!("{node} is no longer the elected primary: {why}"));
+        }
+        self.handover_after_epoch_end(epoch, why);
+        Ok(())
+    }
+
+    /// I2: the only place where an epoch begins. Epochs grow by one, a new one begins only after
+    /// the last one has ended, and each has exactly one elected primary.
+    fn elect(&mut self, election: &Election<'_>, rules: Rules) -> Result<(), Refusal> {
+        let &Election { after, primary, sync, sync_version, reports, proof } = election;
+        if after != self.elected.epoch {
+            return Err(not_current(after, self.elected.epoch));
+        }
+        if let Some(present) = self.elected.primary {
+            return Err(format!("{present} is the elected primary already"));
+        }
+        if sync_version != self.sync.version {
+            return Err(SYNC_HAS_CHANGED.into());
+        }
+        if !self.keeps_data(primary) {
+            return Err(format!("{primary} is not a data member"));
+        }
+        let reuses_epoch = !rules.new_epoch_per_election() && self.has_had_primary();
+        let epoch = if reuses_epoch { after } else { after.next() };
+        self.check_sync(sync, primary, epoch)?;
+        let forced = self.accepts_data_loss(after);
+        if !forced {
+            self.check_evidence(election, rules)?;
+        } else if *proof == FencingProof::StandbysDetached {
+            // This proof holds only together with the evidence that is not checked here.
+            return Err("a failover with data loss accepted has to wait for the lease".into());
+        }
+        if forced {
+            // The operator accepted that this election loses WAL of the former primary.
+            self.recorded_position = None;
+        }
+        // The new primary may fail before it is promoted. Then the next election is measured
+        // against the WAL that this member has (I4).
+        let wal_end = reports.get(&primary).copied().flatten();
+        self.recorded_position = self.recorded_position.max(wal_end);
+        self.drop_obsolete_sync_configs(sync);
+        self.set_sync_target(sync.clone());
+        self.handover_after_election(after);
+        self.elected = ElectedPrimary {
+            epoch,
+            primary: Some(primary),
+            last_primary: Some(primary),
+            wal_end,
+            end_reason: None,
+        };
+        let what = format!("{primary} was elected primary: {}", election_basis(reports, proof));
+        self.note(ClusterEvent::PrimaryElected { node: primary.to_string() }, what);
+        Ok(())
+    }
+
+    /// I1, I3, I4: the former primary is fenced, and the elected member has every commit that
+    /// standbys had to confirm and at least as much WAL as every other candidate that reported.
+    ///
+    /// The Raft leader checked this before it proposed the election, but the synchronous standbys
+    /// and the members may have changed since. It alone can check the lease (L4) and the lag, for
+    /// which a clock and earlier reports are needed.
+    fn check_evidence(&self, election: &Election<'_>, rules: Rules) -> Result<(), Refusal> {
+        let &Election { primary, reports, proof, .. } = election;
+        if !self.has_had_primary() {
+            // Clients cannot connect before the first promotion is recorded, so the cluster has not
+            // acknowledged any commit yet.
+            return Ok(());
+        }
+        let Some(Some(position)) = reports.get(&primary) else {
+            return Err(format!("{primary} has not reported its WAL position"));
+        };
+        if let Some(missing) = missing_evidence(self, primary, reports, proof, rules) {
+            return Err(missing.to_string());
+        }
+        let more_advanced = reports
+            .iter()
+            .filter(|(node, _)| self.is_candidate(**node))
+            .find(|(_, other)| other.is_some_and(|other| other > *position));
+        let ranks_correctly = rules.elect_most_advanced() && rules.rank_by_flush_lsn();
+        match more_advanced {
+            Some((node, _)) if ranks_correctly => {
+                Err(format!("{node} has more WAL than {primary}"))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// I3: commits wait for as many standbys as the mode requires, and only for members that may
+    /// become primary: a commit that others alone have confirmed would be lost by a failover.
+    fn check_sync(
+        &self,
+        sync: &SyncStandbys,
+        primary: NodeId,
+        epoch: Epoch,
+    ) -> Result<(), Refusal> {
+        if sync.epoch != epoch {
+            return Err(format!(
+                "the synchronous standbys are those of epoch {}, not {}",
+                sync.epoch.0, epoch.0
+            ));
+        }
+        if sync.confirmations != self.confirmations() {
+            return Err(format!(
+                "commits have to wait for {} standbys, not {}",
+                self.confirmations(),
+                sync.confirmations
+            ));
+        }
+        if sync.standbys.contains(&primary) {
+            return Err(format!("{primary} is the primary and cannot be its own standby"));
+        }
+        if let Some(node) = sync.standbys.iter().find(|node| !self.is_candidate(**node)) {
+            return Err(format!("{node} may not become primary, so no commit can rely on it"));
+        }
+        if sync.standbys.len() < sync.confirmations as usize {
+            return Err("there are fewer synchronous standbys than required confirmations".into());
+        }
+        Ok(())
+    }
+
+    /// Records the timeline that the elected primary has created. Standbys compare themselves with
+    /// it, so that they all follow the same timeline (I2).
+    fn promoted(
+        &mut self,
+        epoch: Epoch,
+        system_id: SystemId,
+        history: &[TimelineOrigin],
+    ) -> Result<(), Refusal> {
+        let primary = self.require_current_epoch(epoch)?;
+        let Some(&origin) = history.last() else {
+            return Err("the timeline history is empty".into());
+        };
+        if self.system_id.is_some_and(|known| known != system_id) {
+            return Err(format!(
+                "its database has the system identifier {}, which is not that of this cluster",
+                system_id.0
+            ));
+        }
+        if origin.epoch != epoch {
+            return Err(format!(
+                "timeline {} was created in epoch {}, not in epoch {}",
+                origin.timeline.0, origin.epoch.0, epoch.0
+            ));
+        }
+        // The data directory of an earlier cluster has epochs that this cluster has not reached
+        // yet.
+        if let Some(later) = history.iter().find(|earlier| earlier.epoch > epoch) {
+            return Err(format!(
+                "its history has timeline {} of epoch {}, which is later than epoch {}",
+                later.timeline.0, later.epoch.0, epoch.0
+            ));
+        }
+        if self.timelines.contains_key(&epoch) {
+            return Err(format!("the promotion in epoch {} is recorded already", epoch.0));
+        }
+        let is_adopted = self.system_id.is_some() && !self.has_had_primary();
+        if is_adopted || self.quorum_sync_after_copy {
+            // No other member is known to have everything that the existing database has.
+            self.joining = self.data_members().collect();
+        }
+        self.system_id = Some(system_id);
+        let old = history.len().saturating_sub(TIMELINES_MAX);
+        self.timeline_history = history[old..].to_vec();
+        self.timelines.insert(epoch, TimelineRecord { primary, origin });
+        while self.timelines.len() > TIMELINES_MAX {
+            self.timelines.pop_first();
+        }
+        let (timeline, start_lsn) = (origin.timeline.0, origin.start_lsn.to_string());
+        let what = format!("{primary} was promoted: timeline {timeline} starts at {start_lsn}");
+        let node = primary.to_string();
+        self.note(ClusterEvent::PrimaryPromoted { node, timeline, start_lsn }, what);
+        self.joining.remove(&primary);
+        self.finish_handover(epoch, primary);
+        Ok(())
+    }
+
+    /// Starts a change of the synchronous standbys. The earlier sets stay recorded until
+    /// `settle_sync`, so that an election in between considers both (I3).
+    fn propose_sync(
+        &mut self,
+        epoch: Epoch,
+        version: u64,
+        target: &SyncStandbys,
+        rules: Rules,
+    ) -> Result<(), Refusal> {
+        let primary = self.require_current_epoch(epoch)?;
+        if version != self.sync.version {
+            return Err(SYNC_HAS_CHANGED.into());
+        }
+        let checked = self.check_sync(target, primary, epoch);
+        if rules.never_degrade_to_async() {
+            checked?;
+        }
+        if self.sync.target() == Some(target) {
+            return Err("these are the synchronous standbys already".into());
+        }
+        if !rules.keep_old_sync_set_until_settled() {
+            self.sync.configs.clear();
+        }
+        self.set_sync_target(target.clone());
+        Ok(())
+    }
+
+    /// Drops every set but the target. The Raft leader proposes this once the standbys of the
+    /// target have all WAL that was acknowledged under the earlier sets (I3).
+    fn settle_sync(&mut self, epoch: Epoch, version: u64) -> Result<(), Refusal> {
+        self.require_current_epoch(epoch)?;
+        if version != self.sync.version {
+            return Err(SYNC_HAS_CHANGED.into());
+        }
+        if !self.sync.is_joint() {
+            return Err("no change of the synchronous standbys is pending".into());
+        }
+        let target = self.sync.configs.pop();
+        self.sync.configs = target.into_iter().collect();
+        self.sync.version += 1;
+        Ok(())
+    }
+
+    /// I3: before an election, drops the recorded sets that later elections need not consider.
+    /// `next` is the set of the new epoch.
+    ///
+    /// * A set with confirmations is needed if the primary of its epoch was promoted. Otherwise no
+    ///   standby confirmed anything under it, because standbys connect to a primary only after its
+    ///   promotion is recorded.
+    /// * An asynchronous set is needed if `next` waits for standbys. The primary of its epoch may
+    ///   have acknowledged commits alone, even before its promotion was recorded, and the standbys
+    ///   of `next` may lack them until the change is settled. If `next` is asynchronous as well,
+    ///   `next` itself records that standbys may lack commits.
+    fn drop_obsolete_sync_configs(&mut self, next: &SyncStandbys) {
+        let timelines = &self.timelines;
+        self.sync.configs.retain(|old| {
+            if old.confirmations > 0 {
+                timelines.contains_key(&old.epoch)
+            } else {
+                next.confirmations > 0
+            }
+        });
+    }
+
+    fn set_sync_target(&mut self, target: SyncStandbys) {
+        self.sync.configs.retain(|old| *old != target);
+        self.sync.configs.push(target);
+        self.sync.version += 1;
+        self.sync.target_since = self.version + 1; // The version after this command.
+    }
+
+    /// Records how much WAL the primary has written, for the limit on loss (I4). The position only
+    /// grows, so a delayed command changes nothing.
+    fn note_primary_position(
+        &mut self,
+        epoch: Epoch,
+        position: WalPosition,
+    ) -> Result<(), Refusal> {
+        if epoch != self.elected.epoch || self.recorded_position >= Some(position) {
+            return Err("a newer WAL position is recorded already".into());
+        }
+        self.recorded_position = Some(position);
+        Ok(())
+    }
+
+    /// The elected primary, if `epoch` is the current one and has not ended. Commands that were
+    /// made for an earlier epoch are refused here.
+    pub(super) fn require_current_epoch(&self, epoch: Epoch) -> Result<NodeId, Refusal> {
+        if epoch != self.elected.epoch {
+            return Err(not_current(epoch, self.elected.epoch));
+        }
+        self.elected.primary.ok_or_else(|| format!("epoch {} has ended", epoch.0))
+    }
+
+    /// Whether an operator accepted that the election after `epoch` may lose commits.
+    #[must_use]
+    pub fn accepts_data_loss(&self, epoch: Epoch) -> bool {
+        self.handover.as_ref().is_some_and(|handover| {
+            handover.from == epoch
+                && handover.kind == HandoverKind::Failover { accept_data_loss: true }
+        })
+    }
+}
+
+const SYNC_HAS_CHANGED: &str = "the synchronous standbys have changed in the meantime";
+
+fn not_current(epoch: Epoch, current: Epoch) -> String {
+    format!("the current epoch is {}, not {}", current.0, epoch.0)
+}

@@ -1,0 +1,468 @@
+//! The commands that change the control state, and the operators' orders.
+//!
+//! Each command names the epoch, version or order for which it was made; `apply` refuses it if the
+//! state has changed since.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::Value;
+
+use crate::ids::{CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
+use crate::postgres::{SyncStandbys, TimelineOrigin};
+
+use super::settings::{Settings, SettingsChange};
+use super::state::{Member, MemberKind, OrderOutcome, ToMember};
+
+/// Why an epoch ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EndReason {
+    /// The primary's node was silent for too long. In addition no standby could reach its
+    /// PostgreSQL, or its lease had certainly expired.
+    Silent,
+    /// The primary's requests arrive, but it does not receive the renewals of its lease.
+    CannotRenew,
+    /// The elected member was not promoted in time.
+    NotPromoted,
+    /// PostgreSQL failed on the primary and could not be restarted in time.
+    PostgresFailed(String),
+    /// An operator ordered a switchover or failover.
+    Operator,
+}
+
+impl fmt::Display for EndReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Silent => f.write_str("the primary stopped responding"),
+            Self::CannotRenew => f.write_str("the primary could not renew its lease"),
+            Self::NotPromoted => f.write_str("the elected primary was not promoted in time"),
+            Self::PostgresFailed(why) => write!(f, "PostgreSQL failed on the primary: {why}"),
+            Self::Operator => f.write_str("an operator ordered it"),
+        }
+    }
+}
+
+/// Why the former primary cannot acknowledge any more commits. An election needs one of these (I1).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FencingProof {
+    /// L5: so many synchronous standbys have disconnected from the former primary that it cannot
+    /// get the confirmations that a commit needs. This proof needs no clock.
+    StandbysDetached,
+    /// L4: its lease is over, as far as the Raft leader that proposes the election can tell. Voters
+    /// that have promised a longer lease delay the election until it is over.
+    LeaseExpired,
+    /// Its own node has reported that PostgreSQL does not run as a primary any more.
+    PrimaryStopped,
+}
+
+impl fmt::Display for FencingProof {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::StandbysDetached => {
+                "the former primary cannot acknowledge commits, because its synchronous standbys \
+                 no longer follow it"
+            }
+            Self::LeaseExpired => "the lease of the former primary has expired",
+            Self::PrimaryStopped => "the former primary has stopped",
+        })
+    }
+}
+
+/// What an operator may order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Order {
+    /// Shut the primary down cleanly and promote another member, without losing a commit.
+    Switchover {
+        /// The new primary; `None` means the most advanced standby.
+        to: Option<NodeId>,
+    },
+    /// Replace the primary without its cooperation.
+    Failover {
+        /// The new primary; `None` means the most advanced standby.
+        to: Option<NodeId>,
+        /// Whether commits that the new primary does not have may be lost.
+        accept_data_loss: bool,
+    },
+    /// Turn automatic failover off.
+    Pause,
+    /// Turn automatic failover on again.
+    Resume,
+    /// Change settings.
+    Configure(SettingsChange),
+    /// Add a member.
+    AddMember {
+        /// Its number.
+        node: NodeId,
+        /// Its kind, addresses and tags.
+        member: Member,
+    },
+    /// Remove a member. Its number is never used again.
+    RemoveMember {
+        /// Its number.
+        node: NodeId,
+    },
+    /// Change a member's tags.
+    TagMember {
+        /// Its number.
+        node: NodeId,
+        /// Its new priority.
+        priority: u32,
+        /// Whether the member must not be elected any more.
+        no_failover: bool,
+    },
+    /// Switch over at a set time. Replaces the last such order.
+    ScheduleSwitchover {
+        /// When.
+        at: UnixTime,
+        /// The member that has to be the primary then; `None` means any.
+        from: Option<NodeId>,
+        /// The new primary; `None` means the most advanced standby.
+        to: Option<NodeId>,
+    },
+    /// Forget the scheduled switchover.
+    CancelSwitchover {
+        /// The ID of the order that scheduled it; `None` means any.
+        scheduled: Option<CommandId>,
+    },
+    /// Begin the scheduled switchover, because it is due. The Raft leader's node gives this order.
+    BeginScheduledSwitchover {
+        /// The ID of the order that scheduled it.
+        scheduled: CommandId,
+    },
+    /// Change a member's addresses or tags. What is `None` stays as it is.
+    ChangeMember {
+        /// Its number.
+        node: NodeId,
+        /// The changes.
+        change: MemberChange,
+    },
+}
+
+impl Order {
+    /// Whether members of the previous protocol version can carry it out.
+    #[must_use]
+    pub fn is_known_to_previous_version(&self) -> bool {
+        !matches!(
+            self,
+            Self::ScheduleSwitchover { .. }
+                | Self::CancelSwitchover { .. }
+                | Self::BeginScheduledSwitchover { .. }
+                | Self::ChangeMember { .. }
+        )
+    }
+}
+
+/// A change of a member's addresses and tags.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberChange {
+    /// The new address of its node.
+    pub address: Option<String>,
+    /// The new address of its PostgreSQL.
+    pub postgres: Option<String>,
+    /// Its new priority.
+    pub priority: Option<u32>,
+    /// Whether the member must not be elected any more.
+    pub no_failover: Option<bool>,
+    /// Whether load balancers are to send no queries to it.
+    pub no_load_balance: Option<bool>,
+    /// Whether commits are not to wait for it.
+    pub no_sync: Option<bool>,
+}
+
+impl fmt::Display for MemberChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = |value: &Option<String>| value.clone();
+        let flag = |value: Option<bool>| value.map(|flag| flag.to_string());
+        let all = [
+            ("address", text(&self.address)),
+            ("postgres", text(&self.postgres)),
+            ("priority", self.priority.map(|priority| priority.to_string())),
+            ("no_failover", flag(self.no_failover)),
+            ("no_load_balance", flag(self.no_load_balance)),
+            ("no_sync", flag(self.no_sync)),
+        ];
+        let given = all.into_iter().filter_map(|(name, value)| Some(format!("{name} {}", value?)));
+        f.write_str(&given.collect::<Vec<_>>().join(", "))
+    }
+}
+
+impl fmt::Display for Order {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Switchover { to } => write!(f, "switchover{}", ToMember(*to)),
+            Self::Failover { to, accept_data_loss: false } => {
+                write!(f, "failover{}", ToMember(*to))
+            }
+            Self::Failover { to, accept_data_loss: true } => {
+                write!(f, "failover{} with data loss accepted", ToMember(*to))
+            }
+            Self::Pause => f.write_str("pause automatic failover"),
+            Self::Resume => f.write_str("resume automatic failover"),
+            Self::Configure(change) => write!(f, "change settings: {change}"),
+            Self::AddMember { node, member } => {
+                let kind = match member.kind {
+                    MemberKind::Data => "member",
+                    MemberKind::Witness => "witness",
+                };
+                write!(f, "add {kind} {node} at {}", member.address)
+            }
+            Self::RemoveMember { node } => write!(f, "remove member {node}"),
+            Self::TagMember { node, priority, no_failover } => {
+                write!(f, "tag {node}: priority {priority}, no_failover {no_failover}")
+            }
+            Self::ScheduleSwitchover { at, from: _, to } => {
+                write!(f, "switchover{} at {at}", ToMember(*to))
+            }
+            Self::CancelSwitchover { .. } => f.write_str("cancel the scheduled switchover"),
+            Self::BeginScheduledSwitchover { scheduled } => {
+                write!(f, "begin the switchover that order {} scheduled", scheduled.0)
+            }
+            Self::ChangeMember { node, change } => write!(f, "change {node}: {change}"),
+        }
+    }
+}
+
+/// An entry of the Raft log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Command {
+    /// The first command of a cluster.
+    Bootstrap {
+        /// The cluster's name.
+        cluster: String,
+        /// Its first members.
+        members: BTreeMap<NodeId, Member>,
+        /// Its first settings.
+        settings: Settings,
+        /// The existing database on which the cluster is built; `None` for a new database.
+        #[serde(default)]
+        adopts: Option<SystemId>,
+    },
+    /// The Raft leader gives the primary up. From here on, its lease is not renewed (L2).
+    EndEpoch {
+        /// The epoch that ends.
+        epoch: Epoch,
+        /// Why.
+        why: EndReason,
+        /// For how long the primary has not been heard.
+        #[serde(default)]
+        down_ms: u64,
+    },
+    /// The primary's own node ends the epoch, after its PostgreSQL has stopped.
+    StepDown {
+        /// The epoch that ends.
+        epoch: Epoch,
+        /// Why.
+        why: EndReason,
+        /// For how long PostgreSQL has been down.
+        #[serde(default)]
+        down_ms: u64,
+    },
+    /// Elects the primary of the next epoch.
+    Elect {
+        /// The epoch that ended; the new one follows it.
+        after: Epoch,
+        /// The elected member.
+        primary: NodeId,
+        /// The synchronous standbys of the new epoch.
+        sync: SyncStandbys,
+        /// The version of [`ControlState::sync`](super::ControlState::sync) against which the
+        /// reports were checked.
+        sync_version: u64,
+        /// The members that reported after they had stopped receiving WAL, each with the end of its
+        /// WAL on disk; `None` for a member without data.
+        reports: BTreeMap<NodeId, Option<WalPosition>>,
+        /// Why the former primary cannot acknowledge any more commits.
+        proof: FencingProof,
+    },
+    /// The elected member was promoted.
+    Promoted {
+        /// Its epoch.
+        epoch: Epoch,
+        /// PostgreSQL's system identifier.
+        system_id: SystemId,
+        /// Its complete timeline history, the new timeline last.
+        history: Vec<TimelineOrigin>,
+    },
+    /// Starts a change of the synchronous standbys. Until it is settled, an election has to satisfy
+    /// the old and the new set.
+    ProposeSync {
+        /// The epoch of the primary.
+        epoch: Epoch,
+        /// The version of the synchronous standbys that this command replaces.
+        version: u64,
+        /// The new set.
+        target: SyncStandbys,
+    },
+    /// Ends a change of the synchronous standbys: those of the target have every acknowledged
+    /// commit, so the earlier sets are dropped.
+    SettleSync {
+        /// The epoch of the primary.
+        epoch: Epoch,
+        /// The version of the synchronous standbys for which this was shown.
+        version: u64,
+    },
+    /// A new data member has almost caught up with the primary. From here on commits may wait for
+    /// it.
+    Join {
+        /// The epoch of the primary from which it receives WAL.
+        epoch: Epoch,
+        /// The new member.
+        node: NodeId,
+    },
+    /// Records a recent WAL position of the primary.
+    NotePrimaryPosition {
+        /// The epoch of the primary.
+        epoch: Epoch,
+        /// The end of its WAL on disk.
+        position: WalPosition,
+    },
+    /// Carries out an operator's order.
+    Operate {
+        /// The ID that the sender gave to the order. A repetition has the same ID; later orders
+        /// have higher ones.
+        id: CommandId,
+        /// The order.
+        order: Order,
+        /// Who gave it, as far as that is known.
+        #[serde(default)]
+        by: Option<String>,
+    },
+    /// Gives up a switchover or failover that did not finish in time.
+    EndHandover {
+        /// The ID of the order.
+        id: CommandId,
+        /// How it ended.
+        outcome: OrderOutcome,
+    },
+}
+
+/// An entry of the Raft log: a command, and what the Raft leader knew when it proposed it.
+///
+/// Its JSON is that of the command, with one more field. A member of the previous version ignores
+/// that.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogEntry {
+    /// The command.
+    pub command: Command,
+    /// What the Raft leader knew.
+    pub proposed: Proposed,
+}
+
+/// What a Raft leader knew when it proposed a command.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Proposed {
+    /// The time by the clock of its host; zero if that is unknown.
+    pub at: UnixTime,
+    /// The [`ControlState::history_id`](super::ControlState::history_id).
+    pub history_id: u64,
+    /// The number of the last entry of the history that the event log has.
+    pub written_history: u64,
+}
+
+const PROPOSED: &str = "proposed";
+
+impl Serialize for LogEntry {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut json = serde_json::to_value(&self.command).map_err(serde::ser::Error::custom)?;
+        let proposed = serde_json::to_value(self.proposed).map_err(serde::ser::Error::custom)?;
+        let fields = json.as_object_mut().and_then(|command| command.values_mut().next());
+        if let Some(fields) = fields.and_then(Value::as_object_mut) {
+            fields.insert(PROPOSED.into(), proposed);
+        }
+        json.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for LogEntry {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let json = Value::deserialize(deserializer)?;
+        let fields = json.as_object().and_then(|command| command.values().next());
+        let proposed = fields.and_then(|fields| Proposed::deserialize(fields.get(PROPOSED)?).ok());
+        let command = Command::deserialize(json).map_err(serde::de::Error::custom)?;
+        Ok(Self { command, proposed: proposed.unwrap_or_default() })
+    }
+}
+
+impl fmt::Display for LogEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.command.fmt(f)
+    }
+}
+
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Bootstrap { cluster, members, adopts, .. } => {
+                write!(f, "cluster {cluster} bootstrapped with {}", list(members.keys()))?;
+                adopts.map_or(Ok(()), |system_id| {
+                    write!(f, " on the database with system identifier {}", system_id.0)
+                })
+            }
+            Self::EndEpoch { epoch, why, .. } => write!(f, "epoch {} ended: {why}", epoch.0),
+            Self::StepDown { epoch, why, .. } => {
+                write!(f, "the primary of epoch {} stepped down: {why}", epoch.0)
+            }
+            Self::Elect { primary, sync, proof, reports, .. } => write!(
+                f,
+                "{primary} elected primary of epoch {}: {}; commits wait for {}",
+                sync.epoch.0,
+                election_basis(reports, proof),
+                awaited_standbys(sync)
+            ),
+            Self::Promoted { epoch, history, .. } => {
+                write!(f, "the primary of epoch {} was promoted", epoch.0)?;
+                history.last().map_or(Ok(()), |origin| {
+                    write!(f, ": timeline {} starts at {}", origin.timeline.0, origin.start_lsn)
+                })
+            }
+            Self::ProposeSync { epoch, target, .. } => {
+                let standbys = awaited_standbys(target);
+                write!(f, "commits of epoch {} are to wait for {standbys}", epoch.0)
+            }
+            Self::SettleSync { epoch, version } => write!(
+                f,
+                "change {version} of the synchronous standbys settled in epoch {}",
+                epoch.0
+            ),
+            Self::Join { epoch, node } => {
+                write!(f, "{node} has caught up with the primary of epoch {}", epoch.0)
+            }
+            Self::NotePrimaryPosition { epoch, position } => {
+                write!(
+                    f,
+                    "the primary of epoch {} has flushed WAL to {}",
+                    epoch.0, position.flush_lsn
+                )
+            }
+            Self::Operate { id, order, .. } => write!(f, "order {}: {order}", id.0),
+            Self::EndHandover { id, outcome } => write!(f, "order {} ended: {outcome}", id.0),
+        }
+    }
+}
+
+/// The reasons for an election, for logs and for the history.
+pub(super) fn election_basis(
+    reports: &BTreeMap<NodeId, Option<WalPosition>>,
+    proof: &FencingProof,
+) -> String {
+    if reports.is_empty() {
+        return "the cluster has had no primary yet".into();
+    }
+    format!("{proof}; WAL positions reported by {}", list(reports.keys()))
+}
+
+/// `no standby`, `n3`, or `any 1 of n2, n3`.
+fn awaited_standbys(sync: &SyncStandbys) -> String {
+    match sync.confirmations {
+        0 => "no standby".into(),
+        count if count as usize == sync.standbys.len() => list(&sync.standbys),
+        count => format!("any {count} of {}", list(&sync.standbys)),
+    }
+}
+
+/// `n1, n2, n3`.
+pub(super) fn list<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+    nodes.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}

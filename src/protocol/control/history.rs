@@ -1,0 +1,152 @@
+//! The cluster's history: what happened to it, for people and for programs.
+//!
+//! The primary's node appends every entry to the event log in PostgreSQL. The
+//! control state keeps the entries that may be missing there.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{Epoch, UnixTime};
+use crate::rules::Rules;
+
+use super::command::Proposed;
+use super::state::{ControlState, OrderOutcome};
+
+/// How many entries are kept if the event log cannot be written. It then says what is missing.
+pub(super) const HISTORY_MAX: usize = 1_000;
+/// How many entries stay after they were written. In async mode a failover can lose the end of the
+/// event log, and the next primary writes it again.
+const WRITTEN_KEPT: usize = 50;
+
+/// How many entries one command can make.
+const ENTRIES_PER_COMMAND: u64 = 16;
+
+/// Something that happened to the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryEntry {
+    /// The epoch in which it happened.
+    pub epoch: Epoch,
+    /// What happened, as a sentence.
+    pub what: String,
+    /// Grows from entry to entry, with gaps. Zero if a member of the previous version recorded it.
+    #[serde(default)]
+    pub number: u64,
+    /// The number of the previous entry; zero if there is no such entry, or if it has no number.
+    #[serde(default)]
+    pub previous: u64,
+    /// When the Raft leader proposed the command, by the clock of its host.
+    #[serde(default)]
+    pub at: UnixTime,
+    /// The same for programs; `None` if a member of the previous version recorded it.
+    #[serde(default)]
+    pub event: Option<ClusterEvent>,
+}
+
+/// What can happen to a cluster, with members as people write them (`n1`). The event log contains
+/// these as JSON, so a change of the names needs a new version there.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+#[allow(missing_docs, reason = "the names say it, and `what` has the sentence")]
+pub enum ClusterEvent {
+    ClusterCreated {
+        cluster: String,
+        members: Vec<String>,
+    },
+    PrimaryElected {
+        node: String,
+    },
+    /// From now on clients can write.
+    PrimaryPromoted {
+        node: String,
+        timeline: u32,
+        start_lsn: String,
+    },
+    /// The elected primary was given up, or stepped down.
+    EpochEnded {
+        node: String,
+        reason: String,
+        /// Whether an operator ordered it.
+        planned: bool,
+        /// For how long it had not been heard, or had been down.
+        down_ms: u64,
+    },
+    MemberAdded {
+        node: String,
+    },
+    MemberCaughtUp {
+        node: String,
+    },
+    MemberChanged {
+        node: String,
+    },
+    MemberRemoved {
+        node: String,
+    },
+    SettingsChanged {
+        version: u64,
+    },
+    OrderGiven {
+        id: u64,
+        order: String,
+        /// Who gave it, as far as that is known.
+        by: Option<String>,
+        outcome: String,
+        message: String,
+    },
+    /// An order that was in progress has ended.
+    OrderEnded {
+        id: u64,
+        outcome: String,
+        message: String,
+    },
+}
+
+impl ControlState {
+    /// Adds an entry to the history.
+    pub(super) fn note(&mut self, event: ClusterEvent, what: String) {
+        let last = self.history.back().map_or(0, |last| last.number);
+        let first_of_command = (self.version + 1) * ENTRIES_PER_COMMAND;
+        self.history.push_back(HistoryEntry {
+            epoch: self.elected.epoch,
+            what,
+            number: first_of_command.max(last + 1),
+            previous: last,
+            at: UnixTime::default(),
+            event: Some(event),
+        });
+        while self.history.len() > HISTORY_MAX {
+            self.history.pop_front();
+        }
+    }
+
+    /// Sets the time of the entries that a command has added.
+    pub(super) fn set_time_of_entries_after(&mut self, last: u64, at: UnixTime) {
+        for entry in self.history.iter_mut().rev().take_while(|entry| entry.number > last) {
+            entry.at = at;
+        }
+    }
+
+    /// Drops old entries that the event log has.
+    pub fn drop_written_history(&mut self, proposed: Proposed, rules: Rules) {
+        if self.history_id == 0 {
+            // A member that ran the previous version for a while has forgotten it.
+            self.history_id = proposed.history_id;
+        }
+        let kept = if rules.keep_written_history() { WRITTEN_KEPT } else { 0 };
+        let is_written = |entry: &&HistoryEntry| entry.number <= proposed.written_history;
+        let written = self.history.iter().take_while(is_written).count();
+        self.history.drain(..written.min(self.history.len().saturating_sub(kept)));
+    }
+}
+
+impl OrderOutcome {
+    /// The outcome in one word, and the text that comes with it.
+    #[must_use]
+    pub fn parts(&self) -> (&'static str, &str) {
+        match self {
+            Self::Pending => ("in progress", ""),
+            Self::Done(what) => ("done", what),
+            Self::Refused(why) => ("refused", why),
+            Self::Unknown(why) => ("unknown", why),
+        }
+    }
+}

@@ -1,0 +1,342 @@
+//! The cluster's settings. They are part of the control state, so they are the same on every member
+//! and change at run time.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::postgres::KEEPALIVE;
+
+/// When a commit is acknowledged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Mode {
+    /// When the primary has flushed it. A failover may lose the last commits (I4).
+    #[default]
+    Async,
+    /// When so many standbys have flushed it that no failover can lose it (I3).
+    QuorumSync,
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Async => "async",
+            Self::QuorumSync => "quorum-sync",
+        })
+    }
+}
+
+/// PostgreSQL parameters that the node sets itself, because replication, fencing or failover relies
+/// on them. Operators cannot change them.
+pub const OWN_PARAMETERS: &[&str] = &[
+    "cluster_name",
+    "config_file",
+    "data_directory",
+    "data_sync_retry",
+    "external_pid_file",
+    "fsync",
+    "full_page_writes",
+    "hba_file",
+    "hot_standby",
+    "ident_file",
+    "lc_messages",
+    "listen_addresses",
+    "log_destination",
+    "log_line_prefix",
+    "logging_collector",
+    "port",
+    "primary_conninfo",
+    "primary_slot_name",
+    "recovery_target",
+    "recovery_target_action",
+    "recovery_target_inclusive",
+    "recovery_target_lsn",
+    "recovery_target_name",
+    "recovery_target_time",
+    "recovery_target_timeline",
+    "recovery_target_xid",
+    "restart_after_crash",
+    "restore_command",
+    "synchronous_commit",
+    "synchronous_standby_names",
+    "unix_socket_directories",
+    "wal_log_hints",
+];
+
+/// Whether only the node sets this PostgreSQL parameter. Upper and lower case are the same.
+#[must_use]
+pub fn is_own_parameter(name: &str) -> bool {
+    OWN_PARAMETERS.contains(&name.to_ascii_lowercase().as_str())
+}
+
+/// The longest duration of a setting: one hour. This is more than anybody needs, and small enough
+/// that sums of settings cannot overflow.
+const DURATION_MAX_MS: u64 = 3_600_000;
+/// The largest difference between clock rates: one fifth, which is far more than any real clock
+/// has.
+const CLOCK_RATE_MAX_PPM: u64 = 200_000;
+
+/// The durations on which leases and failovers rely.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Timing {
+    /// How long the primary may write after it has sent a successful request for renewal (L1).
+    pub lease_ms: u64,
+    /// How often the primary renews its lease and every member sends a report.
+    pub heartbeat_ms: u64,
+    /// How long the primary's node may be silent before the Raft leader considers a failover. It
+    /// then checks whether a standby still reaches the primary's PostgreSQL.
+    pub suspect_ms: u64,
+    /// L4: how much faster the clock of one host may run than that of another, in parts per
+    /// million.
+    pub clock_rate_ppm: u64,
+    /// How long before the end of the lease the node stops PostgreSQL.
+    pub fence_margin_ms: u64,
+    /// How long before the end of the lease the guard kills PostgreSQL. Less than
+    /// `fence_margin_ms`.
+    pub guard_margin_ms: u64,
+    /// How long PostgreSQL may take to restart on the primary after a crash, before another member
+    /// is elected.
+    pub restart_ms: u64,
+    /// How long an elected member may take until it is promoted, before another one is elected.
+    pub promote_ms: u64,
+    /// How long a clean shutdown may take before PostgreSQL is stopped immediately.
+    pub stop_ms: u64,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self {
+            lease_ms: 1_000,
+            heartbeat_ms: 200,
+            suspect_ms: 600,
+            clock_rate_ppm: 10_000,
+            fence_margin_ms: 200,
+            guard_margin_ms: 50,
+            restart_ms: 5_000,
+            promote_ms: 5_000,
+            stop_ms: 2_000,
+        }
+    }
+}
+
+impl Timing {
+    /// The lease.
+    #[must_use]
+    pub fn lease(&self) -> Duration {
+        Duration::from_millis(self.lease_ms)
+    }
+
+    /// L4: how long the Raft leader waits until a lease of `lease_ms` has certainly expired, also
+    /// on a host with a slower clock.
+    #[must_use]
+    pub fn lease_wait(&self, lease_ms: u64) -> Duration {
+        Duration::from_micros(lease_ms * 1_000 + lease_ms * self.clock_rate_ppm / 1_000)
+    }
+
+    /// Checks the durations, each alone and then together. The error names the fields and says what
+    /// they have to be.
+    pub fn check(&self) -> Result<(), String> {
+        let t = self;
+        // The bounds come first, so that the sums below cannot overflow.
+        t.check_bounds()?;
+        if t.heartbeat_ms * 3 > t.lease_ms {
+            return Err(format!(
+                "lease_ms is {} and heartbeat_ms is {}: a lease must be at least three heartbeats \
+                 long",
+                t.lease_ms, t.heartbeat_ms
+            ));
+        }
+        if t.guard_margin_ms >= t.fence_margin_ms {
+            return Err(format!(
+                "guard_margin_ms is {} and fence_margin_ms is {}: guard_margin_ms must be smaller, \
+                 so that the node can stop PostgreSQL before the guard kills it",
+                t.guard_margin_ms, t.fence_margin_ms
+            ));
+        }
+        if t.fence_margin_ms + t.heartbeat_ms * 2 > t.lease_ms {
+            return Err(format!(
+                "lease_ms is {} and fence_margin_ms is {}: the lease must be at least \
+                 fence_margin_ms and two heartbeats long, or one lost heartbeat stops the primary",
+                t.lease_ms, t.fence_margin_ms
+            ));
+        }
+        if t.suspect_ms < t.heartbeat_ms * 2 {
+            return Err(format!(
+                "suspect_ms is {} and heartbeat_ms is {}: suspect_ms must be at least two \
+                 heartbeats, or one lost heartbeat looks like a failure",
+                t.suspect_ms, t.heartbeat_ms
+            ));
+        }
+        let ping_ms = u64::try_from(KEEPALIVE.as_millis()).unwrap_or(u64::MAX);
+        let least_ms = t.heartbeat_ms.saturating_add(ping_ms);
+        if t.suspect_ms <= least_ms {
+            return Err(format!(
+                "suspect_ms is {} and heartbeat_ms is {}: suspect_ms must be more than {least_ms}, \
+                 because standbys check the primary every {ping_ms} ms and report the result one \
+                 heartbeat later",
+                t.suspect_ms, t.heartbeat_ms
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_bounds(&self) -> Result<(), String> {
+        let durations = [
+            ("lease_ms", self.lease_ms),
+            ("heartbeat_ms", self.heartbeat_ms),
+            ("suspect_ms", self.suspect_ms),
+            ("fence_margin_ms", self.fence_margin_ms),
+            ("guard_margin_ms", self.guard_margin_ms),
+            ("restart_ms", self.restart_ms),
+            ("promote_ms", self.promote_ms),
+            ("stop_ms", self.stop_ms),
+        ];
+        for (name, value) in durations {
+            if value == 0 || value > DURATION_MAX_MS {
+                return Err(format!("{name} is {value}: it must be from 1 to {DURATION_MAX_MS}"));
+            }
+        }
+        if self.clock_rate_ppm > CLOCK_RATE_MAX_PPM {
+            return Err(format!(
+                "clock_rate_ppm is {}: it must be at most {CLOCK_RATE_MAX_PPM}",
+                self.clock_rate_ppm
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// The settings of the whole cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Settings {
+    /// Grows with every change.
+    pub version: u64,
+    /// When commits are acknowledged.
+    pub mode: Mode,
+    /// The durations.
+    pub timing: Timing,
+    /// L4: the longest lease that the cluster ever had. A new Raft leader waits for this one,
+    /// because the last renewal may have been granted before `timing.lease_ms` was reduced.
+    pub longest_lease_ms: u64,
+    /// I4: how many bytes of WAL an automatic failover may lose in `async` mode.
+    pub max_lag_bytes: u64,
+    /// Whether automatic failover is off. Leases still expire, and a primary without one is
+    /// stopped.
+    pub paused: bool,
+    /// PostgreSQL parameters for every member.
+    pub parameters: BTreeMap<String, String>,
+}
+
+impl Settings {
+    /// Checks the durations and the longest lease. The error says what they have to be.
+    pub fn check(&self) -> Result<(), String> {
+        self.timing.check()?;
+        if self.longest_lease_ms > DURATION_MAX_MS {
+            return Err(format!(
+                "longest_lease_ms is {}: it must be at most {DURATION_MAX_MS}",
+                self.longest_lease_ms
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        let timing = Timing::default();
+        Self {
+            version: 0,
+            mode: Mode::default(),
+            longest_lease_ms: timing.lease_ms,
+            timing,
+            max_lag_bytes: 1 << 20,
+            paused: false,
+            parameters: BTreeMap::new(),
+        }
+    }
+}
+
+/// A change of settings. `None` leaves a setting as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct SettingsChange {
+    /// The version of the settings for which the change was made; `None` accepts any version.
+    pub expected_version: Option<u64>,
+    /// The new mode.
+    pub mode: Option<Mode>,
+    /// The new durations.
+    pub timing: Option<Timing>,
+    /// The new limit on the loss of an automatic failover.
+    pub max_lag_bytes: Option<u64>,
+    /// PostgreSQL parameters to set, or to remove if the value is `None`.
+    pub parameters: BTreeMap<String, Option<String>>,
+}
+
+/// Names the parameters without their values, which may be secret.
+impl fmt::Display for SettingsChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { expected_version: _, mode, timing, max_lag_bytes, parameters } = self;
+        let mut changes = Vec::new();
+        changes.extend(mode.map(|mode| format!("mode {mode}")));
+        changes.extend(timing.as_ref().map(|t| format!("durations (lease_ms {})", t.lease_ms)));
+        changes.extend(max_lag_bytes.map(|bytes| format!("max_lag_bytes {bytes}")));
+        changes.extend(parameters.iter().map(|(name, value)| match value {
+            Some(_) => format!("{name} set"),
+            None => format!("{name} removed"),
+        }));
+        f.write_str(if changes.is_empty() { "nothing" } else { "" })?;
+        f.write_str(&changes.join(", "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn error(change: impl FnOnce(&mut Timing)) -> String {
+        let mut timing = Timing::default();
+        change(&mut timing);
+        timing.check().expect_err("the durations are wrong")
+    }
+
+    #[test]
+    fn the_default_settings_are_valid() {
+        assert_eq!(Settings::default().check(), Ok(()));
+    }
+
+    /// A panic while a committed command is applied would stop every member, at each start again.
+    #[test]
+    fn a_duration_out_of_bounds_is_refused_before_any_arithmetic() {
+        let fields: [fn(&mut Timing) -> &mut u64; 8] = [
+            |t| &mut t.lease_ms,
+            |t| &mut t.heartbeat_ms,
+            |t| &mut t.suspect_ms,
+            |t| &mut t.fence_margin_ms,
+            |t| &mut t.guard_margin_ms,
+            |t| &mut t.restart_ms,
+            |t| &mut t.promote_ms,
+            |t| &mut t.stop_ms,
+        ];
+        for field in fields {
+            for value in [0, DURATION_MAX_MS + 1, u64::MAX / 2, u64::MAX] {
+                let why = error(|timing| *field(timing) = value);
+                assert!(why.contains("_ms is "), "{why}");
+            }
+        }
+        assert!(error(|t| t.clock_rate_ppm = u64::MAX).contains("clock_rate_ppm"));
+    }
+
+    #[test]
+    fn the_wait_for_the_longest_lease_does_not_overflow() {
+        let longest = Timing { clock_rate_ppm: CLOCK_RATE_MAX_PPM, ..Timing::default() };
+        let wait = longest.lease_wait(DURATION_MAX_MS);
+        assert_eq!(wait, Duration::from_millis(DURATION_MAX_MS / 5 * 6));
+        let too_long = Settings { longest_lease_ms: u64::MAX, ..Settings::default() };
+        assert!(too_long.check().is_err());
+    }
+}

@@ -1,0 +1,411 @@
+//! The control state: the members, the elected primary, the history of timelines, the synchronous
+//! standbys and the operators' orders.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::control::settings::Settings;
+use crate::ids::{CommandId, Epoch, NodeId, StoreId, SystemId, UnixTime, WalPosition};
+use crate::postgres::{SyncStandbys, TimelineOrigin};
+
+use super::command::{EndReason, Order};
+use super::history::HistoryEntry;
+
+/// How many orders are kept with their outcomes. An older order is answered with "unknown".
+pub(super) const ORDERS_MAX: usize = 64;
+/// How many timelines are kept. A member that missed more of them gets a new base backup.
+pub(super) const TIMELINES_MAX: usize = 256;
+
+/// The shortest lease while standbys confirm every commit.
+const CONFIRMED_LEASE_MIN_MS: u64 = 2_000;
+/// In async mode the primary's position is written to the control state each time it has advanced
+/// by this fraction of `max_lag_bytes`.
+const POSITION_STEPS_PER_MAX_LAG: u64 = 4;
+
+/// What a member contributes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MemberKind {
+    /// Votes and stores the data.
+    Data,
+    /// Votes only.
+    Witness,
+}
+
+/// A member of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Whether it stores the data or only votes.
+    pub kind: MemberKind,
+    /// The address of its node, `host:port`.
+    pub address: String,
+    /// The address of its PostgreSQL, `host:port`; empty for a witness.
+    pub postgres: String,
+    /// The ID of the Raft store with which the member was added. A node that has the member's
+    /// number and another store ID has lost its votes, and is not accepted as this member (I8).
+    pub store_id: StoreId,
+    /// Of several candidates with the same WAL, the one with the highest priority is elected.
+    pub priority: u32,
+    /// Never elected, unless it was the last primary. A primary that gets this tag stays primary.
+    pub no_failover: bool,
+    /// Further tags.
+    #[serde(default, skip_serializing_if = "MemberTags::are_default")]
+    pub tags: MemberTags,
+}
+
+/// What a member is not used for, although it could be.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberTags {
+    /// Load balancers send no queries to it.
+    #[serde(default)]
+    pub no_load_balance: bool,
+    /// Commits wait for it only while too few other standbys are connected.
+    #[serde(default)]
+    pub no_sync: bool,
+}
+
+impl MemberTags {
+    fn are_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl Member {
+    /// The priority of a member for which none is given.
+    pub const DEFAULT_PRIORITY: u32 = 100;
+}
+
+/// The result of the last election, and whether it is still in force.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ElectedPrimary {
+    /// The epoch of the last election; zero before the first one.
+    pub epoch: Epoch,
+    /// The elected primary; `None` once the epoch has ended.
+    pub primary: Option<NodeId>,
+    /// The member that was elected in this epoch, also after the epoch has ended.
+    pub last_primary: Option<NodeId>,
+    /// Where the elected member's WAL ended at the election. This does not change until the
+    /// promotion. `None` if the position was not reported.
+    #[serde(default)]
+    pub wal_end: Option<WalPosition>,
+    /// Why the epoch ended; `None` while it lasts.
+    pub end_reason: Option<EndReason>,
+}
+
+/// The timeline that an elected primary created when it was promoted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimelineRecord {
+    /// The member that was promoted.
+    pub primary: NodeId,
+    /// The timeline, its epoch and the LSN at which it starts.
+    pub origin: TimelineOrigin,
+}
+
+/// The sets of synchronous standbys that an election has to consider (I3).
+///
+/// The last one is the target: PostgreSQL is to wait for these standbys. The earlier ones stay
+/// until the standbys of the target are known to have every commit that was acknowledged under
+/// them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncConfigs {
+    /// Grows with every change.
+    pub version: u64,
+    /// Oldest first. Never empty after the first election.
+    pub configs: Vec<SyncStandbys>,
+    /// The [`ControlState::version`] with which the target was set. A report of a member that had
+    /// not applied this version is no evidence that the target is in force, even if the report
+    /// names the same set: the set may have been the target before, with another one in between.
+    pub target_since: u64,
+}
+
+impl SyncConfigs {
+    /// The set for which PostgreSQL is to wait.
+    #[must_use]
+    pub fn target(&self) -> Option<&SyncStandbys> {
+        self.configs.last()
+    }
+
+    /// Whether standbys have confirmed every acknowledged commit. One asynchronous set is enough to
+    /// make this `false`, because under it the primary acknowledges commits alone.
+    #[must_use]
+    pub fn relies_on_standbys(&self) -> bool {
+        self.configs.iter().all(|config| config.confirmations > 0)
+    }
+
+    /// Whether a change of the synchronous standbys is pending.
+    #[must_use]
+    pub fn is_joint(&self) -> bool {
+        self.configs.len() > 1
+    }
+}
+
+/// The two ways in which an operator moves the primary.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HandoverKind {
+    /// The primary shuts down cleanly first, so that no commit is lost.
+    Switchover,
+    /// The primary is replaced without its cooperation.
+    Failover {
+        /// Whether the operator accepts the loss of commits that the new primary does not have.
+        accept_data_loss: bool,
+    },
+}
+
+impl fmt::Display for HandoverKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Switchover => "switchover",
+            Self::Failover { accept_data_loss: false } => "failover",
+            Self::Failover { accept_data_loss: true } => "failover with data loss accepted",
+        })
+    }
+}
+
+/// A switchover or a manual failover that is in progress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handover {
+    /// The ID of the operator's order.
+    pub id: CommandId,
+    /// Switchover or failover.
+    pub kind: HandoverKind,
+    /// The epoch that the order is to end.
+    pub from: Epoch,
+    /// The primary of that epoch, or its last primary if the epoch had ended already.
+    pub former: Option<NodeId>,
+    /// The member that is to become primary; `None` means the most advanced one.
+    pub to: Option<NodeId>,
+    /// Whether the epoch was ended for this order, or an election followed it. From then on the
+    /// order cannot be refused any more: its outcome depends on who becomes primary.
+    pub begun: bool,
+}
+
+impl fmt::Display for Handover {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{} (order {})", self.kind, ToMember(self.to), self.id.0)
+    }
+}
+
+/// A switchover that begins at a set time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduledSwitchover {
+    /// The ID of the order that scheduled it.
+    pub id: CommandId,
+    /// When it begins, by the clock of the Raft leader's host.
+    pub at: UnixTime,
+    /// The member that has to be the primary then; `None` means any.
+    pub from: Option<NodeId>,
+    /// The member that is to become primary; `None` means the most advanced one.
+    pub to: Option<NodeId>,
+}
+
+impl fmt::Display for ScheduledSwitchover {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(from) = self.from {
+            write!(f, "from {from} ")?;
+        }
+        if let Some(to) = self.to {
+            write!(f, "to {to} ")?;
+        }
+        write!(f, "at {}", self.at)
+    }
+}
+
+/// ` to n2`, or nothing if the operator named no member.
+pub(super) struct ToMember(pub(super) Option<NodeId>);
+
+impl fmt::Display for ToMember {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.map_or(Ok(()), |node| write!(f, " to {node}"))
+    }
+}
+
+/// How an order ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OrderOutcome {
+    /// It is still in progress.
+    Pending,
+    /// It was carried out, once.
+    Done(String),
+    /// It was not carried out and will not be. The text says why.
+    Refused(String),
+    /// It may have been carried out, or may still take effect. The text says what is known.
+    Unknown(String),
+}
+
+impl fmt::Display for OrderOutcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Pending => f.write_str("in progress"),
+            Self::Done(what) if what.is_empty() => f.write_str("done"),
+            Self::Done(what) => write!(f, "done: {what}"),
+            Self::Refused(why) => write!(f, "refused: {why}"),
+            Self::Unknown(why) => write!(f, "outcome unknown: {why}"),
+        }
+    }
+}
+
+/// An order and its outcome.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OrderRecord {
+    /// The ID that the sender gave to the order.
+    pub id: CommandId,
+    /// The order. Another order with the same ID is refused.
+    pub order: Order,
+    /// Who gave it, as far as that is known.
+    #[serde(default)]
+    pub by: Option<String>,
+    /// Its outcome.
+    pub outcome: OrderOutcome,
+}
+
+impl OrderRecord {
+    /// Whether the outcome is final.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.outcome != OrderOutcome::Pending
+    }
+}
+
+/// Everything that the members agree on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ControlState {
+    /// Grows with every command that changes the state.
+    pub version: u64,
+    /// The cluster's name; empty before the bootstrap.
+    pub cluster: String,
+    /// The members.
+    pub members: BTreeMap<NodeId, Member>,
+    /// The members in the order in which they were added.
+    pub join_order: Vec<NodeId>,
+    /// Data members that were added to a running cluster and do not have its data yet.
+    pub joining: BTreeSet<NodeId>,
+    /// The cluster took over an existing database, and is to change to quorum-sync as soon as one
+    /// standby has a copy. Until then commits cannot wait for standbys.
+    #[serde(default)]
+    pub quorum_sync_after_copy: bool,
+    /// The numbers of removed members. They are never used again (I6).
+    pub removed_members: BTreeSet<NodeId>,
+    /// The cluster's settings.
+    pub settings: Settings,
+    /// The elected primary.
+    pub elected: ElectedPrimary,
+    /// PostgreSQL's system identifier. `None` until the first primary is promoted, unless the
+    /// cluster was bootstrapped on an existing database.
+    pub system_id: Option<SystemId>,
+    /// The timelines by epoch. An epoch without an entry had no promoted primary, or ended before
+    /// the promotion was recorded.
+    pub timelines: BTreeMap<Epoch, TimelineRecord>,
+    /// The timeline history of the last promoted primary, oldest first. A timeline that a later
+    /// primary does not descend from is in `timelines` and not here.
+    pub timeline_history: Vec<TimelineOrigin>,
+    /// The synchronous standbys.
+    pub sync: SyncConfigs,
+    /// A recent WAL position of the primary, so that a new Raft leader that never heard from this
+    /// primary can limit the loss of a failover (I4). Recorded each time the primary has written a
+    /// certain part of `max_lag_bytes`.
+    pub recorded_position: Option<WalPosition>,
+    /// The switchover or manual failover in progress.
+    pub handover: Option<Handover>,
+    /// The switchover that begins at a set time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scheduled_switchover: Option<ScheduledSwitchover>,
+    /// The last orders and their outcomes, oldest first.
+    pub orders: VecDeque<OrderRecord>,
+    /// The highest ID of the orders that were dropped from `orders`. IDs grow with time, so an
+    /// order with this ID or a lower one may have been carried out already (I10).
+    pub newest_forgotten_order: Option<CommandId>,
+    /// Distinguishes the events of this cluster from those of an earlier one in the same database:
+    /// the store ID of a member at the bootstrap. Zero if the previous version bootstrapped it.
+    #[serde(default)]
+    pub history_id: u64,
+    /// What happened to the cluster, oldest first. The event log in PostgreSQL has older entries.
+    pub history: VecDeque<HistoryEntry>,
+}
+
+impl ControlState {
+    /// Whether no epoch is in force: none has begun yet, or the last one has ended.
+    #[must_use]
+    pub fn has_no_primary(&self) -> bool {
+        self.elected.primary.is_none()
+    }
+
+    /// Whether a primary was ever promoted. Before that there are no commits that could be lost.
+    #[must_use]
+    pub fn has_had_primary(&self) -> bool {
+        !self.timelines.is_empty()
+    }
+
+    /// Whether a failed first start of this cluster can have left a database with this history. All
+    /// timelines of such a database are from epochs before the first recorded promotion.
+    #[must_use]
+    pub fn may_be_from_failed_first_start(&self, history: &[TimelineOrigin]) -> bool {
+        let Some(first) = self.timelines.keys().next() else { return false };
+        let remembers_first_promotion = self.timelines.len() < TIMELINES_MAX;
+        let is_created_by_node = |timeline: &TimelineOrigin| timeline.epoch != Epoch::default();
+        // A cluster that took over an existing database never runs `initdb`.
+        let ran_initdb = self.timeline_history.iter().all(is_created_by_node);
+        remembers_first_promotion
+            && ran_initdb
+            && history
+                .iter()
+                .all(|timeline| is_created_by_node(timeline) && timeline.epoch < *first)
+    }
+
+    /// Whether there is an elected primary whose promotion is recorded.
+    #[must_use]
+    pub fn primary_is_promoted(&self) -> bool {
+        !self.has_no_primary() && self.current_timeline().is_some()
+    }
+
+    /// How long a lease lasts that is renewed now. While standbys confirm every commit, no failover
+    /// waits for the lease. So a longer one costs nothing, and the primary survives more lost
+    /// messages.
+    #[must_use]
+    pub fn lease_ms(&self) -> u64 {
+        let configured = self.settings.timing.lease_ms;
+        let is_confirmed = self.sync.target().is_some() && self.sync.relies_on_standbys();
+        if is_confirmed { configured.max(CONFIRMED_LEASE_MIN_MS) } else { configured }
+    }
+
+    /// L4: after this time, every lease that was renewed before has certainly expired.
+    #[must_use]
+    pub fn longest_lease_wait(&self) -> Duration {
+        self.settings.timing.lease_wait(self.settings.longest_lease_ms)
+    }
+
+    /// I4: whether the primary's WAL `position` is so far ahead of the `recorded` one that it has
+    /// to be written to disk.
+    #[must_use]
+    pub fn must_record_position(
+        &self,
+        position: WalPosition,
+        recorded: Option<WalPosition>,
+    ) -> bool {
+        let step = (self.settings.max_lag_bytes / POSITION_STEPS_PER_MAX_LAG).max(1);
+        !self.sync.relies_on_standbys()
+            && recorded.is_none_or(|old| {
+                old.epoch < position.epoch || position.flush_lsn.ahead_of(old.flush_lsn) > step
+            })
+    }
+
+    /// The timeline of the current epoch; `None` until its promotion is recorded.
+    #[must_use]
+    pub fn current_timeline(&self) -> Option<&TimelineRecord> {
+        self.timelines.get(&self.elected.epoch)
+    }
+
+    /// The newest recorded timeline.
+    #[must_use]
+    pub fn last_timeline(&self) -> Option<&TimelineRecord> {
+        self.timelines.last_key_value().map(|(_, record)| record)
+    }
+
+    /// The outcome of an order; `None` if the cluster does not remember it.
+    #[must_use]
+    pub fn outcome_of(&self, id: CommandId) -> Option<&OrderOutcome> {
+        self.orders.iter().find(|known| known.id == id).map(|known| &known.outcome)
+    }
+}

@@ -1,0 +1,183 @@
+//! The texts that operators read in logs, in the history and in answers to orders.
+
+use std::collections::BTreeSet;
+
+use super::fixtures::*;
+use crate::control::{
+    Applied, Command, ControlState, EndReason, FencingProof, MemberChange, Mode, Order,
+    OrderOutcome, SettingsChange, Timing,
+};
+use crate::ids::{CommandId, Epoch, Lsn, NodeId, SystemId, Timeline, UnixTime, WalPosition};
+use crate::postgres::{SyncStandbys, TimelineOrigin};
+use crate::rules::Rules;
+
+const N2: NodeId = NodeId(2);
+
+fn lines<T: ToString>(texts: impl IntoIterator<Item = T>) -> String {
+    texts.into_iter().map(|text| text.to_string()).collect::<Vec<_>>().join("\n")
+}
+
+fn orders() -> Vec<Order> {
+    let change = SettingsChange {
+        expected_version: Some(3),
+        mode: Some(Mode::QuorumSync),
+        timing: Some(Timing::default()),
+        max_lag_bytes: Some(1024),
+        parameters: [("work_mem".into(), Some("8MB".into())), ("jit".into(), None)].into(),
+    };
+    let member_change = MemberChange {
+        address: Some("10.0.0.2:7400".into()),
+        no_load_balance: Some(true),
+        ..MemberChange::default()
+    };
+    vec![
+        Order::Switchover { to: None },
+        Order::Switchover { to: Some(N2) },
+        Order::Failover { to: Some(N2), accept_data_loss: false },
+        Order::Failover { to: Some(N2), accept_data_loss: true },
+        Order::Pause,
+        Order::Resume,
+        Order::Configure(change),
+        Order::Configure(SettingsChange::default()),
+        Order::AddMember { node: NodeId(4), member: member(4) },
+        Order::AddMember { node: NodeId(5), member: witness(5) },
+        Order::RemoveMember { node: N2 },
+        Order::TagMember { node: N2, priority: 50, no_failover: true },
+        Order::ScheduleSwitchover { at: UnixTime(1_800_000_000_000), from: None, to: Some(N2) },
+        Order::CancelSwitchover { scheduled: None },
+        Order::BeginScheduledSwitchover { scheduled: CommandId(9) },
+        Order::ChangeMember { node: N2, change: member_change },
+    ]
+}
+
+#[test]
+fn an_order_is_described_in_plain_words() {
+    insta::assert_snapshot!(lines(orders()));
+}
+
+#[test]
+fn a_command_is_described_in_plain_words() {
+    let epoch = Epoch(2);
+    let sync = SyncStandbys { epoch, confirmations: 1, standbys: [NodeId(1), NodeId(3)].into() };
+    let asynchronous = SyncStandbys { epoch, confirmations: 0, standbys: BTreeSet::new() };
+    let position = WalPosition { epoch, timeline: Timeline(2), flush_lsn: Lsn(0x402_6D08) };
+    let origin = TimelineOrigin { timeline: Timeline(2), epoch, start_lsn: Lsn(0x402_6D08) };
+    let elect = |reports: &[u64], sync: &SyncStandbys, proof| Command::Elect {
+        after: Epoch(1),
+        primary: N2,
+        sync: sync.clone(),
+        sync_version: 4,
+        reports: reports.iter().map(|node| (NodeId(*node), Some(position))).collect(),
+        proof,
+    };
+    let mut adopting = bootstrap(&[(1, member(1))], Mode::Async);
+    if let Command::Bootstrap { adopts, .. } = &mut adopting {
+        *adopts = Some(SystemId(7));
+    }
+    let reasons = [
+        EndReason::Silent,
+        EndReason::CannotRenew,
+        EndReason::NotPromoted,
+        EndReason::PostgresFailed("no space left on device".into()),
+        EndReason::Operator,
+    ];
+    let mut commands = vec![bootstrap(&[(1, member(1)), (2, member(2))], Mode::Async), adopting];
+    commands.extend(reasons.map(|why| Command::EndEpoch { epoch, why, down_ms: 0 }));
+    commands.extend([
+        Command::StepDown { epoch, why: EndReason::Operator, down_ms: 0 },
+        elect(&[], &asynchronous, FencingProof::LeaseExpired),
+        elect(&[2, 3], &sync, FencingProof::StandbysDetached),
+        elect(&[2, 3], &sync, FencingProof::LeaseExpired),
+        elect(&[1, 2], &asynchronous, FencingProof::PrimaryStopped),
+        Command::Promoted { epoch, system_id: SystemId(7), history: vec![origin] },
+        Command::ProposeSync { epoch, version: 5, target: sync },
+        Command::SettleSync { epoch, version: 6 },
+        Command::Join { epoch, node: NodeId(4) },
+        Command::NotePrimaryPosition { epoch, position },
+        order(9, Order::Switchover { to: Some(N2) }),
+        Command::EndHandover {
+            id: CommandId(9),
+            outcome: OrderOutcome::Refused("n2 does not respond".into()),
+        },
+    ]);
+    insta::assert_snapshot!(lines(commands));
+}
+
+/// Each order is given to a cluster of two data members and a witness.
+#[test]
+fn a_refused_order_says_why_and_what_to_do() {
+    let members = [(1, member(1)), (2, member(2)), (3, witness(3))];
+    let mut control = ControlState::default();
+    let early = order(1, Order::Switchover { to: None });
+    let mut answers = vec![(early.clone(), control.apply(&early, UnixTime(1), Rules::ALL_KEPT))];
+    assert_done(&mut control, &bootstrap(&members, Mode::QuorumSync));
+    elect(&mut control, 1);
+    promote(&mut control);
+    let to = |node| Order::Switchover { to: Some(NodeId(node)) };
+    let tag = |node| Order::TagMember { node: NodeId(node), priority: 1, no_failover: true };
+    let set = |change| Order::Configure(change);
+    let short = Timing { lease_ms: 100, ..Timing::default() };
+    let orders = [
+        to(1),
+        to(3),
+        to(9),
+        Order::Resume,
+        set(SettingsChange { expected_version: Some(7), ..SettingsChange::default() }),
+        set(SettingsChange { timing: Some(short), ..SettingsChange::default() }),
+        Order::AddMember { node: N2, member: member(2) },
+        Order::AddMember { node: NodeId(4), member: member(2) },
+        Order::RemoveMember { node: NodeId(9) },
+        Order::RemoveMember { node: NodeId(1) },
+        Order::RemoveMember { node: N2 },
+        tag(2),
+        tag(9),
+        to(2),
+        to(2),
+    ];
+    for (id, given) in (2..).zip(orders) {
+        let command = order(id, given);
+        answers.push((command.clone(), control.apply(&command, UnixTime(1), Rules::ALL_KEPT)));
+    }
+    let reused = order(2, Order::Pause);
+    answers.push((reused.clone(), control.apply(&reused, UnixTime(1), Rules::ALL_KEPT)));
+    let remove = order(99, Order::RemoveMember { node: N2 });
+    end_epoch(&mut control, EndReason::Operator);
+    answers.push((remove.clone(), control.apply(&remove, UnixTime(1), Rules::ALL_KEPT)));
+    let refused = answers.iter().filter(|(_, answer)| matches!(answer, Applied::Refused(_)));
+    assert_eq!(refused.count(), answers.len() - 1, "only the first switchover to n2 is accepted");
+    insta::assert_snapshot!(lines(answers.iter().map(|(order, a)| format!("{order}\n  {a}"))));
+}
+
+#[test]
+fn the_history_of_a_cluster_reads_as_sentences() {
+    let mut control = cluster_with_primary(&[1, 2, 3], Mode::QuorumSync);
+    assert_done(&mut control, &add(1, 4));
+    assert_done(&mut control, &Command::Join { epoch: Epoch(1), node: NodeId(4) });
+    assert_done(&mut control, &remove(2, 3));
+    for (id, given) in (3..).zip(orders()) {
+        let is_about_settings =
+            matches!(given, Order::Pause | Order::Resume | Order::TagMember { .. });
+        if is_about_settings {
+            assert_done(&mut control, &order(id, given));
+        }
+    }
+    let change = SettingsChange { mode: Some(Mode::Async), ..SettingsChange::default() };
+    assert_done(&mut control, &order(50, Order::Configure(change)));
+    end_epoch(&mut control, EndReason::Silent);
+    elect(&mut control, 4);
+    promote(&mut control);
+    let entries = control.history.iter().map(|entry| format!("{}: {}", entry.epoch.0, entry.what));
+    insta::assert_snapshot!(lines(entries));
+}
+
+#[test]
+fn an_outcome_is_described_in_plain_words() {
+    let outcomes = [
+        OrderOutcome::Pending,
+        OrderOutcome::Done(String::new()),
+        OrderOutcome::Done("n2 is primary".into()),
+        OrderOutcome::Refused("n2 is a witness".into()),
+        OrderOutcome::Unknown("n2 did not answer".into()),
+    ];
+    insta::assert_snapshot!(lines(outcomes.into_iter().map(Applied::Repeated)));
+}

@@ -1,0 +1,58 @@
+//! What this member knows of its data directory beyond the last observation: it decides whether the
+//! directory can follow the primary as it is, or has to be replaced.
+
+use std::time::Duration;
+
+use crate::ids::{Lsn, Moment};
+use crate::postgres::Observation;
+
+/// How long an upstream has to refuse to stream before a base backup replaces the directory: a base
+/// backup is expensive, and an upstream that is starting up or being promoted may refuse at first.
+const REFUSAL_LIMIT: Duration = Duration::from_secs(5);
+
+/// Facts about the data directory that outlive an observation.
+#[derive(Debug, Default)]
+pub(super) struct DataDirectory {
+    /// The last known end of its WAL. A server that is down may not be able to tell it, but its WAL
+    /// has not become shorter.
+    pub(super) last_flush_lsn: Option<Lsn>,
+    /// An immediate stop interrupted a planned one, so only crash recovery can tell where the WAL
+    /// ends.
+    pub(super) shutdown_interrupted: bool,
+    /// A rewind or a start has failed permanently: only a base backup helps.
+    pub(super) needs_base_backup: bool,
+    /// Since when the upstream says that it cannot stream to this server.
+    refused_since: Option<Moment>,
+    /// What the upstream said, once it has said so for [`REFUSAL_LIMIT`]: only a base backup helps.
+    pub(super) refusal: Option<String>,
+}
+
+impl DataDirectory {
+    /// Takes what an observation says of the directory.
+    pub(super) fn update(&mut self, observation: &Observation, now: Moment) {
+        // An upstream that is silent or out of reach refuses nothing: the directory is as good as
+        // before, however long that lasts.
+        let refusal = observation.stream_refusal.as_ref();
+        self.refused_since = refusal.map(|_| self.refused_since.unwrap_or(now));
+        if self.refused_since.is_some_and(|since| now.since(since) >= REFUSAL_LIMIT) {
+            self.refusal = refusal.cloned();
+        }
+        if observation.receiver.is_some() {
+            self.refusal = None;
+            self.needs_base_backup = false;
+        }
+        self.last_flush_lsn = observation.flush_lsn.or(self.last_flush_lsn);
+    }
+
+    /// There is another primary now: what the last one refused says nothing about it.
+    pub(super) fn forget_refusal(&mut self) {
+        self.refusal = None;
+        self.refused_since = None;
+    }
+
+    /// A base backup or a rewind has replaced the directory.
+    pub(super) fn note_replaced(&mut self) {
+        self.forget_refusal();
+        self.last_flush_lsn = None;
+    }
+}

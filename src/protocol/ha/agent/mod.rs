@@ -1,0 +1,311 @@
+//! The agent runs on every member. It decides what this member's own PostgreSQL must be, and
+//! whether it may still accept writes.
+//!
+//! This file holds the agent's state. [`reconcile`] picks the next operation, [`fencing`] ends a
+//! primary that may no longer write, [`timeouts`] gives up on what takes too long, [`observe`]
+//! takes observations of PostgreSQL, [`operations`] starts operations and handles their outcomes,
+//! [`heartbeat`] renews the lease, and [`rejoin`] compares the data directory with the cluster's
+//! timeline history.
+
+mod data_directory;
+mod fencing;
+mod heartbeat;
+mod instructions;
+mod leader_contact;
+mod observe;
+mod operations;
+mod operator_requests;
+mod postgres_view;
+mod reconcile;
+mod rejoin;
+mod timeouts;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::control::ControlState;
+use crate::ha::PROTOCOL;
+use crate::ids::{ActionId, Epoch, Lsn, Moment, NodeId, WalPosition};
+use crate::postgres::{Observation, Process, Side, StopMode};
+use crate::rules::Rules;
+
+use super::action::Operation;
+use super::core::PendingProposal;
+use super::event::OperatorRequest;
+use super::lease::Lease;
+use super::report::{Activity, ReceiverReport, Report};
+use super::role::Role;
+
+use data_directory::DataDirectory;
+pub(super) use fencing::must_fence;
+use instructions::{ConfiguredUpstream, Instructions};
+use leader_contact::LeaderContact;
+use postgres_view::PostgresView;
+
+/// How many crashes within [`CRASH_WINDOW`] are answered by restarting PostgreSQL on this host.
+const CRASHES_MAX: usize = 3;
+/// See [`CRASHES_MAX`].
+const CRASH_WINDOW: Duration = Duration::from_mins(1);
+
+/// An operation on PostgreSQL in progress.
+#[derive(Clone, Debug)]
+pub(super) struct RunningOperation {
+    pub(super) id: ActionId,
+    /// The epoch for which it was decided.
+    pub(super) epoch: Epoch,
+    pub(super) operation: Operation,
+    pub(super) since: Moment,
+}
+
+/// What the agent remembers. None of it has to survive a restart of the node.
+#[derive(Debug)]
+pub(super) struct Agent {
+    /// What was observed of PostgreSQL.
+    pub(super) postgres: PostgresView,
+    /// What is known of the data directory besides.
+    directory: DataDirectory,
+    /// The settings that this node gave PostgreSQL last.
+    instructions: Instructions,
+    /// The operation in progress. Only a stop may start before it has ended.
+    pub(super) running: Option<RunningOperation>,
+    /// When to try again what has failed.
+    pub(super) retry: Retry,
+    /// The contact with the Raft leader.
+    pub(super) leader: LeaderContact,
+    /// The next heartbeat is sent after the observation in progress.
+    pub(super) awaits_observation: bool,
+    /// The lease in force: the guard has confirmed its deadline.
+    pub(super) lease: Option<Lease>,
+    /// The last action before the guard was disarmed: what the guard answers to an earlier one no
+    /// longer gives a lease.
+    pub(super) disarmed_at: ActionId,
+    /// Since when the elected primary's PostgreSQL has not been up.
+    down_since: Option<Moment>,
+    /// When the primary was last seen to accept clients; `None` if that was in another epoch.
+    last_served: Option<Moment>,
+    /// Where the WAL of a new or recovered primary ended when it opened. Clients may connect once
+    /// the synchronous standbys have it.
+    pub(super) recovered_wal_end: Option<Lsn>,
+    /// This standby is detached for the next election.
+    pub(super) detached: Option<Detached>,
+    /// When the checkpoint before a planned shutdown was requested; `None` if it was not.
+    checkpoint_since: Option<Moment>,
+    /// The parameters that PostgreSQL refused, and why.
+    rejected_parameters: Option<(BTreeMap<String, String>, String)>,
+    /// The last epoch in which PostgreSQL can never be promoted, and why.
+    refused_promotion: Option<(Epoch, String)>,
+    /// What an operator asked of this member's PostgreSQL, and was not done yet.
+    pub(super) operator_requests: BTreeSet<OperatorRequest>,
+    /// The agent's proposal to Raft that awaits an answer.
+    pub(super) proposal: Option<PendingProposal>,
+    /// Why this member cannot do what the control state requires.
+    problem: Option<String>,
+    /// The role.
+    pub(super) role: Role,
+}
+
+/// The promise that an election relies on: until the next epoch this member receives no WAL and
+/// runs no primary, so its WAL position does not change.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Detached {
+    /// The epoch that has ended.
+    pub(super) epoch: Epoch,
+    /// Where its WAL ends. `None` if it has no database.
+    pub(super) position: Option<WalPosition>,
+}
+
+/// When to try again what has failed.
+#[derive(Debug, Default)]
+pub(super) struct Retry {
+    /// Failed operations in a row.
+    pub(super) failures: u32,
+    /// The earliest time for the next operation.
+    pub(super) at: Moment,
+    /// The earliest time for the next immediate stop.
+    pub(super) stop_at: Moment,
+    /// When a crashed primary was last restarted, oldest first.
+    crashes: Vec<Moment>,
+}
+
+impl Retry {
+    /// Whether a crashed primary may be restarted once more.
+    fn may_restart(&mut self, now: Moment) -> bool {
+        self.crashes.retain(|at| now.since(*at) < CRASH_WINDOW);
+        self.crashes.len() < CRASHES_MAX
+    }
+}
+
+impl Agent {
+    pub(super) fn new() -> Self {
+        Self {
+            postgres: PostgresView::default(),
+            directory: DataDirectory::default(),
+            instructions: Instructions::unknown(),
+            running: None,
+            retry: Retry::default(),
+            leader: LeaderContact::default(),
+            awaits_observation: false,
+            lease: None,
+            disarmed_at: ActionId::default(),
+            down_since: None,
+            last_served: None,
+            recovered_wal_end: None,
+            detached: None,
+            checkpoint_since: None,
+            rejected_parameters: None,
+            refused_promotion: None,
+            operator_requests: BTreeSet::new(),
+            proposal: None,
+            problem: None,
+            role: Role::Idle,
+        }
+    }
+
+    /// The operation in progress.
+    pub(super) fn operation(&self) -> Option<&Operation> {
+        self.running.as_ref().map(|running| &running.operation)
+    }
+
+    /// The epoch in which the newest timeline of the data directory was created.
+    pub(super) fn newest_epoch(&self) -> Option<Epoch> {
+        self.postgres.last()?.history.last().map(|origin| origin.epoch)
+    }
+
+    /// Whether the data directory is not managed by this cluster yet: no epoch created any of its
+    /// timelines.
+    fn is_unmanaged(&self) -> bool {
+        self.newest_epoch() == Some(Epoch::default())
+    }
+
+    /// Whether this member may be running a primary that no observation has shown yet.
+    pub(super) fn may_be_promoted(&self) -> bool {
+        self.instructions.promotion.is_some()
+    }
+
+    /// A primary was elected, or an epoch has ended: what depended on the last primary is void.
+    pub(super) fn begin_epoch(&mut self, now: Moment) {
+        // An operation may be about to change what the last observation shows.
+        self.postgres.outdated_before = now;
+        self.detached = None;
+        self.down_since = None;
+        self.last_served = None;
+        self.directory.forget_refusal();
+    }
+
+    /// Takes an observation in.
+    fn update(&mut self, observation: Observation, requested: Moment, now: Moment) {
+        if self.postgres.is_current(requested) {
+            let operation = self.running.as_ref().map(|running| &running.operation);
+            self.instructions.confirm(&observation, operation);
+        }
+        self.directory.update(&observation, now);
+        let serves = observation.process == Process::Up && observation.accepts_clients;
+        if serves && observation.side == Side::Primary {
+            self.last_served = Some(requested);
+        }
+        self.postgres.update(observation, requested, now);
+    }
+
+    /// For how long the primary has not accepted clients, for the history.
+    fn down_ms(&self, now: Moment) -> u64 {
+        let down = self.last_served.map_or(Duration::ZERO, |last| now.since(last));
+        u64::try_from(down.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// A stop has returned: no PostgreSQL process runs any more.
+    fn note_stopped(&mut self, now: Moment) {
+        if self.postgres.note_stopped() && self.down_since.is_some() {
+            // A hung server could not come back before it was stopped.
+            self.down_since = Some(now);
+        }
+        self.operator_requests.remove(&OperatorRequest::Restart);
+        self.checkpoint_since = None;
+    }
+
+    /// An immediate stop begins. Remembers whether it interrupts a planned one.
+    fn note_interrupted_shutdown(&mut self) {
+        let stopping = self.postgres.last().is_some_and(|seen| seen.process == Process::Stopping);
+        self.directory.shutdown_interrupted |=
+            stopping || self.operation() == Some(&Operation::Stop(StopMode::Fast));
+    }
+
+    /// Why this member cannot do what the control state requires.
+    pub(super) fn problem(&self) -> Option<String> {
+        let rejected = self.rejected_parameters.as_ref().map(|(_, why)| why.clone());
+        self.problem.clone().or(rejected)
+    }
+
+    /// Whether PostgreSQL may receive WAL, now or after its next attempt to connect.
+    fn may_receive(&self, seen: &Observation, rules: Rules) -> bool {
+        let configured = match self.instructions.upstream {
+            ConfiguredUpstream::Unknown => rules.clear_upstream_before_report(),
+            ConfiguredUpstream::None => false,
+            ConfiguredUpstream::Primary(..) => true,
+        };
+        seen.receiver.is_some() || configured
+    }
+
+    /// What the node does to its PostgreSQL.
+    fn activity(&self, now: Moment) -> Option<Activity> {
+        let progress = self.postgres.last().and_then(|seen| seen.progress);
+        let checkpoint = self.checkpoint_since.filter(|_| {
+            self.postgres.last().is_some_and(|seen| seen.checkpointing) && self.running.is_none()
+        });
+        let (what, since) = match (&self.running, checkpoint) {
+            (Some(running), _) => (running.operation.to_string(), running.since),
+            (None, Some(since)) => ("writing a checkpoint before the shutdown".into(), since),
+            (None, None) => return None,
+        };
+        let for_ms = u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX);
+        Some(Activity { what, for_ms, progress })
+    }
+
+    /// What this member reports to the Raft leader.
+    pub(super) fn report(&self, me: NodeId, control: &ControlState, now: Moment) -> Report {
+        let seen = self.postgres.last();
+        let position = seen.and_then(Observation::position);
+        let detached = self.detached.filter(|detached| detached.epoch == control.elected.epoch);
+        // The observed standbys are in force, and no others can replace them by themselves.
+        let sync = self.postgres.current().map(|seen| &seen.sync);
+        let sync = sync.filter(|sync| self.instructions.sync_standbys.as_ref() == Some(sync));
+        // An old observation does not prove that the upstream is alive.
+        let receiver = seen.filter(|_| self.postgres.why_unobservable(now).is_none());
+        let receiver = receiver.and_then(|seen| seen.receiver).map(|receiver| ReceiverReport {
+            upstream: receiver.upstream,
+            epoch: receiver.epoch,
+            silent_ms: u64::try_from(receiver.silent_for.as_millis()).unwrap_or(u64::MAX),
+        });
+        Report {
+            node: me,
+            version: control.version,
+            protocol: PROTOCOL,
+            observed: seen.is_some(),
+            system_id: seen.and_then(|seen| seen.system_id),
+            process: seen.map_or(Process::Down { clean: true }, |seen| seen.process),
+            side: seen.map_or(Side::Standby, |seen| seen.side),
+            origin: seen.and_then(|seen| seen.history.last().copied()),
+            position: detached.map_or(position, |detached| detached.position),
+            replay_lsn: seen.and_then(Observation::replay_position),
+            primary_position: self.leader.primary_position,
+            receiver,
+            detached: detached.map(|detached| detached.epoch),
+            attached_standbys: seen.map(|o| o.attached_standbys.clone()).unwrap_or_default(),
+            sync: sync.cloned().unwrap_or_default(),
+            accepts_clients: seen.is_some_and(|seen| seen.accepts_clients),
+            leased: self.lease.is_some_and(|lease| {
+                lease.covers(control.elected.epoch, now, &control.settings.timing)
+            }),
+            problem: self.problem(),
+            pending_restart: seen.map_or_else(Vec::new, |seen| seen.pending_restart.clone()),
+            leaving: false,
+            activity: self.activity(now),
+            serves_backup: seen.is_some_and(|seen| seen.serves_backup),
+            cancelled_waits: seen.map_or(0, |seen| seen.cancelled_waits),
+            moved_aside_bytes: seen.map_or(0, |seen| seen.moved_aside_bytes),
+            archive: seen.and_then(|seen| seen.archive.clone()),
+            written_history: Default::default(),
+            extension: seen.and_then(|seen| seen.extension.clone()),
+            api: None,
+        }
+    }
+}

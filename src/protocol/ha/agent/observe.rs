@@ -1,0 +1,145 @@
+//! Observing PostgreSQL, and the two conclusions that rest on an observation: the guard may be
+//! disarmed, and this member may report itself detached.
+
+use std::time::Duration;
+
+use crate::ids::{ActionId, Epoch, Moment};
+use crate::postgres::{Observation, Outcome, Process, Side};
+
+use super::Detached;
+use super::fencing::writable_epoch;
+use crate::ha::action::{Action, Operation};
+use crate::ha::coordinator::Coordinator;
+use crate::ha::core::{Core, RETRY_MIN};
+use crate::ha::timers::Timer;
+
+/// How long an observation may take before another one is requested.
+const OBSERVATION_LIMIT: Duration = Duration::from_secs(2);
+
+impl Core {
+    /// Requests an observation of PostgreSQL, unless one is in progress.
+    pub(in crate::ha) fn observe(&mut self, actions: &mut Vec<Action>) {
+        let requested = self.agent.postgres.requested;
+        if requested.is_some_and(|(_, at)| self.now.since(at) < OBSERVATION_LIMIT) {
+            return;
+        }
+        if requested.is_some() {
+            self.note_failed_observation("it does not answer", actions);
+        }
+        let id = self.next_action_id();
+        self.agent.postgres.requested = Some((id, self.now));
+        actions.push(Action::Observe { id });
+    }
+
+    pub(in crate::ha) fn on_observed(
+        &mut self,
+        id: ActionId,
+        outcome: Outcome<Box<Observation>>,
+        actions: &mut Vec<Action>,
+    ) {
+        // An answer that comes after another observation was requested is dropped: it would look
+        // newer than it is.
+        let requested = self.agent.postgres.requested.take_if(|(known, _)| *known == id);
+        let Some((_, requested)) = requested else { return };
+        match outcome {
+            Outcome::Done(observation) => self.on_observation(*observation, requested, actions),
+            Outcome::Failed(why) => self.on_failed_observation(&why.to_string(), actions),
+            Outcome::Unknown => self.on_failed_observation("it does not answer", actions),
+        }
+        let is_refused = self.coordinator.as_ref().is_some_and(Coordinator::is_refused);
+        if self.agent.awaits_observation || is_refused {
+            self.send_heartbeat(actions);
+        }
+        if !self.agent.postgres.is_current(requested) {
+            self.observe(actions);
+        }
+    }
+
+    fn on_failed_observation(&mut self, why: &str, actions: &mut Vec<Action>) {
+        self.agent.problem = Some(self.note_failed_observation(why, actions));
+        self.timers.set_no_later(Timer::AgentReview, self.now + RETRY_MIN);
+    }
+
+    /// Returns the sentence about the failure, and logs it if it is new.
+    fn note_failed_observation(&mut self, why: &str, actions: &mut Vec<Action>) -> String {
+        let sentence = format!("cannot observe PostgreSQL: {why}");
+        if self.agent.postgres.note_failure(why, self.now) {
+            actions.push(Action::Log(sentence.clone()));
+        }
+        sentence
+    }
+
+    fn on_observation(
+        &mut self,
+        mut observation: Observation,
+        requested: Moment,
+        actions: &mut Vec<Action>,
+    ) {
+        if !self.rules.pending_promotion_counts_as_primary() {
+            observation.promoting = None;
+        }
+        // Only a running primary tells this: a data directory at rest may be replaced before the
+        // next start.
+        let is_closed_primary = observation.process == Process::Up
+            && observation.side == Side::Primary
+            && !observation.accepts_clients;
+        let known = self.agent.recovered_wal_end.or(observation.flush_lsn);
+        self.agent.recovered_wal_end = known.filter(|_| is_closed_primary);
+        let is_harmless = !observation.may_write() && self.agent.postgres.is_current(requested);
+        self.agent.update(observation, requested, self.now);
+        if is_harmless && writable_epoch(&self.agent, &self.control).is_none() {
+            self.disarm_guard(actions);
+        }
+        self.note_detached(actions);
+    }
+
+    /// PostgreSQL accepts no writes and is not about to. So the guard forgets a lease that is over
+    /// or belongs to an earlier epoch: it could only kill what follows, a rewind for example.
+    fn disarm_guard(&mut self, actions: &mut Vec<Action>) {
+        let Some(lease) = self.agent.lease else { return };
+        let is_current = self.is_elected() && self.control.elected.epoch == lease.epoch;
+        if is_current && lease.covers(lease.epoch, self.now, &self.control.settings.timing) {
+            return;
+        }
+        actions.push(Action::DisarmGuard { epoch: lease.epoch });
+        self.agent.disarmed_at = self.last_action_id();
+        self.agent.lease = None;
+        self.timers.clear(Timer::LeaseEnd);
+    }
+
+    /// After an epoch has ended: reports this member as detached once its PostgreSQL receives no
+    /// WAL and cannot write. The observation that shows it was requested after the last operation,
+    /// so the WAL position in the report does not change any more.
+    pub(in crate::ha) fn note_detached(&mut self, actions: &mut Vec<Action>) {
+        let epoch = self.control.elected.epoch;
+        let is_electing = self.control.has_no_primary() && epoch > Epoch::default();
+        let is_reported = self.agent.detached.is_some_and(|detached| detached.position.is_some());
+        // A first base backup may go on during the election: it changes nothing in this server.
+        let is_copying = matches!(self.agent.operation(), Some(Operation::BaseBackup(_)));
+        if !is_electing || is_reported || (self.agent.running.is_some() && !is_copying) {
+            return;
+        }
+        let keeps_rules =
+            self.rules.detach_before_election() && self.rules.report_after_detaching();
+        let postgres = &self.agent.postgres;
+        let seen = if keeps_rules { postgres.current() } else { postgres.last() };
+        let Some(seen) = seen else { return };
+        if is_copying && seen.system_id.is_some() {
+            return;
+        }
+        if seen.may_write() || (keeps_rules && self.agent.may_receive(seen, self.rules)) {
+            return;
+        }
+        let position = seen.position();
+        if seen.system_id.is_some() && position.is_none() {
+            // Only crash recovery can tell where the WAL of this database ends.
+            return;
+        }
+        let position = position.filter(|_| seen.system_id.is_some());
+        if self.agent.detached.is_some() && position.is_none() {
+            return;
+        }
+        self.agent.detached = Some(Detached { epoch, position });
+        self.send_heartbeat(actions);
+    }
+}

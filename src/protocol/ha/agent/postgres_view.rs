@@ -1,0 +1,136 @@
+//! What this member knows of its own PostgreSQL: the last observation, and how far it still holds.
+
+use std::time::Duration;
+
+use crate::ids::{ActionId, Moment};
+use crate::postgres::{Observation, Process};
+
+/// How long PostgreSQL may fail to answer before the node stops it: longer than a moment of high
+/// load, and short enough for a failover within seconds.
+pub(super) const HUNG_LIMIT: Duration = Duration::from_secs(1);
+/// At most one failed observation is logged per interval.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The observations of PostgreSQL.
+#[derive(Debug, Default)]
+pub(in crate::ha) struct PostgresView {
+    /// The last observation, and when it was requested.
+    last: Option<(Observation, Moment)>,
+    /// The observation in progress, and when it was requested.
+    pub(in crate::ha) requested: Option<(ActionId, Moment)>,
+    /// Set from the first failed observation until the next successful one.
+    failing: Option<FailingObservations>,
+    /// When a failure was last logged.
+    failure_logged_at: Option<Moment>,
+    /// A stop has returned and no newer observation has come: no process runs.
+    pub(super) is_stopped: bool,
+    /// An operation has changed PostgreSQL at this moment: an observation that was requested before
+    /// may be outdated.
+    pub(in crate::ha) outdated_before: Moment,
+    /// Since when the process is hung, or has been stopping without progress.
+    stuck: Stuck,
+    /// When an observation last showed that a copy, a start or a shutdown had gone on.
+    pub(super) progressed_at: Moment,
+}
+
+#[derive(Debug)]
+struct FailingObservations {
+    since: Moment,
+    reason: String,
+    is_logged: bool,
+}
+
+/// A process that neither answers nor ends, and since when.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Stuck {
+    #[default]
+    None,
+    Hung(Moment),
+    Stopping(Moment),
+}
+
+impl PostgresView {
+    /// The last observation, however old.
+    pub(in crate::ha) fn last(&self) -> Option<&Observation> {
+        self.last.as_ref().map(|(observation, _)| observation)
+    }
+
+    /// The last observation, unless an operation may have changed PostgreSQL since.
+    pub(super) fn current(&self) -> Option<&Observation> {
+        let (observation, requested) = self.last.as_ref()?;
+        self.is_current(*requested).then_some(observation)
+    }
+
+    /// Whether an observation that was requested at this moment shows the effect of every
+    /// operation.
+    pub(super) fn is_current(&self, requested: Moment) -> bool {
+        requested >= self.outdated_before
+    }
+
+    /// Stores an observation.
+    pub(super) fn update(&mut self, observation: Observation, requested: Moment, now: Moment) {
+        let last_progress = self.last().and_then(|last| last.progress);
+        if observation.progress.is_some() && observation.progress != last_progress {
+            self.progressed_at = now;
+        }
+        self.stuck = match (observation.process, self.stuck) {
+            (Process::Hung, Stuck::Hung(since)) => Stuck::Hung(since),
+            (Process::Hung, _) => Stuck::Hung(now),
+            (Process::Stopping, Stuck::Stopping(since)) => {
+                Stuck::Stopping(since.max(self.progressed_at))
+            }
+            (Process::Stopping, _) => Stuck::Stopping(now),
+            (Process::Down { .. } | Process::Starting | Process::Up, _) => Stuck::None,
+        };
+        self.failing = None;
+        self.is_stopped = false;
+        self.last = Some((observation, requested));
+    }
+
+    /// An observation has failed. Returns whether to log it: the reason is new, and none was logged
+    /// a moment ago.
+    pub(super) fn note_failure(&mut self, reason: &str, now: Moment) -> bool {
+        let before = self.failing.take();
+        let since = before.as_ref().map_or(now, |failing| failing.since);
+        let is_known = before.is_some_and(|failing| failing.is_logged && failing.reason == reason);
+        let logged_lately = self.failure_logged_at.is_some_and(|at| now.since(at) < LOG_INTERVAL);
+        let is_news = !is_known && !logged_lately;
+        if is_news {
+            self.failure_logged_at = Some(now);
+        }
+        let is_logged = is_known || is_news;
+        self.failing = Some(FailingObservations { since, reason: reason.to_owned(), is_logged });
+        is_news
+    }
+
+    /// Why PostgreSQL cannot be observed, once that has lasted longer than a moment of high load.
+    pub(super) fn why_unobservable(&self, now: Moment) -> Option<&str> {
+        let failing = self.failing.as_ref()?;
+        (now.since(failing.since) >= HUNG_LIMIT).then_some(failing.reason.as_str())
+    }
+
+    /// How long the process has not answered.
+    pub(super) fn hung_for(&self, now: Moment) -> Duration {
+        if let Stuck::Hung(since) = self.stuck { now.since(since) } else { Duration::ZERO }
+    }
+
+    /// How long the process has been shutting down without progress.
+    pub(super) fn stopping_for(&self, now: Moment) -> Duration {
+        if let Stuck::Stopping(since) = self.stuck { now.since(since) } else { Duration::ZERO }
+    }
+
+    /// A stop has returned: no process runs any more. Returns whether the process was hung.
+    pub(super) fn note_stopped(&mut self) -> bool {
+        self.is_stopped = true;
+        if let Some((observation, _)) = &mut self.last {
+            observation.process = Process::Down { clean: false };
+            observation.flush_lsn = None;
+            observation.receiver = None;
+        }
+        let was_hung = matches!(self.stuck, Stuck::Hung(_));
+        if was_hung {
+            self.stuck = Stuck::None;
+        }
+        was_hung
+    }
+}

@@ -1,0 +1,216 @@
+//! Whether a data directory fits the cluster's timeline history: it can follow the primary, or it
+//! has diverged and must be rewound or replaced.
+//!
+//! Two timelines are the same only if they were created in the same epoch at the same LSN. Every
+//! epoch has a timeline number of its own, but clusters that an older build has managed may have
+//! two timelines with one number. PostgreSQL's own tools compare by number alone
+//! (docs/postgres.md), so they are not used where that would mislead them.
+
+use crate::control::ControlState;
+use crate::ids::Lsn;
+use crate::postgres::{Observation, TimelineOrigin};
+
+use crate::ha::action::{Action, Divergence};
+use crate::ha::core::Core;
+
+/// How a data directory relates to the cluster's timeline history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Relation {
+    /// It is part of the history, so it can follow the primary.
+    CanFollow,
+    /// It has WAL that is not part of the history.
+    Diverged {
+        /// Where that WAL starts.
+        from: Lsn,
+        /// How the directory can follow the primary again.
+        repair: Repair,
+    },
+    /// No timeline is common to both, as far as the recorded history reaches back.
+    Unrelated,
+    /// Only crash recovery can tell where the directory's WAL ends.
+    Unknown,
+}
+
+/// How a diverged data directory can follow the primary again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Repair {
+    /// `pg_rewind` finds the point of divergence that [`compare`] has found.
+    Rewind,
+    /// `pg_rewind` would be misled: one number names two timelines, or a timeline starts before its
+    /// parent. `pg_rewind` would then find nothing to do or the wrong point, and keep rows that the
+    /// primary does not have.
+    BaseBackup,
+}
+
+/// Compares the `history` of a directory, whose WAL ends at `flush_lsn`, with the cluster's
+/// history.
+#[must_use]
+pub(super) fn compare(
+    history: &[TimelineOrigin],
+    flush_lsn: Option<Lsn>,
+    cluster: &[TimelineOrigin],
+) -> Relation {
+    // The newest timeline that both have holds the last common WAL.
+    let common = history.iter().enumerate().rev().find_map(|(own, origin)| {
+        cluster.iter().position(|other| other == origin).map(|at| (own, at))
+    });
+    let Some((own, at)) = common else { return Relation::Unrelated };
+    let diverged = |from| Relation::Diverged { from, repair: repair(history, cluster) };
+    // Both may leave the common timeline. The directory has diverged at the lower of these LSNs.
+    match (end_of_common(&history[own + 1..]), end_of_common(&cluster[at + 1..])) {
+        (Some(own_end), Some(cluster_end)) => diverged(own_end.min(cluster_end)),
+        (Some(own_end), None) => diverged(own_end),
+        (None, None) => Relation::CanFollow,
+        (None, Some(cluster_end)) => match flush_lsn {
+            None => Relation::Unknown,
+            Some(flush_lsn) if flush_lsn > cluster_end => diverged(cluster_end),
+            Some(_) => Relation::CanFollow,
+        },
+    }
+}
+
+/// Where the timeline before these ends: at the lowest start LSN among them. That is not always the
+/// next one: a standby may be promoted before it has reached the newest timeline that it knows of.
+/// The new timeline then names that one as its parent, and starts before it (docs/postgres.md).
+fn end_of_common(later: &[TimelineOrigin]) -> Option<Lsn> {
+    later.iter().map(|origin| origin.start_lsn).min()
+}
+
+impl Core {
+    /// I7: announces which WAL is about to be moved aside. The node may crash during the operation,
+    /// so it says this first.
+    pub(super) fn announce_replacement(&self, is_base_backup: bool, actions: &mut Vec<Action>) {
+        let Some(seen) = self.agent.postgres.last() else { return };
+        if let Some(newest) = seen.history.last().filter(|_| is_base_backup) {
+            let refusal = self.agent.directory.refusal.as_ref();
+            let why = refusal.map(|refusal| format!(" because the primary says: {refusal}"));
+            actions.push(Action::Log(format!(
+                "taking a base backup{}; the old data directory, on timeline {} of epoch {}, is \
+                 moved aside",
+                why.unwrap_or_default(),
+                newest.timeline.0,
+                newest.epoch.0
+            )));
+        }
+        if self.rules.announce_diverged_wal() {
+            let divergence = divergence(seen, &self.control);
+            actions.extend(divergence.map(Action::AnnounceDivergence));
+        }
+    }
+}
+
+/// I7: the WAL that only this directory has, as far as that can be known now. If in doubt, it
+/// reports too much: a directory whose end is unknown counts as longer than the common history.
+fn divergence(seen: &Observation, control: &ControlState) -> Option<Divergence> {
+    seen.system_id?;
+    if control.system_id.is_some() && seen.system_id != control.system_id {
+        return Some(Divergence { from: Lsn(0), to: seen.flush_lsn });
+    }
+    let end = seen.flush_lsn.unwrap_or(Lsn(u64::MAX));
+    let from = match compare(&seen.history, Some(end), &control.timeline_history) {
+        Relation::Diverged { from, .. } => from,
+        Relation::Unrelated => Lsn(0),
+        Relation::CanFollow | Relation::Unknown => return None,
+    };
+    Some(Divergence { from, to: seen.flush_lsn })
+}
+
+fn repair(history: &[TimelineOrigin], cluster: &[TimelineOrigin]) -> Repair {
+    let one_number_names_two = history
+        .iter()
+        .any(|own| cluster.iter().any(|other| own.timeline == other.timeline && own != other));
+    let starts_before_parent = [history, cluster]
+        .iter()
+        .any(|timelines| !timelines.is_sorted_by_key(|origin| origin.start_lsn));
+    let misleads = one_number_names_two || starts_before_parent;
+    if misleads { Repair::BaseBackup } else { Repair::Rewind }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{Epoch, Timeline};
+
+    fn origin(timeline: u32, epoch: u64, start_lsn: u64) -> TimelineOrigin {
+        TimelineOrigin {
+            timeline: Timeline(timeline),
+            epoch: Epoch(epoch),
+            start_lsn: Lsn(start_lsn),
+        }
+    }
+
+    fn relation(
+        history: &[TimelineOrigin],
+        flush_lsn: u64,
+        cluster: &[TimelineOrigin],
+    ) -> Relation {
+        compare(history, Some(Lsn(flush_lsn)), cluster)
+    }
+
+    fn diverged(from: u64, repair: Repair) -> Relation {
+        Relation::Diverged { from: Lsn(from), repair }
+    }
+
+    #[test]
+    fn a_standby_of_the_last_primary_is_behind() {
+        let cluster = [origin(1, 1, 0), origin(2, 2, 100)];
+        assert_eq!(relation(&cluster[..1], 90, &cluster), Relation::CanFollow);
+        assert_eq!(relation(&cluster[..1], 100, &cluster), Relation::CanFollow);
+        assert_eq!(relation(&cluster, 500, &cluster), Relation::CanFollow);
+    }
+
+    #[test]
+    fn an_old_primary_with_more_wal_has_diverged_where_the_new_timeline_starts() {
+        let cluster = [origin(1, 1, 0), origin(2, 2, 100)];
+        assert_eq!(relation(&cluster[..1], 130, &cluster), diverged(100, Repair::Rewind));
+    }
+
+    #[test]
+    fn a_timeline_with_the_same_number_from_another_epoch_needs_a_base_backup() {
+        let cluster = [origin(1, 1, 0), origin(2, 3, 100)];
+        let own = [origin(1, 1, 0), origin(2, 2, 100)];
+        assert_eq!(relation(&own, 140, &cluster), diverged(100, Repair::BaseBackup));
+        // That stays so after the cluster has gone on to a timeline number of its own.
+        let cluster = [origin(1, 1, 0), origin(2, 3, 100), origin(3, 4, 200)];
+        assert_eq!(relation(&own, 140, &cluster), diverged(100, Repair::BaseBackup));
+    }
+
+    #[test]
+    fn a_promotion_that_was_never_recorded_has_diverged() {
+        let cluster = [origin(1, 1, 0)];
+        let own = [origin(1, 1, 0), origin(2, 2, 70)];
+        assert_eq!(relation(&own, 80, &cluster), diverged(70, Repair::Rewind));
+    }
+
+    #[test]
+    fn a_timeline_that_starts_before_its_parent_ends_every_earlier_one_there() {
+        // The primary of timeline 3 knew of timeline 2, had reached 60 on timeline 1, and its
+        // history names 2 as the parent.
+        let cluster = [origin(1, 1, 0), origin(2, 2, 100), origin(3, 3, 60)];
+        assert_eq!(relation(&cluster[..1], 60, &cluster), Relation::CanFollow);
+        assert_eq!(relation(&cluster[..1], 61, &cluster), diverged(60, Repair::BaseBackup));
+        assert_eq!(relation(&cluster[..1], 100, &cluster), diverged(60, Repair::BaseBackup));
+        assert_eq!(relation(&cluster[..2], 130, &cluster), diverged(60, Repair::BaseBackup));
+        assert_eq!(relation(&cluster, 70, &cluster), Relation::CanFollow);
+    }
+
+    #[test]
+    fn a_crashed_directory_on_an_older_timeline_is_unknown_until_it_recovers() {
+        let cluster = [origin(1, 1, 0), origin(2, 2, 100)];
+        let crashed = compare(&cluster[..1], None, &cluster);
+        assert_eq!(crashed, Relation::Unknown);
+    }
+
+    #[test]
+    fn a_timeline_that_starts_elsewhere_is_another_timeline() {
+        let cluster = [origin(1, 1, 0), origin(2, 2, 100)];
+        let own = [cluster[0], origin(2, 2, 70)];
+        assert_eq!(relation(&own, 140, &cluster), diverged(70, Repair::BaseBackup));
+    }
+
+    #[test]
+    fn histories_without_a_common_timeline_are_unrelated() {
+        assert_eq!(relation(&[origin(1, 9, 0)], 5, &[origin(1, 1, 0)]), Relation::Unrelated);
+        assert_eq!(relation(&[], 5, &[origin(1, 1, 0)]), Relation::Unrelated);
+    }
+}

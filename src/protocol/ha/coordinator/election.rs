@@ -1,0 +1,579 @@
+//! The election of the next primary.
+//!
+//! The last epoch has ended already. Only reports of detached members count, because their WAL
+//! position does not change any more. The election needs evidence that the last primary cannot
+//! acknowledge commits (L4, L5), and chooses the member with the most WAL (I3, I4).
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use crate::control::{
+    Command, ControlState, EndReason, FencingProof, HandoverKind, MissingEvidence, missing_evidence,
+};
+use crate::ids::{Epoch, Moment, NodeId, SystemId, WalPosition};
+use crate::postgres::SyncStandbys;
+use crate::rules::Rules;
+
+use super::Decision;
+use crate::ha::report::Report;
+
+/// How long an election waits for members that are alive and have not detached yet. One of them may
+/// be the best candidate.
+const REPORT_GRACE: Duration = Duration::from_millis(600);
+/// How long a switchover waits for the WAL position of a member that could take over. After that
+/// the former primary is elected again.
+const SUCCESSOR_GRACE: Duration = Duration::from_secs(2);
+
+/// So many bytes of WAL delay a promotion noticeably.
+const MUCH_WAL: u64 = 64 << 20;
+
+/// Each detached member and the end of its WAL. `None` if it has no database.
+type Positions = BTreeMap<NodeId, Option<WalPosition>>;
+
+/// Why no primary can be elected now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// Reports are missing.
+    Evidence(MissingEvidence),
+    /// The last primary may accept writes until then.
+    LeaseUntil(Moment),
+    /// These members are alive and have not detached yet.
+    AwaitingReports(BTreeSet<NodeId>),
+    /// No member that may become primary has reported.
+    NoCandidate,
+    /// An operator wants this member as the next primary, and it has not reported.
+    RequestedIsSilent(NodeId),
+    /// I4: the best candidate would lose too much.
+    TooFarBehind {
+        /// The best candidate.
+        best: NodeId,
+        /// How many bytes of WAL it lacks.
+        behind_bytes: u64,
+        /// How many it may lack.
+        max_lag_bytes: u64,
+    },
+    /// An operator has paused automatic failover.
+    Paused,
+    /// Bootstrap: these data members have not reported yet.
+    BootstrapAwaits(BTreeSet<NodeId>),
+    /// Bootstrap: this member has a database that is not the cluster's.
+    BootstrapOverData(NodeId),
+    /// Bootstrap: no member that is alive has the database that the cluster takes over.
+    NothingToAdopt(SystemId),
+    /// Bootstrap: all of these have the database that the cluster takes over.
+    AdoptedTwice(BTreeSet<NodeId>),
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Evidence(missing) => write!(f, "no primary can be elected yet: {missing}"),
+            Self::LeaseUntil(_) => f.write_str(
+                "waiting until the lease of the last primary has expired: it may still accept \
+                 writes",
+            ),
+            Self::AwaitingReports(nodes) => {
+                write!(f, "waiting for the WAL position of {}", list(nodes))
+            }
+            Self::NoCandidate => f.write_str(
+                "no member that may become primary has reported its WAL position; start one, or \
+                 remove the no_failover tag from a running one",
+            ),
+            Self::RequestedIsSilent(node) => write!(
+                f,
+                "{node}, which was requested as the new primary, has not reported its WAL \
+                 position; start it, or run `pg_replica failover` with another member"
+            ),
+            Self::TooFarBehind { best, behind_bytes, max_lag_bytes } => write!(
+                f,
+                "the best candidate, {best}, is {behind_bytes} bytes behind the last primary, and \
+                 max_lag_bytes is {max_lag_bytes}; start the last primary again, or run \
+                 `pg_replica failover --accept-data-loss`"
+            ),
+            Self::Paused => f.write_str(
+                "automatic failover is paused; run `pg_replica resume` or `pg_replica failover`",
+            ),
+            Self::BootstrapAwaits(nodes) => write!(
+                f,
+                "the first start of the cluster has to look at every data directory; start {}, or \
+                 read there in the node's log why PostgreSQL cannot be observed",
+                list(nodes)
+            ),
+            Self::BootstrapOverData(node) => write!(
+                f,
+                "{node} has a database of another origin; create the cluster from it (`pg_replica \
+                 adopt`), or empty its data directory"
+            ),
+            Self::NothingToAdopt(system_id) => write!(
+                f,
+                "the cluster takes over the database with system identifier {}, and no running \
+                 member has it; start the member that has it",
+                system_id.0
+            ),
+            Self::AdoptedTwice(nodes) => write!(
+                f,
+                "{} all have the database that the cluster takes over; keep it on one of them and \
+                 empty the data directories of the others, which then get a base backup",
+                list(nodes)
+            ),
+        }
+    }
+}
+
+fn list(nodes: &BTreeSet<NodeId>) -> String {
+    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// A primary whose epoch ended because it failed itself.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::ha) struct LostEpoch {
+    /// When that was noticed.
+    pub(in crate::ha) at: Moment,
+    /// Whether it had been promoted in that epoch.
+    pub(in crate::ha) was_promoted: bool,
+}
+
+/// The order in which candidates are preferred: the first field that differs decides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// I3, I4: the most WAL, by the epoch of its newest timeline first.
+    position: WalPosition,
+    /// While failover is paused, only the last primary may return.
+    may_return_in_pause: bool,
+    is_requested: bool,
+    /// `false` for the primary that a switchover replaces.
+    is_not_leaving: bool,
+    is_candidate: bool,
+    has_not_failed: bool,
+    /// Its promotion does not have to wait for the replay of much WAL.
+    has_replayed: bool,
+    priority: u32,
+    node: Reverse<NodeId>,
+}
+
+impl Rank {
+    /// Why this candidate was preferred to `other`, for the log.
+    fn why_better_than(&self, other: &Self) -> String {
+        let name = other.node.0;
+        if self.position.epoch > other.position.epoch {
+            return format!("{name} has WAL up to epoch {} only", other.position.epoch.0);
+        }
+        if self.position > other.position {
+            let bytes = self.position.flush_lsn.ahead_of(other.position.flush_lsn);
+            return format!("{name} has {bytes} bytes less WAL");
+        }
+        if self.position < other.position {
+            return format!("{name} has more WAL, but an operator accepted its loss");
+        }
+        let tie = format!("{} has the lower number", self.node.0);
+        let why = if self.may_return_in_pause != other.may_return_in_pause {
+            "may not take over while failover is paused"
+        } else if self.is_requested != other.is_requested {
+            "was not requested"
+        } else if self.is_not_leaving != other.is_not_leaving {
+            "hands over"
+        } else if self.is_candidate != other.is_candidate {
+            "is tagged no_failover"
+        } else if self.has_not_failed != other.has_not_failed {
+            "failed within the last minute"
+        } else if self.has_replayed != other.has_replayed {
+            "has more of it to replay"
+        } else if self.priority != other.priority {
+            "has a lower priority"
+        } else {
+            &tie
+        };
+        format!("{name} has the same WAL, but {why}")
+    }
+}
+
+/// What an election is decided from.
+#[derive(Debug)]
+pub(in crate::ha) struct Election<'a> {
+    pub(in crate::ha) now: Moment,
+    /// The control state. It has no elected primary.
+    pub(in crate::ha) control: &'a ControlState,
+    /// The reports of the members that are alive.
+    pub(in crate::ha) alive: &'a BTreeMap<NodeId, Report>,
+    /// Since when there is no elected primary.
+    pub(in crate::ha) electing_since: Moment,
+    /// L4: when the leases of the last epoch that Raft leaders have renewed are over.
+    pub(in crate::ha) leases_end: Moment,
+    /// The newest WAL position that the last primary has reported to this leader.
+    pub(in crate::ha) primary_position: Option<WalPosition>,
+    /// Who lost an epoch lately by a failure of its own.
+    pub(in crate::ha) failed: &'a BTreeMap<NodeId, LostEpoch>,
+    pub(in crate::ha) rules: Rules,
+}
+
+impl Election<'_> {
+    /// The election of the next primary, or what prevents it.
+    pub(in crate::ha) fn decide(&self) -> Result<Decision, Obstacle> {
+        if !self.control.has_had_primary() {
+            return self.bootstrap();
+        }
+        let positions = self.positions();
+        self.await_other_reports(&positions)?;
+        let requested = self.requested();
+        let could_not_promote = |node: &NodeId| {
+            requested != Some(*node) && self.failed.get(node).is_some_and(|lost| !lost.was_promoted)
+        };
+        if positions.keys().any(could_not_promote) {
+            // A member that was elected and could not be promoted is left out, if the others can do
+            // without its WAL. If the others only have to wait for the end of the lease, the
+            // election waits.
+            let others = positions.clone().into_iter().filter(|(node, _)| !could_not_promote(node));
+            let elected = self.choose(others.collect());
+            if matches!(elected, Ok(_) | Err(Obstacle::LeaseUntil(_))) {
+                return elected;
+            }
+        }
+        self.choose(positions)
+    }
+
+    fn choose(&self, positions: Positions) -> Result<Decision, Obstacle> {
+        let primary = self.best(&positions).ok_or_else(|| self.no_candidate())?;
+        let proof = self.fencing_proof(primary, &positions)?;
+        self.check_pause(primary)?;
+        self.check_lag(primary, &positions)?;
+        let reason = self.explain(primary, &positions, &proof);
+        Ok(Decision { command: self.elect(primary, positions, proof), reason: Some(reason) })
+    }
+
+    /// Why this member is elected and no other one, for the log.
+    fn explain(&self, primary: NodeId, positions: &Positions, proof: &FencingProof) -> String {
+        let epoch = self.control.elected.epoch.next();
+        let mut reasons = Vec::new();
+        if let Some(own) = positions.get(&primary).copied().flatten() {
+            reasons
+                .push(format!("its WAL ends at {} on timeline {}", own.flush_lsn, own.timeline.0));
+            let own = self.rank(primary, own);
+            for (node, position) in positions {
+                match position {
+                    _ if *node == primary => {}
+                    None => reasons.push(format!("{node} has no database")),
+                    Some(_) if !self.may_be_elected(*node) => {
+                        reasons.push(format!("{node} may not become primary"));
+                    }
+                    Some(other) => reasons.push(own.why_better_than(&self.rank(*node, *other))),
+                }
+            }
+        }
+        if let Some(last) = self.control.elected.last_primary.filter(|last| *last != primary) {
+            let why = match proof {
+                FencingProof::StandbysDetached => "its synchronous standbys no longer follow it",
+                FencingProof::LeaseExpired => "its lease has expired",
+                FencingProof::PrimaryStopped => "its PostgreSQL has stopped",
+            };
+            reasons.push(format!("the last primary, {last}, cannot acknowledge commits: {why}"));
+        }
+        format!("electing {primary} as primary of epoch {}: {}", epoch.0, reasons.join("; "))
+    }
+
+    /// The first primary is elected only after every data member was seen to be empty, so `initdb`
+    /// never competes with existing data. After a failed first start another member may create a
+    /// new database; the unused one is moved aside.
+    fn bootstrap(&self) -> Result<Decision, Obstacle> {
+        let epoch = self.control.elected.epoch;
+        let checks_data = self.rules.bootstrap_only_without_data();
+        let has_observed =
+            |node: &NodeId| self.alive.get(node).is_some_and(|report| report.observed);
+        let missing: BTreeSet<NodeId> =
+            self.control.data_members().filter(|node| !has_observed(node)).collect();
+        if epoch == Epoch::default() && !missing.is_empty() && checks_data {
+            return Err(Obstacle::BootstrapAwaits(missing));
+        }
+        // If a failed first start of this cluster left a database behind, its timeline was created
+        // in one of this cluster's epochs. Any other database is older than the cluster, or belongs
+        // to an earlier one.
+        let other = self.alive.values().find(|report| {
+            let is_own = report.origin.is_some_and(|o| o.epoch.0 > 0 && o.epoch <= epoch);
+            report.has_data() && !is_own && report.system_id != self.control.system_id
+        });
+        if let Some(report) = other
+            && checks_data
+        {
+            return Err(Obstacle::BootstrapOverData(report.node));
+        }
+        if let Some(system_id) = self.control.system_id {
+            return self.adopt(system_id);
+        }
+        let primary = self
+            .control
+            .candidates()
+            .filter(|node| self.alive.contains_key(node))
+            .max_by_key(|node| {
+                let has_data = self.alive.get(node).is_some_and(Report::has_data);
+                (!self.failed.contains_key(node), has_data, self.priority(*node), Reverse(*node))
+            })
+            .ok_or(Obstacle::NoCandidate)?;
+        let has_data = self.alive.get(&primary).is_some_and(Report::has_data);
+        let why = if has_data {
+            "it has the database of the first start, which failed"
+        } else {
+            "it creates the database"
+        };
+        Ok(self.elect_first(primary, why))
+    }
+
+    /// The cluster takes over an existing database: the member that has it becomes primary.
+    fn adopt(&self, system_id: SystemId) -> Result<Decision, Obstacle> {
+        let owners = self.alive.values().filter(|report| report.system_id == Some(system_id));
+        let owners: BTreeSet<NodeId> = owners.map(|report| report.node).collect();
+        match owners.first() {
+            Some(_) if owners.len() > 1 => Err(Obstacle::AdoptedTwice(owners)),
+            Some(owner) => Ok(self.elect_first(*owner, "it has the database to take over")),
+            None => Err(Obstacle::NothingToAdopt(system_id)),
+        }
+    }
+
+    fn elect_first(&self, primary: NodeId, why: &str) -> Decision {
+        let epoch = self.control.elected.epoch.next();
+        let reason = format!("electing {primary} as first primary (epoch {}): {why}", epoch.0);
+        // No client could connect yet, so no proof is needed.
+        let command = self.elect(primary, Positions::new(), FencingProof::LeaseExpired);
+        Decision { command, reason: Some(reason) }
+    }
+
+    fn no_candidate(&self) -> Obstacle {
+        let is_forced = self.control.accepts_data_loss(self.control.elected.epoch);
+        let requested = self.requested().filter(|_| is_forced);
+        requested.map_or(Obstacle::NoCandidate, Obstacle::RequestedIsSilent)
+    }
+
+    /// The members that are detached since the last epoch, and where their WAL ends.
+    fn positions(&self) -> Positions {
+        let epoch = self.control.elected.epoch;
+        let detached = self.alive.values().filter(|report| report.detached == Some(epoch));
+        detached.map(|report| (report.node, report.position)).collect()
+    }
+
+    fn await_other_reports(&self, positions: &Positions) -> Result<(), Obstacle> {
+        let has_successor = self.has_successor(positions);
+        let grace = if has_successor { REPORT_GRACE } else { SUCCESSOR_GRACE };
+        let late: BTreeSet<NodeId> = self
+            .control
+            .candidates()
+            // While there is no successor, silent members count as late, too: a new Raft leader may
+            // not have heard from them yet.
+            .filter(|node| self.alive.contains_key(node) || !has_successor)
+            .filter(|node| !positions.contains_key(node))
+            .collect();
+        if late.is_empty() || self.now.since(self.electing_since) > grace {
+            return Ok(());
+        }
+        Err(Obstacle::AwaitingReports(late))
+    }
+
+    /// `false` if a switchover has stopped the primary, and no member that could replace it has
+    /// reported its WAL position.
+    fn has_successor(&self, positions: &Positions) -> bool {
+        let Some(leaving) = self.leaving() else { return true };
+        if self.control.handover.as_ref().is_some_and(|o| o.from != self.control.elected.epoch) {
+            // A successor was elected and failed. The next election does not wait for it again.
+            return true;
+        }
+        let requested = self.requested();
+        positions.iter().any(|(node, position)| {
+            position.is_some()
+                && *node != leaving
+                && requested.is_none_or(|requested| requested == *node)
+                && self.control.is_candidate(*node)
+        })
+    }
+
+    /// The primary that a switchover replaces.
+    fn leaving(&self) -> Option<NodeId> {
+        let handover = self.control.handover.as_ref()?;
+        handover.former.filter(|_| handover.kind == HandoverKind::Switchover)
+    }
+
+    /// L4, L5: why the last primary cannot acknowledge commits any more. One proof is enough.
+    fn fencing_proof(
+        &self,
+        primary: NodeId,
+        positions: &Positions,
+    ) -> Result<FencingProof, Obstacle> {
+        let elected = &self.control.elected;
+        // A detached member runs no primary.
+        let has_stopped = elected
+            .last_primary
+            .is_some_and(|last| positions.get(&last).is_some_and(Option::is_some));
+        let is_forced = self.control.accepts_data_loss(elected.epoch);
+        let missing = |proof| missing_evidence(self.control, primary, positions, proof, self.rules);
+        let proof = if has_stopped {
+            FencingProof::PrimaryStopped
+        } else if !is_forced
+            && (self.now < self.leases_end || missing(&FencingProof::StandbysDetached).is_none())
+        {
+            FencingProof::StandbysDetached
+        } else if self.now >= self.leases_end {
+            FencingProof::LeaseExpired
+        } else {
+            return Err(Obstacle::LeaseUntil(self.leases_end));
+        };
+        if is_forced {
+            return Ok(proof);
+        }
+        match missing(&proof) {
+            None => Ok(proof),
+            Some(MissingEvidence::LeaseOrStop) => Err(Obstacle::LeaseUntil(self.leases_end)),
+            Some(missing) => Err(Obstacle::Evidence(missing)),
+        }
+    }
+
+    /// The member that an operator wants as the next primary.
+    fn requested(&self) -> Option<NodeId> {
+        self.control.handover.as_ref().and_then(|handover| handover.to)
+    }
+
+    fn best(&self, positions: &Positions) -> Option<NodeId> {
+        let mut candidates: Vec<(NodeId, WalPosition)> = positions
+            .iter()
+            .filter(|(node, _)| self.may_be_elected(**node))
+            .filter_map(|(node, position)| Some((*node, (*position)?)))
+            .collect();
+        if self.control.accepts_data_loss(self.control.elected.epoch)
+            && let Some(requested) = self.requested()
+        {
+            candidates.retain(|(node, _)| *node == requested);
+        }
+        let ranks = candidates.into_iter().map(|(node, position)| self.rank(node, position));
+        let best = if self.rules.elect_most_advanced() { ranks.max() } else { ranks.min() };
+        best.map(|rank| rank.node.0)
+    }
+
+    fn rank(&self, node: NodeId, position: WalPosition) -> Rank {
+        let replayed = || self.alive.get(&node).and_then(|report| report.replay_lsn);
+        let position =
+            if self.rules.rank_by_flush_lsn() { position } else { replayed().unwrap_or(position) };
+        Rank {
+            position,
+            may_return_in_pause: self.control.settings.paused
+                && self.control.handover.is_none()
+                && self.control.elected.last_primary == Some(node),
+            is_requested: self.requested() == Some(node),
+            is_not_leaving: self.leaving() != Some(node),
+            is_candidate: self.control.is_candidate(node),
+            has_not_failed: !self.failed.contains_key(&node),
+            has_replayed: replayed()
+                .is_none_or(|replayed| position.flush_lsn.ahead_of(replayed.flush_lsn) < MUCH_WAL),
+            priority: self.priority(node),
+            node: Reverse(node),
+        }
+    }
+
+    /// A member that is tagged `no_failover` is not elected. The last primary is an exception: it
+    /// may be the only member that has every acknowledged commit.
+    fn may_be_elected(&self, node: NodeId) -> bool {
+        self.control.is_candidate(node)
+            || (self.control.elected.last_primary == Some(node) && self.control.keeps_data(node))
+    }
+
+    /// While failover is paused, an election ends only by an operator's order or with the return of
+    /// the last primary.
+    fn check_pause(&self, primary: NodeId) -> Result<(), Obstacle> {
+        let is_allowed = self.control.handover.is_some()
+            || self.control.elected.end_reason == Some(EndReason::Operator)
+            || self.control.elected.last_primary == Some(primary);
+        if self.control.settings.paused && !is_allowed { Err(Obstacle::Paused) } else { Ok(()) }
+    }
+
+    /// I4: in async mode the new primary may lack at most `max_lag_bytes`, unless an operator
+    /// accepts the loss.
+    fn check_lag(&self, best: NodeId, positions: &Positions) -> Result<(), Obstacle> {
+        if self.control.sync.relies_on_standbys()
+            || self.control.accepts_data_loss(self.control.elected.epoch)
+            || !self.rules.enforce_max_lag()
+        {
+            return Ok(());
+        }
+        let last_known = self.primary_position.max(self.control.recorded_position);
+        let (Some(last_known), Some(Some(own))) = (last_known, positions.get(&best)) else {
+            return Ok(());
+        };
+        let behind_bytes = self.bytes_behind(last_known, best, *own);
+        let max_lag_bytes = self.control.settings.max_lag_bytes;
+        if behind_bytes > max_lag_bytes {
+            return Err(Obstacle::TooFarBehind { best, behind_bytes, max_lag_bytes });
+        }
+        Ok(())
+    }
+
+    /// How many bytes of the cluster's history, up to `last_known`, the candidate lacks.
+    ///
+    /// LSNs are comparable on common history only. So each of the two positions counts up to the
+    /// point where its timeline left that history: WAL beyond it counts neither as loss nor as
+    /// lead.
+    fn bytes_behind(&self, last_known: WalPosition, node: NodeId, own: WalPosition) -> u64 {
+        if !self.rules.measure_lag_on_common_history() {
+            return last_known.flush_lsn.ahead_of(own.flush_lsn);
+        }
+        let history = &self.control.timeline_history;
+        let is_in_history = |epoch: Epoch| history.iter().any(|origin| origin.epoch == epoch);
+        let end_of = |epoch: Epoch| history.iter().find(|o| o.epoch > epoch).map(|o| o.start_lsn);
+        let on_history = |position: WalPosition| {
+            end_of(position.epoch).map_or(position.flush_lsn, |end| position.flush_lsn.min(end))
+        };
+        let own_end = if own.epoch == last_known.epoch || is_in_history(own.epoch) {
+            on_history(own)
+        } else {
+            // Its timeline is not part of the history, and its ancestors are not known. So the
+            // earliest start among all timelines that it may descend from is the end of the common
+            // history.
+            let others = self.control.timelines.values().map(|record| record.origin);
+            let others = others.filter(|o| o.epoch <= own.epoch && !is_in_history(o.epoch));
+            let newest = self.alive.get(&node).and_then(|report| report.origin);
+            let first = others.chain(newest).map(|origin| origin.start_lsn).min();
+            first.map_or(on_history(own), |start| on_history(own).min(start))
+        };
+        on_history(last_known).ahead_of(own_end)
+    }
+
+    fn elect(&self, primary: NodeId, positions: Positions, proof: FencingProof) -> Command {
+        let after = self.control.elected.epoch;
+        let reuses_epoch = !self.rules.new_epoch_per_election() && self.control.has_had_primary();
+        let epoch = if reuses_epoch { after } else { after.next() };
+        Command::Elect {
+            after,
+            primary,
+            sync: first_sync_standbys(self.control, primary, epoch, self.alive),
+            sync_version: self.control.sync.version,
+            reports: positions,
+            proof,
+        }
+    }
+
+    fn priority(&self, node: NodeId) -> u32 {
+        self.control.members.get(&node).map_or(0, |member| member.priority)
+    }
+}
+
+/// The synchronous standbys of a new epoch: the members that are alive, and others only if those
+/// are too few.
+fn first_sync_standbys(
+    control: &ControlState,
+    primary: NodeId,
+    epoch: Epoch,
+    alive: &BTreeMap<NodeId, Report>,
+) -> SyncStandbys {
+    let confirmations = control.confirmations();
+    if confirmations == 0 {
+        return SyncStandbys { epoch, confirmations: 0, standbys: BTreeSet::new() };
+    }
+    let eligible = || control.joined_candidates().filter(move |node| *node != primary);
+    let alive = || eligible().filter(|node| alive.contains_key(node));
+    let mut standbys: BTreeSet<NodeId> =
+        alive().filter(|node| control.is_sync_candidate(*node)).collect();
+    // A member that is still joining cannot confirm anything yet, so it comes last.
+    let joining = control.candidates().filter(|node| *node != primary);
+    for node in alive().chain(eligible()).chain(joining) {
+        if standbys.len() >= confirmations as usize {
+            break;
+        }
+        standbys.insert(node);
+    }
+    SyncStandbys { epoch, confirmations, standbys }
+}

@@ -1,0 +1,438 @@
+//! The coordinator runs on the Raft leader. It decides who should be primary, and which standbys
+//! must confirm a commit.
+//!
+//! This file holds its state and the order of its decisions: `failure_detection` ends the epoch of
+//! a primary that has failed, `election` elects the next one, `sync_standbys` changes the
+//! synchronous standbys, and `raft_members` changes the Raft voters and moves the Raft leader.
+//!
+//! The coordinator forgets everything when this member stops being the Raft leader. What must
+//! survive is in the control state.
+
+mod election;
+mod failure_detection;
+mod raft_members;
+mod sync_standbys;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::control::{Command, ControlState, EndReason, Handover, HandoverKind, OrderOutcome};
+use crate::ids::{Epoch, Moment, NodeId, Term, WalPosition};
+use crate::postgres::{Process, Side};
+use crate::rules::Rules;
+
+use super::event::{Ask, RaftView, RequestId};
+use super::lease::GrantedLeases;
+use super::report::{Report, report_limit};
+
+pub use election::Obstacle;
+pub(in crate::ha) use election::{Election, LostEpoch};
+pub(in crate::ha) use sync_standbys::SyncProgress;
+
+/// How long a switchover may take without progress of the primary before its order is refused, in
+/// addition to the planned stop.
+const SWITCHOVER_LIMIT: Duration = Duration::from_secs(8);
+/// How long a failover that an operator ordered may wait for evidence before it is refused.
+const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
+/// How long a primary that lost its epoch by a failure of its own ranks last among equal
+/// candidates. Longer than most failures that a member recovers from by itself.
+const FAILURE_REMEMBERED: Duration = Duration::from_mins(1);
+
+/// A member's last report.
+#[derive(Debug)]
+struct LastReport {
+    report: Report,
+    at: Moment,
+    /// The epoch whose primary it no longer receives WAL from, although it did before.
+    lost_stream: Option<Epoch>,
+}
+
+impl LastReport {
+    /// When the member's WAL receiver last heard the server that it streams from.
+    fn stream_heard_at(&self) -> Option<Moment> {
+        let receiver = self.report.receiver?;
+        Some(self.at.before(Duration::from_millis(receiver.silent_ms)))
+    }
+
+    /// Whether the member counts as alive.
+    fn is_recent(&self, now: Moment, control: &ControlState) -> bool {
+        now.since(self.at) <= report_limit(&control.settings.timing)
+    }
+}
+
+/// What is known of the current epoch and its elected primary.
+#[derive(Debug)]
+struct CurrentEpoch {
+    epoch: Epoch,
+    /// Since when this coordinator knows the epoch.
+    since: Moment,
+    /// No standby has received anything from this epoch's primary yet.
+    is_unheard: bool,
+    /// The newest WAL position that the primary has reported.
+    primary_position: Option<WalPosition>,
+    /// How far the elected primary has replayed its WAL, and when it last reported more than
+    /// before. It is promoted after it has replayed everything.
+    replayed: (Option<WalPosition>, Moment),
+    /// Since when the primary reports that clients can connect.
+    serves_since: Option<Moment>,
+    /// Since when the primary reports that it has no lease.
+    no_lease_since: Option<Moment>,
+    /// Since when Raft cannot connect to the primary's node.
+    refuses_since: Option<Moment>,
+    /// The progress of a change of synchronous standbys.
+    sync: SyncProgress,
+}
+
+impl CurrentEpoch {
+    fn new(epoch: Epoch, since: Moment, is_unheard: bool) -> Self {
+        Self {
+            epoch,
+            since,
+            is_unheard,
+            primary_position: None,
+            replayed: (None, since),
+            serves_since: None,
+            no_lease_since: None,
+            refuses_since: None,
+            sync: SyncProgress::default(),
+        }
+    }
+}
+
+/// The coordinator's memory.
+#[derive(Debug)]
+pub(super) struct Coordinator {
+    /// The Raft term in which this member is the leader, and since when.
+    term: Term,
+    leads_since: Moment,
+    /// L4: the leases that this leader has granted.
+    pub(super) leases: GrantedLeases,
+    /// The members' last reports.
+    last_reports: BTreeMap<NodeId, LastReport>,
+    /// Heartbeats that wait until a quorum has confirmed this leader.
+    pub(super) unconfirmed: BTreeMap<RequestId, (NodeId, Ask)>,
+    current: CurrentEpoch,
+    /// Since when there is no elected primary.
+    electing_since: Option<Moment>,
+    /// Primaries that lost their epoch by a failure of their own.
+    failed: BTreeMap<NodeId, LostEpoch>,
+    /// Since when a switchover or failover order is being carried out, or when the primary last
+    /// made progress with it.
+    handover_since: Option<Moment>,
+    /// Why no primary can be elected now.
+    obstacle: Option<Obstacle>,
+    /// When the Raft voters or the Raft leader were last changed.
+    raft_changed_at: Option<Moment>,
+}
+
+/// What the coordinator proposes, and for the log: why.
+#[derive(Debug)]
+pub(super) struct Decision {
+    pub(super) command: Command,
+    pub(super) reason: Option<String>,
+}
+
+impl From<Command> for Decision {
+    fn from(command: Command) -> Self {
+        Self { command, reason: None }
+    }
+}
+
+/// Whether the last primary failed although the rest of the cluster was well. Among equal
+/// candidates another one is elected then.
+fn failed_by_itself(control: &ControlState) -> bool {
+    match &control.elected.end_reason {
+        Some(EndReason::NotPromoted | EndReason::CannotRenew | EndReason::PostgresFailed(_)) => {
+            true
+        }
+        Some(EndReason::Silent | EndReason::Operator) | None => false,
+    }
+}
+
+impl Coordinator {
+    pub(super) fn new(term: Term, leads_since: Moment, control: &ControlState) -> Self {
+        Self {
+            term,
+            leads_since,
+            leases: GrantedLeases::new(leads_since),
+            last_reports: BTreeMap::new(),
+            unconfirmed: BTreeMap::new(),
+            current: CurrentEpoch::new(control.elected.epoch, leads_since, false),
+            electing_since: None,
+            failed: BTreeMap::new(),
+            handover_since: None,
+            obstacle: None,
+            raft_changed_at: None,
+        }
+    }
+
+    /// The Raft term in which this member is the leader.
+    pub(super) fn term(&self) -> Term {
+        self.term
+    }
+
+    /// Why no primary can be elected now.
+    pub(super) fn obstacle(&self) -> Option<&Obstacle> {
+        self.obstacle.as_ref()
+    }
+
+    /// Every member's last report, and when it came.
+    pub(super) fn reports(&self) -> impl Iterator<Item = (NodeId, &Report, Moment)> {
+        self.last_reports.iter().map(|(node, last)| (*node, &last.report, last.at))
+    }
+
+    /// Notes what is new in the control state.
+    pub(super) fn on_control(&mut self, control: &ControlState, now: Moment) {
+        let epoch = control.elected.epoch;
+        if epoch > self.current.epoch {
+            self.current = CurrentEpoch::new(epoch, now, true);
+            self.leases.begin_epoch(epoch);
+        }
+        let is_electing = control.has_no_primary() && epoch > Epoch::default();
+        if is_electing && self.electing_since.is_none() && failed_by_itself(control) {
+            let lost = LostEpoch { at: now, was_promoted: control.timelines.contains_key(&epoch) };
+            self.failed.extend(control.elected.last_primary.map(|primary| (primary, lost)));
+        }
+        self.failed.retain(|_, lost| now.since(lost.at) < FAILURE_REMEMBERED);
+        self.electing_since = is_electing.then(|| self.electing_since.unwrap_or(now));
+        let has_handover = control.handover.is_some();
+        self.handover_since = has_handover.then(|| self.handover_since.unwrap_or(now));
+        if !is_electing {
+            self.obstacle = None;
+        }
+        self.last_reports.retain(|node, _| control.members.contains_key(node));
+    }
+
+    /// For how long clients have been able to connect to the current primary.
+    fn serves_for(&self, now: Moment, control: &ControlState) -> Duration {
+        let since = self.current.serves_since.filter(|_| control.elected.primary.is_some());
+        since.map_or(Duration::ZERO, |since| now.since(since))
+    }
+
+    /// Stores a member's report, unless it is outdated: a member never forgets what it has applied,
+    /// so a report with an older version of the control state was sent earlier.
+    pub(super) fn on_report(
+        &mut self,
+        report: Report,
+        control: &ControlState,
+        now: Moment,
+        rules: Rules,
+    ) {
+        let is_outdated = self.last_reports.get(&report.node).is_some_and(|last| {
+            last.report.version > report.version && rules.ignore_outdated_reports()
+        });
+        if is_outdated || !control.members.contains_key(&report.node) {
+            return;
+        }
+        let current = &mut self.current;
+        let told = report.primary_position.filter(|told| told.epoch == current.epoch);
+        current.primary_position = current.primary_position.max(told);
+        if control.elected.primary == Some(report.node) {
+            if report.origin.is_some_and(|origin| origin.epoch == current.epoch) {
+                current.primary_position = current.primary_position.max(report.position);
+            }
+            let last = self.last_reports.get(&report.node);
+            // A server that has crashed replays the same WAL again, which is no progress.
+            if report.replay_lsn > current.replayed.0 {
+                let is_first = current.replayed.0.is_none();
+                let at = if is_first { current.replayed.1 } else { now };
+                current.replayed = (report.replay_lsn, at);
+            }
+            let serves = report.accepts_clients && report.side == Side::Primary;
+            current.serves_since = serves.then(|| current.serves_since.unwrap_or(now));
+            let progress = |report: &Report| report.activity.as_ref().and_then(|it| it.progress);
+            if progress(&report).is_some()
+                && last.is_none_or(|last| progress(&last.report) != progress(&report))
+            {
+                self.handover_since = self.handover_since.map(|_| now);
+            }
+            let has_no_lease = !report.leased;
+            current.no_lease_since = has_no_lease.then(|| current.no_lease_since.unwrap_or(now));
+        }
+        let epoch = current.epoch;
+        let streams = |report: &Report| report.receiver.is_some_and(|it| it.epoch == epoch);
+        current.is_unheard &= !streams(&report);
+        let last = self.last_reports.get(&report.node);
+        let lost_stream = match last {
+            _ if streams(&report) || report.process != Process::Up => None,
+            Some(last) if streams(&last.report) => Some(epoch),
+            last => last.and_then(|last| last.lost_stream),
+        };
+        self.last_reports.insert(report.node, LastReport { report, at: now, lost_stream });
+    }
+
+    /// Notes whether Raft can connect to the primary's node. Returns whether it cannot since just
+    /// now.
+    pub(super) fn note_refusal(
+        &mut self,
+        now: Moment,
+        control: &ControlState,
+        raft: &RaftView,
+    ) -> bool {
+        let before = self.current.refuses_since;
+        let refuses = control.elected.primary.is_some_and(|it| raft.refusing.contains(&it));
+        self.current.refuses_since = refuses.then(|| before.unwrap_or(now));
+        refuses && before.is_none()
+    }
+
+    /// Whether Raft cannot connect to the primary's node.
+    pub(super) fn is_refused(&self) -> bool {
+        self.current.refuses_since.is_some()
+    }
+
+    /// The reports of the members that are alive.
+    pub(super) fn alive(&self, now: Moment, control: &ControlState) -> BTreeMap<NodeId, Report> {
+        let alive = self.last_reports.iter().filter(|(_, last)| last.is_recent(now, control));
+        alive.map(|(node, last)| (*node, last.report.clone())).collect()
+    }
+
+    /// Whether this member is alive.
+    pub(super) fn hears(&self, node: NodeId, now: Moment, control: &ControlState) -> bool {
+        self.last_reports.get(&node).is_some_and(|last| last.is_recent(now, control))
+    }
+
+    /// The next change of the control state, if one is needed. There is one at a time, because the
+    /// next decision depends on the state that this one leads to.
+    pub(super) fn decide(
+        &mut self,
+        now: Moment,
+        control: &ControlState,
+        rules: Rules,
+    ) -> Option<Decision> {
+        if control.cluster.is_empty() {
+            return None;
+        }
+        if let Some(command) = self.refuse_overdue_handover(now, control) {
+            return Some(command.into());
+        }
+        let Some(primary) = control.elected.primary else {
+            return self.elect(now, control, rules);
+        };
+        if let Some(why) = self.why_end_epoch(now, control, primary, rules) {
+            let no_lease = self.current.no_lease_since.filter(|_| why == EndReason::CannotRenew);
+            let silence = now.since(no_lease.unwrap_or_else(|| self.last_heard(primary)));
+            let down_ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
+            let epoch = control.elected.epoch;
+            return Some(Command::EndEpoch { epoch, why, down_ms }.into());
+        }
+        let last = self.last_reports.get(&primary);
+        let report = &last.filter(|last| last.is_recent(now, control))?.report;
+        let command = self.current.sync.next_step(now, control, report, rules);
+        command.or_else(|| self.note_primary_position(control)).map(Decision::from)
+    }
+
+    fn elect(&mut self, now: Moment, control: &ControlState, rules: Rules) -> Option<Decision> {
+        if !rules.elect_successor() && control.has_had_primary() {
+            return None;
+        }
+        let longest = control.longest_lease_wait();
+        let election = Election {
+            now,
+            control,
+            alive: &self.electorate(now, control),
+            electing_since: self.electing_since.unwrap_or(self.leads_since),
+            leases_end: self.leases.expired_at(control.elected.epoch, longest, rules),
+            primary_position: self.current.primary_position,
+            failed: &self.failed,
+            rules,
+        };
+        match election.decide() {
+            Ok(decision) => {
+                self.obstacle = None;
+                Some(decision)
+            }
+            Err(obstacle) => {
+                self.obstacle = Some(obstacle);
+                None
+            }
+        }
+    }
+
+    /// The members that an election may count on. A primary whose silence has ended its epoch is
+    /// not among them before it is heard again.
+    fn electorate(&self, now: Moment, control: &ControlState) -> BTreeMap<NodeId, Report> {
+        let mut alive = self.alive(now, control);
+        if control.elected.end_reason == Some(EndReason::Silent)
+            && let Some(former) = control.elected.last_primary
+        {
+            let last = self.last_reports.get(&former);
+            let is_heard_again = last.is_some_and(|last| Some(last.at) > self.electing_since);
+            if !is_heard_again {
+                alive.remove(&former);
+            }
+        }
+        alive
+    }
+
+    /// An operator always gets an answer: a handover that takes too long is refused with its
+    /// reason.
+    fn refuse_overdue_handover(&self, now: Moment, control: &ControlState) -> Option<Command> {
+        let handover = control.handover.as_ref()?;
+        let since = self.handover_since?;
+        let stop = Duration::from_millis(control.settings.timing.stop_ms);
+        let limit = match handover.kind {
+            HandoverKind::Switchover => stop + SWITCHOVER_LIMIT,
+            HandoverKind::Failover { .. } => FAILOVER_LIMIT,
+        };
+        if now.since(since) <= limit {
+            return None;
+        }
+        let outcome = OrderOutcome::Refused(self.why_not_handed_over(now, control, handover));
+        Some(Command::EndHandover { id: handover.id, outcome })
+    }
+
+    fn why_not_handed_over(
+        &self,
+        now: Moment,
+        control: &ControlState,
+        handover: &Handover,
+    ) -> String {
+        if let Some(obstacle) = &self.obstacle {
+            return obstacle.to_string();
+        }
+        let Some(to) = handover.to else {
+            return "no standby was close enough behind the primary in time".into();
+        };
+        let last = self.last_reports.get(&to).filter(|last| last.is_recent(now, control));
+        let Some(report) = last.map(|last| &last.report) else {
+            return format!("{to} does not answer");
+        };
+        if let Some(problem) = &report.problem {
+            return format!("{to} cannot take over: {problem}");
+        }
+        match (self.current.primary_position, report.position) {
+            (Some(primary), Some(own)) => format!(
+                "{to} is {} bytes behind the primary, and max_lag_bytes is {}",
+                primary.flush_lsn.ahead_of(own.flush_lsn),
+                control.settings.max_lag_bytes
+            ),
+            _ => format!("{to} was not ready in time"),
+        }
+    }
+
+    /// I4: in async mode the control state knows how far the primary has written, so that the next
+    /// Raft leader can tell how much a failover would lose.
+    fn note_primary_position(&self, control: &ControlState) -> Option<Command> {
+        let position = self.current.primary_position?;
+        let is_due = control.must_record_position(position, control.recorded_position);
+        is_due.then_some(Command::NotePrimaryPosition { epoch: control.elected.epoch, position })
+    }
+
+    /// When to decide again although no event arrives.
+    pub(super) fn next_review(&self, now: Moment, control: &ControlState) -> Moment {
+        let heartbeat = Duration::from_millis(control.settings.timing.heartbeat_ms);
+        let is_quiet = control.elected.primary.is_some() && control.handover.is_none();
+        let mut next = now.next_tick(if is_quiet { heartbeat * 2 } else { heartbeat / 2 });
+        if let Some(primary) = control.elected.primary {
+            let suspect = Duration::from_millis(control.settings.timing.suspect_ms);
+            let by_standbys = self.last_reports.values().filter_map(LastReport::stream_heard_at);
+            let heard = by_standbys.chain([self.last_heard(primary)]);
+            let suspicious = heard.map(|at| at + suspect + Duration::from_millis(1));
+            next = suspicious.filter(|at| *at > now).fold(next, Moment::min);
+        }
+        match &self.obstacle {
+            Some(Obstacle::LeaseUntil(end)) if *end > now => next.min(*end),
+            _ => next,
+        }
+    }
+}

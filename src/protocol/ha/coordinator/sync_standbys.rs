@@ -1,0 +1,194 @@
+//! Changes of the synchronous standbys in quorum-sync mode: which standbys' confirmations count,
+//! and when a change is complete.
+//!
+//! A change takes three steps. The new set is recorded beside the old one, and until the change is
+//! settled an election needs enough reports from both. PostgreSQL uses the new set. Once enough of
+//! the new standbys have all WAL that was written under the old set, the old set is dropped. Each
+//! step follows from the control state and the primary's last report, so an interruption at any
+//! point does no harm.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::control::{Command, ControlState};
+use crate::ids::{Lsn, Moment, NodeId};
+use crate::postgres::SyncStandbys;
+use crate::rules::Rules;
+
+use crate::ha::report::Report;
+
+/// How long a synchronous standby may be disconnected before it is replaced. Longer than a restart
+/// takes, so that maintenance does not change the set twice.
+const DROP_AFTER: Duration = Duration::from_secs(3);
+/// How close behind the primary a standby must be to become synchronous. With one that is far
+/// behind, commits could wait long and the change could stay pending.
+const JOIN_WITHIN_BYTES: u64 = 1 << 20;
+
+/// What the coordinator remembers between two reports of the primary.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(in crate::ha) struct SyncProgress {
+    /// Since when members of the current set have been disconnected.
+    missing_since: BTreeMap<NodeId, Moment>,
+    /// The version of a pending change, and where the primary's WAL ended when the new set was
+    /// first reported to be in force. The change is settled once the new standbys have the WAL up
+    /// to there.
+    pending: Option<(u64, Lsn)>,
+}
+
+impl SyncProgress {
+    /// The next step, if one is due.
+    pub(in crate::ha) fn next_step(
+        &mut self,
+        now: Moment,
+        control: &ControlState,
+        report: &Report,
+        rules: Rules,
+    ) -> Option<Command> {
+        let primary = control.elected.primary?;
+        let epoch = control.elected.epoch;
+        let current = control.sync.target()?;
+        if report.node != primary || !control.timelines.contains_key(&epoch) {
+            return None;
+        }
+        if let Some(node) = member_to_join(control, report) {
+            return Some(Command::Join { epoch, node });
+        }
+        self.note_missing(now, control, current, report);
+        let version = control.sync.version;
+        let is_pending = control.sync.is_joint();
+        if is_pending && self.is_settled(control, current, report, rules) {
+            return Some(Command::SettleSync { epoch, version });
+        }
+        let target = self.best_set(now, control, current, report, rules);
+        // A pending change is replaced only if a standby has left it or the number of confirmations
+        // has changed. Adding one more standby can wait for the next change.
+        let is_obsolete = target.confirmations != current.confirmations
+            || !target.standbys.is_superset(&current.standbys);
+        let is_due = if is_pending { is_obsolete } else { target != *current };
+        is_due.then_some(Command::ProposeSync { epoch, version, target })
+    }
+
+    fn note_missing(
+        &mut self,
+        now: Moment,
+        control: &ControlState,
+        current: &SyncStandbys,
+        report: &Report,
+    ) {
+        let streaming = streaming(control, report);
+        self.missing_since.retain(|node, _| current.standbys.contains(node));
+        for node in &current.standbys {
+            if streaming.contains_key(node) {
+                self.missing_since.remove(node);
+            } else {
+                self.missing_since.entry(*node).or_insert(now);
+            }
+        }
+    }
+
+    /// I3: whether the new standbys have every commit that was acknowledged under the old set. That
+    /// is so once enough of them have the WAL up to where it ended when the new set came into
+    /// force.
+    fn is_settled(
+        &mut self,
+        control: &ControlState,
+        new: &SyncStandbys,
+        report: &Report,
+        rules: Rules,
+    ) -> bool {
+        // Both numbers count changes of the whole control state, unlike `sync.version`. The same
+        // set may have been the target before, and a report from that time shows it, too.
+        let is_outdated = report.version < control.sync.target_since;
+        if is_outdated && rules.ignore_outdated_reports() {
+            return false;
+        }
+        if report.sync != *new {
+            self.pending = None;
+            return false;
+        }
+        if !rules.settle_only_confirmed_wal() {
+            return true;
+        }
+        let Some(position) = report.position else { return false };
+        let version = control.sync.version;
+        let required = match self.pending {
+            Some((pending, required)) if pending == version => required,
+            _ => position.flush_lsn,
+        };
+        self.pending = Some((version, required));
+        let confirmed = streaming(control, report)
+            .into_iter()
+            .filter(|(node, flush_lsn)| new.standbys.contains(node) && *flush_lsn >= required);
+        confirmed.count() >= new.confirmations as usize
+    }
+
+    /// The current standbys that stream or were disconnected only briefly, and every other one that
+    /// has caught up. The set never has fewer members than the required confirmations. If too few
+    /// are connected, commits wait.
+    fn best_set(
+        &self,
+        now: Moment,
+        control: &ControlState,
+        current: &SyncStandbys,
+        report: &Report,
+        rules: Rules,
+    ) -> SyncStandbys {
+        let epoch = control.elected.epoch;
+        let streaming = streaming(control, report);
+        let mut confirmations = control.confirmations();
+        if !rules.never_degrade_to_async() && streaming.is_empty() {
+            confirmations = 0;
+        }
+        if confirmations == 0 {
+            return SyncStandbys { epoch, confirmations, standbys: BTreeSet::new() };
+        }
+        let end = report.position.map(|position| position.flush_lsn).unwrap_or_default();
+        let is_eligible = |node: &NodeId| control.is_candidate(*node) && *node != report.node;
+        let is_present = |node: &NodeId| {
+            let missing = self.missing_since.get(node);
+            missing.is_none_or(|since| now.since(*since) <= DROP_AFTER)
+        };
+        let present = current.standbys.iter().filter(|node| is_present(node));
+        let caught_up = streaming.iter().filter(|(_, flush_lsn)| is_near(end, **flush_lsn));
+        let connected: BTreeSet<NodeId> =
+            present.chain(caught_up.map(|(node, _)| node)).copied().filter(is_eligible).collect();
+        let mut standbys = connected.clone();
+        standbys.retain(|node| control.is_sync_candidate(*node));
+        let others = connected
+            .into_iter()
+            .chain(current.standbys.iter().copied())
+            .chain(control.joined_candidates())
+            .chain(control.candidates());
+        for node in others.filter(is_eligible) {
+            if standbys.len() >= confirmations as usize {
+                break;
+            }
+            standbys.insert(node);
+        }
+        SyncStandbys { epoch, confirmations, standbys }
+    }
+}
+
+/// A new member that has caught up with the primary: from now on it may be elected and confirm
+/// commits.
+fn member_to_join(control: &ControlState, report: &Report) -> Option<NodeId> {
+    let end = report.position?.flush_lsn;
+    streaming(control, report)
+        .into_iter()
+        .find(|(node, flush_lsn)| control.joining.contains(node) && is_near(end, *flush_lsn))
+        .map(|(node, _)| node)
+}
+
+fn is_near(end: Lsn, flush_lsn: Lsn) -> bool {
+    end.ahead_of(flush_lsn) <= JOIN_WITHIN_BYTES
+}
+
+/// The standbys that stream under the current epoch, and the LSN that each has flushed.
+fn streaming(control: &ControlState, report: &Report) -> BTreeMap<NodeId, Lsn> {
+    report
+        .attached_standbys
+        .iter()
+        .filter(|standby| standby.epoch == control.elected.epoch)
+        .map(|standby| (standby.node, standby.flush_lsn))
+        .collect()
+}

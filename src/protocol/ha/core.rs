@@ -1,0 +1,204 @@
+//! The state of one member's protocol: the agent, the coordinator while this member is the Raft
+//! leader, and what both use.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::control::ControlState;
+use crate::ids::{ActionId, Moment, NodeId, Term};
+use crate::postgres::Observation;
+use crate::rules::Rules;
+
+use super::action::Operation;
+use super::agent::Agent;
+use super::coordinator::{Coordinator, Obstacle};
+use super::event::RaftView;
+use super::lease::Lease;
+use super::report::Report;
+use super::role::Role;
+use super::timers::Timers;
+
+/// The first wait after a failure.
+pub(super) const RETRY_MIN: Duration = Duration::from_millis(100);
+/// How long a proposal to Raft may take before it is considered lost.
+pub(super) const PROPOSAL_LIMIT: Duration = Duration::from_secs(2);
+/// How long a member may have no contact with the Raft quorum before it says so: longer than a Raft
+/// election takes.
+const NO_CONTACT_LIMIT: Duration = Duration::from_secs(3);
+
+/// A proposal to Raft that awaits an answer.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingProposal {
+    pub(super) id: ActionId,
+    pub(super) at: Moment,
+}
+
+impl PendingProposal {
+    /// Whether the answer may still come.
+    pub(super) fn is_pending(&self, now: Moment) -> bool {
+        now.since(self.at) < PROPOSAL_LIMIT
+    }
+}
+
+/// One member's protocol. It takes events and asks for actions; it never waits and never fails.
+#[derive(Debug)]
+pub struct Core {
+    pub(super) me: NodeId,
+    pub(super) rules: Rules,
+    pub(super) now: Moment,
+    pub(super) control: Arc<ControlState>,
+    pub(super) raft: RaftView,
+    pub(super) agent: Agent,
+    /// Present while this member is the Raft leader and has applied every earlier entry.
+    pub(super) coordinator: Option<Coordinator>,
+    /// The term in which this member is the Raft leader, and since when.
+    pub(super) leads_since: Option<(Term, Moment)>,
+    pub(super) timers: Timers,
+    last_id: u64,
+    /// The coordinator's proposal that awaits an answer.
+    pub(super) proposal: Option<PendingProposal>,
+    /// The earliest time for the coordinator's next proposal: the last one was refused or lost.
+    pub(super) propose_after: Moment,
+}
+
+impl Core {
+    /// The protocol of member `me` when its node starts.
+    #[must_use]
+    pub fn new(me: NodeId, rules: Rules) -> Self {
+        Self {
+            me,
+            rules,
+            now: Moment::default(),
+            control: Arc::new(ControlState::default()),
+            raft: RaftView::default(),
+            agent: Agent::new(),
+            coordinator: None,
+            leads_since: None,
+            timers: Timers::default(),
+            last_id: 0,
+            proposal: None,
+            propose_after: Moment::default(),
+        }
+    }
+
+    /// This member.
+    #[must_use]
+    pub fn me(&self) -> NodeId {
+        self.me
+    }
+
+    /// When the next `Event::Wake` is due.
+    #[must_use]
+    pub fn next_wake(&self) -> Option<Moment> {
+        self.timers.next()
+    }
+
+    /// The role of this member's PostgreSQL.
+    #[must_use]
+    pub fn role(&self) -> Role {
+        self.agent.role
+    }
+
+    /// The lease in force.
+    #[must_use]
+    pub fn lease(&self) -> Option<Lease> {
+        self.agent.lease
+    }
+
+    /// The control state as this member has applied it.
+    #[must_use]
+    pub fn control(&self) -> &Arc<ControlState> {
+        &self.control
+    }
+
+    /// Raft as this member sees it.
+    #[must_use]
+    pub fn raft(&self) -> &RaftView {
+        &self.raft
+    }
+
+    /// The last observation of PostgreSQL.
+    #[must_use]
+    pub fn postgres(&self) -> Option<&Observation> {
+        self.agent.postgres.last()
+    }
+
+    /// The operation on PostgreSQL in progress.
+    #[must_use]
+    pub fn current_operation(&self) -> Option<&Operation> {
+        self.agent.operation()
+    }
+
+    /// The last report of each member and its age. `None` if this member is not the Raft leader.
+    #[must_use]
+    pub fn reports(&self, now: Moment) -> Option<BTreeMap<NodeId, (Report, Duration)>> {
+        let reports = self.coordinator.as_ref()?.reports();
+        Some(reports.map(|(node, report, at)| (node, (report.clone(), now.since(at)))).collect())
+    }
+
+    /// Why no primary can be elected now. `None` if this member is not the Raft leader, or if
+    /// nothing prevents it.
+    #[must_use]
+    pub fn election_obstacle(&self) -> Option<&Obstacle> {
+        self.coordinator.as_ref()?.obstacle()
+    }
+
+    /// The same as a sentence.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<String> {
+        self.election_obstacle().map(ToString::to_string)
+    }
+
+    /// What an operator should know: a problem of this member's PostgreSQL, the reason why no
+    /// primary can be elected, or a lost contact with the Raft quorum.
+    #[must_use]
+    pub fn problem(&self) -> Option<String> {
+        self.agent.problem().or_else(|| self.obstacle()).or_else(|| self.lost_contact())
+    }
+
+    fn lost_contact(&self) -> Option<String> {
+        if self.control.cluster.is_empty() {
+            return None;
+        }
+        let Some(coordinator) = &self.coordinator else {
+            let silence = self.now.since(self.agent.leader.unheard_since?);
+            return (silence >= NO_CONTACT_LIMIT).then(|| {
+                format!(
+                    "no contact with a Raft leader for {} s: check the network and whether a \
+                     majority of the members is running",
+                    silence.as_secs()
+                )
+            });
+        };
+        let voters = &self.raft.voters;
+        let hears = |node| node == self.me || coordinator.hears(node, self.now, &self.control);
+        let heard = voters.iter().filter(|node| hears(**node)).count();
+        let leads_for = self.leads_since.map_or(Duration::ZERO, |(_, at)| self.now.since(at));
+        (heard * 2 <= voters.len() && leads_for >= NO_CONTACT_LIMIT).then(|| {
+            format!(
+                "only {heard} of {} voters answer, this member included: without a majority no \
+                 primary can be elected or keep its lease",
+                voters.len()
+            )
+        })
+    }
+
+    /// Whether this member is the elected primary.
+    pub(super) fn is_elected(&self) -> bool {
+        self.control.elected.primary == Some(self.me)
+    }
+
+    /// How often this member sends a heartbeat.
+    pub(super) fn heartbeat_interval(&self) -> Duration {
+        Duration::from_millis(self.control.settings.timing.heartbeat_ms)
+    }
+
+    pub(super) fn next_action_id(&mut self) -> ActionId {
+        ActionId::next_after(&mut self.last_id)
+    }
+
+    pub(super) fn last_action_id(&self) -> ActionId {
+        ActionId(self.last_id)
+    }
+}

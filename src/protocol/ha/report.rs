@@ -1,0 +1,169 @@
+//! What a member reports about itself to the Raft leader, several times per second.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::control::Timing;
+use crate::ids::{Epoch, NodeId, SystemId, WalPosition};
+use crate::postgres::{
+    ArchiveState, AttachedStandby, Process, Progress, Side, SyncStandbys, TimelineOrigin,
+};
+
+/// The newest version of the protocol between members that this program speaks. It also speaks the
+/// one before, so members can be updated one after the other.
+///
+/// Version 2 added fields to the members' reports. A member of version 1 ignores them, and for its
+/// own reports their defaults apply. New commands and new fields of the control state are
+/// different: no member may use them before all members report a version that has them.
+pub const PROTOCOL: u32 = 2;
+
+/// How many heartbeats in a row may be lost before a member counts as dead.
+const HEARTBEATS_LOST_MAX: u32 = 4;
+/// A member that is silent for less than this counts as alive, however short the heartbeats are.
+const REPORT_LIMIT_MIN: Duration = Duration::from_secs(1);
+
+/// How long a member counts as alive after a report.
+pub(super) fn report_limit(timing: &Timing) -> Duration {
+    let heartbeat = Duration::from_millis(timing.heartbeat_ms);
+    (heartbeat * (HEARTBEATS_LOST_MAX + 1)).max(REPORT_LIMIT_MIN)
+}
+
+/// A standby's WAL receiver. The time is an age, because clocks differ between hosts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReceiverReport {
+    /// The server that it streams from.
+    pub upstream: NodeId,
+    /// The epoch under whose name it is connected.
+    pub epoch: Epoch,
+    /// How long ago it last heard from that server, in milliseconds.
+    pub silent_ms: u64,
+}
+
+/// What a node does to its PostgreSQL.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Activity {
+    /// What it does: "taking a base backup from n1".
+    pub what: String,
+    /// For how long, in milliseconds.
+    pub for_ms: u64,
+    /// How far it is; `None` if that cannot be determined.
+    pub progress: Option<Progress>,
+}
+
+/// A member's report about itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// The member.
+    pub node: NodeId,
+    /// The version of the control state that it has applied. It only grows, so it tells which of
+    /// two reports is older.
+    pub version: u64,
+    /// The newest version of the protocol between members that its node speaks.
+    #[serde(default = "first_protocol")]
+    pub protocol: u32,
+    /// Whether it has observed PostgreSQL since its node started. Until then its data directory may
+    /// have a database although the fields below do not say so.
+    #[serde(default)]
+    pub observed: bool,
+    /// The system identifier of its database. `None` if the data directory is empty.
+    pub system_id: Option<SystemId>,
+    /// What its PostgreSQL process is doing.
+    pub process: Process,
+    /// Whether PostgreSQL is in recovery.
+    pub side: Side,
+    /// The newest timeline of its data directory.
+    pub origin: Option<TimelineOrigin>,
+    /// The end of its WAL. `None` if only crash recovery can tell.
+    pub position: Option<WalPosition>,
+    /// How far it has replayed its WAL.
+    pub replay_lsn: Option<WalPosition>,
+    /// The newest end of the primary's WAL that the primary has sent to this member, because no
+    /// Raft leader answered. The next leader needs it (I4).
+    #[serde(default)]
+    pub primary_position: Option<WalPosition>,
+    /// Its WAL receiver, if one is running.
+    pub receiver: Option<ReceiverReport>,
+    /// The promise that an election relies on: this epoch has ended, and before the next one begins
+    /// this member receives no WAL and runs no primary.
+    pub detached: Option<Epoch>,
+    /// The standbys that are connected to this primary.
+    pub attached_standbys: Vec<AttachedStandby>,
+    /// The synchronous standbys that this primary's commits wait for. Empty unless it is certain
+    /// that no other set can come into force.
+    pub sync: SyncStandbys,
+    /// Whether clients can connect.
+    pub accepts_clients: bool,
+    /// Whether it has a lease of the current epoch.
+    pub leased: bool,
+    /// Why it cannot do what the control state requires.
+    pub problem: Option<String>,
+    /// PostgreSQL parameters whose new values need a restart.
+    #[serde(default)]
+    pub pending_restart: Vec<String>,
+    /// Whether its node is about to shut down, and PostgreSQL with it.
+    #[serde(default)]
+    pub leaving: bool,
+    /// What its node does to PostgreSQL now.
+    #[serde(default)]
+    pub activity: Option<Activity>,
+    /// Whether a base backup is being taken from it.
+    #[serde(default)]
+    pub serves_backup: bool,
+    /// How many of its commits were acknowledged without the confirmations of standbys, because
+    /// their clients cancelled the wait.
+    #[serde(default)]
+    pub cancelled_waits: u64,
+    /// The size of the data directories and WAL that were moved aside.
+    #[serde(default)]
+    pub moved_aside_bytes: u64,
+    /// What it has yet to archive as the primary.
+    #[serde(default)]
+    pub archive: Option<ArchiveState>,
+    /// The version of the extension `pg_replica` that its PostgreSQL has loaded.
+    #[serde(default)]
+    pub extension: Option<String>,
+    /// The address of its HTTP interface, such as `https://10.0.0.1:8008`.
+    #[serde(default)]
+    pub api: Option<String>,
+    /// The last epoch in which it has written the cluster's history to the event log, and the
+    /// number of the last entry that it wrote.
+    #[serde(default)]
+    pub written_history: (Epoch, u64),
+}
+
+/// Members of this version did not report it.
+fn first_protocol() -> u32 {
+    1
+}
+
+impl Report {
+    /// Whether its data directory has a database.
+    #[must_use]
+    pub fn has_data(&self) -> bool {
+        self.system_id.is_some()
+    }
+
+    /// Whether its PostgreSQL runs without a commit fence.
+    #[must_use]
+    pub fn lacks_commit_fence(&self) -> bool {
+        self.process == Process::Up && self.extension.is_none()
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {} ({})", self.node, self.side, self.process)?;
+        if let Some(position) = self.position {
+            write!(f, ", WAL to {position}")?;
+        }
+        if let Some(receiver) = self.receiver {
+            write!(f, ", streams from {} (epoch {})", receiver.upstream, receiver.epoch.0)?;
+        }
+        if let Some(epoch) = self.detached {
+            write!(f, ", detached after epoch {}", epoch.0)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,252 @@
+//! One step of the protocol: takes an event, updates the state, and then lets the agent and the
+//! coordinator decide what to do next.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::control::{Applied, ControlState};
+use crate::ha::GuardDeadline;
+use crate::ids::{ActionId, Epoch, Moment, Term};
+
+use super::action::Action;
+use super::coordinator::Coordinator;
+use super::core::{Core, PendingProposal, RETRY_MIN};
+use super::event::{Ask, Event, HeartbeatReply, OperatorRequest, RaftView, RequestId};
+use super::lease::Lease;
+use super::report::Report;
+use super::timers::Timer;
+
+/// How long a member that is not the Raft leader may take to apply what the leader has applied.
+const APPLY_DELAY: Duration = Duration::from_millis(10);
+
+impl Core {
+    /// Processes one event. Appends the actions that follow from it, in the order in which they
+    /// must start.
+    pub fn step(&mut self, now: Moment, event: Event, actions: &mut Vec<Action>) {
+        self.now = self.now.max(now);
+        match event {
+            Event::Started { armed } => self.on_started(armed, actions),
+            Event::Wake => self.on_wake(actions),
+            Event::Control(control) => self.on_control(control, actions),
+            Event::Raft(view) => self.on_raft(view),
+            Event::LeadershipReady { term } => self.on_leadership(term),
+            Event::Observed { id, outcome } => self.on_observed(id, outcome, actions),
+            Event::PostgresEnded => {
+                // The observation in progress may still show the server.
+                self.agent.postgres.outdated_before = self.now;
+                self.observe(actions);
+            }
+            Event::OperationDone { id, outcome } => self.on_operation_done(id, outcome, actions),
+            Event::GuardArmed { id, lease, ok } => self.on_guard_armed(id, lease, ok),
+            Event::Heartbeat { request, report, ask } => {
+                self.on_heartbeat(request, *report, ask, actions);
+            }
+            Event::HeartbeatAnswered { to: _, sent, answer } => {
+                self.on_heartbeat_reply(sent, answer, actions);
+            }
+            Event::ReadConfirmed { request, term } => self.on_confirmed(request, term, actions),
+            Event::OperatorRequest { request, operator_request } => {
+                let answer = self.accept_request(operator_request);
+                actions.push(Action::AnswerOperator { request, answer });
+            }
+            Event::Proposed { id, applied } => self.on_proposed(id, applied.as_ref()),
+        }
+        self.review_agent(actions);
+        self.review_coordinator(actions);
+        self.update_role(actions);
+    }
+
+    fn on_started(&mut self, armed: Option<GuardDeadline>, actions: &mut Vec<Action>) {
+        if let Some(GuardDeadline { epoch, until, .. }) = armed {
+            // The guard has kept the lease while the node was not running.
+            self.take_lease(Lease { epoch, until });
+        }
+        self.timers.set(Timer::Heartbeat, self.now);
+        self.observe(actions);
+    }
+
+    fn on_wake(&mut self, actions: &mut Vec<Action>) {
+        while let Some(timer) = self.timers.pop_due(self.now) {
+            match timer {
+                Timer::Heartbeat => {
+                    let interval = self.heartbeat_interval();
+                    // A renewal moves the timer. Without one, the lease is requested again soon.
+                    let next = if self.is_elected() {
+                        self.now + interval / 2
+                    } else {
+                        self.now.next_tick(interval)
+                    };
+                    self.timers.set(Timer::Heartbeat, next);
+                    // A lease has to be renewed in any case. Other reports wait for the observation
+                    // that they are about, but not for longer than one interval.
+                    if self.is_elected() || self.agent.awaits_observation {
+                        self.send_heartbeat(actions);
+                    }
+                    self.agent.awaits_observation = !self.is_elected();
+                    self.observe(actions);
+                }
+                Timer::LeaseEnd | Timer::AgentReview => self.observe(actions),
+                Timer::CoordinatorReview => {}
+            }
+        }
+    }
+
+    fn on_control(&mut self, control: Arc<ControlState>, actions: &mut Vec<Action>) {
+        let newest_timeline =
+            |control: &ControlState| control.timelines.keys().next_back().copied();
+        let is_other_primary = control.elected != self.control.elected;
+        let is_promoted = newest_timeline(&control) != newest_timeline(&self.control);
+        self.control = control;
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.on_control(&self.control, self.now);
+        }
+        if is_other_primary {
+            self.on_other_primary(actions);
+        }
+        if is_promoted && !self.is_elected() {
+            // A standby that is connected already changes to the new timeline at this moment.
+            self.agent.postgres.outdated_before = self.now;
+        }
+        if is_other_primary || is_promoted {
+            self.agent.retry.failures = 0;
+            self.agent.retry.at = self.now;
+            self.observe(actions);
+        }
+    }
+
+    /// A primary was elected, or an epoch has ended.
+    fn on_other_primary(&mut self, actions: &mut Vec<Action>) {
+        self.agent.begin_epoch(self.now);
+        if self.is_elected() {
+            // The other members copy this data directory, so it must not be replaced.
+            self.agent.operator_requests.remove(&OperatorRequest::Reinitialise);
+            self.send_heartbeat(actions);
+        }
+        if !self.rules.report_after_detaching() {
+            self.note_detached(actions);
+        }
+    }
+
+    fn on_raft(&mut self, view: RaftView) {
+        if view.leads {
+            if self.leads_since.is_none_or(|(term, _)| term != view.term) {
+                self.leads_since = Some((view.term, self.now));
+            }
+        } else {
+            self.leads_since = None;
+        }
+        let has_lost_leadership =
+            self.coordinator.as_ref().is_some_and(|c| !view.leads || c.term() != view.term);
+        if has_lost_leadership {
+            self.coordinator = None;
+            self.proposal = None;
+            self.timers.clear(Timer::CoordinatorReview);
+        }
+        if self.is_elected() && view.leader.is_some() && view.leader != self.raft.leader {
+            // The election has used up a part of the lease.
+            self.timers.set(Timer::Heartbeat, self.now);
+        }
+        self.raft = view;
+    }
+
+    fn on_leadership(&mut self, term: Term) {
+        let leads_since = self.leads_since.filter(|(leads, _)| *leads == term);
+        let Some((_, since)) = leads_since.filter(|_| self.coordinator.is_none()) else { return };
+        let mut coordinator = Coordinator::new(term, since, &self.control);
+        coordinator.on_control(&self.control, self.now);
+        self.coordinator = Some(coordinator);
+        self.timers.set(Timer::CoordinatorReview, self.now);
+    }
+
+    fn on_heartbeat(
+        &mut self,
+        request: RequestId,
+        report: Report,
+        ask: Ask,
+        actions: &mut Vec<Action>,
+    ) {
+        let mut answer = HeartbeatReply::nothing(self.raft.leader);
+        let Some(coordinator) = &mut self.coordinator else {
+            if self.control.elected.primary == Some(report.node) {
+                let known = &mut self.agent.leader.primary_position;
+                *known = report.position.max(*known);
+            }
+            actions.push(Action::AnswerHeartbeat { request, answer });
+            return;
+        };
+        let node = report.node;
+        coordinator.on_report(report, &self.control, self.now, self.rules);
+        if ask == Ask::Nothing {
+            answer.heard = true;
+            actions.push(Action::AnswerHeartbeat { request, answer });
+        } else {
+            coordinator.unconfirmed.insert(request, (node, ask));
+            actions.push(Action::ConfirmLeadership { request });
+        }
+    }
+
+    /// L2: a lease is renewed only after a Raft quorum has confirmed this leader since the request
+    /// arrived, and only for the elected primary of the current epoch.
+    fn on_confirmed(&mut self, request: RequestId, term: Option<Term>, actions: &mut Vec<Action>) {
+        let mut answer = HeartbeatReply::nothing(self.raft.leader);
+        if let Some(coordinator) = &mut self.coordinator
+            && let Some((node, ask)) = coordinator.unconfirmed.remove(&request)
+            && term == Some(coordinator.term())
+        {
+            answer.heard = true;
+            answer.current_version = Some(self.control.version);
+            let elected = &self.control.elected;
+            let is_current = |epoch: Epoch| {
+                (elected.primary == Some(node) && elected.epoch == epoch)
+                    || !self.rules.renew_only_current_primary()
+            };
+            if let Ask::Renewal(epoch) = ask
+                && is_current(epoch)
+            {
+                let lease_ms = self.control.lease_ms();
+                let wait = self.control.settings.timing.lease_wait(lease_ms);
+                coordinator.leases.note_renewal(self.now + wait);
+                answer.renewed = Some(epoch);
+                answer.lease_ms = lease_ms;
+            }
+        }
+        actions.push(Action::AnswerHeartbeat { request, answer });
+    }
+
+    fn on_proposed(&mut self, id: ActionId, applied: Option<&Applied>) {
+        let is_applied = applied == Some(&Applied::Done);
+        // An applied proposal changes the control state, which is here already or about to come.
+        let wait = if is_applied { APPLY_DELAY } else { RETRY_MIN };
+        self.on_agent_proposal(id, self.now + wait);
+        if self.proposal.take_if(|proposal| proposal.id == id).is_some() {
+            self.propose_after = if is_applied { self.now } else { self.now + RETRY_MIN };
+        }
+    }
+
+    fn review_coordinator(&mut self, actions: &mut Vec<Action>) {
+        let Some(coordinator) = &mut self.coordinator else { return };
+        if coordinator.note_refusal(self.now, &self.control, &self.raft) {
+            // Is the primary's PostgreSQL gone as well? The stream from it tells.
+            self.agent.postgres.outdated_before = self.now;
+            self.observe(actions);
+        }
+        let Some(coordinator) = &mut self.coordinator else { return };
+        let next = coordinator.next_review(self.now, &self.control);
+        self.timers.set_no_later(Timer::CoordinatorReview, next);
+        let is_waiting = self.proposal.is_some_and(|proposal| proposal.is_pending(self.now))
+            || self.now < self.propose_after;
+        if !is_waiting
+            && let Some(decision) = coordinator.decide(self.now, &self.control, self.rules)
+        {
+            actions.extend(decision.reason.map(Action::Log));
+            let id = self.next_action_id();
+            self.proposal = Some(PendingProposal { id, at: self.now });
+            let command = Box::new(decision.command);
+            actions.push(Action::Propose { id, through_leader: false, command });
+        }
+        let Some(coordinator) = &mut self.coordinator else { return };
+        let change =
+            coordinator.next_raft_change(self.me, self.now, &self.control, &self.raft, self.rules);
+        actions.extend(change);
+    }
+}

@@ -1,0 +1,665 @@
+//! What the agent does with its member's PostgreSQL.
+
+use std::sync::Arc;
+
+use super::fixtures::*;
+use crate::control::{Command, ControlState, EndReason, Mode};
+use crate::ha::{
+    Action, Event, GuardDeadline, HeartbeatReply, Lease, Operation, OperationResult, RaftView, Role,
+};
+use crate::ids::{Epoch, Lsn, NodeId, Term};
+use crate::postgres::{Observation, Outcome, Process, Side, StartMode, StopMode};
+
+pub(super) fn hears_leader(bench: &mut Bench, ms: u64, leader: u64) {
+    let view = RaftView { term: Term(1), leader: Some(NodeId(leader)), ..RaftView::default() };
+    bench.step(ms, Event::Raft(view));
+}
+
+pub(super) fn renew_lease(bench: &mut Bench, sent_ms: u64, now_ms: u64, epoch: u64) {
+    let answer = HeartbeatReply {
+        heard: true,
+        renewed: Some(Epoch(epoch)),
+        lease_ms: 2_000,
+        ..HeartbeatReply::nothing(Some(NodeId(2)))
+    };
+    let event = Event::HeartbeatAnswered { to: NodeId(2), sent: at(sent_ms), answer: Some(answer) };
+    bench.step(now_ms, event);
+}
+
+pub(super) fn arm_as_asked(bench: &mut Bench, ms: u64) {
+    let asked = bench.actions.iter().rev().find_map(|action| match action {
+        Action::ArmGuard { id, lease, .. } => Some((*id, *lease)),
+        _ => None,
+    });
+    let (id, lease) = asked.expect("the guard is armed at every renewal");
+    bench.step(ms, Event::GuardArmed { id, lease, ok: true });
+}
+
+pub(super) fn finish(bench: &mut Bench, ms: u64) {
+    let id = bench.actions.iter().rev().find_map(|action| match action {
+        Action::Postgres { id, .. } => Some(*id),
+        _ => None,
+    });
+    let id = id.expect("an operation is in progress");
+    bench.step(ms, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+}
+
+pub(super) fn finish_as(bench: &mut Bench, ms: u64, outcome: Outcome<OperationResult>) {
+    let id = bench.operation_id();
+    bench.step(ms, Event::OperationDone { id, outcome });
+}
+
+/// Detaches a standby whose configuration may still name an upstream.
+fn detach(bench: &mut Bench, ms: u64) {
+    bench.sees(ms, standby(101));
+    assert_eq!(bench.operations(), [Operation::Detach], "an upstream may be configured");
+    finish_as(bench, ms + 1, Outcome::Done(OperationResult::Plain));
+}
+
+/// Node 2 is elected primary of epoch 2 and was not promoted yet.
+pub(super) fn second_elected() -> ControlState {
+    let mut control = epoch_ended(3, Mode::Async);
+    elect_second(&mut control);
+    control
+}
+
+/// Node 1, primary of epoch 1, with a lease that was requested at `sent_ms`.
+pub(super) fn leased_primary(sent_ms: u64) -> Bench {
+    leased_primary_in(Mode::Async, sent_ms)
+}
+
+pub(super) fn leased_primary_in(mode: Mode, sent_ms: u64) -> Bench {
+    let control = with_primary(3, mode);
+    let seen = primary(&control, 100);
+    let mut bench = Bench::new(1, control);
+    hears_leader(&mut bench, sent_ms, 2);
+    renew_lease(&mut bench, sent_ms, sent_ms + 5, 1);
+    arm_as_asked(&mut bench, sent_ms + 6);
+    bench.actions.clear();
+    bench.sees(sent_ms + 10, seen);
+    bench
+}
+
+#[test]
+fn an_elected_primary_without_a_lease_is_not_promoted() {
+    let mut bench = Bench::new(2, second_elected());
+    detach(&mut bench, 10);
+    bench.sees(20, standby(100));
+    assert_eq!(bench.operations(), []);
+    assert_eq!(bench.core.role(), Role::Preparing);
+}
+
+#[test]
+fn a_lease_counts_only_once_the_guard_is_armed() {
+    let control = second_elected();
+    let target = control.sync.target().cloned().expect("a target");
+    let mut bench = Bench::new(2, control);
+    hears_leader(&mut bench, 0, 3);
+    detach(&mut bench, 2);
+    renew_lease(&mut bench, 5, 10, 2);
+    bench.sees(20, standby(100));
+    assert!(
+        !bench.actions.iter().any(|a| matches!(a, Action::Postgres { .. })),
+        "the guard has not answered yet"
+    );
+    arm_as_asked(&mut bench, 30);
+    assert_eq!(bench.operations(), [Operation::Promote(target)]);
+}
+
+#[test]
+fn without_a_guard_there_is_no_lease() {
+    let mut bench = Bench::new(2, second_elected());
+    detach(&mut bench, 2);
+    renew_lease(&mut bench, 5, 10, 2);
+    let lease = Lease { epoch: Epoch(2), until: at(2_000) };
+    let id = crate::ids::ActionId(1_000);
+    bench.step(11, Event::GuardArmed { id, lease, ok: false });
+    bench.sees(20, standby(100));
+    assert_eq!(bench.operations(), []);
+}
+
+#[test]
+fn a_lease_is_counted_from_when_it_was_requested() {
+    let bench = leased_primary(1_000);
+    assert_eq!(bench.core.lease().expect("a lease").until, at(3_000));
+}
+
+#[test]
+fn a_primary_is_fenced_before_its_lease_ends() {
+    let mut bench = leased_primary(1_000);
+    bench.actions.clear();
+    bench.step(2_790, Event::Wake);
+    assert!(!bench.operations().contains(&Operation::Stop(StopMode::Immediate)));
+    bench.step(2_801, Event::Wake);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+    assert_eq!(bench.core.role(), Role::Fencing);
+}
+
+#[test]
+fn a_primary_is_fenced_as_soon_as_its_epoch_ends() {
+    let mut bench = leased_primary(1_000);
+    bench.actions.clear();
+    bench.step(1_100, Event::Control(Arc::new(epoch_ended(3, Mode::Async))));
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+}
+
+#[test]
+fn the_guard_is_disarmed_after_postgresql_was_seen_down() {
+    let mut bench = leased_primary(1_000);
+    bench.step(2_801, Event::Wake);
+    finish(&mut bench, 2_900);
+    bench.actions.clear();
+    let down = Observation {
+        process: Process::Down { clean: false },
+        side: Side::Primary,
+        flush_lsn: None,
+        ..standby(100)
+    };
+    bench.sees(2_950, down);
+    assert!(bench.actions.contains(&Action::DisarmGuard { epoch: Epoch(1) }));
+}
+
+#[test]
+fn a_restarted_node_takes_the_lease_from_its_guard() {
+    let control = with_primary(3, Mode::Async);
+    let seen = primary(&control, 100);
+    let mut bench = Bench::new(1, control);
+    let armed = GuardDeadline { epoch: Epoch(1), deadline: at(1_450), until: at(1_500) };
+    bench.step(5, Event::Started { armed: Some(armed) });
+    bench.sees(10, seen);
+    assert_eq!(bench.operations(), []);
+    assert_eq!(bench.core.role(), Role::Primary);
+}
+
+#[test]
+fn a_restarted_node_without_a_lease_fences_its_primary() {
+    let control = with_primary(3, Mode::Async);
+    let seen = primary(&control, 100);
+    let mut bench = Bench::new(1, control);
+    bench.sees(10, seen);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+}
+
+#[test]
+fn a_standby_detaches_before_it_reports_its_wal_position() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    hears_leader(&mut bench, 1, 3);
+    bench.sees(10, streaming_from(1, 1, 100));
+    finish(&mut bench, 12); // The follow that a restarted manager repeats.
+    bench.sees(15, streaming_from(1, 1, 100));
+    bench.actions.clear();
+    bench.step(100, Event::Control(Arc::new(epoch_ended(3, Mode::Async))));
+    bench.sees(110, streaming_from(1, 1, 120));
+    assert!(bench.reports().iter().all(|report| report.detached.is_none()));
+    assert_eq!(bench.operations(), [Operation::Detach]);
+    let id = bench.operation_id();
+    bench.step(120, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    bench.sees(130, standby(140));
+    let promised = bench.reports().into_iter().find(|r| r.detached == Some(Epoch(1)));
+    assert_eq!(promised.expect("a report").position, Some(position(1, 140)));
+}
+
+#[test]
+fn a_restored_standby_is_no_evidence_of_what_was_committed() {
+    let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
+    bench.sees(10, Observation { restored: true, ..standby(140) });
+    finish(&mut bench, 12); // The detach.
+    bench.sees(20, Observation { restored: true, ..standby(140) });
+    assert!(bench.reports().iter().all(|report| report.position.is_none()));
+    assert!(bench.reports().iter().all(|report| report.detached.is_none()));
+    bench.sees(1_000, standby(180));
+    let promised = bench.reports().into_iter().find(|report| report.detached == Some(Epoch(1)));
+    assert_eq!(promised.expect("a report").position, Some(position(1, 180)));
+}
+
+#[test]
+fn a_crashed_standby_recovers_before_it_reports_its_wal_position() {
+    let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
+    let crashed =
+        Observation { process: Process::Down { clean: false }, flush_lsn: None, ..standby(0) };
+    bench.sees(10, crashed);
+    assert!(bench.reports().iter().all(|report| report.detached.is_none()));
+    assert_eq!(bench.operations(), [Operation::Start(StartMode::Standby { upstream: None })]);
+}
+
+#[test]
+fn a_standby_with_more_wal_waits_until_the_new_timeline_is_recorded() {
+    let mut bench = Bench::new(3, second_elected());
+    detach(&mut bench, 10);
+    bench.sees(20, standby(101));
+    assert_eq!(bench.operations(), []);
+}
+
+#[test]
+fn a_former_primary_with_more_wal_is_stopped_and_rewound() {
+    let mut control = second_elected();
+    let history = vec![origin(1, 1, 0), origin(2, 2, 100)];
+    do_it(&mut control, &Command::Promoted { epoch: Epoch(2), system_id: SYSTEM, history });
+    let mut bench = Bench::new(1, control);
+    bench.sees(10, Observation { flush_lsn: Some(crate::ids::Lsn(160)), ..standby(160) });
+    bench.confirmed(12);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Fast)]);
+    let id = bench.operation_id();
+    bench.step(20, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    let down = Observation { process: Process::Down { clean: true }, ..standby(160) };
+    bench.sees(30, down);
+    assert!(matches!(bench.operations()[..], [Operation::Rewind(_)]));
+}
+
+/// I7.
+#[test]
+fn diverged_wal_is_announced_before_it_is_moved_aside() {
+    let mut control = second_elected();
+    let history = vec![origin(1, 1, 0), origin(2, 2, 100)];
+    do_it(
+        &mut control,
+        &Command::Promoted { epoch: Epoch(2), system_id: SYSTEM, history: history.clone() },
+    );
+    let tail =
+        Observation { process: Process::Down { clean: true }, side: Side::Primary, ..standby(160) };
+    let tells = |seen: &Observation| {
+        let mut bench = Bench::new(1, control.clone());
+        bench.sees(10, seen.clone()).confirmed(12);
+        let told = bench.actions.iter().find_map(|action| match action {
+            Action::AnnounceDivergence(told) => Some((told.from.0, told.to.map(|to| to.0))),
+            _ => None,
+        });
+        (told, bench.operations())
+    };
+    let (told, operations) = tells(&tail);
+    assert!(matches!(operations[..], [Operation::Rewind(_)]));
+    assert_eq!(told, Some((100, Some(160))));
+    let apart = Observation { flush_lsn: None, history: vec![origin(1, 9, 0)], ..tail.clone() };
+    let (told, operations) = tells(&apart);
+    assert!(matches!(operations[..], [Operation::BaseBackup(_)]));
+    assert_eq!(told, Some((0, None)));
+    let (told, _) = tells(&Observation { history, ..tail });
+    assert_eq!(told, None);
+}
+
+/// For example after a rewind: the WAL that the source wrote meanwhile has to be streamed.
+#[test]
+fn a_directory_that_lacks_wal_starts_only_with_a_primary_as_upstream() {
+    let lacking = Observation {
+        process: Process::Down { clean: true },
+        complete: false,
+        flush_lsn: None,
+        ..standby(0)
+    };
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    bench.sees(10, lacking.clone());
+    let [Operation::Start(StartMode::Standby { upstream: Some(from) })] = &bench.operations()[..]
+    else {
+        panic!("it starts behind the primary");
+    };
+    assert_eq!((from.node, from.epoch), (NodeId(1), Epoch(1)));
+    // The epoch ends: no WAL will come from that primary any more.
+    bench.step(20, Event::Control(Arc::new(epoch_ended(3, Mode::Async))));
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+    let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
+    bench.sees(10, lacking.clone());
+    assert_eq!(bench.operations(), []);
+    assert!(bench.reports().iter().all(|report| report.detached.is_none()));
+    bench.sees(300, Observation { process: Process::Starting, ..lacking });
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+}
+
+/// The successor's timeline has the same number, so `pg_rewind` would find nothing to do.
+#[test]
+fn the_same_timeline_number_from_another_epoch_needs_a_base_backup() {
+    let mut control = second_elected();
+    let history = vec![origin(1, 1, 0), origin(2, 2, 100)];
+    do_it(&mut control, &Command::Promoted { epoch: Epoch(2), system_id: SYSTEM, history });
+    let mut bench = Bench::new(3, control);
+    let history = vec![origin(1, 1, 0), origin(2, 9, 100)];
+    bench.sees(10, Observation { process: Process::Down { clean: true }, history, ..standby(160) });
+    bench.confirmed(12);
+    assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
+}
+
+#[test]
+fn a_database_of_another_cluster_is_left_alone() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    let foreign = Observation {
+        system_id: Some(crate::ids::SystemId(5)),
+        history: vec![origin(1, 0, 0)],
+        ..standby(9)
+    };
+    bench.sees(10, foreign);
+    assert_eq!(bench.operations(), []);
+    assert!(bench.core.problem().expect("a problem").contains("another cluster"));
+}
+
+#[test]
+fn clients_connect_after_the_standbys_have_the_recovered_wal() {
+    let control = with_primary(3, Mode::QuorumSync);
+    let closed = Observation { accepts_clients: false, ..primary(&control, 500) };
+    let mut bench = Bench::new(1, control);
+    renew_lease(&mut bench, 5, 10, 1);
+    arm_as_asked(&mut bench, 11);
+    bench.actions.clear();
+    bench.sees(20, closed.clone());
+    assert_eq!(bench.operations(), []);
+    let stream = crate::postgres::AttachedStandby {
+        node: NodeId(2),
+        epoch: Epoch(1),
+        flush_lsn: crate::ids::Lsn(499),
+    };
+    bench.sees(220, Observation { attached_standbys: vec![stream], ..closed.clone() });
+    assert_eq!(bench.operations(), []);
+    let stream = crate::postgres::AttachedStandby { flush_lsn: crate::ids::Lsn(500), ..stream };
+    bench.sees(420, Observation { attached_standbys: vec![stream], ..closed });
+    assert_eq!(bench.operations(), [Operation::AcceptClients]);
+}
+
+#[test]
+fn a_crashed_primary_is_restarted_three_times_and_then_steps_down() {
+    let control = with_primary(3, Mode::Async);
+    let down = Observation {
+        process: Process::Down { clean: false },
+        flush_lsn: None,
+        ..primary(&control, 100)
+    };
+    let mut bench = leased_primary(1_000);
+    for round in 0..3 {
+        let ms = 1_300 + round * 300;
+        bench.actions.clear();
+        bench.sees(ms, down.clone());
+        assert!(
+            matches!(bench.operations()[..], [Operation::Start(StartMode::Primary { .. })]),
+            "round {round}"
+        );
+        let id = bench.operation_id();
+        bench.step(
+            ms + 50,
+            Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) },
+        );
+        bench.sees(ms + 60, primary(&control, 100));
+    }
+    bench.actions.clear();
+    bench.sees(2_300, down);
+    assert!(matches!(
+        bench.commands()[..],
+        [Command::StepDown { epoch: Epoch(1), why: EndReason::PostgresFailed(_), .. }]
+    ));
+}
+
+pub(super) fn elect_second(control: &mut crate::control::ControlState) {
+    let reports = [(NodeId(2), Some(position(1, 100)))].into();
+    let elect = Command::Elect {
+        after: Epoch(1),
+        primary: NodeId(2),
+        sync: sync_standbys(control, 2, &[1, 3]),
+        sync_version: control.sync.version,
+        reports,
+        proof: crate::control::FencingProof::LeaseExpired,
+    };
+    do_it(control, &elect);
+}
+
+#[test]
+fn a_restarted_node_interrupts_a_stop_that_never_ends() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    let stopping = Observation { process: Process::Stopping, ..standby(100) };
+    bench.sees(10, stopping.clone());
+    assert_eq!(bench.operations(), []);
+    for ms in [410, 1_210, 2_010] {
+        bench.sees(ms, stopping.clone());
+    }
+    assert_eq!(bench.operations(), []);
+    bench.sees(2_211, stopping);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+}
+
+/// The data directory may be replaced before the next start.
+#[test]
+fn a_stopped_primary_does_not_say_which_wal_clients_wait_for() {
+    let mut bench = leased_primary(100);
+    let mut down = bench.core.postgres().cloned().expect("it was observed");
+    down.process = Process::Down { clean: true };
+    down.flush_lsn = Some(Lsn(9_000));
+    down.accepts_clients = false;
+    bench.sees(120, down);
+    assert_eq!(bench.core.agent.recovered_wal_end, None);
+}
+
+/// I3: an operation with an unknown outcome may still change the synchronous standbys.
+#[test]
+fn synchronous_standbys_are_reported_only_if_no_others_can_come_into_force() {
+    let mut control = with_primary(3, Mode::QuorumSync);
+    let both = primary(&control, 100);
+    let version = control.sync.version;
+    let target = sync_standbys(&control, 1, &[2]);
+    let narrow = Command::ProposeSync { epoch: Epoch(1), version, target: target.clone() };
+    do_it(&mut control, &narrow);
+    let alone = Observation { sync: target.clone(), ..both };
+    let mut bench = Bench::new(1, control);
+    hears_leader(&mut bench, 1, 2);
+    renew_lease(&mut bench, 5, 10, 1);
+    arm_as_asked(&mut bench, 11);
+    bench.actions.clear();
+    // The set is in force as far as one can observe. But an earlier process of this node may have
+    // set another one a moment ago.
+    bench.sees(20, alone.clone());
+    let reported = |bench: &Bench| bench.reports().last().expect("a report").sync.clone();
+    bench.step(220, Event::Wake);
+    assert_ne!(reported(&bench), target);
+    assert_eq!(bench.operations(), [Operation::SetSyncStandbys(target.clone())]);
+    let id = bench.operation_id();
+    bench.step(230, Event::OperationDone { id, outcome: Outcome::Unknown });
+    bench.sees(430, alone.clone());
+    assert_ne!(reported(&bench), target);
+    assert_eq!(bench.operations(), [Operation::SetSyncStandbys(target.clone())]);
+    let id = bench.operation_id();
+    let outcome = Outcome::Done(OperationResult::Plain);
+    bench.step(440, Event::OperationDone { id, outcome });
+    bench.sees(640, alone);
+    bench.step(850, Event::Wake);
+    assert_eq!(reported(&bench), target);
+    assert_eq!(bench.operations(), []);
+}
+
+/// An earlier process of this node began the promotion.
+#[test]
+fn a_pending_promotion_is_stopped_after_its_epoch_has_ended() {
+    let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
+    bench.sees(10, Observation { promoting: Some(Epoch(1)), ..standby(160) });
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+    assert!(bench.reports().iter().all(|report| report.detached.is_none()));
+}
+
+pub(super) fn down() -> Observation {
+    Observation { process: Process::Down { clean: false }, flush_lsn: None, ..standby(100) }
+}
+
+fn disarms(bench: &Bench) -> bool {
+    bench.actions.iter().any(|action| matches!(action, Action::DisarmGuard { .. }))
+}
+
+/// It was requested earlier than the next one, and so is older than it seems.
+#[test]
+fn a_late_observation_is_dropped() {
+    let mut bench = leased_primary(1_000);
+    bench.step(1_211, Event::Wake);
+    let (given_up, _) = bench.core.agent.postgres.requested.expect("an observation is in progress");
+    renew_lease(&mut bench, 2_500, 2_505, 1);
+    arm_as_asked(&mut bench, 2_506);
+    bench.step(3_300, Event::Wake);
+    let (asked_again, _) =
+        bench.core.agent.postgres.requested.expect("an observation is in progress");
+    assert_ne!(given_up, asked_again);
+    let outcome = Outcome::Done(Box::new(down()));
+    bench.step(3_310, Event::Observed { id: given_up, outcome });
+    assert!(bench.core.postgres().expect("it was observed").may_write());
+}
+
+#[test]
+fn only_an_observation_after_the_last_operation_disarms_the_guard() {
+    let mut bench = leased_primary(1_000);
+    bench.step(1_211, Event::Wake);
+    let (early, _) = bench.core.agent.postgres.requested.expect("an observation is in progress");
+    bench.step(2_801, Event::Wake);
+    finish(&mut bench, 2_900);
+    bench.actions.clear();
+    bench.step(2_910, Event::Observed { id: early, outcome: Outcome::Done(Box::new(down())) });
+    assert!(!disarms(&bench), "the observation is older than the stop");
+    bench.answer_observation(2_920, down());
+    assert!(disarms(&bench));
+}
+
+/// The guard would kill the rewind that follows.
+#[test]
+fn a_former_primary_disarms_its_guard_before_its_lease_ends() {
+    let mut bench = leased_primary(1_000);
+    bench.step(1_100, Event::Control(Arc::new(epoch_ended(3, Mode::Async))));
+    finish_as(&mut bench, 1_150, Outcome::Done(OperationResult::Plain));
+    bench.actions.clear();
+    bench.answer_observation(1_160, down());
+    bench.answer_observation(1_170, down());
+    assert!(disarms(&bench));
+    assert_eq!(bench.core.lease(), None);
+}
+
+#[test]
+fn a_primary_that_restarts_keeps_its_guard_armed() {
+    let mut bench = leased_primary(1_000);
+    let control = with_primary(3, Mode::Async);
+    bench.actions.clear();
+    bench.sees(1_300, Observation { process: down().process, ..primary(&control, 100) });
+    assert!(!disarms(&bench));
+    assert!(bench.core.lease().is_some());
+}
+
+/// The guard answers in the order in which it was asked.
+#[test]
+fn an_old_answer_of_a_disarmed_guard_gives_no_lease() {
+    let mut bench = leased_primary(1_000);
+    renew_lease(&mut bench, 1_050, 1_060, 1);
+    bench.step(1_100, Event::Control(Arc::new(epoch_ended(3, Mode::Async))));
+    finish_as(&mut bench, 1_150, Outcome::Done(OperationResult::Plain));
+    bench.answer_observation(1_160, down());
+    bench.answer_observation(1_170, down());
+    assert!(disarms(&bench));
+    arm_as_asked(&mut bench, 1_180);
+    assert_eq!(bench.core.lease(), None);
+}
+
+/// An operator may change the margins between the renewal and the guard's answer.
+#[test]
+fn new_margins_do_not_move_the_end_of_a_lease() {
+    let mut bench = leased_primary(1_000);
+    renew_lease(&mut bench, 1_500, 1_505, 1);
+    let mut control = with_primary(3, Mode::Async);
+    control.settings.timing.fence_margin_ms = 600;
+    control.settings.timing.guard_margin_ms = 500;
+    bench.step(1_510, Event::Control(Arc::new(control)));
+    arm_as_asked(&mut bench, 1_520);
+    assert_eq!(bench.core.lease().expect("a lease").until, at(3_500));
+}
+
+/// I5: after a promotion, the last observation still shows a standby.
+#[test]
+fn a_promoted_standby_is_fenced_even_if_no_observation_shows_it() {
+    for outcome in [Outcome::Done(OperationResult::Plain), Outcome::Unknown] {
+        let mut control = second_elected();
+        let mut bench = Bench::new(2, control.clone());
+        hears_leader(&mut bench, 0, 3);
+        detach(&mut bench, 2);
+        renew_lease(&mut bench, 5, 10, 2);
+        arm_as_asked(&mut bench, 11);
+        bench.actions.clear();
+        bench.sees(25, standby(100));
+        assert!(matches!(bench.operations()[..], [Operation::Promote(_)]));
+        finish_as(&mut bench, 300, outcome);
+        let end_epoch =
+            Command::EndEpoch { epoch: Epoch(2), why: EndReason::NotPromoted, down_ms: 0 };
+        do_it(&mut control, &end_epoch);
+        bench.step(310, Event::Control(Arc::new(control)));
+        assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+    }
+}
+
+/// The outcome of its promotion is unknown, and an observation that shows a standby proves nothing.
+#[test]
+fn a_standby_that_may_still_be_promoted_does_not_report_itself_detached() {
+    let mut control = second_elected();
+    let mut bench = Bench::new(2, control.clone());
+    hears_leader(&mut bench, 0, 3);
+    detach(&mut bench, 2);
+    renew_lease(&mut bench, 5, 10, 2);
+    arm_as_asked(&mut bench, 11);
+    bench.sees(25, standby(100));
+    finish_as(&mut bench, 300, Outcome::Unknown);
+    bench.answer_observation(310, standby(100));
+    do_it(
+        &mut control,
+        &Command::EndEpoch { epoch: Epoch(2), why: EndReason::NotPromoted, down_ms: 0 },
+    );
+    bench.actions.clear();
+    bench.step(320, Event::Control(Arc::new(control)));
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+    finish_as(&mut bench, 330, Outcome::Done(OperationResult::Plain));
+    bench.sees(350, Observation { process: Process::Down { clean: true }, ..standby(100) });
+    assert!(bench.reports().iter().any(|report| report.detached == Some(Epoch(2))));
+}
+
+/// Node 2 is elected first primary of a cluster that takes over its database.
+fn adopting() -> ControlState {
+    let mut control = bootstrapped(3, Mode::Async);
+    control.system_id = Some(SYSTEM);
+    let elect = Command::Elect {
+        after: Epoch(0),
+        primary: NodeId(2),
+        sync: sync_standbys(&control, 1, &[]),
+        sync_version: 0,
+        reports: std::collections::BTreeMap::new(),
+        proof: crate::control::FencingProof::LeaseExpired,
+    };
+    do_it(&mut control, &elect);
+    control
+}
+
+/// The same, with a lease.
+fn leased_first_primary() -> Bench {
+    let mut bench = Bench::new(2, adopting());
+    hears_leader(&mut bench, 5, 1);
+    renew_lease(&mut bench, 5, 6, 1);
+    arm_as_asked(&mut bench, 7);
+    bench.actions.clear();
+    bench
+}
+
+fn adopted(flush_lsn: u64) -> Observation {
+    Observation { history: vec![origin(1, 0, 0)], ..standby(flush_lsn) }
+}
+
+#[test]
+fn an_adopted_database_is_promoted_like_any_other() {
+    let mut bench = leased_first_primary();
+    let down =
+        Observation { process: Process::Down { clean: true }, side: Side::Primary, ..adopted(100) };
+    bench.sees(10, down);
+    assert_eq!(bench.operations(), [Operation::Start(StartMode::Standby { upstream: None })]);
+    finish_as(&mut bench, 20, Outcome::Done(OperationResult::Plain));
+    bench.sees(30, adopted(100));
+    assert!(matches!(bench.operations()[..], [Operation::Promote(_)]));
+}
+
+#[test]
+fn an_empty_directory_does_not_replace_an_adopted_database() {
+    let mut bench = leased_first_primary();
+    bench.sees(10, Observation::of_empty_directory());
+    assert!(matches!(bench.commands()[..], [Command::StepDown { .. }]));
+}
+
+/// It has neither the roles nor the settings that the cluster needs.
+#[test]
+fn a_standby_of_an_adopted_database_gets_a_base_backup() {
+    let mut control = adopting();
+    let history = vec![origin(1, 0, 0), origin(2, 1, 100)];
+    do_it(&mut control, &Command::Promoted { epoch: Epoch(1), system_id: SYSTEM, history });
+    let mut bench = Bench::new(3, control);
+    let down = Observation { process: Process::Down { clean: true }, ..adopted(90) };
+    bench.sees(10, down).confirmed(12);
+    assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
+}

@@ -1,0 +1,633 @@
+//! What a member does when PostgreSQL fails, hangs, or cannot be observed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::agent::{
+    arm_as_asked, finish, hears_leader, leased_primary, leased_primary_in, renew_lease,
+    second_elected,
+};
+use super::fixtures::*;
+use crate::control::{Command, ControlState, EndReason, FencingProof, Mode, Order, OrderOutcome};
+use crate::ha::{
+    Action, Ask, Divergence, Event, HeartbeatReply, LeasePromise, Operation, OperationResult,
+    OperatorRequest, RaftView, RequestId, Role,
+};
+use crate::ids::{ActionId, CommandId, Epoch, Lsn, NodeId, SystemId, Term};
+use crate::postgres::{Observation, Outcome, PostgresError, Process, Side, StartMode, StopMode};
+
+fn fails() -> Outcome<OperationResult> {
+    Outcome::Failed(PostgresError::Transient("no".into()))
+}
+
+fn last_operation(bench: &Bench) -> ActionId {
+    let id = bench.actions.iter().rev().find_map(|action| match action {
+        Action::Postgres { id, .. } => Some(*id),
+        _ => None,
+    });
+    id.expect("an operation is in progress")
+}
+
+fn fail_observation(bench: &mut Bench, ms: u64) {
+    bench.step(ms, Event::Wake);
+    let why = PostgresError::Transient("too many clients".into());
+    if let Some((id, _)) = bench.core.agent.postgres.requested {
+        bench.step(ms, Event::Observed { id, outcome: Outcome::Failed(why) });
+    }
+}
+
+fn renews(bench: &Bench) -> bool {
+    bench.actions.iter().any(|a| matches!(a, Action::SendHeartbeat { ask: Ask::Renewal(_), .. }))
+}
+
+fn switching_over(mode: Mode) -> ControlState {
+    let mut control = with_primary(3, mode);
+    let order = Order::Switchover { to: None };
+    do_it(&mut control, &Command::Operate { id: CommandId(9), order, by: None });
+    control
+}
+
+fn down(clean: bool, seen: Observation) -> Observation {
+    let flush_lsn = seen.flush_lsn.filter(|_| clean);
+    Observation { process: Process::Down { clean }, flush_lsn, ..seen }
+}
+
+/// What the primary proposes after its PostgreSQL has shut down for a switchover.
+fn after_shutdown(mode: Mode, clean: bool) -> Vec<Command> {
+    let control = switching_over(mode);
+    let seen = primary(&control, 100);
+    let mut bench = Bench::new(1, control);
+    hears_leader(&mut bench, 1_000, 2);
+    renew_lease(&mut bench, 1_000, 1_005, 1);
+    arm_as_asked(&mut bench, 1_006);
+    bench.sees(1_010, seen.clone());
+    bench.actions.clear();
+    bench.sees(1_310, down(clean, seen));
+    bench.commands()
+}
+
+#[test]
+fn a_switchover_goes_on_after_a_clean_shutdown_only() {
+    let release = Command::StepDown { epoch: Epoch(1), why: EndReason::Operator, down_ms: 1_310 };
+    assert_eq!(after_shutdown(Mode::Async, true), std::slice::from_ref(&release));
+    let refused = after_shutdown(Mode::Async, false);
+    assert!(
+        matches!(
+            &refused[..],
+            [Command::EndHandover { id: CommandId(9), outcome: OrderOutcome::Refused(_) }]
+        ),
+        "{refused:?}"
+    );
+    // In quorum-sync the standbys have every acknowledged commit.
+    assert_eq!(after_shutdown(Mode::QuorumSync, false), [release]);
+}
+
+#[test]
+fn a_failed_stop_is_tried_again_after_a_short_wait() {
+    let mut bench = leased_primary(1_000);
+    bench.step(2_801, Event::Wake);
+    let id = last_operation(&bench);
+    bench.actions.clear();
+    bench.step(2_802, Event::OperationDone { id, outcome: fails() });
+    bench.step(2_803, Event::Wake);
+    assert_eq!(bench.operations(), []);
+    assert_eq!(bench.core.role(), Role::Fencing);
+    bench.step(2_853, Event::Wake);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+}
+
+/// The stop had failed as well.
+#[test]
+fn a_hung_primary_that_answers_again_before_its_lease_ends_goes_on() {
+    let mut bench = leased_primary(1_000);
+    let seen = bench.core.postgres().cloned().expect("it was observed");
+    let hung = Observation { process: Process::Hung, ..seen.clone() };
+    for ms in [1_220, 1_700, 2_250] {
+        bench.sees(ms, hung.clone());
+    }
+    assert_eq!(bench.core.role(), Role::Fencing);
+    let id = last_operation(&bench);
+    bench.step(2_260, Event::OperationDone { id, outcome: fails() });
+    bench.sees(2_270, seen);
+    assert_eq!(bench.core.role(), Role::Primary);
+}
+
+#[test]
+fn an_immediate_stop_that_never_returns_is_repeated() {
+    let mut bench = leased_primary(1_000);
+    bench.step(2_801, Event::Wake);
+    bench.actions.clear();
+    bench.step(12_000, Event::Wake);
+    assert_eq!(bench.operations(), []);
+    bench.step(12_900, Event::Wake);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+}
+
+#[test]
+fn an_operation_that_never_returns_is_interrupted() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    bench.sees(10, standby(100));
+    assert!(matches!(bench.operations()[..], [Operation::Follow(_)]));
+    bench.step(60_000, Event::Wake);
+    assert_eq!(bench.operations(), []);
+    bench.step(60_100, Event::Wake);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+}
+
+/// Renews the lease of node 1 while its PostgreSQL is observed like this.
+fn stay_down(bench: &mut Bench, from_ms: u64, to_ms: u64, seen: &Observation) {
+    for ms in (from_ms..=to_ms).step_by(400) {
+        bench.sees(ms, seen.clone());
+        renew_lease(bench, ms, ms + 2, 1);
+        arm_as_asked(bench, ms + 3);
+    }
+}
+
+#[test]
+fn a_primary_steps_down_if_its_recovery_takes_too_long() {
+    let mut bench = leased_primary(1_000);
+    let seen = bench.core.postgres().cloned().expect("it was observed");
+    bench.sees(1_210, down(false, seen.clone()));
+    assert!(matches!(bench.operations()[..], [Operation::Start(StartMode::Primary { .. })]));
+    let starting = Observation { process: Process::Starting, flush_lsn: None, ..seen.clone() };
+    stay_down(&mut bench, 1_400, 6_200, &starting);
+    assert_eq!(bench.operations(), []);
+    stay_down(&mut bench, 6_300, 6_300, &starting);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+    let id = bench.operation_id();
+    bench.step(6_350, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    bench.actions.clear();
+    bench.sees(6_360, down(false, seen));
+    assert!(matches!(
+        bench.commands()[..],
+        [Command::StepDown { epoch: Epoch(1), why: EndReason::PostgresFailed(_), .. }]
+    ));
+}
+
+/// It cannot restart before it was stopped, and the limit would be nearly over by then.
+#[test]
+fn the_restart_limit_of_a_hung_server_begins_with_its_end() {
+    let mut bench = leased_primary_in(Mode::QuorumSync, 1_000);
+    let seen = bench.core.postgres().cloned().expect("it was observed");
+    let hung = Observation { process: Process::Hung, ..seen.clone() };
+    for ms in [1_220, 1_700, 2_250] {
+        bench.sees(ms, hung.clone());
+    }
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+    let id = bench.operation_id();
+    bench.step(2_260, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    bench.sees(2_270, down(false, seen.clone()));
+    assert!(matches!(bench.operations()[..], [Operation::Start(StartMode::Primary { .. })]));
+    let starting = Observation { process: Process::Starting, flush_lsn: None, ..seen };
+    stay_down(&mut bench, 2_400, 3_600, &starting);
+    assert_eq!(bench.operations(), []);
+    stay_down(&mut bench, 3_800, 3_800, &starting);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+}
+
+/// Nothing helps, so the lease must expire and let another member take over.
+#[test]
+fn a_primary_that_neither_restarts_nor_stops_renews_no_lease() {
+    let mut bench = leased_primary(1_000);
+    let seen = bench.core.postgres().cloned().expect("it was observed");
+    let stopping = Observation { process: Process::Stopping, ..seen };
+    stay_down(&mut bench, 1_400, 6_200, &stopping);
+    assert!(renews(&bench));
+    stay_down(&mut bench, 6_600, 6_600, &stopping);
+    bench.actions.clear();
+    bench.step(6_900, Event::Wake);
+    assert!(!renews(&bench));
+    // An expired lease does not restart the clock.
+    bench.step(9_000, Event::Wake);
+    assert!(!renews(&bench));
+}
+
+/// For example, a stalled disk blocks an operation. A renewed lease would keep others from taking
+/// over for as long as that lasts.
+#[test]
+fn a_primary_whose_step_down_is_blocked_renews_no_lease() {
+    let mut bench = leased_primary(1_000);
+    let seen = bench.core.postgres().cloned().expect("it was observed");
+    bench.sees(1_210, down(false, seen.clone()));
+    assert!(matches!(bench.operations()[..], [Operation::Start(StartMode::Primary { .. })]));
+    stay_down(&mut bench, 1_400, 8_200, &down(false, seen.clone()));
+    assert!(renews(&bench));
+    stay_down(&mut bench, 8_600, 8_600, &down(false, seen.clone()));
+    let id = last_operation(&bench);
+    bench.actions.clear();
+    bench.step(8_900, Event::Wake);
+    assert!(!renews(&bench));
+    // After the operation has ended, it asks again. With a lease it can step down.
+    bench.step(20_000, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    bench.actions.clear();
+    bench.sees(20_300, down(false, seen.clone()));
+    assert!(renews(&bench));
+    assert_eq!((bench.commands(), bench.operations()), (vec![], vec![]));
+    stay_down(&mut bench, 20_500, 20_500, &down(false, seen));
+    assert!(matches!(
+        bench.commands()[..],
+        [Command::StepDown { epoch: Epoch(1), why: EndReason::PostgresFailed(_), .. }]
+    ));
+}
+
+/// Observes node 2 down. If the node tries to start PostgreSQL, the start fails. Returns whether it
+/// did.
+fn start_fails(bench: &mut Bench, ms: u64) -> bool {
+    bench.sees(ms, down(true, standby(100)));
+    let tried = bench.operations() == [Operation::Start(StartMode::Standby { upstream: None })];
+    if tried {
+        let id = bench.operation_id();
+        bench.step(ms + 1, Event::OperationDone { id, outcome: fails() });
+    }
+    tried
+}
+
+/// There may be no other member to take over, and a full disk may be cleaned up later.
+#[test]
+fn an_elected_primary_keeps_trying_to_start_postgresql() {
+    let mut bench = Bench::new(2, second_elected());
+    hears_leader(&mut bench, 0, 3);
+    let mut tried = 0;
+    for ms in (400..=20_000).step_by(400) {
+        renew_lease(&mut bench, ms, ms + 2, 2);
+        arm_as_asked(&mut bench, ms + 3);
+        let fails = start_fails(&mut bench, ms + 4);
+        tried += u32::from(fails && ms > 10_000);
+    }
+    assert!(tried > 0, "it kept trying while it had a lease");
+    // It also asks for renewals by itself.
+    bench.actions.clear();
+    bench.step(20_300, Event::Wake);
+    assert!(renews(&bench));
+}
+
+#[test]
+fn a_primary_that_cannot_be_observed_is_stopped_and_steps_down() {
+    let mut bench = leased_primary(1_000);
+    for ms in [1_210, 1_420, 1_630, 1_840, 2_050] {
+        bench.actions.clear();
+        fail_observation(&mut bench, ms);
+        let why = |a: &&Action| matches!(a, Action::Log(what) if what.contains("too many clients"));
+        let said = bench.actions.iter().filter(why).count();
+        assert_eq!(said, usize::from(ms == 1_210), "it is logged once");
+        assert_eq!(bench.operations(), [], "load may be high for a moment, at {ms}");
+    }
+    fail_observation(&mut bench, 2_260);
+    assert!(!renews(&bench));
+    let id = last_operation(&bench);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+    bench.step(2_300, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    assert!(matches!(
+        &bench.commands()[..],
+        [Command::StepDown { epoch: Epoch(1), why: EndReason::PostgresFailed(why), .. }]
+            if why.contains("too many clients")
+    ));
+}
+
+/// The node was restarted and has never observed its PostgreSQL.
+#[test]
+fn a_restarted_node_that_cannot_observe_its_primary_steps_down() {
+    let mut bench = Bench::new(1, with_primary(3, Mode::Async));
+    for ms in [10, 220, 430, 640, 850] {
+        fail_observation(&mut bench, ms);
+    }
+    assert_eq!(bench.operations(), []);
+    fail_observation(&mut bench, 1_060);
+    let id = last_operation(&bench);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+    bench.actions.clear();
+    bench.step(1_100, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    assert!(matches!(
+        bench.commands()[..],
+        [Command::StepDown { epoch: Epoch(1), why: EndReason::PostgresFailed(_), .. }]
+    ));
+    fail_observation(&mut bench, 1_101);
+    assert_eq!(bench.operations(), [], "nothing runs any more");
+}
+
+#[test]
+fn silence_of_the_upstream_needs_no_base_backup() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    bench.sees(10, standby(100));
+    finish(&mut bench, 12);
+    bench.actions.clear();
+    for ms in (300..60_000).step_by(300) {
+        bench.sees(ms, standby(100));
+    }
+    assert_eq!(bench.operations(), []);
+}
+
+fn stream_refusal() -> Observation {
+    Observation { stream_refusal: Some("the WAL was removed".into()), ..standby(100) }
+}
+
+#[test]
+fn a_standby_gets_a_base_backup_if_its_upstream_keeps_refusing() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    bench.sees(10, standby(100));
+    finish(&mut bench, 12);
+    bench.actions.clear();
+    for ms in (300..5_200).step_by(300) {
+        bench.sees(ms, stream_refusal());
+    }
+    assert_eq!(bench.operations(), []);
+    bench.sees(5_400, stream_refusal()).confirmed(5_410);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Fast)]);
+    let id = bench.operation_id();
+    bench.step(5_500, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    bench.sees(5_600, down(true, standby(100)));
+    let said = bench.actions.iter().any(|action| match action {
+        Action::Log(line) => line.contains("moved aside") && line.contains("the WAL was removed"),
+        _ => false,
+    });
+    assert!(said, "{:?}", bench.actions);
+    assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
+}
+
+#[test]
+fn a_stream_that_starts_after_all_needs_no_base_backup() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    bench.sees(10, standby(100));
+    finish(&mut bench, 12);
+    bench.actions.clear();
+    for ms in [300, 3_000, 5_000] {
+        bench.sees(ms, stream_refusal());
+    }
+    bench.sees(5_200, streaming_from(1, 1, 120));
+    bench.sees(5_400, stream_refusal());
+    assert_eq!(bench.operations(), []);
+}
+
+/// Node 1 has WAL up to LSN 160, and the cluster's history left its timeline at 100.
+fn diverged() -> (Bench, Observation) {
+    let mut control = second_elected();
+    let history = vec![origin(1, 1, 0), origin(2, 2, 100)];
+    do_it(&mut control, &Command::Promoted { epoch: Epoch(2), system_id: SYSTEM, history });
+    (Bench::new(1, control), standby(160))
+}
+
+/// I7.
+#[test]
+fn diverged_wal_is_announced_before_a_base_backup() {
+    let (mut bench, seen) = diverged();
+    bench.sees(10, seen.clone()).confirmed(12);
+    finish(&mut bench, 20);
+    bench.sees(30, down(true, seen.clone()));
+    let id = last_operation(&bench);
+    assert!(matches!(bench.operations()[..], [Operation::Stop(_), Operation::Rewind(_)]));
+    let outcome = Outcome::Failed(PostgresError::Permanent("no common ancestor".into()));
+    bench.step(40, Event::OperationDone { id, outcome });
+    bench.actions.clear();
+    bench.sees(1_000, down(true, seen));
+    let said = bench.actions.iter().any(|action| match action {
+        Action::AnnounceDivergence(what) => {
+            *what == Divergence { from: Lsn(100), to: Some(Lsn(160)) }
+        }
+        _ => false,
+    });
+    assert!(said, "{:?}", bench.actions);
+    assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
+}
+
+/// Crash recovery would only be followed by another slow stop.
+#[test]
+fn a_slow_stop_before_a_rewind_is_interrupted_once() {
+    let (mut bench, seen) = diverged();
+    bench.sees(10, seen.clone()).confirmed(12);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Fast)]);
+    bench.step(2_020, Event::Wake);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+    let id = bench.operation_id();
+    bench.step(2_050, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    bench.sees(2_060, down(false, seen)).confirmed(2_070);
+    assert!(matches!(bench.operations()[..], [Operation::Rewind(_)]));
+}
+
+/// I7: a member without contact to the others may name a primary that has another history by now.
+#[test]
+fn no_directory_is_replaced_on_an_outdated_control_state() {
+    let (mut bench, seen) = diverged();
+    bench.sees(10, seen.clone());
+    assert_eq!(bench.operations(), [], "not confirmed yet");
+    let asks = |bench: &Bench| {
+        let asked = |a: &Action| matches!(a, Action::SendHeartbeat { ask: Ask::IsCurrent, .. });
+        bench.actions.iter().filter(|action| asked(action)).count()
+    };
+    bench.sees(210, seen.clone());
+    assert!(asks(&bench) > 0, "{:?}", bench.actions);
+    let newer = bench.core.control().version + 1;
+    bench.current_version(220, newer).sees(230, seen.clone());
+    assert_eq!(bench.operations(), [], "a newer version is current");
+    bench.confirmed(300);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Fast)]);
+    bench.step(500, Event::Wake);
+    assert_eq!(asks(&bench), 0, "it is confirmed");
+
+    let (mut bench, seen) = diverged();
+    bench.confirmed(5).sees(3_000, seen);
+    assert_eq!(bench.operations(), [], "the confirmation is too old");
+}
+
+fn of_other_cluster() -> Observation {
+    Observation {
+        system_id: Some(SystemId(5)),
+        side: Side::Primary,
+        history: vec![origin(1, 0, 0)],
+        ..standby(9)
+    }
+}
+
+#[test]
+fn a_running_server_of_another_cluster_is_not_touched() {
+    let bystander = ControlState::default();
+    for control in [bystander, bootstrapped(3, Mode::Async), with_primary(3, Mode::Async)] {
+        let mut bench = Bench::new(2, control);
+        bench.sees(10, of_other_cluster());
+        assert_eq!(bench.operations(), []);
+        assert!(bench.core.problem().is_some());
+        bench.step(300, Event::Control(Arc::new(epoch_ended(3, Mode::Async))));
+        bench.sees(310, Observation { process: Process::Hung, ..of_other_cluster() });
+        bench.sees(2_310, Observation { process: Process::Hung, ..of_other_cluster() });
+        let crashed = down(false, of_other_cluster());
+        bench.sees(2_610, crashed);
+        assert_eq!(bench.operations(), []);
+    }
+}
+
+#[test]
+fn a_database_that_a_failed_first_start_may_have_left_is_replaced() {
+    // The cluster's recorded promotions begin in epoch 3.
+    let is_replaced = |epochs: &[u64], promotions: u64, created_in: u64| {
+        let mut control = with_primary(3, Mode::Async);
+        let record = control.timelines[&Epoch(1)].clone();
+        control.timelines =
+            (3..3 + promotions).map(|epoch| (Epoch(epoch), record.clone())).collect();
+        control.timeline_history = vec![origin(1, created_in, 0)];
+        control.elected.epoch = Epoch(2 + promotions);
+        let history = (1..).zip(epochs).map(|(timeline, e)| origin(timeline, *e, 0)).collect();
+        let mut bench = Bench::new(2, control);
+        bench.sees(10, down(true, Observation { history, ..of_other_cluster() }));
+        bench.confirmed(12);
+        matches!(bench.operations()[..], [Operation::BaseBackup(_)])
+    };
+    assert!(is_replaced(&[1], 1, 3));
+    assert!(is_replaced(&[1, 2], 1, 3), "the first start failed twice");
+    assert!(!is_replaced(&[0, 2], 1, 3), "no node created this database");
+    assert!(!is_replaced(&[1, 3], 1, 3), "the first start had succeeded by epoch 3");
+    assert!(!is_replaced(&[1], 256, 3), "only the last 256 promotions are remembered");
+    assert!(!is_replaced(&[1], 1, 0), "the cluster took over an existing database");
+}
+
+/// Its timeline is not recorded, but its first one is the cluster's.
+#[test]
+fn a_primary_of_an_unrecorded_epoch_is_fenced() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    let own = Observation {
+        side: Side::Primary,
+        history: vec![origin(1, 1, 0), origin(2, 7, 50)],
+        flush_lsn: Some(Lsn(60)),
+        ..standby(60)
+    };
+    bench.sees(10, own);
+    assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
+}
+
+/// While it creates the database there is no PostgreSQL that could be down.
+#[test]
+fn the_first_primary_may_take_long_to_create_its_database() {
+    let mut control = bootstrapped(3, Mode::QuorumSync);
+    let sync = sync_standbys(&control, 1, &[2, 3]);
+    let elect = Command::Elect {
+        after: Epoch(0),
+        primary: NodeId(1),
+        sync,
+        sync_version: control.sync.version,
+        reports: std::collections::BTreeMap::new(),
+        proof: FencingProof::LeaseExpired,
+    };
+    do_it(&mut control, &elect);
+    let made = down(true, primary(&control, 100));
+    let mut bench = Bench::new(1, control);
+    hears_leader(&mut bench, 1_000, 2);
+    renew_lease(&mut bench, 1_000, 1_005, 1);
+    arm_as_asked(&mut bench, 1_006);
+    bench.sees(1_010, Observation { system_id: None, history: Vec::new(), ..made.clone() });
+    let asked =
+        |action: &Action| matches!(action, Action::Postgres { operation: Operation::Initdb, .. });
+    assert!(bench.actions.iter().any(asked));
+    for ms in (1_200..8_000).step_by(200) {
+        renew_lease(&mut bench, ms, ms + 5, 1);
+        arm_as_asked(&mut bench, ms + 6);
+    }
+    finish(&mut bench, 8_000);
+    bench.sees(8_010, made);
+    let operations = bench.operations();
+    let started = matches!(operations.last(), Some(Operation::Start(StartMode::Primary { .. })));
+    assert!(
+        started,
+        "it is not released for having taken long: {operations:?} {:?}",
+        bench.commands()
+    );
+}
+
+/// It is what `status` shows on a member that has lost contact.
+#[test]
+fn a_member_without_a_raft_leader_says_so() {
+    let heard = |leader| HeartbeatReply { heard: leader, ..HeartbeatReply::nothing(None) };
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    hears_leader(&mut bench, 5, 1);
+    let answer =
+        |answer, ms| Event::HeartbeatAnswered { to: NodeId(1), sent: at(ms), answer: Some(answer) };
+    bench.step(10, answer(heard(true), 8));
+    bench.sees(5_000, streaming_from(1, 1, 100));
+    // An answer from a member that could not reach the leader does not count.
+    bench.step(5_010, answer(heard(false), 5_000));
+    assert_eq!(bench.core.problem(), None);
+    bench.sees(9_000, streaming_from(1, 1, 100));
+    let said = bench.core.problem().expect("a problem");
+    assert!(said.contains("no contact with a Raft leader for 4 s"), "{said}");
+    bench.step(9_010, answer(heard(true), 9_005));
+    assert_eq!(bench.core.problem(), None);
+}
+
+#[test]
+fn a_leader_without_a_majority_says_so() {
+    let mut bench = Bench::new(3, with_primary(3, Mode::Async));
+    let view = RaftView {
+        term: Term(2),
+        leader: Some(NodeId(3)),
+        leads: true,
+        voters: [1, 2, 3].map(NodeId).into(),
+        ..RaftView::default()
+    };
+    bench.step(1_000, Event::Raft(view)).step(1_000, Event::LeadershipReady { term: Term(2) });
+    let of_second = Bench::new(2, with_primary(3, Mode::Async)).core.agent.report(
+        NodeId(2),
+        bench.core.control(),
+        at(4_900),
+    );
+    let report = Box::new(of_second);
+    let request = RequestId(1);
+    bench.step(4_900, Event::Heartbeat { request, report, ask: Ask::Nothing });
+    bench.step(5_000, Event::Wake);
+    assert_eq!(bench.core.problem(), None);
+    bench.step(9_000, Event::Wake);
+    let said = bench.core.problem().expect("a problem");
+    assert!(said.contains("1 of 3 voters"), "{said}");
+}
+
+/// Otherwise it would lose its data directory once it is a standby again.
+#[test]
+fn a_new_primary_forgets_a_request_to_reinitialise() {
+    let first = with_primary(3, Mode::Async);
+    let mut bench = Bench::new(2, first);
+    bench.sees(10, standby(100));
+    let request = RequestId(1);
+    bench.step(
+        20,
+        Event::OperatorRequest { request, operator_request: OperatorRequest::Reinitialise },
+    );
+    assert!(bench.core.agent.operator_requests.contains(&OperatorRequest::Reinitialise));
+    bench.step(30, Event::Control(Arc::new(second_elected())));
+    assert!(!bench.core.agent.operator_requests.contains(&OperatorRequest::Reinitialise));
+}
+
+#[test]
+fn the_voters_renew_the_lease_while_no_raft_leader_answers() {
+    let mut bench = leased_primary(1_000);
+    let voters = BTreeSet::from([1, 2, 3].map(NodeId));
+    bench.step(1_100, Event::Raft(RaftView { voters: voters.clone(), ..RaftView::default() }));
+    let asked = |bench: &Bench| -> Vec<NodeId> {
+        let to = |action: &Action| match action {
+            Action::SendHeartbeat { to, promise: true, ask: Ask::Renewal(Epoch(1)), .. } => {
+                Some(*to)
+            }
+            _ => None,
+        };
+        bench.actions.iter().filter_map(to).collect()
+    };
+    bench.step(1_200, Event::Wake);
+    assert_eq!(asked(&bench), [], "the leader may still answer");
+    bench.step(1_300, Event::Wake);
+    assert_eq!(asked(&bench), [1, 2, 3].map(NodeId));
+
+    let mut promises = |from| {
+        let promise = LeasePromise {
+            voter: NodeId(from),
+            epoch: Epoch(1),
+            lease_ms: 1_000,
+            voters: voters.clone(),
+        };
+        let answer = HeartbeatReply { promise: Some(promise), ..HeartbeatReply::nothing(None) };
+        let event =
+            Event::HeartbeatAnswered { to: NodeId(from), sent: at(1_300), answer: Some(answer) };
+        bench.actions.clear();
+        bench.step(1_310, event);
+        bench.actions.iter().find_map(|action| match action {
+            Action::ArmGuard { lease, .. } => Some(lease.until),
+            _ => None,
+        })
+    };
+    assert_eq!(promises(1), None, "one of three is no majority");
+    assert_eq!(promises(3), Some(at(2_300)), "the lease counts from the request");
+}

@@ -1,0 +1,262 @@
+//! Control states, observations and reports for the tests.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::control::{
+    Applied, Command, ControlState, EndReason, FencingProof, Member, MemberKind, MemberTags, Mode,
+    Settings, Timing,
+};
+use crate::ha::{Action, Core, Event, HeartbeatReply, Operation, PROTOCOL, Report};
+use crate::ids::{
+    ActionId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Timeline, UnixTime, WalPosition,
+};
+use crate::postgres::{
+    Observation, Outcome, Process, Side, SyncStandbys, TimelineOrigin, WalReceiver,
+};
+use crate::rules::Rules;
+
+pub(super) const SYSTEM: SystemId = SystemId(77);
+
+pub(super) fn at(ms: u64) -> Moment {
+    Moment::from_origin(Duration::from_millis(ms))
+}
+
+pub(super) fn origin(timeline: u32, origin_epoch: u64, start_lsn: u64) -> TimelineOrigin {
+    TimelineOrigin {
+        timeline: Timeline(timeline),
+        epoch: Epoch(origin_epoch),
+        start_lsn: Lsn(start_lsn),
+    }
+}
+
+pub(super) fn position(origin_epoch: u64, flush_lsn: u64) -> WalPosition {
+    WalPosition {
+        epoch: Epoch(origin_epoch),
+        timeline: Timeline(u32::try_from(origin_epoch).expect("small")),
+        flush_lsn: Lsn(flush_lsn),
+    }
+}
+
+pub(super) fn do_it(control: &mut ControlState, command: &Command) {
+    assert_eq!(control.apply(command, UnixTime(1), Rules::ALL_KEPT), Applied::Done, "{command}");
+}
+
+/// A new cluster of `nodes` data members without a primary.
+pub(super) fn bootstrapped(nodes: u64, mode: Mode) -> ControlState {
+    let members = (1..=nodes).map(|n| {
+        let member = Member {
+            kind: MemberKind::Data,
+            address: format!("n{n}"),
+            postgres: format!("pg{n}"),
+            store_id: StoreId(n),
+            priority: 1,
+            no_failover: false,
+            tags: MemberTags::default(),
+        };
+        (NodeId(n), member)
+    });
+    let timing = Timing { lease_ms: 2_000, ..Timing::default() };
+    let longest_lease_ms = timing.lease_ms;
+    let settings = Settings { mode, timing, longest_lease_ms, ..Settings::default() };
+    let mut control = ControlState::default();
+    let found = Command::Bootstrap {
+        cluster: "test".into(),
+        members: members.collect(),
+        settings,
+        adopts: None,
+    };
+    do_it(&mut control, &found);
+    control
+}
+
+pub(super) fn sync_standbys(control: &ControlState, epoch: u64, standbys: &[u64]) -> SyncStandbys {
+    let confirmations = control.confirmations();
+    let standbys: BTreeSet<NodeId> = if confirmations == 0 {
+        BTreeSet::new()
+    } else {
+        standbys.iter().map(|n| NodeId(*n)).collect()
+    };
+    SyncStandbys { epoch: Epoch(epoch), confirmations, standbys }
+}
+
+/// Node 1 is primary of epoch 1; the others are its standbys.
+pub(super) fn with_primary(nodes: u64, mode: Mode) -> ControlState {
+    let mut control = bootstrapped(nodes, mode);
+    let standbys: Vec<u64> = (2..=nodes).collect();
+    let elect = Command::Elect {
+        after: Epoch(0),
+        primary: NodeId(1),
+        sync: sync_standbys(&control, 1, &standbys),
+        sync_version: 0,
+        reports: BTreeMap::new(),
+        proof: FencingProof::LeaseExpired,
+    };
+    do_it(&mut control, &elect);
+    let origin_epoch =
+        Command::Promoted { epoch: Epoch(1), system_id: SYSTEM, history: vec![origin(1, 1, 0)] };
+    do_it(&mut control, &origin_epoch);
+    control
+}
+
+/// The same, after epoch 1 has ended.
+pub(super) fn epoch_ended(nodes: u64, mode: Mode) -> ControlState {
+    let mut control = with_primary(nodes, mode);
+    do_it(&mut control, &Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 0 });
+    control
+}
+
+pub(super) fn standby(flush_lsn: u64) -> Observation {
+    Observation {
+        system_id: Some(SYSTEM),
+        ever_started: true,
+        process: Process::Up,
+        side: Side::Standby,
+        promoting: None,
+        history: vec![origin(1, 1, 0)],
+        complete: true,
+        parameters: BTreeMap::new(),
+        pending_restart: Vec::new(),
+        flush_lsn: Some(Lsn(flush_lsn)),
+        replay_lsn: Some(Lsn(flush_lsn)),
+        awaits_upstream: false,
+        receiver: None,
+        stream_refusal: None,
+        attached_standbys: Vec::new(),
+        sync: SyncStandbys::default(),
+        accepts_clients: true,
+        ..Observation::of_empty_directory()
+    }
+}
+
+pub(super) fn streaming_from(upstream: u64, epoch: u64, flush_lsn: u64) -> Observation {
+    let receiver =
+        WalReceiver { upstream: NodeId(upstream), epoch: Epoch(epoch), silent_for: Duration::ZERO };
+    Observation { receiver: Some(receiver), ..standby(flush_lsn) }
+}
+
+pub(super) fn primary(control: &ControlState, flush_lsn: u64) -> Observation {
+    Observation {
+        side: Side::Primary,
+        sync: control.sync.target().cloned().expect("a target"),
+        ..standby(flush_lsn)
+    }
+}
+
+/// The report of a member that is detached after epoch 1.
+pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
+    Report {
+        node: NodeId(node),
+        version: 0,
+        protocol: PROTOCOL,
+        observed: true,
+        system_id: Some(SYSTEM),
+        process: Process::Up,
+        side: Side::Standby,
+        origin: Some(origin(1, 1, 0)),
+        position: Some(position(1, flush_lsn)),
+        replay_lsn: Some(position(1, flush_lsn)),
+        primary_position: None,
+        receiver: None,
+        detached: Some(Epoch(1)),
+        attached_standbys: Vec::new(),
+        sync: SyncStandbys::default(),
+        accepts_clients: true,
+        leased: false,
+        problem: None,
+        pending_restart: Vec::new(),
+        leaving: false,
+        activity: None,
+        serves_backup: false,
+        cancelled_waits: 0,
+        moved_aside_bytes: 0,
+        archive: None,
+        extension: None,
+        api: None,
+        written_history: Default::default(),
+    }
+}
+
+/// A core, and the actions that it has asked for.
+pub(super) struct Bench {
+    pub(super) core: Core,
+    pub(super) actions: Vec<Action>,
+}
+
+impl Bench {
+    pub(super) fn new(me: u64, control: ControlState) -> Self {
+        let mut bench = Self { core: Core::new(NodeId(me), Rules::ALL_KEPT), actions: Vec::new() };
+        bench.step(0, Event::Control(Arc::new(control)));
+        bench.step(0, Event::Started { armed: None });
+        bench
+    }
+
+    pub(super) fn step(&mut self, ms: u64, event: Event) -> &mut Self {
+        self.core.step(at(ms), event, &mut self.actions);
+        self
+    }
+
+    /// Answers the observation in progress. Wakes the core first, so that there is one.
+    pub(super) fn sees(&mut self, ms: u64, observation: Observation) -> &mut Self {
+        self.step(ms, Event::Wake);
+        self.answer_observation(ms, observation.clone());
+        // An observation that was requested before the last change does not count: the core asks
+        // again.
+        self.answer_observation(ms, observation)
+    }
+
+    /// Answers the observation in progress, if there is one.
+    pub(super) fn answer_observation(&mut self, ms: u64, observation: Observation) -> &mut Self {
+        if let Some((id, _)) = self.core.agent.postgres.requested {
+            let outcome = Outcome::Done(Box::new(observation));
+            self.step(ms, Event::Observed { id, outcome });
+        }
+        self
+    }
+
+    /// A leader with a quorum confirms that this member's control state is current.
+    pub(super) fn confirmed(&mut self, ms: u64) -> &mut Self {
+        self.current_version(ms, self.core.control().version)
+    }
+
+    /// A leader with a quorum says which version of the control state is current.
+    pub(super) fn current_version(&mut self, ms: u64, version: u64) -> &mut Self {
+        let nothing = HeartbeatReply::nothing(Some(NodeId(2)));
+        let answer = Some(HeartbeatReply { current_version: Some(version), ..nothing });
+        self.step(ms, Event::HeartbeatAnswered { to: NodeId(2), sent: at(ms), answer })
+    }
+
+    /// The operation in progress.
+    pub(super) fn operation_id(&self) -> ActionId {
+        self.core.agent.running.as_ref().expect("an operation is in progress").id
+    }
+
+    pub(super) fn operations(&mut self) -> Vec<Operation> {
+        let operations = self.actions.iter().filter_map(|action| match action {
+            Action::Postgres { operation, .. } => Some(operation.clone()),
+            _ => None,
+        });
+        let operations = operations.collect();
+        self.actions.clear();
+        operations
+    }
+
+    pub(super) fn commands(&mut self) -> Vec<Command> {
+        let commands = self.actions.iter().filter_map(|action| match action {
+            Action::Propose { command, .. } => Some((**command).clone()),
+            _ => None,
+        });
+        let commands = commands.collect();
+        self.actions.clear();
+        commands
+    }
+
+    pub(super) fn reports(&self) -> Vec<Report> {
+        let reports = self.actions.iter().filter_map(|action| match action {
+            Action::SendHeartbeat { report, .. } => Some((**report).clone()),
+            _ => None,
+        });
+        reports.collect()
+    }
+}

@@ -1,0 +1,129 @@
+//! Changes of the Raft voters and of the Raft leader.
+
+use std::collections::BTreeSet;
+
+use super::fixtures::*;
+use crate::control::{Command, ControlState, EndReason, Member, Mode, Order};
+use crate::ha::coordinator::Coordinator;
+use crate::ha::{Action, RaftView, Report};
+use crate::ids::{CommandId, Moment, NodeId, StoreId, Term};
+use crate::rules::Rules;
+
+fn nodes(numbers: &[u64]) -> BTreeSet<NodeId> {
+    numbers.iter().map(|n| NodeId(*n)).collect()
+}
+
+fn view(voters: &[u64], learners: &[u64]) -> RaftView {
+    RaftView {
+        leads: true,
+        term: Term(1),
+        voters: nodes(voters),
+        learners: nodes(learners),
+        behind: nodes(voters).union(&nodes(learners)).map(|node| (*node, 0)).collect(),
+        ..RaftView::default()
+    }
+}
+
+/// A coordinator that has received regular reports of every member until `ms`.
+fn hearing(control: &ControlState, admits_from: u64, ms: u64) -> Coordinator {
+    let mut coordinator = Coordinator::new(Term(1), at(0), control);
+    for now in (0..=ms).step_by(200) {
+        for node in control.members.keys() {
+            let mut report = Report { detached: None, ..detached(node.0, 100) };
+            if control.elected.primary == Some(*node) {
+                report.side = crate::postgres::Side::Primary;
+                report.accepts_clients = now >= admits_from;
+            }
+            coordinator.on_report(report, control, at(now), Rules::ALL_KEPT);
+        }
+    }
+    coordinator
+}
+
+fn next_change(
+    control: &ControlState,
+    me: u64,
+    coordinator: &mut Coordinator,
+    now: Moment,
+    raft: &RaftView,
+) -> Option<Action> {
+    coordinator.next_raft_change(NodeId(me), now, control, raft, Rules::ALL_KEPT)
+}
+
+#[test]
+fn the_raft_leader_moves_once_the_primary_has_served_for_a_second() {
+    let control = with_primary(3, Mode::Async);
+    let raft = view(&[1, 2, 3], &[]);
+    let mut early = hearing(&control, 5_000, 5_800);
+    assert_eq!(
+        next_change(&control, 1, &mut early, at(5_800), &raft),
+        None,
+        "it has served for 800 ms"
+    );
+    let mut later = hearing(&control, 5_000, 6_000);
+    let to = NodeId(2);
+    let expected = Some(Action::TransferLeadership { to });
+    assert_eq!(next_change(&control, 1, &mut later, at(6_000), &raft), expected);
+}
+
+#[test]
+fn a_leader_that_will_lose_its_vote_is_replaced_first() {
+    let mut control = with_primary(3, Mode::Async);
+    let member = control.members[&NodeId(3)].clone();
+    let orders = [4, 5].map(|n| {
+        let (address, postgres) = (format!("n{n}"), format!("pg{n}"));
+        let member = Member { address, postgres, store_id: StoreId(n), ..member.clone() };
+        Order::AddMember { node: NodeId(n), member }
+    });
+    let orders = orders.into_iter().chain([Order::RemoveMember { node: NodeId(2) }]);
+    for (id, order) in orders.enumerate() {
+        do_it(&mut control, &Command::Operate { id: CommandId(id as u64 + 1), order, by: None });
+    }
+    assert_eq!(control.voters(), nodes(&[1, 3, 4]));
+    let raft = view(&[1, 3, 4, 5], &[]);
+    let coordinator = || hearing(&control, 0, 2_000);
+    // Another leader would remove the vote of node 5. Node 5 itself hands the leadership over
+    // first.
+    let by_another = next_change(&control, 3, &mut coordinator(), at(2_000), &raft);
+    assert_eq!(by_another, Some(Action::ChangeVoters { voters: nodes(&[1, 3, 4]) }));
+    let by_itself = next_change(&control, 5, &mut coordinator(), at(2_000), &raft);
+    assert_eq!(by_itself, Some(Action::TransferLeadership { to: NodeId(3) }));
+}
+
+/// It receives no reports any more, so it could not elect a primary.
+#[test]
+fn a_removed_leader_is_replaced_at_once() {
+    let mut control = with_primary(3, Mode::Async);
+    let member = control.members[&NodeId(3)].clone();
+    for (id, n) in [(1, 4), (2, 5)] {
+        let (address, postgres) = (format!("n{n}"), format!("pg{n}"));
+        let member = Member { address, postgres, store_id: StoreId(n), ..member.clone() };
+        let order = Order::AddMember { node: NodeId(n), member };
+        do_it(&mut control, &Command::Operate { id: CommandId(id), order, by: None });
+    }
+    for (id, n) in [(3, 3), (4, 5)] {
+        let order = Order::RemoveMember { node: NodeId(n) };
+        do_it(&mut control, &Command::Operate { id: CommandId(id), order, by: None });
+    }
+    let epoch = control.elected.epoch;
+    do_it(&mut control, &Command::EndEpoch { epoch, why: EndReason::Silent, down_ms: 0 });
+    let without_reports = || Coordinator::new(Term(1), at(0), &control);
+    let raft = view(&[1, 2, 4, 5], &[]);
+    let expected = Some(Action::TransferLeadership { to: NodeId(1) });
+    assert_eq!(next_change(&control, 5, &mut without_reports(), at(9_000), &raft), expected);
+    assert_eq!(
+        next_change(&control, 2, &mut without_reports(), at(9_000), &view(&[1, 2, 4], &[])),
+        None
+    );
+}
+
+#[test]
+fn reports_of_strangers_are_ignored() {
+    let control = with_primary(3, Mode::Async);
+    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    for node in [2, 9] {
+        coordinator.on_report(detached(node, 100), &control, at(0), Rules::ALL_KEPT);
+    }
+    let alive = coordinator.alive(at(0), &control);
+    assert_eq!(alive.into_keys().collect::<BTreeSet<_>>(), nodes(&[2]));
+}

@@ -1,0 +1,418 @@
+//! What the protocol knows about a PostgreSQL server: its observed state, the arguments of
+//! operations, and their results.
+//!
+//! The operations themselves are the trait `Postgres` in `src/node/env/postgres.rs`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{Epoch, Lsn, NodeId, SystemId, Timeline, WalPosition};
+
+/// How long `observe` waits for the server. After that it reports [`Process::Hung`]. The limits of
+/// the other operations are in `ha::timeouts`, which ends them with a stop.
+pub const OBSERVE_TIMEOUT: Duration = Duration::from_millis(800);
+/// How long `base_backup` and `rewind` wait for a source that sends nothing.
+pub const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A standby hears from a running primary at least this often.
+///
+/// Whether standbys still hear the primary's PostgreSQL is the second of the two signals that a
+/// failover needs, so it must not depend on the primary's node. PostgreSQL itself is silent for
+/// many seconds on an idle connection. The standby's node therefore sends it small queries.
+pub const KEEPALIVE: Duration = Duration::from_millis(300);
+/// PostgreSQL's `wal_sender_timeout`: after this silence the primary disconnects a standby, and its
+/// replication slot is free for the next connection. Long enough for a network that loses packets.
+pub const WAL_SENDER_TIMEOUT: Duration = Duration::from_millis(2_500);
+
+/// How an operation ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome<T> {
+    /// It is done, and as durable as the operation promises.
+    Done(T),
+    /// It was not done.
+    Failed(PostgresError),
+    /// It may have been done, completely or in part. The core observes the server before it decides
+    /// what to do next.
+    Unknown,
+}
+
+/// Why an operation failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PostgresError {
+    /// The same operation may succeed later, for instance when the other server answers again.
+    #[error("{0}")]
+    Transient(String),
+    /// The same operation will always fail: the two histories have no common ancestor, the required
+    /// WAL was removed, or the directory belongs to another cluster.
+    #[error("{0}")]
+    Permanent(String),
+    /// The operation may or may not have been done, for instance because its deadline passed.
+    #[error("outcome unknown: {0}")]
+    Unknown(String),
+}
+
+impl PostgresError {
+    /// Whether the same operation may succeed later.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Transient(_) | Self::Unknown(_))
+    }
+
+    /// Whether the operation may have been done.
+    #[must_use]
+    pub fn outcome_unknown(&self) -> bool {
+        matches!(self, Self::Unknown(_))
+    }
+}
+
+/// The state of the server's process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Process {
+    /// There is no process.
+    Down {
+        /// Whether the server was shut down cleanly, according to its control file.
+        clean: bool,
+    },
+    /// It recovers from its own WAL, or streams WAL that it needs to become consistent. It accepts
+    /// no connections and cannot be promoted.
+    Starting,
+    /// It accepts connections.
+    ///
+    /// A standby without an upstream can also be up and still reject connections, because it has
+    /// not yet heard from a primary which transactions are running. It can be promoted.
+    Up,
+    /// It is shutting down.
+    Stopping,
+    /// The process exists and did not answer within [`OBSERVE_TIMEOUT`].
+    Hung,
+}
+
+/// Whether a server is a primary or a standby.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Side {
+    /// It is not in recovery: it accepts writes.
+    Primary,
+    /// It is in recovery. A stopped server is a standby if its directory has `standby.signal`.
+    Standby,
+}
+
+impl fmt::Display for Side {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Primary => "primary",
+            Self::Standby => "standby",
+        })
+    }
+}
+
+impl fmt::Display for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Down { clean: true } => "shut down",
+            Self::Down { clean: false } => "down",
+            Self::Starting => "starting",
+            Self::Up => "up",
+            Self::Stopping => "stopping",
+            Self::Hung => "hung",
+        })
+    }
+}
+
+/// One entry of a data directory's timeline history: where a timeline starts, and in which epoch it
+/// was created.
+///
+/// PostgreSQL knows the timeline and its start; the epoch is recorded by the node. The epoch is
+/// durable before the timeline exists. Every server that gets the timeline, by streaming, base
+/// backup or rewind, gets its epoch as well.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TimelineOrigin {
+    /// The timeline.
+    pub timeline: Timeline,
+    /// The epoch in which a primary of this cluster created it. Zero if no primary of this cluster
+    /// did, or if that is unknown. The control state has no timeline with epoch zero.
+    pub epoch: Epoch,
+    /// The LSN at which it starts, which is where it left the previous timeline.
+    pub start_lsn: Lsn,
+}
+
+/// The timeline that a promotion in `epoch` creates on a server with this history.
+///
+/// Every epoch has its own number, so no two promotions of a cluster ever use the same one, and all
+/// members can share one WAL archive. Timelines from before the cluster, which all members have in
+/// common, come first.
+#[must_use]
+pub fn timeline_of_promotion(history: &[TimelineOrigin], epoch: Epoch) -> Timeline {
+    let number = |epoch: Epoch| u32::try_from(epoch.0).unwrap_or(u32::MAX);
+    let before = |origin: &TimelineOrigin| origin.timeline.0.saturating_sub(number(origin.epoch));
+    let before_cluster = history.iter().map(before).max().unwrap_or_default();
+    Timeline(before_cluster.saturating_add(number(epoch)))
+}
+
+/// The WAL receiver of a standby.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WalReceiver {
+    /// The member that it streams from.
+    pub upstream: NodeId,
+    /// The epoch that is part of the name under which it connected.
+    pub epoch: Epoch,
+    /// The time since the upstream's PostgreSQL was last heard: by a message of the stream, or by
+    /// an answer to one of this node's queries (see [`KEEPALIVE`]).
+    pub silent_for: Duration,
+}
+
+/// How far something is that takes long: a copy, a checkpoint, a shutdown, a recovery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// How many bytes were copied, or read and written, so far.
+    pub done_bytes: u64,
+    /// How many there are in total; `None` if that is not known.
+    pub total_bytes: Option<u64>,
+    /// Whether it waits for the disk, for example during a sync. No bytes are counted then.
+    pub waits_for_disk: bool,
+}
+
+/// A standby that is connected to this server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttachedStandby {
+    /// The member.
+    pub node: NodeId,
+    /// The epoch that is part of the name under which it connected.
+    pub epoch: Epoch,
+    /// The flush LSN that it confirmed.
+    pub flush_lsn: Lsn,
+}
+
+/// The value of `synchronous_standby_names`: `ANY confirmations (standbys)`.
+///
+/// The names in it contain an epoch, so a standby that connected in an earlier epoch does not
+/// count. With zero confirmations, replication is asynchronous.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SyncStandbys {
+    /// The epoch in the names.
+    pub epoch: Epoch,
+    /// How many of the standbys have to confirm a commit before it is acknowledged.
+    pub confirmations: u32,
+    /// The standbys whose confirmations count.
+    pub standbys: BTreeSet<NodeId>,
+}
+
+/// In the syntax of `synchronous_standby_names`: "ANY 1 (n2, n3)".
+impl fmt::Display for SyncStandbys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.confirmations == 0 {
+            return f.write_str("none");
+        }
+        let names: Vec<String> = self.standbys.iter().map(ToString::to_string).collect();
+        write!(f, "ANY {} ({})", self.confirmations, names.join(", "))
+    }
+}
+
+/// The server to copy, to rewind to, or to stream from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Upstream {
+    /// The member, which is the primary.
+    pub node: NodeId,
+    /// The address of its PostgreSQL.
+    pub address: String,
+    /// The current epoch. It becomes part of the name under which this server connects.
+    pub epoch: Epoch,
+}
+
+/// How to start the server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StartMode {
+    /// As a primary. Clients cannot connect until `accept_clients`.
+    Primary {
+        /// The epoch in which this member was elected.
+        epoch: Epoch,
+        /// The synchronous standbys. They are in force before the first session exists.
+        sync: SyncStandbys,
+    },
+    /// As a standby.
+    Standby {
+        /// The server to stream from once the WAL on the own disk is replayed. A directory that is
+        /// not [`complete`](Observation::complete) cannot start without it. Any other directory
+        /// can, and `follow` can be called later.
+        upstream: Option<Upstream>,
+    },
+}
+
+/// How to stop the server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopMode {
+    /// PostgreSQL's fast shutdown: end all sessions, send all WAL to the connected standbys, write
+    /// a checkpoint.
+    Fast,
+    /// Kill all processes. The next start has to recover.
+    Immediate,
+}
+
+/// What a rewind removed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RewindReport {
+    /// The first LSN that only the rewound directory had.
+    pub diverged_from: Lsn,
+    /// The end of the WAL that only the rewound directory had. The WAL between the two was moved
+    /// aside. Equal to `diverged_from` if there was nothing to rewind.
+    pub diverged_to: Lsn,
+}
+
+/// The WAL files that a primary has yet to archive.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveState {
+    /// How many files are waiting.
+    pub waiting_files: u64,
+    /// For how long the oldest one has been waiting, in milliseconds.
+    pub waiting_ms: u64,
+    /// The file that could not be archived; `None` if archiving works.
+    pub failed_file: Option<String>,
+}
+
+/// What only monitoring asks about a running server. The protocol does not use it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ServerFacts {
+    /// The version as a number, such as 150004 for 15.4.
+    pub version: u32,
+    /// When the server started, in milliseconds since 1970.
+    pub started_ms: u64,
+    /// When the last transaction that a standby has replayed was committed, in milliseconds since
+    /// 1970; `None` on a primary, and if there was none since the start.
+    pub replayed_ms: Option<u64>,
+    /// Whether somebody has paused the replay of a standby.
+    pub replay_paused: bool,
+}
+
+/// The state of the server and its data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Observation {
+    /// The system identifier of the database; `None` if the data directory is empty.
+    pub system_id: Option<SystemId>,
+    /// Whether a server was ever started in the directory. If not, it holds only what `initdb`
+    /// created, and no user data.
+    pub ever_started: bool,
+    /// The process.
+    pub process: Process,
+    /// Primary or standby.
+    pub side: Side,
+    /// The epoch of a promotion that was requested and is not finished. The server becomes a
+    /// primary when it has replayed its WAL, even if the node that asked for it is dead.
+    pub promoting: Option<Epoch>,
+    /// The timelines of the directory, oldest first.
+    pub history: Vec<TimelineOrigin>,
+    /// Whether the directory has all the WAL that it needs to become consistent. After a rewind it
+    /// has not, until it has streamed the WAL that the source wrote during the rewind.
+    pub complete: bool,
+    /// Whether the directory was restored from a backup, and has not caught up with a primary since
+    /// then. Commits that this member had confirmed before may be missing.
+    pub restored: bool,
+    /// The flush LSN: the end of the last whole record on this disk.
+    ///
+    /// `None` if only a recovery can tell: while the server is starting, while it is down (unless
+    /// it was a primary and was shut down cleanly), and while a standby still replays the WAL that
+    /// it had when it started. A value that is too small could lose commits in an election; `None`
+    /// only costs time.
+    pub flush_lsn: Option<Lsn>,
+    /// The replay LSN. On a primary it equals `flush_lsn`.
+    pub replay_lsn: Option<Lsn>,
+    /// Whether the server is starting and its configuration names an upstream.
+    pub awaits_upstream: bool,
+    /// The WAL receiver; `None` if there is none.
+    pub receiver: Option<WalReceiver>,
+    /// Why the upstream will never stream to this server, in the upstream's words: the required WAL
+    /// was removed, or this server's position is not in the upstream's history. A base backup
+    /// helps.
+    ///
+    /// `None` while it streams, and while waiting may help: the upstream cannot be reached, is
+    /// starting, or is not a primary.
+    pub stream_refusal: Option<String>,
+    /// The standbys that are connected to this server.
+    pub attached_standbys: Vec<AttachedStandby>,
+    /// The synchronous standbys in force: every commit really waits for them.
+    pub sync: SyncStandbys,
+    /// Whether clients can connect.
+    pub accepts_clients: bool,
+    /// The cluster's parameters that `set_parameters` set last.
+    pub parameters: BTreeMap<String, String>,
+    /// The names of the parameters whose new values need a restart.
+    pub pending_restart: Vec<String>,
+    /// Whether the last checkpoint that the node began is still in progress.
+    pub checkpointing: bool,
+    /// Whether a base backup is being taken from this server. A shutdown would end it.
+    pub serves_backup: bool,
+    /// The progress of a copy, rewind, checkpoint, start or shutdown; `None` if none of these is
+    /// running, or if its progress is unknown.
+    pub progress: Option<Progress>,
+    /// How many commits were acknowledged without the confirmations of standbys, because their
+    /// clients cancelled the wait, since the node started.
+    pub cancelled_waits: u64,
+    /// The size of the data directories and WAL that base backups and rewinds have moved aside.
+    pub moved_aside_bytes: u64,
+    /// What this primary has yet to archive; `None` if it archives no WAL.
+    pub archive: Option<ArchiveState>,
+    /// The version of the extension `pg_replica` that the running server has loaded. Without the
+    /// extension, the server has no commit fence.
+    pub extension: Option<String>,
+    /// More about the running server; `None` if it does not answer.
+    pub server: Option<ServerFacts>,
+}
+
+impl Observation {
+    /// The observation of an empty data directory.
+    #[must_use]
+    pub fn of_empty_directory() -> Self {
+        Self {
+            system_id: None,
+            ever_started: false,
+            process: Process::Down { clean: true },
+            side: Side::Standby,
+            promoting: None,
+            history: Vec::new(),
+            complete: true,
+            restored: false,
+            flush_lsn: None,
+            replay_lsn: None,
+            awaits_upstream: false,
+            receiver: None,
+            stream_refusal: None,
+            attached_standbys: Vec::new(),
+            sync: SyncStandbys::default(),
+            accepts_clients: false,
+            parameters: BTreeMap::new(),
+            pending_restart: Vec::new(),
+            checkpointing: false,
+            serves_backup: false,
+            progress: None,
+            cancelled_waits: 0,
+            moved_aside_bytes: 0,
+            archive: None,
+            extension: None,
+            server: None,
+        }
+    }
+
+    /// The end of the WAL on this disk; `None` if only a recovery can tell, if a promotion is about
+    /// to change it, or if the directory was restored and lacks commits.
+    #[must_use]
+    pub fn position(&self) -> Option<WalPosition> {
+        let is_final = self.promoting.is_none() && !self.restored;
+        let last = self.history.last().filter(|_| is_final)?;
+        Some(WalPosition { epoch: last.epoch, timeline: last.timeline, flush_lsn: self.flush_lsn? })
+    }
+
+    /// How far this server has replayed its WAL, also during a promotion.
+    #[must_use]
+    pub fn replay_position(&self) -> Option<WalPosition> {
+        let last = self.history.last()?;
+        let (epoch, timeline) = (last.epoch, last.timeline);
+        Some(WalPosition { epoch, timeline, flush_lsn: self.replay_lsn? })
+    }
+
+    /// Whether this server can acknowledge commits now, or after a promotion that was requested.
+    #[must_use]
+    pub fn may_write(&self) -> bool {
+        let writes = self.side == Side::Primary || self.promoting.is_some();
+        writes && !matches!(self.process, Process::Down { .. })
+    }
+}
