@@ -211,8 +211,10 @@ fn only_some_modules_use_the_operating_system() {
         "sim/src/bin/",
         "sim/src/tools/",
         "sim/src/scenario/read.rs",
+        "sim/src/sockets/certificates.rs",
+        "sim/src/world/canary.rs",
         // The time of turmoil is that of tokio.
-        "sim/src/clock.rs",
+        "sim/src/env/clock.rs",
     ];
     let mut violations = Vec::new();
     for source in sources_except(&["src", "sim/src"], &allowed) {

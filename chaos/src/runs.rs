@@ -1,16 +1,15 @@
 //! Runs many plans, some at the same time, each in its own lab, and keeps the logs of those that
 //! fail.
 
-use std::fs;
-use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use serde_json::{Value, json};
-use sim::report::Violation;
+use sim::report::{Violation, panic_message};
 use sim::scenario::Plan;
-use sim::tools::{panic_message, run_parallel};
+use sim::tools::run_parallel;
 
 use crate::requirements;
 use crate::unsupported::unsupported;

@@ -3,16 +3,14 @@
 //!
 //! Suggested reading order:
 //!
-//! * The environment of a node: `engine` (time and processes, from madsim or turmoil), `endpoint`
-//!   (the ends of links), `streams` (random numbers), `rt`, `clock`, `fabric` (the network),
-//!   `transport`, `sockets` (TCP for the product's own transport), `disk`, `guard`, `host` (all
-//!   processes of one host) and `postgres` (the model of PostgreSQL).
-//! * The checks: `workload` (clients, and what they observed), `facts` (what the simulated world
-//!   reports) and `invariants`.
+//! * What a node runs on: `env` (the simulated host), `postgres` (the model of PostgreSQL),
+//!   `sockets` (TCP for the product's own transport) and `streams` (random numbers).
+//! * The checks: `workload` (clients, and what they observed), `record` (what a run writes down)
+//!   and `invariants`.
 //! * A run: `scenario` (the plan), `nemesis` (injects the faults), `world` (everything together)
 //!   and `report` (the result).
-//! * Tools: `member_state`, `coverage`, `recording`, `timeline` (a run as one page), `shrink`
-//!   (makes a failing plan smaller) and `tools` (the command line).
+//! * Tools: `timeline` (a run as one page), `shrink` (makes a failing plan smaller) and `tools`
+//!   (the command line).
 
 #[cfg(not(madsim))]
 compile_error!(
@@ -20,31 +18,17 @@ compile_error!(
      the environment replaces that list, so unset it or add `--cfg madsim --cfg tokio_unstable`"
 );
 
-pub mod clock;
-pub mod coverage;
-pub mod disk;
-pub mod endpoint;
-mod engine;
-pub mod fabric;
-pub mod facts;
-pub mod guard;
-pub mod host;
+pub mod env;
 pub mod invariants;
-pub mod member_state;
 pub mod nemesis;
-pub mod plan_time;
 pub mod postgres;
-pub mod recording;
+pub mod record;
 pub mod report;
-pub mod rt;
 pub mod scenario;
 pub mod shrink;
 pub mod sockets;
-pub mod sometimes;
 pub mod streams;
 pub mod timeline;
 pub mod tools;
-pub mod trace;
-pub mod transport;
 pub mod workload;
 pub mod world;

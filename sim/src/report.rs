@@ -3,6 +3,7 @@
 //! The world measures; this file compares. It does not judge invariants: those hold in every run,
 //! whatever the plan expects, and the oracle reports their violations.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
@@ -12,10 +13,10 @@ use pg_replica_protocol::rules::Mutant;
 use serde::Serialize;
 
 use crate::invariants;
-use crate::plan_time::PlanTime;
-use crate::recording::Recording;
+use crate::record::plan_time::PlanTime;
+use crate::record::recording::Recording;
+use crate::record::sometimes::RareState;
 use crate::scenario::{EndPrimary, Expect, Overlap, Plan, write_duration};
-use crate::sometimes::RareState;
 use crate::workload::{Ended, History, Operation};
 
 /// A gap between two acknowledged commits counts as an outage if it is at least this long.
@@ -78,7 +79,7 @@ pub struct RunReport {
     /// The important events, if the options ask for a trace in any detail.
     #[serde(skip)]
     pub important: Vec<ImportantEvent>,
-    /// Numbers of the cluster states that the run passed through: see [`crate::coverage`].
+    /// Numbers of the cluster states that the run passed through: see [`crate::record::coverage`].
     #[serde(skip)]
     pub states: BTreeSet<u64>,
     /// The recording for a timeline, if the options ask for it.
@@ -160,6 +161,14 @@ pub struct RunOptions {
 
 /// A function that runs a plan.
 pub type Runner = fn(&Plan, &RunOptions) -> RunReport;
+
+/// The message of a panic, in one line.
+#[must_use]
+pub fn panic_message(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+    text.unwrap_or("panic without a message").replace('\n', " ")
+}
 
 /// What the world measured during a run, besides invariants. Times count from the clients' start.
 #[derive(Clone, Debug, Default)]

@@ -9,13 +9,13 @@ use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, NodeId};
 use pg_replica_protocol::postgres::SyncStandbys;
 use pg_replica_protocol::rules::Rules;
-use sim::endpoint::Endpoint;
-use sim::fabric::{Fabric, LinkFault};
-use sim::facts::{Fact, FactSink, Row};
-use sim::host::Host;
+use sim::env::endpoint::Endpoint;
+use sim::env::fabric::{Fabric, LinkFault};
+use sim::env::host::Host;
 use sim::postgres::{
     InterruptedPromotion, Registry, Server, ServerConfig, SimPostgres, WriteOutcome,
 };
+use sim::record::facts::{Fact, FactSink, Row};
 use sim::scenario::PostgresFlaw;
 use sim::streams::{Concern, Streams};
 
@@ -83,7 +83,7 @@ impl TestCluster for SimulatedCluster {
                 WriteOutcome::Broken => WriteResult::Unknown,
             }
         };
-        let timeout = std::pin::pin!(sim::clock::sleep(limit));
+        let timeout = std::pin::pin!(sim::env::clock::sleep(limit));
         match select(std::pin::pin!(writing), timeout).await {
             Either::Left((result, _)) => result,
             Either::Right(_) => WriteResult::Unknown,
@@ -162,6 +162,6 @@ impl TestCluster for SimulatedCluster {
     }
 
     async fn sleep(&self, span: Duration) {
-        sim::clock::sleep(span).await;
+        sim::env::clock::sleep(span).await;
     }
 }

@@ -18,7 +18,7 @@ use pg_replica_node::http::HttpRequest;
 use pg_replica_protocol::control::{Mode, OrderOutcome};
 use pg_replica_protocol::ids::{CommandId, NodeId};
 use serde_json::{Value, json};
-use sim::endpoint::Endpoint;
+use sim::env::endpoint::Endpoint;
 use sim::scenario::{Order, Plan, Process, Target};
 
 use super::{BoxFuture, ClusterSetup, ClusterUnderTest, ClusterView, Credentials, Programs};

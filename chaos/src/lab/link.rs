@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use pg_replica_host::OsEntropy;
 use pg_replica_node::env::Entropy;
-use sim::fabric::LinkFault;
+use sim::env::fabric::LinkFault;
 use sim::scenario::{Fault, LinkFlaw, Plan};
 use sim::streams::{Stream, lock};
 use tokio::runtime::{Builder, Handle};

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use pg_replica_protocol::ids::NodeId;
-use sim::endpoint::Endpoint;
+use sim::env::endpoint::Endpoint;
 
 pub(crate) use cleanup::kill_all;
 pub use cleanup::{Reaper, reap, remove_abandoned};

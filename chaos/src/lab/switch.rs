@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
-use sim::fabric::LinkFault;
+use sim::env::fabric::LinkFault;
 use sim::streams::lock;
 
 use super::link::{Faults, LinkKind, RelayedLink};

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pg_replica_protocol::ids::{NodeId, Timeline};
-use sim::endpoint::Endpoint;
-use sim::facts::Row;
+use sim::env::endpoint::Endpoint;
 use sim::nemesis::FaultInjector;
+use sim::record::facts::Row;
 use sim::report::CLUSTER_NOT_READY;
 use sim::scenario::{Answer, Order, Plan, Process};
 use sim::streams::lock;

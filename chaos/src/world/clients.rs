@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use pg_replica_node::event_log::{self, entry_number};
 use pg_replica_protocol::ids::{Lsn, NodeId, SystemId, Timeline};
-use sim::endpoint::Endpoint;
-use sim::facts::Row;
+use sim::env::endpoint::Endpoint;
+use sim::record::facts::Row;
 use sim::streams::lock;
 use sim::workload::{self, Servers, Written};
 use tokio::time::{sleep, timeout};

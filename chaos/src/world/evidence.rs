@@ -7,8 +7,8 @@ use std::time::Duration;
 use pg_replica_protocol::ids::{CommandId, Lsn, NodeId, SystemId, Timeline};
 use pg_replica_protocol::postgres::SyncStandbys;
 use serde_json::{Value, json};
-use sim::facts::{Row, UnacknowledgedRow};
 use sim::invariants::OrderAnswer;
+use sim::record::facts::{Row, UnacknowledgedRow};
 use sim::report::Violation;
 use sim::workload::{Ended, History, Operation};
 

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
-use sim::endpoint::Endpoint;
-use sim::fabric::{LinkFault, Port};
+use sim::env::endpoint::Endpoint;
+use sim::env::fabric::{LinkFault, Port};
 use sim::nemesis::{DiskFlaws, FaultInjector};
 use sim::scenario::{Answer, Order, PostgresFlaw, Process, Roles, SocketFlaw};
 use sim::streams::lock;

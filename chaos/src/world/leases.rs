@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use pg_replica_protocol::control::{Applied, Command, FencingProof};
 use pg_replica_protocol::ids::{Epoch, NodeId};
-use sim::facts::{Acknowledged, Row};
+use sim::record::facts::{Acknowledged, Row};
 
 use super::evidence::FrozenHost;
 use super::verdict::PrimaryEpoch;

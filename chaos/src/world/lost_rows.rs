@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use pg_replica_protocol::ids::{Lsn, NodeId, Timeline};
-use sim::facts::Row;
+use sim::record::facts::Row;
 
 use super::evidence::Ack;
 use super::sql::parse_lsn;

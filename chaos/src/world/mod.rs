@@ -28,7 +28,7 @@ use pg_replica_cli::demo::create_demo_database;
 use pg_replica_host::postgres::Account;
 use pg_replica_protocol::ids::{CommandId, NodeId};
 use sim::nemesis;
-use sim::plan_time::PlanTime;
+use sim::record::plan_time::PlanTime;
 use sim::report::{CLUSTER_NOT_READY, Measured, Violation};
 use sim::scenario::{Answer, Order, Plan};
 use sim::streams::{Streams, lock};

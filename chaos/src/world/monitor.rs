@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pg_replica_protocol::ids::{Lsn, NodeId, Timeline};
-use sim::endpoint::Endpoint;
-use sim::facts::Row;
+use sim::env::endpoint::Endpoint;
 use sim::nemesis::FaultInjector;
+use sim::record::facts::Row;
 use sim::streams::lock;
 use tokio::time::{sleep, timeout};
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, Timeline};
 use pg_replica_protocol::postgres::SyncStandbys;
-use sim::facts::{Row, UnacknowledgedRow};
+use sim::record::facts::{Row, UnacknowledgedRow};
 use tokio::net::{TcpSocket, UnixStream};
 use tokio::task::AbortHandle;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};

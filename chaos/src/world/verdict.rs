@@ -15,9 +15,9 @@ use pg_replica_protocol::control::{Applied, Command, ControlState, OrderOutcome}
 use pg_replica_protocol::ha::RaftView;
 use pg_replica_protocol::ids::{CommandId, Epoch, Lsn, NodeId, SystemId, Term, Timeline};
 use pg_replica_protocol::postgres::{SyncStandbys, TimelineOrigin};
-use sim::facts::{Acknowledged, Fact, FactSink, Row};
 use sim::invariants::{GUARD_WAKES_WITHIN, Oracle, OrderAnswer, Promise};
-use sim::plan_time::PlanTime;
+use sim::record::facts::{Acknowledged, Fact, FactSink, Row};
+use sim::record::plan_time::PlanTime;
 use sim::report::{Measured, Violation};
 use sim::scenario::{Overlap, Plan};
 use sim::streams::lock;

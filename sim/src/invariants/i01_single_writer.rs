@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
-use crate::facts::{Acknowledged, Row};
-use crate::sometimes::{RareState, Reached};
+use crate::record::facts::{Acknowledged, Row};
+use crate::record::sometimes::{RareState, Reached};
 
 use super::view::Exemptions;
 use super::{Findings, Invariant, ServerView, WorldView};

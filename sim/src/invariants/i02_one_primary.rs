@@ -24,7 +24,7 @@ use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::{Epoch, NodeId, SystemId, Timeline};
 use pg_replica_protocol::postgres::TimelineOrigin;
 
-use crate::facts::{Acknowledged, Row};
+use crate::record::facts::{Acknowledged, Row};
 
 use super::{Findings, Invariant};
 

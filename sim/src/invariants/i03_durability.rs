@@ -22,7 +22,7 @@ use std::time::Duration;
 use pg_replica_protocol::control::{ControlState, MemberKind, Mode};
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
-use crate::facts::{Acknowledged, Row, UnacknowledgedRow};
+use crate::record::facts::{Acknowledged, Row, UnacknowledgedRow};
 
 use super::{Findings, Invariant};
 

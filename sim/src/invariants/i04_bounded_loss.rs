@@ -18,7 +18,7 @@ use pg_replica_protocol::control::{Command, ControlState, HandoverKind};
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, WalPosition};
 use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, TimelineOrigin};
 
-use crate::facts::{Acknowledged, Row};
+use crate::record::facts::{Acknowledged, Row};
 
 use super::{Findings, Invariant};
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
-use crate::facts::Acknowledged;
+use crate::record::facts::Acknowledged;
 
 use super::view::Exemptions;
 use super::{Findings, Invariant, WorldView};

@@ -16,7 +16,7 @@ use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ha::RaftView;
 use pg_replica_protocol::ids::{NodeId, Term};
 
-use crate::facts::Acknowledged;
+use crate::record::facts::Acknowledged;
 
 use super::{Findings, Invariant};
 

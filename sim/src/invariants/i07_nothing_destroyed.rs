@@ -15,7 +15,7 @@ use std::time::Duration;
 use pg_replica_protocol::ha::Divergence;
 use pg_replica_protocol::ids::{Lsn, NodeId};
 
-use crate::facts::Row;
+use crate::record::facts::Row;
 
 use super::{Findings, Invariant};
 

@@ -21,7 +21,7 @@ use pg_replica_protocol::control::{Applied, Command, ControlState};
 use pg_replica_protocol::ha::RaftView;
 use pg_replica_protocol::ids::{NodeId, Term};
 
-use crate::trace::Hasher;
+use crate::record::trace::Hasher;
 
 use super::{Findings, Invariant};
 

@@ -18,7 +18,7 @@ use pg_replica_node::event_log::{ClusterHistory, OUTAGES, PRIMARIES, RecentHisto
 use pg_replica_protocol::control::{ControlState, HistoryEntry};
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
-use crate::facts::Row;
+use crate::record::facts::Row;
 
 use super::{Findings, Invariant};
 

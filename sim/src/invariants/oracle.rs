@@ -13,8 +13,8 @@ use pg_replica_protocol::control::{Applied, Command, ControlState};
 use pg_replica_protocol::ha::{Divergence, RaftView};
 use pg_replica_protocol::ids::{CommandId, Epoch, NodeId};
 
-use crate::facts::{Acknowledged, Fact, FactSink, Row};
-use crate::sometimes::{RareState, Reached};
+use crate::record::facts::{Acknowledged, Fact, FactSink, Row};
+use crate::record::sometimes::{RareState, Reached};
 
 use super::i01_single_writer::SingleWriter;
 use super::i02_one_primary::{NewPrimary, OnePrimary};

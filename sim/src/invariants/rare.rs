@@ -9,8 +9,8 @@ use pg_replica_protocol::control::{Applied, ControlState};
 use pg_replica_protocol::ha::RaftView;
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
-use crate::facts::Fact;
-use crate::sometimes::{RareState, Reached};
+use crate::record::facts::Fact;
+use crate::record::sometimes::{RareState, Reached};
 
 /// What has to be remembered to recognise rare states.
 #[derive(Debug, Default)]

@@ -7,7 +7,7 @@ use pg_replica_protocol::control::{ControlState, Member, MemberKind, MemberTags}
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, StoreId, Timeline, WalPosition};
 use pg_replica_protocol::postgres::{Side, SyncStandbys, TimelineOrigin};
 
-use crate::facts::{Acknowledged, Row};
+use crate::record::facts::{Acknowledged, Row};
 
 use super::{Findings, Invariant, ServerView};
 

@@ -2,8 +2,8 @@
 
 use pg_replica_protocol::ids::NodeId;
 
-use crate::endpoint::Endpoint;
-use crate::fabric::Port;
+use crate::env::endpoint::Endpoint;
+use crate::env::fabric::Port;
 use crate::scenario::{Links, Ports, Shape, Side, Target};
 
 use super::FaultInjector;

@@ -9,7 +9,7 @@ use super::process::RunningServer;
 use super::server::Core;
 use super::state::{Commit, Phase, Running, Timer, Walsender};
 use super::wire::{ClientRequest, ClientResponse, Link};
-use crate::facts::{Acknowledged, Fact, Row, UnacknowledgedRow};
+use crate::record::facts::{Acknowledged, Fact, Row, UnacknowledgedRow};
 use crate::scenario::PostgresFlaw;
 
 impl Running {

@@ -11,7 +11,7 @@ use pg_replica_protocol::ids::{Epoch, Lsn, SystemId, Timeline, WalPosition};
 use pg_replica_protocol::postgres::{TimelineOrigin, Upstream, timeline_of_promotion};
 use pg_replica_protocol::rules::Rules;
 
-use crate::facts::Row;
+use crate::record::facts::Row;
 
 /// The end of the WAL after `initdb`.
 const FIRST_LSN: Lsn = Lsn(0x0150_0000);

@@ -33,8 +33,8 @@ use super::state::{Phase, Receiver, State, Walsender};
 use super::tools;
 use super::upstream::UpstreamHandshake;
 use super::wire::Input;
-use crate::clock::{sleep, true_now};
-use crate::facts::Row;
+use crate::env::clock::{sleep, true_now};
+use crate::record::facts::Row;
 use crate::scenario::PostgresFlaw;
 
 /// How long the node waits for a command.

@@ -17,9 +17,9 @@ use super::durable::{Directory, InterruptedPromotion};
 use super::server::{Core, Server};
 use super::state::{ActiveFlaws, Ending, Phase, Promotion, Running, State, Timer, Timers};
 use super::wire::{ClientResponse, Input, ReplicationMessage};
-use crate::clock::{TrueSleep, sleep_until_true, true_now};
-use crate::facts::{Fact, UnacknowledgedRow};
-use crate::host::ProcessKind;
+use crate::env::clock::{TrueSleep, sleep_until_true, true_now};
+use crate::env::host::ProcessKind;
+use crate::record::facts::{Fact, UnacknowledgedRow};
 use crate::scenario::PostgresFlaw;
 
 /// For so long after a checkpoint a shutdown has little to write.

@@ -10,7 +10,7 @@ use super::durable::divergence_lsn;
 use super::process::RunningServer;
 use super::state::{Phase, Promotion, Receiver, ReceiverConnection, Timer};
 use super::wire::{Input, Link, Peer, ReplicationMessage, StreamingRequest};
-use crate::facts::Fact;
+use crate::record::facts::Fact;
 use crate::scenario::PostgresFlaw;
 
 /// `wal_receiver_timeout`.

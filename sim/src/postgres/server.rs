@@ -15,11 +15,11 @@ use tokio::sync::Notify;
 use super::durable::{Directory, InterruptedPromotion, MovedAside};
 use super::state::{Ending, Phase, Running, State};
 use super::wire::{Input, Registry};
-use crate::clock::true_now;
-use crate::endpoint::Endpoint;
-use crate::facts::{Fact, FactSink, Row};
-use crate::host::{Host, ProcessKind};
-use crate::member_state::ServerPhase;
+use crate::env::clock::true_now;
+use crate::env::endpoint::Endpoint;
+use crate::env::host::{Host, ProcessKind};
+use crate::record::facts::{Fact, FactSink, Row};
+use crate::record::member_state::ServerPhase;
 use crate::scenario::PostgresFlaw;
 use crate::streams::{Stream, lock};
 

@@ -12,10 +12,10 @@ use pg_replica_protocol::ids::{Lsn, NodeId};
 use tokio::sync::oneshot;
 
 use super::wire::{ClientRequest, ClientResponse, Input, Link, Peer, Registry};
-use crate::clock::{sleep, true_now};
-use crate::endpoint::Endpoint;
-use crate::engine;
-use crate::facts::Row;
+use crate::env::clock::{sleep, true_now};
+use crate::env::endpoint::Endpoint;
+use crate::env::engine;
+use crate::record::facts::Row;
 use crate::streams::lock;
 use crate::workload;
 

@@ -11,7 +11,7 @@ use tokio::sync::{Notify, oneshot};
 use super::control::Reply;
 use super::durable::{Directory, MovedAside};
 use super::wire::{Input, Link};
-use crate::facts::{Row, UnacknowledgedRow};
+use crate::record::facts::{Row, UnacknowledgedRow};
 use crate::scenario::PostgresFlaw;
 
 /// The extra time that a slow start or stop takes.

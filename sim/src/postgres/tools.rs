@@ -16,8 +16,8 @@ use super::durable::{Directory, Fork, MovedAside};
 use super::operations::within;
 use super::server::{Core, Server};
 use super::state::State;
-use crate::clock::sleep;
-use crate::facts::{Fact, Row};
+use crate::env::clock::sleep;
+use crate::record::facts::{Fact, Row};
 use crate::scenario::PostgresFlaw;
 
 /// A running tool. A stop interrupts it.

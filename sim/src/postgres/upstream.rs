@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::operations::within;
 use super::server::Core;
-use crate::engine;
+use crate::env::engine;
 use crate::streams::lock;
 
 /// How many round trips the handshake takes: TCP, TLS, authentication and two queries.

@@ -14,7 +14,7 @@ use super::durable::Record;
 use super::process::RunningServer;
 use super::state::{Phase, Timer, Walsender};
 use super::wire::{CopyRequest, Link, ReplicationMessage, StreamingRequest};
-use crate::facts::Fact;
+use crate::record::facts::Fact;
 use crate::scenario::PostgresFlaw;
 
 /// A stuck walsender sets no timers, so the process checks this often whether it works again.

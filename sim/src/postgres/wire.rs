@@ -18,9 +18,9 @@ use super::durable::{Directory, Record};
 use super::operations::within;
 use super::server::{Core, Server};
 use super::session::ClientInbox;
-use crate::endpoint::Endpoint;
-use crate::fabric::{Channel, Fabric, Port};
-use crate::facts::{Row, UnacknowledgedRow};
+use crate::env::endpoint::Endpoint;
+use crate::env::fabric::{Channel, Fabric, Port};
+use crate::record::facts::{Row, UnacknowledgedRow};
 use crate::streams::lock;
 
 /// All servers of a simulated world by member, and the network between them. It does not keep

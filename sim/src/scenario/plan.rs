@@ -8,7 +8,7 @@ use pg_replica_protocol::control::{Mode, Timing};
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::rules::Mutant;
 
-use crate::sometimes::RareState;
+use crate::record::sometimes::RareState;
 
 use super::fault::{Fault, Order};
 use super::read::{Document, read};

@@ -15,7 +15,7 @@ use pg_replica_protocol::control::{Mode, Settings, Timing};
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::rules::Mutant;
 
-use crate::sometimes::RareState;
+use crate::record::sometimes::RareState;
 
 use super::fault::{Fault, Order};
 use super::guarantee::outside_guarantee;

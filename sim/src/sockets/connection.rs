@@ -14,9 +14,9 @@ use std::{fmt, io};
 use pg_replica_node::sockets::{IpAddr, Socket};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::clock::{TrueSleep, sleep};
-use crate::endpoint::Endpoint;
-use crate::fabric::Channel;
+use crate::env::clock::{TrueSleep, sleep};
+use crate::env::endpoint::Endpoint;
+use crate::env::fabric::Channel;
 use crate::streams::lock;
 
 use super::SimTcp;

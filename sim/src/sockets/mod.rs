@@ -6,6 +6,7 @@
 //! connections, a host that crashes tells nobody, a restarted host answers unknown connections with
 //! a reset, and a frozen host receives nothing until it continues.
 
+pub(crate) mod certificates;
 mod connection;
 #[cfg(test)]
 mod tests;
@@ -21,9 +22,9 @@ use pg_replica_node::sockets::{IpAddr, Sockets};
 use pg_replica_protocol::ids::NodeId;
 use tokio::sync::oneshot;
 
-use crate::endpoint::Endpoint;
-use crate::fabric::{Channel, Fabric, Port};
-use crate::rt::SimRt;
+use crate::env::endpoint::Endpoint;
+use crate::env::fabric::{Channel, Fabric, Port};
+use crate::env::rt::SimRt;
 use crate::scenario::SocketFlaw;
 use crate::streams::{Stream, lock};
 

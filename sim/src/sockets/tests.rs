@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::clock::{sleep, true_now};
+use crate::env::clock::{sleep, true_now};
 use crate::streams::{Concern, Streams};
 
 const SECOND: Duration = Duration::from_secs(1);

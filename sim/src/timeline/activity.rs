@@ -6,8 +6,8 @@ use std::time::Duration;
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::NodeId;
 
-use crate::member_state::{MemberState, RunState, ServerPhase};
-use crate::recording::Recording;
+use crate::record::member_state::{MemberState, RunState, ServerPhase};
+use crate::record::recording::Recording;
 
 /// What a member does during a span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
 
-use crate::endpoint::Endpoint;
-use crate::recording::{FaultEffect, Recording};
+use crate::env::endpoint::Endpoint;
+use crate::record::recording::{FaultEffect, Recording};
 use crate::scenario::{Fault, Plan, PostgresFlaw, Process, SocketFlaw};
 
 /// Up to this number, cut network directions are listed one by one.

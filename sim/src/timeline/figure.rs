@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::{Lsn, NodeId};
 
-use crate::member_state::MemberState;
-use crate::recording::Recording;
+use crate::record::member_state::MemberState;
+use crate::record::recording::Recording;
 use crate::report::{Violation, gaps};
 use crate::scenario::Plan;
 use crate::workload::Ended;

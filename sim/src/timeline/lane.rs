@@ -6,8 +6,8 @@ use std::time::Duration;
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::{Lsn, NodeId};
 
-use crate::member_state::{LeasePhase, MemberState, RunState, ServerPhase};
-use crate::recording::Recording;
+use crate::record::member_state::{LeasePhase, MemberState, RunState, ServerPhase};
+use crate::record::recording::Recording;
 use crate::workload::Ended;
 
 use super::figure::Figure;

@@ -17,7 +17,7 @@ mod time_scale;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use crate::recording::Recording;
+use crate::record::recording::Recording;
 use crate::report::{ImportantEvent, RunReport, Violation};
 use crate::scenario::{Plan, mode_name, mutant_name, write_duration};
 
@@ -268,7 +268,7 @@ fn here(marked: Option<&Violation>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan_time::PlanTime;
+    use crate::record::plan_time::PlanTime;
     use crate::scenario::read;
 
     /// The page of a run with a violation at this time.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
-use crate::member_state::LeasePhase;
-use crate::recording::Recording;
+use crate::record::member_state::LeasePhase;
+use crate::record::recording::Recording;
 use crate::report::Violation;
 
 use super::activity::Activity;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
 
-use crate::recording::Recording;
+use crate::record::recording::Recording;
 use crate::report::{Violation, gaps};
 use crate::scenario::Plan;
 use crate::workload::Ended;

@@ -226,7 +226,7 @@ fn ends_of_orders(report: &RunReport) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan_time::PlanTime;
+    use crate::record::plan_time::PlanTime;
     use crate::report::Violation;
 
     fn differences(seeds: &[(&RunReport, &RunReport)]) -> Vec<String> {

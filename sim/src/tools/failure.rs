@@ -165,7 +165,7 @@ fn save(plan: &Plan, report: &RunReport, world: WorldKind) -> (PathBuf, PathBuf)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan_time::PlanTime;
+    use crate::record::plan_time::PlanTime;
     use crate::report::Violation;
     use crate::scenario::read;
 

@@ -6,7 +6,6 @@
 //!
 //! Exit codes: 0 without violations, 1 with violations, 2 for invalid input.
 
-mod certificates;
 mod compare;
 mod coverage;
 mod determinism;
@@ -32,11 +31,10 @@ use crate::scenario::{
     BadInput, Fault, LinkFlaw, Links, Order, Plan, PlanEvent, Process, mutant_named,
 };
 use crate::sockets::MEMBERS_MAX;
+use crate::sockets::certificates::certificate_folder_once;
 
-pub(crate) use certificates::certificate_folder;
-use certificates::prepare_certificates;
 pub use mutants::{Detection, SeedSearch, search_seeds};
-pub use threads::{panic_message, run_in_thread, run_parallel};
+pub use threads::{run_in_thread, run_parallel};
 
 /// The profile with all kinds of faults.
 pub(crate) const EVERYTHING: &str = "chaos/profiles/everything.toml";
@@ -258,13 +256,14 @@ fn parse_mutant(text: &str) -> Result<Mutant, String> {
     mutant_named(text)
 }
 
-/// A number that no seed controls, to test the check of determinism: derived from a memory address
-/// and the process ID.
-pub(crate) fn process_entropy() -> u64 {
-    let here = Box::new(0_u8);
-    let mixed = u64::from(std::process::id()) ^ (&raw const *here).addr() as u64;
-    // Spread the difference over all bits.
-    mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32)
+/// Creates the certificates that runs of this world need.
+fn prepare_certificates(world: WorldKind) -> Result<(), BadInput> {
+    match world {
+        WorldKind::Messages => Ok(()),
+        WorldKind::Sockets | WorldKind::Turmoil => {
+            certificate_folder_once().as_ref().map(|_| ()).map_err(tool_error)
+        }
+    }
 }
 
 #[allow(clippy::disallowed_methods, reason = "the tools measure real time, outside of runs")]

@@ -11,9 +11,9 @@ use clap::Args;
 use pg_replica_protocol::rules::Mutant;
 use serde_json::json;
 
+use crate::record::sometimes::RareState;
 use crate::report::{RunOptions, RunReport, Runner, WorldKind};
 use crate::scenario::{BadInput, Document, read_file};
-use crate::sometimes::RareState;
 
 use super::coverage::{self, ReachedStates};
 use super::failure::Failures;

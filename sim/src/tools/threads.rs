@@ -1,14 +1,12 @@
 //! Runs each simulation in a thread of its own, several of them in parallel.
 
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Mutex;
-use std::sync::mpsc;
+use std::sync::{Mutex, mpsc};
 use std::thread;
 
-use crate::plan_time::PlanTime;
-use crate::report::{RunOptions, RunReport, Runner, Violation};
+use crate::record::plan_time::PlanTime;
+use crate::report::{RunOptions, RunReport, Runner, Violation, panic_message};
 use crate::scenario::Plan;
 
 /// Stack size of a run's thread. The futures of a run are deeply nested.
@@ -39,14 +37,6 @@ pub fn run_in_thread(runner: Runner, plan: &Plan, options: &RunOptions) -> RunRe
             }
         }
     }
-}
-
-/// The message of a panic, in one line.
-#[must_use]
-pub fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-    text.unwrap_or("panic without a message").replace('\n', " ")
 }
 
 /// Whether the current thread executes a run.

@@ -11,8 +11,8 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use pg_replica_protocol::ids::NodeId;
 
-use crate::endpoint::Endpoint;
-use crate::facts::Row;
+use crate::env::endpoint::Endpoint;
+use crate::record::facts::Row;
 use crate::streams::{Stream, lock};
 
 use super::history::{Ended, History, Operation};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
 
-use crate::facts::Row;
+use crate::record::facts::Row;
 
 /// The outcome of a write for its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::facts::Row;
+use crate::record::facts::Row;
 use crate::scenario::{Fault, Order, Overlap, Plan, outside_guarantee};
 use pg_replica_protocol::control::Mode;
 

@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
 
-use crate::endpoint::Endpoint;
-use crate::engine;
-use crate::facts::Row;
+use crate::env::endpoint::Endpoint;
+use crate::env::engine;
+use crate::record::facts::Row;
 use crate::scenario;
 use crate::streams::{Stream, Streams, lock};
 

@@ -13,22 +13,22 @@ use pg_replica_protocol::ids::{NodeId, SystemId};
 use pg_replica_protocol::postgres::{Process as ServerProcess, Side};
 use pg_replica_protocol::rules::Rules;
 
-use crate::clock::{sleep, true_now};
-use crate::endpoint::Endpoint;
-use crate::engine;
-use crate::fabric::Fabric;
-use crate::facts::Row;
-use crate::guard::SimGuard;
-use crate::host::{Host, ProcessKind};
+use crate::env::clock::{sleep, true_now};
+use crate::env::endpoint::Endpoint;
+use crate::env::engine;
+use crate::env::fabric::Fabric;
+use crate::env::guard::SimGuard;
+use crate::env::host::{Host, ProcessKind};
+use crate::env::transport::Exchange;
 use crate::invariants::{Oracle, Promise, ServerView, WorldView};
-use crate::plan_time::PlanTime;
 use crate::postgres::{FOREIGN_SYSTEM_ID, Registry, Server, ServerConfig, SimPostgres};
+use crate::record::facts::Row;
+use crate::record::plan_time::PlanTime;
+use crate::record::trace::{LineKind, Trace};
 use crate::report::{RunOptions, TraceDetail, Violation, WorldKind};
 use crate::scenario::Plan;
 use crate::sockets::{CLUSTER, Service, SimTcp, TurmoilTcp};
 use crate::streams::{Concern, Streams, lock};
-use crate::trace::{LineKind, Trace};
-use crate::transport::Exchange;
 use crate::workload::Workload;
 
 use super::event_log::EventLog;
@@ -191,7 +191,7 @@ impl World {
             self.rules,
             move || {
                 if killed.kill_process("its guard") {
-                    oracle.mark(crate::sometimes::RareState::GuardKilledPostgres);
+                    oracle.mark(crate::record::sometimes::RareState::GuardKilledPostgres);
                 }
             },
         );

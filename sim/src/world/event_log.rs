@@ -11,8 +11,8 @@ use pg_replica_protocol::ha::{Action, Event};
 use pg_replica_protocol::ids::{ActionId, NodeId};
 use pg_replica_protocol::postgres::Outcome;
 
-use crate::clock::true_now;
-use crate::plan_time::PlanTime;
+use crate::env::clock::true_now;
+use crate::record::plan_time::PlanTime;
 use crate::report::ImportantEvent;
 
 /// A line is left out if it is among so many last lines of the same member: the member repeats

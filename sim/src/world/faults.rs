@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
 
-use crate::clock::{sleep_until_true, true_now};
-use crate::endpoint::Endpoint;
-use crate::fabric::{LinkFault, Port};
-use crate::host::ProcessKind;
+use crate::env::clock::{sleep_until_true, true_now};
+use crate::env::endpoint::Endpoint;
+use crate::env::fabric::{LinkFault, Port};
+use crate::env::host::ProcessKind;
 use crate::nemesis::{DiskFlaws, FaultInjector};
+use crate::record::sometimes::RareState;
 use crate::scenario::{Answer, Order, PostgresFlaw, Process, Roles, SocketFlaw};
-use crate::sometimes::RareState;
 use crate::streams::lock;
 
 use super::cluster::{MemberHost, World};

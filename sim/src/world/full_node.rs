@@ -13,12 +13,12 @@ use pg_replica_protocol::ha::{Action, Core, Event};
 use pg_replica_protocol::ids::Moment;
 use tokio_rustls::TlsConnector;
 
-use crate::engine;
-use crate::host::SimEnv;
+use crate::env::engine;
+use crate::env::host::SimEnv;
 use crate::postgres::SimPostgres;
 use crate::sockets::CLUSTER;
+use crate::sockets::certificates::certificate_folder;
 use crate::streams::Concern;
-use crate::tools::certificate_folder;
 
 use super::cluster::MemberHost;
 

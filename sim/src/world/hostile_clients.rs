@@ -7,9 +7,9 @@ use pg_replica_node::sockets::Sockets;
 use pg_replica_protocol::ids::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::clock::sleep;
-use crate::endpoint::Endpoint;
-use crate::engine;
+use crate::env::clock::sleep;
+use crate::env::endpoint::Endpoint;
+use crate::env::engine;
 use crate::scenario::SocketFlaw;
 use crate::sockets::{Service, SimSockets, SimStream, address};
 use crate::streams::{Concern, Stream};

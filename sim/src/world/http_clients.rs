@@ -11,14 +11,14 @@ use pg_replica_protocol::control::{MemberKind, Order, OrderOutcome};
 use pg_replica_protocol::ids::{CommandId, NodeId};
 use serde_json::{Value, json};
 
-use crate::clock::{sleep, true_now};
-use crate::endpoint::Endpoint;
-use crate::engine;
+use crate::env::clock::{sleep, true_now};
+use crate::env::endpoint::Endpoint;
+use crate::env::engine;
 use crate::invariants::OrderAnswer;
+use crate::record::trace::LineKind;
 use crate::scenario::{Fault, Plan};
 use crate::sockets::{Service, TurmoilTcp, address};
 use crate::streams::lock;
-use crate::trace::LineKind;
 
 use super::cluster::World;
 use super::full_node;

@@ -78,7 +78,7 @@ impl tracing::Subscriber for Listener {
             |(from, says): &&(&str, &str)| target.starts_with(from) && text.0.contains(says);
         if !EXPECTED_ERRORS.iter().any(|known| expected(&known)) {
             // During the teardown of a run there is no simulated time.
-            let now = crate::engine::elapsed();
+            let now = crate::env::engine::elapsed();
             lock(&self.lines).push((now, format!("{target}: {}", text.0)));
         }
     }

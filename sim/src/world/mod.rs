@@ -11,6 +11,7 @@
 //!
 //! Nothing here makes decisions for pg_replica, and pg_replica does not know that it is simulated.
 
+mod canary;
 mod cluster;
 mod event_log;
 mod faults;
@@ -35,26 +36,28 @@ use futures_util::future::select;
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::NodeId;
 
-use crate::clock::{sleep, sleep_until_true, true_now};
-use crate::endpoint::Endpoint;
-use crate::engine;
-use crate::fabric::LeakCheck;
-use crate::facts::Row;
+use crate::env::clock::{sleep, sleep_until_true, true_now};
+use crate::env::endpoint::Endpoint;
+use crate::env::fabric::LeakCheck;
+use crate::env::{engine, rt};
 use crate::invariants::Healed;
 use crate::nemesis::{self, FaultInjector};
-use crate::plan_time::PlanTime;
 use crate::postgres::FOREIGN_ROW;
-use crate::report::{CLUSTER_NOT_READY, Measured, RunOptions, RunReport, Violation, WorldKind};
-use crate::rt;
+use crate::record::facts::Row;
+use crate::record::plan_time::PlanTime;
+use crate::record::sometimes::RareState;
+use crate::record::trace::LineKind;
+use crate::report::{
+    CLUSTER_NOT_READY, Measured, RunOptions, RunReport, Violation, WorldKind, panic_message,
+};
 use crate::scenario::{Answer, Fault, Order, Plan, PlanEvent, Process};
-use crate::sometimes::RareState;
+use crate::sockets::certificates::certificate_folder;
 use crate::streams::lock;
-use crate::tools::{certificate_folder, panic_message, process_entropy};
-use crate::trace::LineKind;
 use crate::workload::{
     ClientPlan, Consistency, Ended, History, Workload, check_final_rows, find_anomalies,
 };
 
+use canary::process_entropy;
 use cluster::World;
 
 /// Limit for the bootstrap, until all standbys stream.

@@ -12,12 +12,12 @@ use pg_replica_protocol::ha::{
 use pg_replica_protocol::ids::{ActionId, Epoch, Moment, NodeId};
 use pg_replica_protocol::postgres::{Outcome, Process};
 
-use crate::clock::{HostClock, true_now};
+use crate::env::clock::{HostClock, true_now};
 use crate::invariants::Oracle;
 use crate::postgres::Server;
-use crate::sometimes::RareState;
+use crate::record::sometimes::RareState;
+use crate::record::trace::{LineKind, Trace};
 use crate::streams::lock;
-use crate::trace::{LineKind, Trace};
 
 use super::cluster::{MemberHost, World};
 use super::event_log::EventLog;

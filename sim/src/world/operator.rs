@@ -10,9 +10,9 @@ use pg_replica_protocol::control::{
 };
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
 
-use crate::clock::{sleep, true_now};
-use crate::endpoint::Endpoint;
-use crate::engine;
+use crate::env::clock::{sleep, true_now};
+use crate::env::endpoint::Endpoint;
+use crate::env::engine;
 use crate::invariants::OrderAnswer;
 use crate::nemesis::FaultInjector;
 use crate::scenario::{Answer, Order, Target};
@@ -186,7 +186,10 @@ impl World {
     }
 
     /// Sends a request to one of the members.
-    async fn ask(&self, request: Request<crate::rt::SimRt>) -> Option<Response<crate::rt::SimRt>> {
+    async fn ask(
+        &self,
+        request: Request<crate::env::rt::SimRt>,
+    ) -> Option<Response<crate::env::rt::SimRt>> {
         let hosts = self.hosts_in_order();
         let to = *hosts.get(self.draw_for_operator(hosts.len()))?;
         self.exchange.operator_call(Endpoint::Operator, to, request, ASK_DEADLINE).await.ok()

@@ -2,10 +2,10 @@
 
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
-use crate::endpoint::Endpoint;
-use crate::host::ProcessKind;
+use crate::env::endpoint::Endpoint;
+use crate::env::host::ProcessKind;
 use crate::invariants::WorldView;
-use crate::sometimes::RareState;
+use crate::record::sometimes::RareState;
 use crate::streams::lock;
 
 use super::cluster::World;

@@ -6,11 +6,11 @@ use std::time::Duration;
 use pg_replica_protocol::ids::NodeId;
 use tokio::sync::Notify;
 
-use crate::clock::true_now;
-use crate::facts::{Fact, FactSink};
+use crate::env::clock::true_now;
 use crate::invariants::Oracle;
+use crate::record::facts::{Fact, FactSink};
+use crate::record::trace::{LineKind, Trace};
 use crate::streams::lock;
-use crate::trace::{LineKind, Trace};
 
 use super::event_log::EventLog;
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 use pg_replica_protocol::ha::Core;
 use pg_replica_protocol::ids::{Moment, NodeId};
 
-use crate::clock::true_now;
-use crate::coverage::Coverage;
-use crate::endpoint::Endpoint;
-use crate::host::{Host, ProcessKind};
+use crate::env::clock::true_now;
+use crate::env::endpoint::Endpoint;
+use crate::env::host::{Host, ProcessKind};
 use crate::invariants::{Oracle, WorldView};
-use crate::member_state::{LeasePhase, MemberState, RunState};
 use crate::postgres::Server;
-use crate::recording::{FaultEffect, Recording};
+use crate::record::coverage::Coverage;
+use crate::record::member_state::{LeasePhase, MemberState, RunState};
+use crate::record::recording::{FaultEffect, Recording};
 use crate::streams::lock;
 
 use super::cluster::{MemberHost, World};

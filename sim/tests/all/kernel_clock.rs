@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use pg_replica_protocol::ids::{Moment, NodeId};
-use sim::clock::{HostClock, sleep, true_now};
+use sim::env::clock::{HostClock, sleep, true_now};
 use sim::streams::{Concern, Streams};
 
 fn simulate<T>(seed: u64, future: impl Future<Output = T>) -> T {

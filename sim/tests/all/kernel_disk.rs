@@ -12,9 +12,9 @@ use pg_replica_node::runtime::raft::{OpenError, Store, StoreOwner, TypeConfig};
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use pg_replica_protocol::rules::Rules;
 use redb::{ReadableDatabase, StorageBackend};
-use sim::clock::{sleep, true_now};
-use sim::disk::SimDisk;
-use sim::rt::SimRt;
+use sim::env::clock::{sleep, true_now};
+use sim::env::disk::SimDisk;
+use sim::env::rt::SimRt;
 use sim::streams::Stream;
 
 const FILE: &str = "store";

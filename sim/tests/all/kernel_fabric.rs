@@ -4,9 +4,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
-use sim::clock::{sleep, true_now};
-use sim::endpoint::Endpoint;
-use sim::fabric::{Channel, Fabric, LinkFault, Port};
+use sim::env::clock::{sleep, true_now};
+use sim::env::endpoint::Endpoint;
+use sim::env::fabric::{Channel, Fabric, LinkFault, Port};
 use sim::streams::Streams;
 
 const ONE: Endpoint = Endpoint::Host(NodeId(1));

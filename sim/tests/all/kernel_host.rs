@@ -12,14 +12,14 @@ use pg_replica_node::env::{Clock, Guard, GuardError, Network, NetworkError, Peer
 use pg_replica_protocol::ha::GuardDeadline;
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, StoreId};
 use pg_replica_protocol::rules::{Mutant, Rules};
-use sim::clock::{sleep, true_now};
-use sim::endpoint::Endpoint;
-use sim::fabric::{Fabric, LinkFault};
-use sim::guard::SimGuard;
-use sim::host::{Host, ProcessKind};
-use sim::rt;
+use sim::env::clock::{sleep, true_now};
+use sim::env::endpoint::Endpoint;
+use sim::env::fabric::{Fabric, LinkFault};
+use sim::env::guard::SimGuard;
+use sim::env::host::{Host, ProcessKind};
+use sim::env::rt;
+use sim::env::transport::{Exchange, Request, Response, SimNetwork};
 use sim::streams::{Concern, Streams};
-use sim::transport::{Exchange, Request, Response, SimNetwork};
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);

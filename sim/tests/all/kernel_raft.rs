@@ -16,14 +16,14 @@ use pg_replica_protocol::postgres::{
     Upstream,
 };
 use pg_replica_protocol::rules::Rules;
-use sim::clock::{sleep, true_now};
-use sim::endpoint::Endpoint;
-use sim::fabric::Fabric;
-use sim::guard::SimGuard;
-use sim::host::{Host, ProcessKind, SimEnv};
-use sim::rt;
+use sim::env::clock::{sleep, true_now};
+use sim::env::endpoint::Endpoint;
+use sim::env::fabric::Fabric;
+use sim::env::guard::SimGuard;
+use sim::env::host::{Host, ProcessKind, SimEnv};
+use sim::env::rt;
+use sim::env::transport::Exchange;
 use sim::streams::{Concern, Streams};
-use sim::transport::Exchange;
 
 type Result<T> = std::result::Result<T, PostgresError>;
 type Env = SimEnv<NoPostgres>;

@@ -6,8 +6,8 @@ use madsim::runtime::{Handle, Runtime};
 use openraft_rt::testing::Suite;
 use openraft_rt::{AsyncRuntime, Instant};
 use pg_replica_protocol::ids::NodeId;
-use sim::clock::{HostClock, true_now};
-use sim::rt::{self, SimRt};
+use sim::env::clock::{HostClock, true_now};
+use sim::env::rt::{self, SimRt};
 use sim::streams::{Concern, Streams};
 
 #[test]

@@ -9,10 +9,10 @@ use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, NodeId};
 use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, Process, StartMode, StopMode, SyncStandbys};
 use pg_replica_protocol::rules::{Mutant, Rules};
-use sim::clock::{sleep, true_now};
-use sim::endpoint::Endpoint;
-use sim::facts::{Fact, UnacknowledgedRow};
+use sim::env::clock::{sleep, true_now};
+use sim::env::endpoint::Endpoint;
 use sim::postgres::WriteOutcome;
+use sim::record::facts::{Fact, UnacknowledgedRow};
 use sim::scenario::PostgresFlaw;
 
 #[test]

@@ -12,7 +12,7 @@ use pg_replica_protocol::postgres::{
     KEEPALIVE, PostgresError, Process, Side, StartMode, StopMode, SyncStandbys,
 };
 use pg_replica_protocol::rules::{Mutant, Rules};
-use sim::facts::Fact;
+use sim::record::facts::Fact;
 use sim::scenario::PostgresFlaw;
 
 /// Primary 1 loses its connection to standby 2 and continues to write, while 2 is promoted.

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use madsim::runtime::Runtime;
 use pg_replica_protocol::ids::NodeId;
-use sim::clock::{sleep, true_now};
-use sim::endpoint::Endpoint;
-use sim::facts::Row;
+use sim::env::clock::{sleep, true_now};
+use sim::env::endpoint::Endpoint;
+use sim::record::facts::Row;
 use sim::report::gaps;
 use sim::streams::Streams;
 use sim::workload::{

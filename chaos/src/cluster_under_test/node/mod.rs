@@ -18,7 +18,7 @@ use pg_replica_host::postgres::NODE_ROLE;
 use pg_replica_node::env::Entropy;
 use pg_replica_protocol::control::{Mode, OrderOutcome};
 use pg_replica_protocol::ids::{CommandId, NodeId};
-use sim::endpoint::Endpoint;
+use sim::env::endpoint::Endpoint;
 use sim::scenario::{Order, Plan, Process};
 
 use super::{

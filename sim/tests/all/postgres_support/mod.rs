@@ -10,12 +10,12 @@ use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, NodeId};
 use pg_replica_protocol::postgres::{StartMode, SyncStandbys, Upstream};
 use pg_replica_protocol::rules::Rules;
-use sim::clock::{sleep, true_now};
-use sim::endpoint::Endpoint;
-use sim::fabric::{Fabric, Port};
-use sim::facts::{Fact, FactSink, Row};
-use sim::host::Host;
+use sim::env::clock::{sleep, true_now};
+use sim::env::endpoint::Endpoint;
+use sim::env::fabric::{Fabric, Port};
+use sim::env::host::Host;
 use sim::postgres::{Registry, Server, ServerConfig, Session, SimPostgres, WriteOutcome};
+use sim::record::facts::{Fact, FactSink, Row};
 use sim::streams::{Concern, Streams};
 
 /// Records all facts.

@@ -16,7 +16,7 @@ use pg_replica_protocol::ids::Epoch;
 use pg_replica_protocol::rules::Rules;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::clock::{HostClock, HostSleep, sleep};
+use crate::env::clock::{HostClock, HostSleep, sleep};
 use crate::streams::{Stream, lock};
 
 /// How many requests the pipe holds. A writer waits while the pipe is full.

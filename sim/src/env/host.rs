@@ -13,13 +13,13 @@ use pg_replica_node::env::{Env, Network, Postgres};
 use pg_replica_protocol::ids::NodeId;
 use tokio::sync::oneshot;
 
-use crate::clock::HostClock;
-use crate::disk::SimDisk;
-use crate::engine;
-use crate::guard::SimGuard;
-use crate::rt::SimRt;
+use crate::env::clock::HostClock;
+use crate::env::disk::SimDisk;
+use crate::env::engine;
+use crate::env::guard::SimGuard;
+use crate::env::rt::SimRt;
+use crate::env::transport::{Exchange, SimNetwork};
 use crate::streams::{Concern, Stream, Streams, lock};
-use crate::transport::{Exchange, SimNetwork};
 
 /// A process of a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -19,10 +19,10 @@ use pg_replica_protocol::ids::{NodeId, StoreId};
 use pg_replica_protocol::rules::Rules;
 use tokio::sync::{Mutex as TurnLock, mpsc, oneshot};
 
-use crate::clock::{HostClock, sleep};
-use crate::endpoint::Endpoint;
-use crate::fabric::{Fabric, Port};
-use crate::rt::SimRt;
+use crate::env::clock::{HostClock, sleep};
+use crate::env::endpoint::Endpoint;
+use crate::env::fabric::{Fabric, Port};
+use crate::env::rt::SimRt;
 use crate::streams::lock;
 
 /// A request between members.

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::{Lsn, NodeId, Timeline};
 
-use crate::endpoint::Endpoint;
-use crate::member_state::MemberState;
+use crate::env::endpoint::Endpoint;
+use crate::record::member_state::MemberState;
 use crate::workload::Operation;
 
 /// A recorded run.

@@ -8,20 +8,7 @@ use std::{io, thread};
 use pg_replica_node::certificate_authority::{CertificatePlan, provide};
 use pg_replica_protocol::ids::NodeId;
 
-use super::tool_error;
-use crate::report::WorldKind;
-use crate::scenario::BadInput;
-use crate::sockets::{CLUSTER, MEMBERS_MAX};
-
-/// Creates the certificates that runs of this world need.
-pub(super) fn prepare_certificates(world: WorldKind) -> Result<(), BadInput> {
-    match world {
-        WorldKind::Messages => Ok(()),
-        WorldKind::Sockets | WorldKind::Turmoil => {
-            certificate_folder_once().as_ref().map(|_| ()).map_err(tool_error)
-        }
-    }
-}
+use super::{CLUSTER, MEMBERS_MAX};
 
 /// The folder with the certificates. All simulated clusters share one certificate authority.
 pub(crate) fn certificate_folder() -> &'static Path {
@@ -33,7 +20,7 @@ pub(crate) fn certificate_folder() -> &'static Path {
 
 /// Creates the certificates once per process and keeps them for later processes. They are made in a
 /// separate thread, because the thread of a run must not do anything else.
-fn certificate_folder_once() -> &'static Result<PathBuf, String> {
+pub(crate) fn certificate_folder_once() -> &'static Result<PathBuf, String> {
     static FOLDER: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     FOLDER.get_or_init(|| {
         let made = thread::scope(|scope| scope.spawn(made).join());

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 
-use crate::clock::{TrueSleep, sleep_until_true, true_now};
+use crate::env::clock::{TrueSleep, sleep_until_true, true_now};
 use crate::streams::lock;
 
 use super::channel::{self, ChannelRef};

@@ -18,10 +18,10 @@ use madsim::time::TimeHandle;
 use pg_replica_protocol::ids::NodeId;
 use turmoil::Sim;
 
-use crate::clock::HostClock;
-use crate::endpoint::Endpoint;
-use crate::fabric::LinkFault;
-use crate::rt;
+use crate::env::clock::HostClock;
+use crate::env::endpoint::Endpoint;
+use crate::env::fabric::LinkFault;
+use crate::env::rt;
 use crate::streams::{Stream, lock};
 
 /// More virtual time than any plan takes.
@@ -397,7 +397,7 @@ async fn pausable(mut task: Software, process: Arc<Mutex<Tasks>>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::{sleep_until_true, true_now};
+    use crate::env::clock::{sleep_until_true, true_now};
 
     #[test]
     fn a_killed_process_on_turmoil_takes_no_further_step() {

@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::clock::true_now;
+use crate::env::clock::true_now;
 use crate::streams::lock;
 
 use super::Fabric;

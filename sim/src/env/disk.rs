@@ -13,7 +13,7 @@ use std::{fmt, io};
 use pg_replica_node::env::{Disk, DiskError};
 use tokio::sync::Notify;
 
-use crate::clock::{sleep_until_true, true_now};
+use crate::env::clock::{sleep_until_true, true_now};
 use crate::streams::{Stream, lock};
 
 /// "Input/output error".

@@ -15,9 +15,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use crate::clock::true_now;
-use crate::endpoint::Endpoint;
-use crate::engine;
+use crate::env::clock::true_now;
+use crate::env::endpoint::Endpoint;
+use crate::env::engine;
 use crate::streams::{Concern, Stream, Streams, lock};
 
 pub use channel::Channel;

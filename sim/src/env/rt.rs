@@ -20,7 +20,7 @@ use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot};
 use pg_replica_node::runtime::raft::OrderedWatch;
 use pg_replica_protocol::ids::Moment;
 
-use crate::clock::{HostClock, HostSleep};
+use crate::env::clock::{HostClock, HostSleep};
 use crate::streams::Stream;
 
 type HostContexts = BTreeMap<MadsimNode, HostContext>;

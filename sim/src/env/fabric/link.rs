@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::endpoint::Endpoint;
+use crate::env::endpoint::Endpoint;
 
 use super::channel::ChannelRef;
 

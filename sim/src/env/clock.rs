@@ -17,7 +17,7 @@ use madsim::time::TimeHandle;
 use pg_replica_node::env::Clock;
 use pg_replica_protocol::ids::Moment;
 
-use crate::engine;
+use crate::env::engine;
 use crate::streams::{Stream, lock};
 
 /// The divisor of rates in parts per million.

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
 
-use crate::endpoint::Endpoint;
-use crate::fabric::{LinkFault, Port};
+use crate::env::endpoint::Endpoint;
+use crate::env::fabric::{LinkFault, Port};
 use crate::scenario::{
     Answer, DiskFlaw, Fault, LinkFlaw, Order, Plan, PlanEvent, PostgresFlaw, Process, Roles,
     SocketFlaw, Target, write_duration,

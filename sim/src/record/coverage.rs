@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pg_replica_protocol::ids::NodeId;
 
-use crate::member_state::MemberState;
-use crate::trace::Hasher;
+use crate::record::member_state::MemberState;
+use crate::record::trace::Hasher;
 
 /// Members that are further behind than this count as equally far behind.
 const RANK_MAX: usize = 3;
@@ -76,7 +76,7 @@ fn cluster_state<'a>(members: impl Iterator<Item = &'a MemberState>) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::member_state::ServerPhase;
+    use crate::record::member_state::ServerPhase;
     use pg_replica_protocol::ha::Role;
     use pg_replica_protocol::ids::{Epoch, Term};
 
