@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde_json::json;
-use sim::scenario::{BadInput, Plan, read_file};
+use sim::scenario::{BadInput, Plan, files_of, read_file};
 
 use crate::bench::{self, BenchSettings, Fault, Replication, Runner};
 use crate::cluster_under_test::{ClusterKind, LogDetail};
@@ -46,7 +46,7 @@ enum CliCommand {
 
 #[derive(Args)]
 struct RunArgs {
-    /// Scenario or plan files.
+    /// Scenarios or plans: TOML files, or folders with such files.
     #[arg(required = true)]
     files: Vec<String>,
     /// Print one JSON object per file, and nothing else, on standard output.
@@ -154,7 +154,7 @@ fn check(args: &CheckArgs) -> u8 {
 
 fn run(args: &RunArgs) -> u8 {
     let plans: Result<Vec<Plan>, BadInput> =
-        args.files.iter().map(|file| plan(file, args)).collect();
+        files_of(&args.files).and_then(|files| files.iter().map(|it| plan(it, args)).collect());
     let plans = match plans {
         Ok(plans) => plans,
         Err(bad) => {

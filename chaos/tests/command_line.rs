@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use chaos::unsupported::unsupported;
-use sim::scenario::{Document, read_file};
+use sim::scenario::{Document, files_of, read_file};
 
 /// The least number of scenarios that this world must be able to run.
 const POSSIBLE_LEAST: usize = 115;
@@ -29,7 +29,7 @@ fn an_unreadable_file_gives_one_sentence_and_exit_code_2() {
 
 #[test]
 fn a_missing_program_is_named_with_a_remedy_and_exit_code_3() {
-    let output = chaos(&["run", "scenarios/switchover.toml", "--node", "/nowhere/node"]);
+    let output = chaos(&["run", "scenarios/orders/switchover.toml", "--node", "/nowhere/node"]);
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(3), "{text}");
     assert!(text.contains("/nowhere/node does not exist: run `cargo build"), "{text}");
@@ -100,12 +100,10 @@ fn an_account_other_than_root_is_told_to_use_root() {
 #[test]
 fn most_scenarios_can_be_run_and_the_others_have_a_reason() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scenarios");
-    let entries = std::fs::read_dir(folder).expect("there are scenarios");
-    let files = entries.map(|entry| entry.expect("a readable entry").path());
     let mut possible = 0;
-    for file in files.filter(|path| path.extension().is_some_and(|ending| ending == "toml")) {
-        let document = read_file(&file.to_string_lossy()).expect("a good scenario");
-        let Document::Plan(plan) = document else { panic!("{} is a profile", file.display()) };
+    for file in files_of(&[folder.to_string_lossy()]).expect("there are scenarios") {
+        let document = read_file(&file).expect("a good scenario");
+        let Document::Plan(plan) = document else { panic!("{file} is a profile") };
         match unsupported(&plan) {
             None => possible += 1,
             Some(why) => assert!(!why.is_empty(), "{} is skipped without a reason", plan.name),

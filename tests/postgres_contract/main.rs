@@ -1,4 +1,4 @@
-//! The contract of [`pg_replica_node::env::Postgres`]: every case runs against the simulated server and
+//! The contract of the trait `Postgres`: every case runs against the simulated server and
 //! against a real one, so that the simulation behaves like PostgreSQL.
 //!
 //! The tests with a real server need PostgreSQL's programs. If these are not installed, the tests

@@ -29,7 +29,7 @@ pub use guarantee::outside_guarantee;
 pub use plan::{
     Bounds, Cluster, EndPrimary, Expect, FORMAT, Overlap, Plan, PlanEvent, Workload, fnv1a,
 };
-pub use read::{Document, read, read_file};
+pub use read::{Document, files_of, read, read_file};
 pub use swarm::Profile;
 pub use target::{Roles, Side, Target};
 pub use text::{BadInput, parse_duration, write_duration};

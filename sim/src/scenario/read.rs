@@ -60,6 +60,41 @@ impl Document {
     }
 }
 
+/// The files that these paths name. A folder stands for all TOML files in it and below it, in the
+/// order of their paths. Its subfolder `mutants` is left out, because those scenarios run a product
+/// that is broken on purpose.
+pub fn files_of(paths: &[impl AsRef<str>]) -> Result<Vec<String>, BadInput> {
+    let mut files = Vec::new();
+    for path in paths.iter().map(AsRef::as_ref) {
+        if !Path::new(path).is_dir() {
+            files.push(path.to_owned());
+            continue;
+        }
+        let mut found = files_below(Path::new(path))
+            .map_err(|error| BadInput::about(path, format!("cannot read this folder: {error}")))?;
+        if found.is_empty() {
+            return Err(BadInput::about(path, "this folder contains no TOML file"));
+        }
+        found.sort();
+        files.extend(found);
+    }
+    Ok(files)
+}
+
+fn files_below(folder: &Path) -> std::io::Result<Vec<String>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(folder)? {
+        let entry = entry?;
+        let path = entry.path();
+        if entry.file_type()?.is_dir() && !path.ends_with("mutants") {
+            files.extend(files_below(&path)?);
+        } else if path.extension().is_some_and(|extension| extension == "toml") {
+            files.push(path.to_string_lossy().into_owned());
+        }
+    }
+    Ok(files)
+}
+
 /// Reads a file.
 pub fn read_file(path: &str) -> Result<Document, BadInput> {
     let text = std::fs::read_to_string(path)

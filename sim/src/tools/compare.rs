@@ -19,7 +19,7 @@ use clap::Args;
 use serde_json::json;
 
 use crate::report::{RunOptions, RunReport, Runner, Violation, WorldKind};
-use crate::scenario::{BadInput, Document, Plan, read_file};
+use crate::scenario::{BadInput, Document, Plan, files_of, read_file};
 
 use super::threads::{run_in_thread, run_parallel};
 use super::{
@@ -28,7 +28,7 @@ use super::{
 
 #[derive(Args)]
 pub(super) struct CompareArgs {
-    /// Scenarios, plans or profiles (TOML files).
+    /// Scenarios, plans or profiles: TOML files, or folders with such files.
     #[arg(required = true)]
     files: Vec<String>,
     /// The seeds: `1..20` includes both ends. Default: the seed in each file.
@@ -57,7 +57,7 @@ struct Class(BTreeMap<&'static str, String>);
 
 pub(super) fn compare(runner: Runner, args: &CompareArgs) -> Result<Outcome, BadInput> {
     let documents: Result<Vec<Document>, BadInput> =
-        args.files.iter().map(|file| read_file(file)).collect();
+        files_of(&args.files)?.iter().map(|file| read_file(file)).collect();
     let documents = documents?;
     prepare_certificates(WorldKind::Sockets)?;
     let mut plans = Vec::new();

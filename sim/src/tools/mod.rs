@@ -41,8 +41,8 @@ pub(crate) const EVERYTHING: &str = "chaos/profiles/everything.toml";
 
 const EXAMPLES: &str = "\
 Examples:
-  sim run scenarios/quorum-partitioned-primary.toml --trace
-  sim timeline scenarios/quorum-partitioned-primary.toml -o partition.html
+  sim run scenarios/quorum/quorum-partitioned-primary.toml --trace
+  sim timeline scenarios/quorum/quorum-partitioned-primary.toml -o partition.html
   sim sweep chaos/profiles/everything.toml --seeds 1..500 --jobs 4
 
 Exit codes: 0 = no violations, 1 = violations, 2 = invalid input.

@@ -1,13 +1,11 @@
 //! The commands `run`, `replay` and `list`.
 
-use std::fs;
-
 use clap::Args;
 use pg_replica_protocol::rules::Mutant;
 use serde_json::json;
 
 use crate::report::{RunOptions, RunReport, Runner, TraceDetail, WorldKind};
-use crate::scenario::{BadInput, Document, Plan, read_file};
+use crate::scenario::{BadInput, Document, Plan, files_of, read_file};
 
 use super::failure::Failures;
 use super::threads::run_in_thread;
@@ -18,7 +16,7 @@ use super::{
 
 #[derive(Args)]
 pub(super) struct RunArgs {
-    /// Scenarios, plans or profiles (TOML files).
+    /// Scenarios, plans or profiles: TOML files, or folders with such files.
     #[arg(required = true)]
     files: Vec<String>,
     /// Seed of all random choices. Default: the seed in the file, or 0 if the file has none.
@@ -71,7 +69,7 @@ pub(super) struct ListArgs {
 
 pub(super) fn run(runner: Runner, args: &RunArgs) -> Result<Outcome, BadInput> {
     let documents: Result<Vec<Document>, BadInput> =
-        args.files.iter().map(|file| read_file(file)).collect();
+        files_of(&args.files)?.iter().map(|file| read_file(file)).collect();
     let documents = documents?;
     prepare_certificates(args.world)?;
     let options = RunOptions {
@@ -142,14 +140,7 @@ pub(super) fn replay(runner: Runner, args: &ReplayArgs) -> Result<Outcome, BadIn
 }
 
 pub(super) fn list(args: &ListArgs) -> Result<Outcome, BadInput> {
-    let entries = fs::read_dir(&args.folder)
-        .map_err(|error| tool_error(format!("cannot read the folder {}: {error}", args.folder)))?;
-    let mut files: Vec<String> = entries
-        .filter_map(|entry| entry.ok().map(|entry| entry.path()))
-        .filter(|path| path.extension().is_some_and(|extension| extension == "toml"))
-        .map(|path| path.to_string_lossy().into_owned())
-        .collect();
-    files.sort();
+    let files = files_of(&[&args.folder])?;
     for file in &files {
         let document = read_file(file)?;
         println!("{}\n    {}", document.base().name, document.base().claim);

@@ -26,7 +26,7 @@ fn object(arguments: &[&str]) -> serde_json::Value {
 
 #[test]
 fn run_replay_and_determinism_print_one_json_object() {
-    let file = "scenarios/switchover.toml";
+    let file = "scenarios/orders/switchover.toml";
     for operation in ["run", "replay"] {
         let object = object(&[operation, file, "--json"]);
         assert_eq!(object["clean"], true);
@@ -100,7 +100,8 @@ fn a_timeline_page_is_self_contained_and_reproducible() {
     let drawn = |name: &str| {
         let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
         let place = file.to_str().expect("a path in UTF-8");
-        let arguments = ["timeline", "scenarios/quorum-partitioned-primary.toml", "-o", place];
+        let arguments =
+            ["timeline", "scenarios/quorum/quorum-partitioned-primary.toml", "-o", place];
         let output = said_by_sim(&arguments);
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
         assert_eq!((output.status.code(), said), (Some(0), format!("{place}: no violation\n")));
@@ -123,7 +124,7 @@ fn a_timeline_page_is_self_contained_and_reproducible() {
 fn a_timeline_in_svg_format_is_a_self_contained_picture() {
     let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join("overview.svg");
     let place = file.to_str().expect("a path in UTF-8");
-    let arguments = ["timeline", "scenarios/quorum-partitioned-primary.toml", "-o", place];
+    let arguments = ["timeline", "scenarios/quorum/quorum-partitioned-primary.toml", "-o", place];
     assert_eq!(said_by_sim(&arguments).status.code(), Some(0));
     let picture = std::fs::read_to_string(file).expect("the picture that it wrote");
     assert!(picture.starts_with("<svg xmlns=\"http://www.w3.org/2000/svg\""), "{picture}");
@@ -140,9 +141,9 @@ fn a_timeline_in_svg_format_is_a_self_contained_picture() {
 fn a_closed_pipe_ends_the_program_without_an_error() {
     for arguments in [
         &["list"][..],
-        &["run", "scenarios/switchover.toml", "--trace"],
-        &["run", "scenarios/switchover.toml", "scenarios/switchover.toml"],
-        &["determinism", "--profile", "scenarios/switchover.toml", "--seeds", "1", "--json"],
+        &["run", "scenarios/orders/switchover.toml", "--trace"],
+        &["run", "scenarios/orders/switchover.toml", "scenarios/orders/switchover.toml"],
+        &["determinism", "--profile", "scenarios/orders/switchover.toml", "--seeds", "1", "--json"],
     ] {
         let mut child = begun(arguments);
         drop(child.stdout.take());

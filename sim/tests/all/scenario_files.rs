@@ -1,21 +1,15 @@
 //! Every scenario and profile in the repository is valid and says what it proves.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::PathBuf;
 
-use sim::scenario::{Document, read_file};
+use sim::scenario::{Document, files_of, read_file};
 
 use super::house::root;
 
 fn files(folder: &str) -> Vec<PathBuf> {
-    let mut files: Vec<PathBuf> = fs::read_dir(root().join(folder))
-        .expect("the folder is part of the repository")
-        .map(|entry| entry.expect("the folder can be listed").path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "toml"))
-        .collect();
-    files.sort();
-    files
+    let files = files_of(&[root().join(folder).to_string_lossy()]);
+    files.expect("the folder is in the repository").into_iter().map(PathBuf::from).collect()
 }
 
 fn documents(folder: &str) -> Vec<Document> {
@@ -33,10 +27,13 @@ fn documents(folder: &str) -> Vec<Document> {
 #[test]
 fn every_scenario_is_valid_and_has_a_unique_claim() {
     let documents = documents("scenarios");
-    assert!(documents.len() >= 55, "only {} scenarios", documents.len());
+    assert!(documents.len() >= 178, "only {} scenarios", documents.len());
     let claims: BTreeSet<&str> =
         documents.iter().map(|document| document.base().claim.as_str()).collect();
     assert_eq!(claims.len(), documents.len(), "two scenarios have the same claim");
+    // The files of a failed run are named after the scenario, without its folder.
+    let names: BTreeSet<&str> = documents.iter().map(|it| it.base().name.as_str()).collect();
+    assert_eq!(names.len(), documents.len(), "two scenarios have the same name");
     for document in &documents {
         let base = document.base();
         assert!(matches!(document, Document::Plan(_)), "{} is a profile", base.name);

@@ -28,7 +28,7 @@ fn a_seed_always_has_the_same_trace_in_the_sockets_world() {
 
 #[test]
 fn the_load_balancer_follows_a_failover() {
-    let report = report("scenarios/quorum-host-crash.toml", 0, TraceDetail::All);
+    let report = report("scenarios/quorum/quorum-host-crash.toml", 0, TraceDetail::All);
     assert_eq!(report.violations, []);
     let found = report.trace.iter().filter(|line| line.contains("/primary answers 200")).count();
     assert!(found > 1, "it found only the first primary");
@@ -36,8 +36,8 @@ fn the_load_balancer_follows_a_failover() {
 
 #[test]
 fn a_fault_of_connections_is_skipped_in_the_messages_world() {
-    let file = "scenarios/sockets-half-open-quorum.toml";
-    let scenarios = [file, "scenarios/single-node-cluster.toml"];
+    let file = "scenarios/sockets/sockets-half-open-quorum.toml";
+    let scenarios = [file, "scenarios/bootstrap/single-node-cluster.toml"];
     let output = said_by_sim(&["run", scenarios[0], scenarios[1]]);
     assert!(output.status.success());
     let said = String::from_utf8_lossy(&output.stderr);

@@ -17,14 +17,17 @@ fn report(file: &str, seed: u64) -> RunReport {
 fn failovers_are_the_same_on_turmoils_network() {
     // With an even seed a partition delays packets, with an odd seed it drops them.
     for seed in [2, 3] {
-        for name in ["quorum-partitioned-primary", "async-host-crash", "quorum-primary-cannot-send"]
-        {
+        for name in [
+            "quorum/quorum-partitioned-primary",
+            "async/async-host-crash",
+            "quorum/quorum-primary-cannot-send",
+        ] {
             let report = report(&format!("scenarios/{name}.toml"), seed);
             assert_eq!(report.violations, [], "{name}, seed {seed}");
             assert_eq!(report.failovers, 1, "{name}, seed {seed}");
         }
     }
-    let switchover = report("scenarios/switchover.toml", 2);
+    let switchover = report("scenarios/orders/switchover.toml", 2);
     assert_eq!((switchover.violations, switchover.lost), (vec![], 0));
 }
 

@@ -79,7 +79,7 @@ directory, and clients that write all the time. Ctrl-C stops it and deletes the 
 To set up a member of your own cluster:
     pg_replica init --help
 To watch a simulated network partition, in a checkout of the source code:
-    cargo run -p sim -- run scenarios/quorum-partitioned-primary.toml --trace";
+    cargo run -p sim -- run scenarios/quorum/quorum-partitioned-primary.toml --trace";
 
 impl CliCommand {
     fn run(self) -> Result<(), CliError> {

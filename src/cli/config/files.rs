@@ -61,7 +61,7 @@ impl fmt::Debug for Secret {
 }
 
 impl LoadedConfig {
-    /// The configuration for `src/host/postgres`; `None` for a witness. This searches for PostgreSQL's
+    /// The configuration for PostgreSQL; `None` for a witness. This searches for PostgreSQL's
     /// programs and for the user that runs them.
     pub fn postgres_instance(&self) -> Result<Option<PostgresInstance>, ConfigError> {
         let (Some(postgres), Some(secret)) = (&self.config.postgres, &self.secret) else {

@@ -351,6 +351,6 @@ fn missing_postgres() -> String {
      On Debian or Ubuntu: apt-get install postgresql\n\
      In a checkout, ci/demo installs it and starts the demo.\n\
      To watch a simulated cluster, which needs no PostgreSQL:\n    \
-     cargo run -p sim -- run scenarios/quorum-partitioned-primary.toml --trace"
+     cargo run -p sim -- run scenarios/quorum/quorum-partitioned-primary.toml --trace"
         .into()
 }

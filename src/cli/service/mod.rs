@@ -1,6 +1,6 @@
 //! Runs a node: connects the parts according to the configuration, until a signal ends the process.
 //!
-//! It makes no decisions about the cluster. The parts come from `host`, the main loop from `runtime`
+//! It makes no decisions about the cluster. The parts come from `host`, the loop from `runtime`
 //! and the HTTP interface from `api`.
 #![allow(clippy::disallowed_methods, reason = "a node in production uses real time and tasks")]
 

@@ -1,6 +1,6 @@
 //! The cluster's history as events in PostgreSQL, and the tables that are derived from them.
 //!
-//! The primary's node appends every entry of the [history](pg_replica_protocol::control::HistoryEntry) to a
+//! The primary's node appends every entry of the history (each a [`HistoryEntry`]) to a
 //! database of its own, in which no publication, dump or search path of a user finds it. Everything
 //! here is pure; `src/host/postgres` and the simulator do the writing.
 
