@@ -4,12 +4,14 @@ use pg_replica_host::ports;
 use pg_replica_host::postgres::{Account, Installation};
 
 /// PostgreSQL's programs. If there are none, the test fails, unless `WITHOUT_POSTGRES` is set: then
-/// this returns `None` and the test is skipped.
+/// this returns `None` and the test is skipped. Call it once in a test, because the last line of
+/// `cargo test` counts these calls.
 pub(crate) fn installation() -> Option<Installation> {
     match Installation::find_any() {
         Ok(installation) => Some(installation),
         Err(why) if std::env::var_os("WITHOUT_POSTGRES").is_some() => {
             eprintln!("skipped: {why}");
+            summary::skipped();
             None
         }
         Err(why) => panic!("{why}; run ci/install, or set WITHOUT_POSTGRES=1 to skip these tests"),

@@ -20,6 +20,7 @@ mod sweep;
 mod threads;
 mod timeline;
 
+use std::fmt;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
@@ -91,7 +92,7 @@ pub(crate) enum Outcome {
 
 /// A range of seeds, including both ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Seeds {
+pub struct Seeds {
     first: u64,
     last: u64,
 }
@@ -141,12 +142,13 @@ fn install_panic_hook() {
 }
 
 impl Seeds {
-    fn iter(self) -> impl DoubleEndedIterator<Item = u64> {
+    /// The seeds, from the lowest to the highest.
+    pub fn iter(self) -> impl DoubleEndedIterator<Item = u64> {
         self.first..=self.last
     }
 
     /// The same seeds in ranges of this size.
-    fn blocks(self, size: u64) -> impl Iterator<Item = Seeds> {
+    pub fn blocks(self, size: u64) -> impl Iterator<Item = Seeds> {
         let firsts = (0..=(self.last - self.first) / size).map(move |block| block * size);
         firsts.map(move |offset| {
             let first = self.first + offset;
@@ -154,13 +156,21 @@ impl Seeds {
         })
     }
 
-    fn count(self) -> u64 {
+    /// How many seeds there are.
+    #[must_use]
+    pub fn count(self) -> u64 {
         self.last - self.first + 1
     }
 }
 
+impl fmt::Display for Seeds {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}..{}", self.first, self.last)
+    }
+}
+
 /// Parses `1..500`, which includes both ends, or a single seed.
-fn parse_seeds(text: &str) -> Result<Seeds, String> {
+pub fn parse_seeds(text: &str) -> Result<Seeds, String> {
     let (first, last) = text.split_once("..").unwrap_or((text, text));
     let number = |part: &str| {
         part.trim().parse::<u64>().map_err(|_| format!("invalid seed {part:?}; write 1..500 or 7"))
@@ -205,7 +215,8 @@ fn print_skipped(plan: &Plan, why: &str, as_json: bool) {
 }
 
 /// The fastest world that can run the plan.
-fn world_of(plan: &Plan) -> WorldKind {
+#[must_use]
+pub fn world_of(plan: &Plan) -> WorldKind {
     match unsupported_reason(plan, WorldKind::Messages) {
         None => WorldKind::Messages,
         Some(_) => WorldKind::Sockets,

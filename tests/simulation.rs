@@ -1,0 +1,180 @@
+//! The simulator as a test: every scenario, every plan of the corpus, and seeded schedules of
+//! partitions, pauses and crashes. Every run is checked against all invariants.
+//!
+//! ```text
+//! cargo test --features sim partitioned                  the tests with this word in their names
+//! SIM_SEEDS=1..50000 cargo test --features sim schedules other or more seeds
+//! SIM_MUTANT=skip-lease-wait cargo test --features sim   break a rule, and see the tests fail
+//! ```
+
+use std::env;
+use std::process::ExitCode;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use libtest_mimic::{Arguments, Failed, Trial};
+use pg_replica_protocol::rules::Mutant;
+use sim::report::{RunOptions, RunReport, TraceDetail};
+use sim::scenario::{Document, Plan, files_of, mutant_name, mutant_named, read_file};
+use sim::streams::lock;
+use sim::tools::{Seeds, parse_seeds, run_in_thread, world_of};
+
+/// The profile from which each seed draws its schedule.
+const PROFILE: &str = "chaos/profiles/failovers.toml";
+const DEFAULT_SEEDS: &str = "1..2000";
+/// The seeds are divided among this many tests, which run in parallel and show the progress.
+const SCHEDULE_TESTS: u64 = 40;
+/// With fewer schedules than this, the share of those with a failover is chance.
+const SCHEDULES_FOR_A_SHARE: u64 = 100;
+
+type Outcome = Result<(), Failed>;
+
+/// What all tests share.
+struct Simulation {
+    /// The rule to break; `None`: the product as it is.
+    mutant: Option<Mutant>,
+    /// Whether a failed run prints what happened in it.
+    shows_traces: bool,
+    totals: Mutex<Totals>,
+}
+
+#[derive(Default)]
+struct Totals {
+    scenarios: u64,
+    schedules: u64,
+    faults: usize,
+    simulated: Duration,
+    with_failover: u64,
+    with_two_primaries: u64,
+    failed: u64,
+}
+
+fn main() -> ExitCode {
+    let arguments = Arguments::from_args();
+    let (simulation, tests) = match prepare(arguments.nocapture) {
+        Ok(prepared) => prepared,
+        Err(why) => {
+            eprintln!("{why}");
+            return ExitCode::from(2);
+        }
+    };
+    let conclusion = libtest_mimic::run(&arguments, tests);
+    if arguments.list {
+        return conclusion.exit_code();
+    }
+    let totals = lock(&simulation.totals);
+    summary::simulated(&totals.line());
+    if totals.schedules >= SCHEDULES_FOR_A_SHARE && totals.with_failover * 2 < totals.schedules {
+        eprintln!("fewer than half of the schedules had a failover: {PROFILE} proves too little");
+        return ExitCode::FAILURE;
+    }
+    conclusion.exit_code()
+}
+
+fn prepare(shows_traces: bool) -> Result<(Arc<Simulation>, Vec<Trial>), String> {
+    let seeds =
+        variable("SIM_SEEDS", parse_seeds)?.map_or_else(|| parse_seeds(DEFAULT_SEEDS), Ok)?;
+    let mutant = variable("SIM_MUTANT", mutant_named)?;
+    let simulation = Arc::new(Simulation { mutant, shows_traces, totals: Mutex::default() });
+    let mut tests = Vec::new();
+    for file in files_of(&["scenarios", "chaos/corpus"]).map_err(|bad| bad.to_string())? {
+        let name = test_name(&file).to_owned();
+        let simulation = Arc::clone(&simulation);
+        tests.push(Trial::test(name, move || simulation.run_scenario(&file)));
+    }
+    let profile = read_file(PROFILE).map_err(|bad| bad.to_string())?;
+    for seeds in seeds.blocks(seeds.count().div_ceil(SCHEDULE_TESTS)) {
+        let (simulation, profile) = (Arc::clone(&simulation), profile.clone());
+        let name = format!("schedules/{seeds}");
+        tests.push(Trial::test(name, move || simulation.run_schedules(&profile, seeds)));
+    }
+    Ok((simulation, tests))
+}
+
+fn test_name(file: &str) -> &str {
+    file.trim_end_matches(".toml")
+}
+
+/// The value of an environment variable; `None` if it is not set or empty.
+fn variable<T>(name: &str, parse: fn(&str) -> Result<T, String>) -> Result<Option<T>, String> {
+    let text = env::var_os(name).filter(|text| !text.is_empty());
+    text.map(|text| parse(&text.to_string_lossy()).map_err(|why| format!("{name}: {why}")))
+        .transpose()
+}
+
+impl Simulation {
+    fn run_scenario(&self, file: &str) -> Outcome {
+        let document = read_file(file)?;
+        let plan = document.plan(document.base().seed);
+        let report = self.run(&plan, TraceDetail::None);
+        lock(&self.totals).scenarios += 1;
+        self.judge(&plan, &report, "", &format!("--exact {}", test_name(file)))
+    }
+
+    /// Stops at the first seed that fails.
+    fn run_schedules(&self, profile: &Document, seeds: Seeds) -> Outcome {
+        seeds.iter().try_for_each(|seed| {
+            let plan = profile.plan(seed);
+            let report = self.run(&plan, TraceDetail::None);
+            lock(&self.totals).add_schedule(&plan, &report);
+            self.judge(&plan, &report, &format!("SIM_SEEDS={seed} "), "schedules")?;
+            if had_two_primaries(&report) {
+                // A plan may tolerate that, where the promise has a limit. These schedules do not.
+                return Err(format!("seed {seed} had two primaries: {report}").into());
+            }
+            Ok(())
+        })
+    }
+
+    fn run(&self, plan: &Plan, trace: TraceDetail) -> RunReport {
+        let (mutant, world) = (self.mutant, world_of(plan));
+        let options = RunOptions { mutant, world, trace, ..RunOptions::default() };
+        run_in_thread(sim::world::run, plan, &options)
+    }
+
+    /// A failure says what was violated first, and how to see the same run again. `variables` and
+    /// `test` select that run.
+    fn judge(&self, plan: &Plan, report: &RunReport, variables: &str, test: &str) -> Outcome {
+        let Some(violation) = report.violations.first() else { return Ok(()) };
+        lock(&self.totals).failed += 1;
+        if self.shows_traces {
+            println!("{}", self.run(plan, TraceDetail::Brief));
+        }
+        let mutant = self.mutant.map(|mutant| format!("SIM_MUTANT={} ", mutant_name(mutant)));
+        Err(Failed::from(format!(
+            "seed {}: {violation}\nreplay: {}{variables}cargo test --features sim --test simulation \
+             -- {test} --nocapture",
+            plan.seed,
+            mutant.unwrap_or_default()
+        )))
+    }
+}
+
+fn had_two_primaries(report: &RunReport) -> bool {
+    let mut violated = report.violations.iter().map(|violation| violation.invariant.as_str());
+    violated.any(|it| it == "I1" || it == "I2") || !report.overlap.is_zero() || report.late > 0
+}
+
+impl Totals {
+    fn add_schedule(&mut self, plan: &Plan, report: &RunReport) {
+        self.schedules += 1;
+        self.faults += plan.events.len();
+        self.simulated += report.virtual_time;
+        self.with_failover += u64::from(report.failovers > 0);
+        self.with_two_primaries += u64::from(had_two_primaries(report));
+    }
+
+    fn line(&self) -> String {
+        let Self { scenarios, schedules, faults, with_failover, with_two_primaries, .. } = self;
+        let runs = format!("{scenarios} scenarios and {schedules} seeded schedules");
+        let runs = format!("{runs}, {} failed.", self.failed);
+        if *schedules == 0 {
+            return runs;
+        }
+        let hours = self.simulated.as_secs_f64() / 3_600.0;
+        format!(
+            "{runs} The schedules: {faults} faults in {hours:.1} simulated hours, {with_failover} \
+             with a failover, {with_two_primaries} with two primaries."
+        )
+    }
+}
