@@ -7,7 +7,7 @@ use std::time::Duration;
 use pg_replica_node::runtime::Observer;
 use pg_replica_protocol::control::{Applied, Command};
 use pg_replica_protocol::ha::{
-    Action, Ask, Core, Event, LeasePromise, Obstacle, Operation, OperationResult,
+    Action, Ask, Core, Event, LeasePromise, Obstacle, Operation, OperationResult, Role,
 };
 use pg_replica_protocol::ids::{ActionId, Epoch, Moment, NodeId};
 use pg_replica_protocol::postgres::{Outcome, Process};
@@ -54,11 +54,11 @@ struct Memory {
     base_backups: BTreeMap<ActionId, ()>,
     /// The latest requests for a lease, by the member that was asked and by the time of sending
     /// according to pg_replica. A member may be asked twice at the same time.
-    renewals: BTreeMap<(NodeId, Moment), RenewalRequest>,
+    renewals: BTreeMap<(Moment, NodeId), RenewalRequest>,
     /// The newest request that each voter has answered with a promise of the lease.
     promises: BTreeMap<NodeId, (Epoch, RenewalRequest)>,
     renewed_through_other: bool,
-    role_and_epoch: String,
+    role_and_epoch: Option<(Role, Epoch)>,
 }
 
 /// The promise for a primary whose commits all wait for standbys.
@@ -121,13 +121,13 @@ impl MemberObserver {
             }
             Event::HeartbeatAnswered { to, sent, answer: Some(answer) } => {
                 if let Some(promise) = &answer.promise
-                    && let Some(renewal) = memory.renewals.get(&(*to, *sent)).copied()
+                    && let Some(renewal) = memory.renewals.get(&(*sent, *to)).copied()
                 {
                     memory.promises.insert(promise.voter, (promise.epoch, renewal));
                     self.note_promised_lease(&memory.promises, promise);
                 }
                 if let Some(epoch) = answer.renewed {
-                    if let Some(renewal) = memory.renewals.get(&(*to, *sent)).copied() {
+                    if let Some(renewal) = memory.renewals.get(&(*sent, *to)).copied() {
                         // The leader has applied all settings that were committed by then.
                         let lease = renewal.lease.max(self.newest_lease());
                         let until = self.clock.true_instant_of(renewal.at + lease);
@@ -222,8 +222,12 @@ impl MemberObserver {
                     no_position_at: report.position.is_none().then(true_now),
                 };
                 let mut memory = lock(&self.memory);
-                memory.renewals.retain(|_, old| renewal.at.since(old.at) < RENEWAL_ANSWER_MAX);
-                memory.renewals.insert((*to, *sent), renewal);
+                while let Some(oldest) = memory.renewals.first_entry()
+                    && renewal.at.since(oldest.get().at) >= RENEWAL_ANSWER_MAX
+                {
+                    oldest.remove();
+                }
+                memory.renewals.insert((*sent, *to), renewal);
             }
             Action::Postgres { id, operation, .. } => {
                 self.oracle.operation(self.node);
@@ -313,16 +317,10 @@ impl Observer for MemberObserver {
         if let Some(obstacle) = core.election_obstacle() {
             self.note_obstacle(obstacle);
         }
-        let role_and_epoch = format!("{} {}", core.role(), core.control().elected.epoch);
+        let (role, epoch) = (core.role(), core.control().elected.epoch);
         let mut memory = lock(&self.memory);
-        if memory.role_and_epoch != role_and_epoch {
-            trace.push(
-                at,
-                Some(self.node),
-                LineKind::MemberState,
-                format_args!("{role_and_epoch}"),
-            );
-            memory.role_and_epoch = role_and_epoch;
+        if memory.role_and_epoch.replace((role, epoch)) != Some((role, epoch)) {
+            trace.push(at, Some(self.node), LineKind::MemberState, format_args!("{role} {epoch}"));
         }
         drop(memory);
         drop(trace);
