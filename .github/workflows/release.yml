@@ -27,7 +27,7 @@ jobs:
           echo "$HOME/.cargo/bin" >> "$GITHUB_PATH"
       - uses: actions/checkout@v4
       - run: cargo install cargo-deb --locked
-      - run: packaging/build
+      - run: deploy/debian/build
       - run: |
           . /etc/os-release
           for file in target/debian/*.deb; do mv "$file" "${file%.deb}~$ID$VERSION_ID.deb"; done

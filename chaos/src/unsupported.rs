@@ -21,7 +21,7 @@ pub fn unsupported(plan: &Plan) -> Option<&'static str> {
         return Some("an existing database cannot be prepared here");
     }
     if !plan.cluster.outdated.is_empty() {
-        return Some("all members run the same program here; ci/recipes runs different ones");
+        return Some("all members run the same program here; ci/tests/recipes runs different ones");
     }
     let joining = plan.joining().map(|(node, _)| node);
     if plan.cluster.members().chain(joining).any(|node| u8::try_from(node.0).is_err()) {
