@@ -21,7 +21,9 @@ pub(crate) fn installation() -> Option<Installation> {
 /// The user that runs PostgreSQL if the test itself runs as root, which PostgreSQL refuses to do.
 pub(crate) fn account() -> Option<Account> {
     let is_root = rustix::process::geteuid().is_root();
-    is_root.then(|| Account::named("postgres").expect("the PostgreSQL package creates this user"))
+    // The nodes read the same variable. `.cargo/with-postgres` sets it if there is no `postgres`.
+    let name = std::env::var("PG_REPLICA_POSTGRES_USER").unwrap_or_else(|_| "postgres".into());
+    is_root.then(|| Account::named(&name).unwrap_or_else(|| panic!("there is no user {name}")))
 }
 
 /// Different ports on which no process listens.

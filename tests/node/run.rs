@@ -7,6 +7,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use super::folder::Folder;
 use super::machine::{free_ports, installation};
 use super::{output_text, within};
@@ -167,8 +169,7 @@ fn nodes_that_shut_down_together_leave_no_postgres_and_no_guard() {
     });
     assert_eq!(service_manager.messages(), ["READY=1"], "only the node sends any");
     for node in &nodes {
-        let pid = node.id().to_string();
-        Command::new("kill").args(["-TERM", &pid]).status().expect("the command kill exists");
+        kill_process(Pid::from_child(node), Signal::TERM).expect("the node is our child");
     }
     within(Duration::from_secs(40), "all nodes have shut down", || {
         nodes.iter_mut().all(|node| matches!(node.try_wait(), Ok(Some(_))))

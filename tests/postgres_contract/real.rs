@@ -129,7 +129,7 @@ where
 {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let Some(installation) = installation() else { return };
-    assert!(!commit_fence || installation.has_extension(), "no extension: run ci/install");
+    assert!(!commit_fence || installation.has_extension(), "no extension: see docs/testing.md");
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
     let folder = PathBuf::from(format!("/tmp/pg-contract-{}-{number}", std::process::id()));
     fs::create_dir(&folder).unwrap();

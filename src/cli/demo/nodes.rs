@@ -349,7 +349,7 @@ fn kill_everything(folder: &Path) {
 fn missing_postgres() -> String {
     "The demo needs PostgreSQL, and none is installed on this host.\n\
      On Debian or Ubuntu: apt-get install postgresql\n\
-     In a checkout, ci/demo installs it and starts the demo.\n\
+     In a checkout, `cargo run --bin node` tries to download it.\n\
      To watch a simulated cluster, which needs no PostgreSQL:\n    \
      cargo run -p sim -- run scenarios/quorum/quorum-partitioned-primary.toml --trace"
         .into()

@@ -5,7 +5,7 @@
 //! machine ever gave away more cores than it has, and the tables can be derived again from the
 //! events.
 //!
-//! Start `ci/demo`, which prints a connection string, and pass it here:
+//! Start `cargo run --bin node`, which prints a connection string, and pass it here:
 //!
 //! ```text
 //! cargo run -p pg_replica_events --example control_plane -- --database 'postgresql://…'
