@@ -1,5 +1,129 @@
-# Shell functions for scripts that run the demo, to be sourced. The scripts set "$node" (the program)
-# and "$work" (a directory for the demo).
+# shellcheck shell=bash
+# What the scripts of ci/ share. They source it in the top folder of the checkout.
+#
+#   CI_PROGRAM=target/debug/node   every script uses this program instead of building one
+
+# Sets $node to the program. The arguments are options for its build.
+# shellcheck disable=SC2120
+use_program() {
+    if [[ -z ${CI_PROGRAM:-} ]]; then
+        cargo build --quiet --locked --bin node "$@"
+        CI_PROGRAM=${CARGO_TARGET_DIR:-target}/$([[ $* == *--release* ]] && echo release || echo debug)/node
+    fi
+    node=$(realpath -e "$CI_PROGRAM")
+    export CI_PROGRAM=$node
+}
+
+# Installs packages of Debian or Ubuntu.
+packages() {
+    local install=(env DEBIAN_FRONTEND=noninteractive apt-get install --quiet --yes --no-install-recommends)
+    (($# == 0)) || "${install[@]}" "$@" || { apt-get update --quiet && "${install[@]}" "$@"; }
+}
+
+# Installs a program if it is missing. The second argument is its package, if that has another name.
+need() {
+    command -v "$1" >/dev/null || packages "${2:-$1}"
+}
+
+# ---- Checks
+
+# Ends the script. A script that has logs to show defines `explain_failure`.
+fail() {
+    echo "FAILED: $1" >&2
+    ! declare -F explain_failure >/dev/null || explain_failure >&2 || true
+    exit 1
+}
+
+# expect WHAT FOUND EXPECTED
+expect() {
+    [[ $2 == "$3" ]] || fail "$1: expected $3, found $2"
+    echo "   passed: $1"
+}
+
+# wait_for WHAT COMMAND…
+wait_for() {
+    local what=$1 limit=$((SECONDS + 60))
+    shift
+    until "$@" >/dev/null 2>&1; do
+        ((SECONDS < limit)) || fail "after 60 s, still not: $what"
+        sleep 0.2
+    done
+}
+
+# ---- Hosts in namespaces. These need root.
+
+# Whether `enter_namespaces` is still to come. What needs this host's network has to be done until then.
+outside() {
+    [[ -z ${CI_WORK:-} ]]
+}
+
+# Runs the script again, with its own mounts and processes, and a temporary folder $work. Whatever it starts or
+# mounts there ends with it. The first argument has further options of `unshare`; the others are for the script.
+enter_namespaces() {
+    if outside; then
+        ((EUID == 0)) || { echo "$script needs root, for namespaces and mounts" >&2 && exit 3; }
+        work=$(mktemp -d "/var/tmp/pg_replica-${script##*/}.XXXXXX")
+        trap 'rm -rf --one-file-system "$work"' EXIT
+        # shellcheck disable=SC2086
+        CI_WORK=$work unshare $1 --mount --pid --fork --kill-child --mount-proc "$script" "${@:2}"
+        exit
+    fi
+    work=$CI_WORK
+    mount --make-rprivate /
+}
+script=ci/tests/${0##*/}
+
+# Creates the root directory of a new Debian of this host's release, with these packages (a,b,c) beside the
+# essential ones and apt. Installing a package there starts no service.
+empty_debian() {
+    local root=$1 release components=main
+    ! grep -q ^ID=ubuntu /etc/os-release || components+=,universe
+    # shellcheck source=/dev/null
+    release=$(. /etc/os-release && echo "$VERSION_CODENAME")
+    debootstrap --variant=minbase "--components=$components" "--include=$2" "$release" "$root" >"$work/log" 2>&1 ||
+        { tail "$work/log" >&2 && fail "debootstrap cannot create $root"; }
+    printf '#!/bin/sh\nexit 101\n' >"$root/usr/sbin/policy-rc.d"
+    chmod +x "$root/usr/sbin/policy-rc.d"
+}
+
+# Mounts a host's root directory at FOLDER/root. It begins as a copy of LOWER, which never changes.
+mount_host() {
+    local folder=$1 lower=$2 own
+    rm -rf "$folder"/{files,temporary}
+    mkdir -p "$folder"/{files,temporary,root}
+    mount -t overlay overlay -o "lowerdir=$lower,upperdir=$folder/files,workdir=$folder/temporary" "$folder/root"
+    mount --rbind /dev "$folder/root/dev"
+    for own in dev/shm run tmp; do mount -t tmpfs tmpfs "$folder/root/$own"; done
+}
+
+# Creates the network 10.0.0.0/24 for the hosts.
+create_network() {
+    ip link set lo up
+    ip link add network type bridge
+    ip address add 10.0.0.254/24 dev network
+    ip link set network up
+}
+
+# Gives the host NUMBER, in which PROCESS runs, the address 10.0.0.NUMBER. Our end of its cable is hostNUMBER.
+connect_host() {
+    local number=$1 process=$2
+    ip link add "host$number" type veth peer name eth0 netns "$process"
+    ip link set "host$number" "master" network up
+    nsenter --target "$process" --net sh -c \
+        "ip link set lo up && ip link set eth0 up && ip address add 10.0.0.$number/24 dev eth0"
+}
+
+# ---- The demo
+
+# Installs PostgreSQL, and sets $node and $work, the folder for the demo. The arguments are those of `use_program`.
+# shellcheck disable=SC2120
+prepare_demo() {
+    ci/install
+    use_program "$@"
+    work=$(mktemp -d)
+    chmod 711 "$work"
+    trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$work"' EXIT
+}
 
 # Prints the value of a key in a section of the configuration files, one line per node.
 of_nodes() {
@@ -59,14 +183,6 @@ folder_of() {
 
 postmaster_of() {
     head -1 "$(folder_of "$1")/state/data/postmaster.pid"
-}
-
-node_of() {
-    pgrep -f "run --with-parent --config $(folder_of "$1")/"
-}
-
-guard_of() {
-    pgrep -f "guard .*$(folder_of "$1")/"
 }
 
 # The process IDs of PostgreSQL: the postmaster and its children.

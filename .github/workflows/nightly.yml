@@ -17,7 +17,8 @@ jobs:
           - profiles sockets determinism
           - mutants envelope
           - processes versions
-          - load recipes deploy
+          - load measure recipes deploy
+          - first-commands
     steps:
       - uses: actions/checkout@v4
       - uses: Swatinem/rust-cache@v2
