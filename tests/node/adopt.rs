@@ -66,7 +66,8 @@ impl ExistingDatabase {
     fn start(&self) {
         let data = self.data().display().to_string();
         let log = self.folder.path("log");
-        let options = format!("-p {} -k {}", self.port, self.folder.root().display());
+        // An empty Debian has no /etc/hosts, and so no `localhost`.
+        let options = format!("-h 127.0.0.1 -p {} -k {}", self.port, self.folder.root().display());
         self.tool("pg_ctl", &["-D", &data, "-l", &log, "-o", &options, "-w", "start"]);
     }
 
