@@ -21,6 +21,7 @@ use sim::tools::{Seeds, parse_seeds, run_in_thread, world_of};
 
 /// The profile from which each seed draws its schedule.
 const PROFILE: &str = "chaos/profiles/failovers.toml";
+const REPLAY: &str = "cargo test --features sim --test simulation --";
 const DEFAULT_SEEDS: &str = "1..2000";
 /// The seeds are divided among this many tests, which run in parallel and show the progress.
 const SCHEDULE_TESTS: u64 = 40;
@@ -142,8 +143,7 @@ impl Simulation {
         }
         let mutant = self.mutant.map(|mutant| format!("SIM_MUTANT={} ", mutant_name(mutant)));
         Err(Failed::from(format!(
-            "seed {}: {violation}\nreplay: {}{variables}cargo test --features sim --test simulation \
-             -- {test} --nocapture",
+            "seed {}: {violation}\nreplay: {}{variables}{REPLAY} {test} --nocapture",
             plan.seed,
             mutant.unwrap_or_default()
         )))

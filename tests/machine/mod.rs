@@ -3,19 +3,17 @@
 use pg_replica_host::ports;
 use pg_replica_host::postgres::{Account, Installation};
 
-/// PostgreSQL's programs. If there are none, the test fails, unless `WITHOUT_POSTGRES` is set: then
-/// this returns `None` and the test is skipped. Call it once in a test, because the last line of
-/// `cargo test` counts these calls.
+/// PostgreSQL's programs; `None` if the test has to be skipped. `.cargo/with-postgres` sets
+/// `WITHOUT_POSTGRES` if it cannot provide a server with the extension.
+///
+/// Call it once in a test, because the last line of `cargo test` counts the calls.
 pub(crate) fn installation() -> Option<Installation> {
-    match Installation::find_any() {
-        Ok(installation) => Some(installation),
-        Err(why) if std::env::var_os("WITHOUT_POSTGRES").is_some() => {
-            eprintln!("skipped: {why}");
-            summary::skipped();
-            None
-        }
-        Err(why) => panic!("{why}; run ci/install, or set WITHOUT_POSTGRES=1 to skip these tests"),
+    if std::env::var_os("WITHOUT_POSTGRES").is_some() {
+        summary::skipped();
+        return None;
     }
+    let found = Installation::find_any();
+    Some(found.unwrap_or_else(|why| panic!("{why}; WITHOUT_POSTGRES=1 skips these tests")))
 }
 
 /// The user that runs PostgreSQL if the test itself runs as root, which PostgreSQL refuses to do.
