@@ -232,7 +232,7 @@ impl ClusterUnderTest for PatroniCluster {
         let synchronous = self.setup.plan.cluster.mode == Mode::QuorumSync;
         Box::pin(async move {
             let page = request_json(node, Method::GET, "/cluster", json!(null)).await?.1;
-            parse_view(&page, synchronous)
+            parse_view(&page, &self.setup.plan.cluster.members().collect::<Vec<_>>(), synchronous)
         })
     }
 
@@ -284,12 +284,13 @@ async fn request_json(
     Some((answer.status, serde_json::from_slice(&answer.body).unwrap_or_else(|_| as_text())))
 }
 
-/// Reads a member's view from the answer to `/cluster`.
-fn parse_view(page: &Value, synchronous: bool) -> Option<ClusterView> {
+/// Reads a member's view from the answer to `/cluster`. Patroni does not list a member whose key
+/// in etcd has expired, so the members are `all`: a cluster that lacks one has not recovered.
+fn parse_view(page: &Value, all: &[NodeId], synchronous: bool) -> Option<ClusterView> {
     let members = page["members"].as_array()?;
     let node_of =
         |member: &Value| member["name"].as_str()?.strip_prefix('n')?.parse().ok().map(NodeId);
-    let confirms = |member: &Value| {
+    let confirms = |member: &&Value| {
         let role = member["role"].as_str().unwrap_or_default();
         ["leader", "quorum_standby", "sync_standby"].contains(&role)
     };
@@ -299,9 +300,10 @@ fn parse_view(page: &Value, synchronous: bool) -> Option<ClusterView> {
         raft_leader_unreachable: false,
         primary: leader.and_then(node_of),
         leader: None,
-        members: members.iter().filter_map(|one| Some((node_of(one)?, true))).collect(),
+        members: all.iter().map(|node| (*node, true)).collect(),
         paused: page["pause"].as_bool().unwrap_or_default(),
-        sync_standbys_complete: !synchronous || members.iter().all(confirms),
+        sync_standbys_complete: !synchronous
+            || members.iter().filter(confirms).count() == all.len(),
     })
 }
 
@@ -315,13 +317,27 @@ mod tests {
             { "name": "n1", "role": "replica", "state": "streaming", "timeline": 3, "lag": 0 },
             { "name": "n2", "role": "leader", "state": "running", "timeline": 3 },
         ]});
-        let view = parse_view(&page, false).unwrap();
+        let all = [1, 2].map(NodeId);
+        let view = parse_view(&page, &all, false).unwrap();
         assert_eq!((view.primary, view.epoch), (Some(NodeId(2)), 3));
         assert_eq!(view.members, [(NodeId(1), true), (NodeId(2), true)].into());
-        assert!(!view.paused && parse_view(&json!("no such page"), true).is_none());
+        assert!(!view.paused && parse_view(&json!("no such page"), &all, true).is_none());
         // A standby that commits do not wait for yet cannot take over without loss.
         assert!(
-            view.sync_standbys_complete && !parse_view(&page, true).unwrap().sync_standbys_complete
+            view.sync_standbys_complete
+                && !parse_view(&page, &all, true).unwrap().sync_standbys_complete
         );
+    }
+
+    #[test]
+    fn a_member_that_patroni_does_not_list_is_still_expected() {
+        let page = json!({ "members": [
+            { "name": "n1", "role": "quorum_standby" },
+            { "name": "n2", "role": "leader", "timeline": 3 },
+        ]});
+        let all = [1, 2, 3].map(NodeId);
+        assert!(parse_view(&page, &all[..2], true).unwrap().sync_standbys_complete);
+        let view = parse_view(&page, &all, true).unwrap();
+        assert!(view.members.contains_key(&NodeId(3)) && !view.sync_standbys_complete);
     }
 }
