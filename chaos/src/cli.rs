@@ -35,7 +35,7 @@ struct Cli {
 enum CliCommand {
     /// Run scenarios, each against its own cluster.
     Run(RunArgs),
-    /// Compare pg_replica with Patroni under the same faults.
+    /// Compare pg_replica with Patroni under the same faults, one cluster at a time.
     Bench(BenchArgs),
     /// Check whether this machine can run scenarios, and print what is missing.
     Check(CheckArgs),
@@ -76,9 +76,6 @@ struct BenchArgs {
     /// How often each fault is tested on each cluster.
     #[arg(long, default_value_t = bench::RUNS, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
-    /// How many clusters run at the same time.
-    #[arg(long, default_value_t = NonZeroUsize::MIN)]
-    jobs: NonZeroUsize,
     /// The clusters to compare. Default: all that are installed here.
     #[arg(long, value_enum, value_delimiter = ',')]
     runners: Vec<Runner>,
@@ -196,14 +193,6 @@ fn run(args: &RunArgs) -> u8 {
 
 fn bench(args: &BenchArgs) -> u8 {
     if args.table {
-        let file = args.output.join(bench::RESULTS);
-        if !file.is_file() {
-            eprintln!(
-                "{} does not exist: there are no results to make a table from",
-                file.display()
-            );
-            return BAD_INPUT;
-        }
         return bench_exit_code(write_table(&args.output).map(|()| 0));
     }
     let mut settings = BenchSettings {
@@ -213,7 +202,6 @@ fn bench(args: &BenchArgs) -> u8 {
         replications: chosen_or_all(&args.replications),
         faults: chosen_or_all(&args.faults),
         runs: args.runs,
-        jobs: args.jobs.get(),
         keep: args.keep,
     };
     let mut missing = requirements::missing(&settings.node);
@@ -270,20 +258,29 @@ fn run_bench(settings: &BenchSettings, folder: &Path) -> io::Result<u32> {
             known.display()
         );
     }
-    let broken = bench::run(settings, trials, folder, |trial, outcome| match outcome {
-        Ok(measurements) => println!("{trial}  {measurements}"),
-        Err(why) => println!("{trial}  BROKEN: {why}"),
+    let broken = bench::run(settings, trials, folder, |trial, outcome, took| {
+        let took = took.as_secs_f64();
+        match outcome {
+            Ok(measurements) => println!("{trial}  took {took:>5.1}s  {measurements}"),
+            Err(why) => println!("{trial}  took {took:>5.1}s  BROKEN: {why}"),
+        }
     })?;
-    write_table(folder)?;
+    if broken == 0 {
+        write_table(folder)?;
+    }
     Ok(broken)
 }
 
-/// Writes the table of the existing results.
+/// Writes the table of the existing results, and says so.
 fn write_table(folder: &Path) -> io::Result<()> {
-    let (results, failed_trials) = (bench::results(folder)?, bench::failed_trials(folder)?);
-    let file = folder.join("table.md");
-    std::fs::write(&file, bench::write_table(&results, &failed_trials, folder))?;
-    println!("wrote the table of {} results to {}", results.len(), file.display());
+    let count = bench::write_table(folder)?;
+    if count == 0 {
+        return Err(io::Error::other(format!(
+            "{} has no results of this version of the benchmark: run it without --table first",
+            folder.join(bench::RESULTS).display()
+        )));
+    }
+    println!("wrote the table of {count} results to {}", folder.join(bench::TABLE).display());
     Ok(())
 }
 

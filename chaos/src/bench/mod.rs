@@ -1,9 +1,10 @@
 //! The benchmark `chaos bench`: compares pg_replica with Patroni under the same faults, clients and
 //! settings, in the same kind of lab.
 //!
-//! A trial is one fault on one kind of cluster. Its result is a line in a file. Results that exist
-//! are not measured again, so a benchmark can be interrupted and continued. The table is made from
-//! that file alone.
+//! A trial is one fault on one kind of cluster. Trials run one after the other, because clusters
+//! that share the processor slow each other down, and not by the same amount. Each result is a line
+//! in a file. Results that exist are not measured again, so a benchmark can be interrupted and
+//! continued. The table is made from that file alone.
 
 mod table;
 
@@ -13,31 +14,34 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sim::scenario::{BadInput, Plan, read};
-use sim::tools::run_parallel;
 
 use crate::cluster_under_test::{ClusterKind, LogDetail, PatroniTiming};
 use crate::runs::catch_panic;
 use crate::world;
-
-pub use table::write as write_table;
 
 /// The default number of trials per fault and cluster.
 pub const RUNS: u32 = 5;
 
 /// The file with the raw results, in the output folder.
 pub const RESULTS: &str = "results.jsonl";
+/// The file with their table.
+pub const TABLE: &str = "table.md";
 /// The file with the trials that failed, beside the results.
 const FAILED_TRIALS: &str = "void.jsonl";
 
 /// Increased with every change to what a trial does or measures. Trials of another version are run
 /// again, and are in no table.
-pub const HARNESS_VERSION: u32 = 3;
+pub const HARNESS_VERSION: u32 = 4;
+
+/// How long clients write before the fault, at least.
+const WARM_UP: Duration = Duration::from_secs(2);
 
 /// The clusters that are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
@@ -67,6 +71,8 @@ pub enum Replication {
 pub enum Fault {
     /// Its host is lost at once.
     HostLost,
+    /// All processes of its host are killed and stay down. The host still refuses connections.
+    AllKilled,
     /// PostgreSQL's first process is killed.
     PostgresKilled,
     /// Its node is killed and stays down.
@@ -146,6 +152,21 @@ pub struct Measurements {
     pub needed_mb: f64,
     /// Their processor time, as in `node_cpu`.
     pub needed_cpu: Option<f64>,
+    /// The phases of the failover. `None` for Patroni, and if no other member took over.
+    pub phases: Option<Phases>,
+}
+
+/// How long each phase of a failover of pg_replica took, in seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Phases {
+    /// From the fault until the epoch has ended. In a switchover, the primary shuts down meanwhile.
+    pub detection: f64,
+    /// Until a member is elected.
+    pub election: f64,
+    /// Until its promotion is recorded.
+    pub promotion: f64,
+    /// Until it acknowledges a commit to a client.
+    pub first_commit: f64,
 }
 
 /// A trial that failed, and is run again next time.
@@ -177,8 +198,6 @@ pub struct BenchSettings {
     pub faults: Vec<Fault>,
     /// How often each combination is run.
     pub runs: u32,
-    /// How many clusters run at the same time.
-    pub jobs: usize,
     /// Keep the folders of the trials.
     pub keep: bool,
 }
@@ -204,6 +223,16 @@ fn name<T: Serialize>(of: &T) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
+impl Replication {
+    /// The name of pg_replica's mode.
+    fn mode(self) -> &'static str {
+        match self {
+            Self::Async => "async",
+            Self::Quorum => "quorum-sync",
+        }
+    }
+}
+
 impl Trial {
     fn kind(&self, settings: &BenchSettings) -> ClusterKind {
         match self.runner {
@@ -217,12 +246,22 @@ impl Trial {
         }
     }
 
+    /// How long clients write before the fault. How soon Patroni reacts depends on where in its
+    /// loop the fault hits, and a cluster becomes ready at a fixed point of that loop. So the runs
+    /// add 1/2, 1/4, 3/4, 1/8, … of a loop, which spreads any number of runs evenly.
+    fn warm_up(&self) -> Duration {
+        let loop_wait = match self.runner {
+            // Its own timers are shorter, so it can wait as long as the fastest Patroni.
+            Runner::PgReplica | Runner::PatroniFastest => PatroniTiming::FASTEST.loop_wait,
+            Runner::Patroni => PatroniTiming::DEFAULT.loop_wait,
+        };
+        let share = f64::from(self.run.reverse_bits()) / 2_f64.powi(32);
+        WARM_UP + Duration::from_secs_f64(share * f64::from(loop_wait))
+    }
+
     /// Three hosts and four clients. The fault is not part of the plan.
     fn plan(&self) -> Result<Plan, BadInput> {
-        let mode = match self.replication {
-            Replication::Async => "async",
-            Replication::Quorum => "quorum-sync",
-        };
+        let mode = self.replication.mode();
         let mut text = String::new();
         let _ = write!(
             text,
@@ -237,13 +276,14 @@ impl Trial {
     fn run_trial(&self, number: u32, settings: &BenchSettings) -> Result<Measurements, String> {
         let plan = self.plan().map_err(|bad| bad.to_string())?;
         let options = world::Options { kind: self.kind(settings), keep: settings.keep };
-        let trial = || world::run_trial(&plan, self.fault, number, &options);
+        let trial = || world::run_trial(&plan, self.fault, self.warm_up(), number, &options);
         catch_panic(trial).map_err(|error| error.to_string())
     }
 }
 
 impl BenchSettings {
-    /// All trials, ordered so that an interrupted benchmark has about as many of each kind.
+    /// All trials, round by round, with the clusters next to each other. So wherever a benchmark is
+    /// interrupted, the cells of its table differ by one run at most.
     fn trials(&self) -> impl Iterator<Item = Trial> {
         let faults = self.faults.iter().copied();
         (1..=self.runs)
@@ -260,12 +300,12 @@ impl BenchSettings {
 }
 
 /// The results in this folder that were measured with the current version.
-pub fn results(folder: &Path) -> io::Result<Vec<TrialResult>> {
+fn results(folder: &Path) -> io::Result<Vec<TrialResult>> {
     lines(&folder.join(RESULTS))
 }
 
 /// The failed trials in this folder.
-pub fn failed_trials(folder: &Path) -> io::Result<Vec<FailedTrial>> {
+fn failed_trials(folder: &Path) -> io::Result<Vec<FailedTrial>> {
     lines(&folder.join(FAILED_TRIALS))
 }
 
@@ -298,32 +338,46 @@ pub fn missing(settings: &BenchSettings, folder: &Path) -> io::Result<Vec<Trial>
     Ok(settings.trials().filter(|trial| !done.contains(trial)).collect())
 }
 
-/// Runs these trials, and adds their results to the folder. Returns how many failed; they are run
-/// again next time.
+/// Runs these trials, and adds each result to the folder and its table at once. `each` also gets
+/// how long the trial took. Returns how many failed; they are run again next time.
 pub fn run(
     settings: &BenchSettings,
     trials: Vec<Trial>,
     folder: &Path,
-    mut each: impl FnMut(&Trial, &Result<Measurements, String>),
+    mut each: impl FnMut(&Trial, &Result<Measurements, String>, Duration),
 ) -> io::Result<u32> {
     let commit = commit();
-    let (mut broken, mut written) = (0, Ok(()));
-    let work = |(number, trial): (u32, Trial)| (trial, trial.run_trial(number, settings));
-    run_parallel(settings.jobs, (0..).zip(trials), work, |(trial, outcome)| {
-        each(&trial, &outcome);
+    let mut broken = 0;
+    for (number, trial) in (0..).zip(trials) {
+        let began = Instant::now();
+        let outcome = trial.run_trial(number, settings);
+        each(&trial, &outcome, began.elapsed());
         let (harness, commit) = (HARNESS_VERSION, commit.clone());
-        written = match outcome {
+        match outcome {
             Ok(measurements) => {
-                append(&folder.join(RESULTS), &TrialResult { trial, harness, commit, measurements })
+                append(
+                    &folder.join(RESULTS),
+                    &TrialResult { trial, harness, commit, measurements },
+                )?;
             }
             Err(why) => {
                 broken += 1;
-                append(&folder.join(FAILED_TRIALS), &FailedTrial { trial, harness, commit, why })
+                append(&folder.join(FAILED_TRIALS), &FailedTrial { trial, harness, commit, why })?;
             }
-        };
-        written.is_ok()
-    });
-    written.map(|()| broken)
+        }
+        write_table(folder)?;
+    }
+    Ok(broken)
+}
+
+/// Writes the table of the results in this folder. Returns how many there are. Without any, an
+/// existing table stays as it is.
+pub fn write_table(folder: &Path) -> io::Result<usize> {
+    let results = results(folder)?;
+    if !results.is_empty() {
+        fs::write(folder.join(TABLE), table::write(&results, &failed_trials(folder)?, folder))?;
+    }
+    Ok(results.len())
 }
 
 fn append(file: &Path, what: &impl Serialize) -> io::Result<()> {
@@ -411,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn every_trial_is_listed_once() {
+    fn every_trial_is_listed_once_and_in_rounds() {
         let settings = BenchSettings {
             node: PathBuf::new(),
             patroni: PathBuf::new(),
@@ -419,12 +473,23 @@ mod tests {
             replications: vec![Replication::Async, Replication::Quorum],
             faults: vec![Fault::HostLost, Fault::Idle],
             runs: 3,
-            jobs: 1,
             keep: false,
         };
         let all: Vec<Trial> = settings.trials().collect();
         let each: BTreeSet<Trial> = all.iter().copied().collect();
         assert_eq!((all.len(), each.len()), (24, 24));
         assert!(all[..8].iter().all(|trial| trial.run == 1));
+        assert!(all.chunks(2).all(|pair| pair[1] == Trial { runner: Runner::Patroni, ..pair[0] }));
+    }
+
+    #[test]
+    fn the_runs_spread_the_fault_over_the_loop_of_patroni() {
+        let (replication, fault) = (Replication::Async, Fault::HostLost);
+        let waits = |runner| {
+            [1, 2, 3].map(|run| Trial { runner, replication, fault, run }.warm_up().as_millis())
+        };
+        assert_eq!(waits(Runner::Patroni), [7_000, 4_500, 9_500]);
+        assert_eq!(waits(Runner::PatroniFastest), [2_500, 2_250, 2_750]);
+        assert_eq!(waits(Runner::PgReplica), waits(Runner::PatroniFastest));
     }
 }

@@ -1,23 +1,25 @@
 //! The table of a benchmark, made from its results alone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::Path;
 
 use clap::ValueEnum;
 
 use super::{
-    FailedTrial, Fault, Measurements, RUNS, Replication, Runner, Trial, TrialResult, name,
+    FailedTrial, Fault, Measurements, Phases, Replication, Runner, Trial, TrialResult, name,
 };
 
-const RUNNERS: [Runner; 3] = [Runner::PgReplica, Runner::PatroniFastest, Runner::Patroni];
-
-/// All results of one cell.
+/// The results, by the cell that they belong to.
 type Cells<'a> = BTreeMap<(Replication, Fault, Runner), Vec<&'a Measurements>>;
 
 /// The tables, in Markdown, of the results that are in this folder.
 #[must_use]
-pub fn write(trials: &[TrialResult], failed_trials: &[FailedTrial], folder: &Path) -> String {
+pub(super) fn write(
+    trials: &[TrialResult],
+    failed_trials: &[FailedTrial],
+    folder: &Path,
+) -> String {
     let mut cells = Cells::new();
     let mut commits = BTreeMap::<&str, usize>::new();
     for result in trials {
@@ -27,10 +29,13 @@ pub fn write(trials: &[TrialResult], failed_trials: &[FailedTrial], folder: &Pat
     }
     let all = trials.len();
     let commits = commits.iter().map(|(commit, count)| format!("{commit} ({count} of {all})"));
+    let runs = cells.values().map(Vec::len).max().unwrap_or_default();
     let mut text = format!(
         "# Benchmark results\n\n\
          Made from `results.jsonl` by `target/release/chaos bench --table -o {}`; \
-         measured with the builds of {}.\n\n",
+         measured with the builds of {}.\n\n\
+         Runs for each cell, unless a row says otherwise: {runs}. Times are the median and, in \
+         brackets, the worst.\n\n",
         folder.display(),
         commits.collect::<Vec<_>>().join(" and ")
     );
@@ -43,9 +48,10 @@ pub fn write(trials: &[TrialResult], failed_trials: &[FailedTrial], folder: &Pat
     ] {
         if cells.keys().any(|(how, fault, _)| *how == replication && *fault != Fault::Idle) {
             let _ = write!(text, "## {title}\n\n");
-            write_faults(&mut text, &cells, replication);
+            write_faults(&mut text, &cells, replication, runs);
         }
     }
+    write_phases(&mut text, &cells);
     if cells.keys().any(|(_, fault, _)| *fault == Fault::Idle) {
         text += "## Idle\n\n";
         write_idle(&mut text, &cells);
@@ -55,65 +61,117 @@ pub fn write(trials: &[TrialResult], failed_trials: &[FailedTrial], folder: &Pat
     text + "\n"
 }
 
-fn write_faults(text: &mut String, cells: &Cells<'_>, replication: Replication) {
-    *text += "| fault | | pg_replica | Patroni, fastest | Patroni, default | fastest ÷ ours |\n\
-              |---|---|---|---|---|---|\n";
+fn write_faults(text: &mut String, cells: &Cells<'_>, replication: Replication, runs: usize) {
+    let runners = runners_with(cells, |how, fault| how == replication && fault != Fault::Idle);
+    let (names, lines) = heading(&runners);
+    let _ = writeln!(text, "| fault | | {names} | fastest ÷ ours |\n|---|---|{lines}---|");
     let other_faults = Fault::value_variants().iter().filter(|fault| **fault != Fault::Idle);
     for fault in other_faults.copied() {
         let of = |runner| cells.get(&(replication, fault, runner)).map_or(&[][..], Vec::as_slice);
-        let [ours, fastest, default] = RUNNERS.map(of);
-        if ours.is_empty() && fastest.is_empty() && default.is_empty() {
+        let columns: Vec<_> = runners.iter().copied().map(of).collect();
+        if columns.iter().all(|all| all.is_empty()) {
             continue;
         }
-        let row = |show: &dyn Fn(&[&Measurements]) -> String| [ours, fastest, default].map(show);
+        let row = |show: &dyn Fn(&[&Measurements]) -> String| {
+            let cell =
+                |all: &&[&Measurements]| if all.is_empty() { "–".into() } else { show(all) };
+            columns.iter().map(cell).collect::<Vec<_>>().join(" | ")
+        };
         let cut = |yes: bool| if yes { "≥ " } else { "" };
-        let [a, b, c] = row(&|all| {
+        let outage = row(&|all| {
             let ended = all.iter().any(|one| one.outage_cut_short);
             cut(ended).to_owned() + &seconds(all, |one| one.outage)
         });
-        let ratio = match (median_of(ours, |one| one.outage), median_of(fastest, |one| one.outage))
-        {
+        let median = |runner| median_of(of(runner), |one| one.outage);
+        let ratio = match (median(Runner::PgReplica), median(Runner::PatroniFastest)) {
             (Some(ours), Some(theirs)) if ours > 0.0 => format!("{:.1}", theirs / ours),
             _ => "–".to_owned(),
         };
-        let _ = writeln!(text, "| {} | outage | {a} | {b} | {c} | {ratio} |", fault_name(fault));
-        let [a, b, c] = row(&|all| {
+        let _ = writeln!(text, "| {} | outage | {outage} | {ratio} |", fault_name(fault));
+        let overlap = row(&|all| {
             let ended = all.iter().any(|one| one.overlap_cut_short);
             cut(ended).to_owned() + &seconds(all, |one| one.overlap)
         });
-        let _ = writeln!(text, "| | two servers acknowledge | {a} | {b} | {c} | |");
-        let [a, b, c] = row(&|all| rows(all));
-        let _ = writeln!(text, "| | rows lost | {a} | {b} | {c} | |");
-        if [ours, fastest, default].iter().any(|all| all.iter().any(|one| !one.whole)) {
-            let [a, b, c] = row(&|all| {
+        let _ = writeln!(text, "| | two servers acknowledge | {overlap} | |");
+        let _ = writeln!(text, "| | rows lost | {} | |", row(&rows));
+        if columns.iter().any(|all| all.iter().any(|one| !one.whole)) {
+            let recovered = row(&|all| {
                 let whole = all.iter().filter(|one| one.whole).count();
                 format!("{whole} of {}", all.len())
             });
-            let _ = writeln!(text, "| | recovered | {a} | {b} | {c} | |");
+            let _ = writeln!(text, "| | recovered | {recovered} | |");
         }
-        if [ours, fastest, default].iter().any(|all| !all.is_empty() && all.len() < RUNS as usize) {
-            let [a, b, c] = row(&|all| all.len().to_string());
-            let _ = writeln!(text, "| | runs so far | {a} | {b} | {c} | |");
+        if columns.iter().any(|all| !all.is_empty() && all.len() < runs) {
+            let _ = writeln!(text, "| | runs | {} | |", row(&|all| all.len().to_string()));
         }
     }
     text.push('\n');
 }
 
+/// The clusters that have a result in the chosen cells. The others get no column.
+fn runners_with(
+    cells: &Cells<'_>,
+    chosen: impl Fn(Replication, Fault) -> bool,
+) -> BTreeSet<Runner> {
+    cells.keys().filter(|(how, fault, _)| chosen(*how, *fault)).map(|key| key.2).collect()
+}
+
+/// The names of these columns, and the line below them.
+fn heading(runners: &BTreeSet<Runner>) -> (String, String) {
+    let names = runners.iter().map(|runner| match runner {
+        Runner::PgReplica => "pg_replica",
+        Runner::PatroniFastest => "Patroni, fastest",
+        Runner::Patroni => "Patroni, default",
+    });
+    (names.collect::<Vec<_>>().join(" | "), "---|".repeat(runners.len()))
+}
+
+/// The median of each phase, over the runs that had a failover.
+fn write_phases(text: &mut String, cells: &Cells<'_>) {
+    let mut lines = String::new();
+    for ((replication, fault, _), all) in cells {
+        let failovers: Vec<Phases> = all.iter().filter_map(|one| one.phases).collect();
+        let median = |phase: fn(&Phases) -> f64| {
+            median_of(&failovers, phase).map(|seconds| format!("{:.0}", seconds * 1e3))
+        };
+        let medians = [
+            median(|one| one.detection),
+            median(|one| one.election),
+            median(|one| one.promotion),
+            median(|one| one.first_commit),
+        ];
+        let Some(medians) = medians.into_iter().collect::<Option<Vec<_>>>() else { continue };
+        let (fault, mode, count) = (fault_name(*fault), replication.mode(), failovers.len());
+        let _ = writeln!(lines, "| {fault} | `{mode}` | {count} | {} |", medians.join(" | "));
+    }
+    if !lines.is_empty() {
+        let _ = writeln!(
+            text,
+            "## Phases of a failover of pg_replica\n\nMedians in milliseconds.\n\n\
+             | fault | mode | failovers | detection | election | promotion | first commit |\n\
+             |---|---|---|---|---|---|---|\n{lines}"
+        );
+    }
+}
+
 fn write_idle(text: &mut String, cells: &Cells<'_>) {
-    *text += "| | pg_replica | Patroni, fastest | Patroni, default |\n|---|---|---|---|\n";
+    let runners = runners_with(cells, |_, fault| fault == Fault::Idle);
+    let (names, lines) = heading(&runners);
+    let _ = writeln!(text, "| | {names} |\n|---|{lines}");
     let of = |runner| {
         let both = [Replication::Async, Replication::Quorum];
         let all = both.into_iter().filter_map(|how| cells.get(&(how, Fault::Idle, runner)));
         all.flatten().copied().collect::<Vec<_>>()
     };
-    let all = RUNNERS.map(of);
+    let columns: Vec<_> = runners.iter().copied().map(of).collect();
+    let counts: Vec<_> = columns.iter().map(|all| all.len().to_string()).collect();
+    let _ = writeln!(text, "| runs | {} |", counts.join(" | "));
     let mut row = |title: &str, show: &dyn Fn(&Measurements) -> Option<f64>, unit: &str| {
-        let values = all.each_ref().map(|measurements| {
-            let one = |measurements: &Measurements| show(measurements).unwrap_or_default();
-            let median = median_of(measurements, one);
+        let values = columns.iter().map(|all| {
+            let median = median_of(all, |one| show(one).unwrap_or_default());
             median.map_or("–".to_owned(), |median| format!("{median:.1} {unit}"))
         });
-        let _ = writeln!(text, "| {title} | {} |", values.join(" | "));
+        let _ = writeln!(text, "| {title} | {} |", values.collect::<Vec<_>>().join(" | "));
     };
     row("node and guard, memory", &|one| Some(one.node_mb), "MB");
     row("node and guard, of one core", &|one| one.node_cpu, "%");
@@ -137,6 +195,7 @@ fn write_failed_trials(text: &mut String, failed_trials: &[FailedTrial]) {
 fn fault_name(fault: Fault) -> &'static str {
     match fault {
         Fault::HostLost => "host lost",
+        Fault::AllKilled => "all processes killed",
         Fault::PostgresKilled => "PostgreSQL killed",
         Fault::NodeKilled => "node killed",
         Fault::NodeFrozen => "node frozen",
@@ -150,13 +209,13 @@ fn fault_name(fault: Fault) -> &'static str {
     }
 }
 
-fn sorted(all: &[&Measurements], what: impl Fn(&Measurements) -> f64) -> Vec<f64> {
-    let mut values: Vec<f64> = all.iter().map(|one| what(one)).collect();
+fn sorted<T>(all: &[T], what: impl Fn(&T) -> f64) -> Vec<f64> {
+    let mut values: Vec<f64> = all.iter().map(what).collect();
     values.sort_by(f64::total_cmp);
     values
 }
 
-fn median_of(all: &[&Measurements], what: impl Fn(&Measurements) -> f64) -> Option<f64> {
+fn median_of<T>(all: &[T], what: impl Fn(&T) -> f64) -> Option<f64> {
     let values = sorted(all, what);
     let upper = *values.get(values.len() / 2)?;
     let lower = values[(values.len() - 1) / 2];
@@ -164,7 +223,7 @@ fn median_of(all: &[&Measurements], what: impl Fn(&Measurements) -> f64) -> Opti
 }
 
 /// Median and maximum.
-fn seconds(all: &[&Measurements], what: impl Fn(&Measurements) -> f64 + Copy) -> String {
+fn seconds(all: &[&Measurements], what: impl Fn(&&Measurements) -> f64 + Copy) -> String {
     match (median_of(all, what), sorted(all, what).last()) {
         (Some(_), Some(maximum)) if *maximum == 0.0 => "0".to_owned(),
         (Some(median), Some(maximum)) => format!("{median:.2} s ({maximum:.2})"),
@@ -174,9 +233,6 @@ fn seconds(all: &[&Measurements], what: impl Fn(&Measurements) -> f64 + Copy) ->
 
 /// Lost rows out of all acknowledged rows, in all runs.
 fn rows(all: &[&Measurements]) -> String {
-    if all.is_empty() {
-        return "–".to_owned();
-    }
     let lost: u64 = all.iter().map(|one| one.lost).sum();
     let acknowledged: u64 = all.iter().map(|one| one.acknowledged).sum();
     format!("{lost} of {acknowledged}")
@@ -213,10 +269,20 @@ mod tests {
                 outage,
                 outage_cut_short: outage > 20.0,
                 acknowledged: 10,
+                phases: (runner == Runner::PgReplica).then_some(Phases {
+                    detection: outage / 4.0,
+                    election: 0.025,
+                    promotion: 0.1,
+                    first_commit: 0.0,
+                }),
                 ..Measurements::default()
             },
         };
-        let trials = [result(Runner::PgReplica, 2.0), result(Runner::PatroniFastest, 21.0)];
+        let trials = [
+            result(Runner::PgReplica, 1.0),
+            result(Runner::PatroniFastest, 21.0),
+            result(Runner::PgReplica, 3.0),
+        ];
         let failed_trial = FailedTrial {
             trial: trials[0].trial,
             harness: HARNESS_VERSION,
@@ -224,13 +290,15 @@ mod tests {
             why: "no server | acknowledges".into(),
         };
         let table = write(&trials, &[failed_trial], Path::new("there"));
-        assert!(table.contains("--table -o there`; measured with the builds of 7accb67 (2 of 2)."));
+        assert!(table.contains("--table -o there`; measured with the builds of 7accb67 (3 of 3)."));
         assert!(
-            table.contains("| host lost | outage | 2.00 s (2.00) | ≥ 21.00 s (21.00) | – | 10.5 |"),
+            table.contains("| host lost | outage | 2.00 s (3.00) | ≥ 21.00 s (21.00) | 10.5 |"),
             "{table}"
         );
-        assert!(table.contains("| | recovered | 0 of 1 | 0 of 1 | 0 of 0 | |"), "{table}");
-        assert!(table.contains("| | runs so far | 1 | 1 | 0 | |"), "{table}");
+        assert!(table.contains("| | recovered | 0 of 2 | 0 of 1 | |"), "{table}");
+        assert!(table.contains("| | runs | 2 | 1 | |"), "{table}");
+        assert!(table.contains("| host lost | `async` | 2 | 500 | 25 | 100 | 0 |\n\n"), "{table}");
+        assert!(!table.contains("Patroni, default"), "{table}");
         assert!(table.contains("| pg-replica | async | host lost | no server / acknowledges |"));
         assert!(!table.contains("one-way") && !table.contains("PostgreSQL killed"));
         assert!(!table.contains("## Synchronous") && !table.contains("## Idle"));

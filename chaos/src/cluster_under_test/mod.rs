@@ -165,7 +165,7 @@ pub trait ClusterUnderTest: Send + Sync {
 pub enum LogDetail {
     /// Every Raft log entry that it applies, with its time.
     EveryRaftEntry,
-    /// What it logs by default.
+    /// What it logs by default. That includes the Raft log entries of a failover.
     Normal,
 }
 

@@ -1,12 +1,14 @@
 //! One trial of the benchmark: a cluster starts, clients write, one fault hits the primary and is
 //! healed once another server accepts writes, the cluster recovers, and the rows are counted. The
 //! measurements use only what clients were told, so they are the same for every kind of cluster.
+//! Only the phases of a failover come from the Raft log of pg_replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pg_replica_protocol::control::{Applied, Command};
 use pg_replica_protocol::ids::{NodeId, Timeline};
 use sim::env::endpoint::Endpoint;
 use sim::nemesis::FaultInjector;
@@ -21,25 +23,32 @@ use super::clients::SIDE_WRITERS;
 use super::evidence::Ack;
 use super::host::ResourceUse;
 use super::{Options, POLL_INTERVAL, World};
-use crate::bench::{Fault, Measurements};
+use crate::bench::{Fault, Measurements, Phases};
+use crate::cluster_under_test::{AppliedEntry, ClusterKind};
 
-/// How long clients write before the fault, and after it was healed.
-const WARM_UP: Duration = Duration::from_secs(5);
-/// How long the fault lasts after another server, or the same one again, has acknowledged a write.
+/// The result of a fault is known once the server that took over has served clients for this long,
+/// and no other server has acknowledged anything meanwhile. Then the fault is healed.
+const SETTLED: Duration = Duration::from_secs(1);
+/// How long the fault lasts after the takeover if that does not happen: two servers may go on
+/// acknowledging for as long as the fault lasts.
 const AFTERMATH: Duration = Duration::from_secs(5);
 /// How long the fault lasts at most.
 const HOLD_LIMIT: Duration = Duration::from_secs(90);
 /// How long the cluster may take to recover completely.
 const WHOLE_LIMIT: Duration = Duration::from_secs(120);
+/// How long an idle cluster may finish the work of its start.
+const IDLE_SETTLING: Duration = Duration::from_secs(5);
 /// How long an idle cluster is measured after it has settled.
 const IDLE: Duration = Duration::from_secs(30);
 /// A gap between acknowledgements that counts as an interruption.
 const INTERRUPTED: Duration = Duration::from_millis(300);
 
-/// Runs a trial. `number` distinguishes the trials of this process.
+/// Runs a trial. Clients write for `warm_up` before the fault. `number` distinguishes the trials of
+/// this process.
 pub fn run_trial(
     plan: &Plan,
     fault: Fault,
+    warm_up: Duration,
     number: u32,
     options: &Options,
 ) -> io::Result<Measurements> {
@@ -47,37 +56,51 @@ pub fn run_trial(
     runtime.block_on(async {
         let owned = World::build(plan, number, options, false)?;
         let world = &owned.0;
-        let measurements = world.run_trial(fault).await;
+        let measured = world.run_trial(fault, warm_up).await;
         for node in world.all_hosts() {
             world.kill_host(node);
         }
-        measurements
+        let (mut measurements, fault_at) = measured?;
+        if let (ClusterKind::PgReplica(..), Some(fault_at)) = (&options.kind, fault_at) {
+            let (members, began) = (world.all_hosts(), world.wall_at_start());
+            let history = world.cluster.raft_history(members, BTreeSet::new(), began).await;
+            let entries = history.map_err(io::Error::other)?.entries;
+            measurements.phases = phases(&entries, &lock(&world.evidence).acks, fault_at);
+        }
+        Ok(measurements)
     })
 }
 
+/// The measured values, and when the fault hit; `None` for an idle cluster.
+type Measured = (Measurements, Option<Duration>);
+
 impl World {
-    async fn run_trial(self: &Arc<Self>, fault: Fault) -> io::Result<Measurements> {
+    async fn run_trial(self: &Arc<Self>, fault: Fault, warm_up: Duration) -> io::Result<Measured> {
         let service_task = tokio::spawn(self.clone().restart_services());
         let replication_task = tokio::spawn(self.clone().poll_replication());
-        let measured = self.measure(fault).await;
+        let measured = self.measure(fault, warm_up).await;
         service_task.abort();
         replication_task.abort();
-        let measurements = measured.map_err(io::Error::other)?;
+        let measured = measured.map_err(io::Error::other)?;
         match lock(&self.evidence).violations.first() {
             Some(broken) => Err(io::Error::other(format!("the lab failed: {}", broken.what))),
-            None => Ok(measurements),
+            None => Ok(measured),
         }
     }
 
-    async fn measure(self: &Arc<Self>, fault: Fault) -> Result<Measurements, String> {
+    async fn measure(
+        self: &Arc<Self>,
+        fault: Fault,
+        warm_up: Duration,
+    ) -> Result<Measured, String> {
         self.wait_until_ready().await.map_err(|why| format!("{CLUSTER_NOT_READY}: {why}"))?;
         *lock(&self.clients_began) = self.now();
         if fault == Fault::Idle {
-            return self.idle().await;
+            return Ok((self.idle().await?, None));
         }
         let clients = Workload::new(self.streams.clone());
         self.start_clients(&clients, true);
-        sleep(WARM_UP).await;
+        sleep(warm_up).await;
         let primary = self.primary().ok_or("no server acknowledges writes")?;
         let fault_at = self.now();
         if !self.apply_fault(fault, primary) {
@@ -86,9 +109,11 @@ impl World {
         self.wait_for_takeover(fault, primary, fault_at).await;
         let healed = self.now();
         self.heal_everything();
-        // The consequences of healing the fault belong to the trial as well.
-        sleep(WARM_UP).await;
-        // A cluster that has not recovered by then is still counted, and marked.
+        if fault == Fault::AllKilled {
+            self.start_host(primary);
+        }
+        // The consequences of healing the fault belong to the trial as well. A cluster that has not
+        // recovered in time is still counted, and marked.
         let whole = self.wait_for_recovery(WHOLE_LIMIT).await.is_none();
         self.wait_for_orders().await;
         clients.stop();
@@ -103,7 +128,7 @@ impl World {
         let (lost, lost_beside) = lost(&acks, &rows);
         let (silent_from, silent_to) = outage(&acks, &rows, fault_at, counted_at);
         let (overlap, late) = overlap(&acks, &rows);
-        Ok(Measurements {
+        let measurements = Measurements {
             outage: (silent_to - silent_from).as_secs_f64(),
             outage_cut_short: silent_from <= healed && healed < silent_to,
             overlap: overlap.as_secs_f64(),
@@ -117,13 +142,14 @@ impl World {
             node_mb: megabytes(node_use),
             needed_mb: megabytes(needed),
             ..Measurements::default()
-        })
+        };
+        Ok((measurements, Some(fault_at)))
     }
 
     /// Measures an idle cluster.
     async fn idle(&self) -> Result<Measurements, String> {
         self.stop_monitoring();
-        sleep(WARM_UP).await;
+        sleep(IDLE_SETTLING).await;
         let [node_use, needed] = self.resource_use();
         sleep(IDLE).await;
         let [node_use_after, needed_after] = self.resource_use();
@@ -165,6 +191,7 @@ impl World {
         let mut hit = true;
         match fault {
             Fault::HostLost => hit = self.kill_host(primary),
+            Fault::AllKilled => hit = self.kill(primary, Process::Host),
             Fault::PostgresKilled => hit = self.crash(primary, Process::Postgres),
             Fault::NodeKilled => hit = self.crash(primary, Process::Node),
             Fault::NodeFrozen => hit = self.pause(primary, Process::Node, false),
@@ -203,14 +230,19 @@ impl World {
         }
     }
 
-    /// Keeps the fault until another server has acknowledged a write, and a little longer. The same
-    /// server counts too, if the fault allows it to recover.
+    /// Keeps the fault until another server has acknowledged a write, and the result is known. The
+    /// same server counts too, if the fault allows it to recover.
     async fn wait_for_takeover(&self, fault: Fault, primary: NodeId, fault_at: Duration) {
         let in_place = matches!(fault, Fault::PostgresKilled | Fault::PostgresFrozen);
         while self.now() < fault_at + HOLD_LIMIT {
             sleep(POLL_INTERVAL).await;
             if self.serves_again(primary, fault_at, in_place) {
-                sleep(AFTERMATH).await;
+                let taken_over = self.now();
+                while self.now() < taken_over + AFTERMATH
+                    && !is_settled(&lock(&self.evidence).acks, taken_over)
+                {
+                    sleep(POLL_INTERVAL).await;
+                }
                 return;
             }
         }
@@ -225,6 +257,38 @@ impl World {
         let interrupted = ack_times.windows(2).any(|pair| pair[1] - pair[0] > INTERRUPTED);
         other || (in_place && interrupted)
     }
+}
+
+/// Whether the latest acknowledgements after `taken_over` all come from the server with the newest
+/// timeline, and it has served clients for [`SETTLED`] in them.
+fn is_settled(acks: &[Ack], taken_over: Duration) -> bool {
+    let Some(newest) = acks.iter().max_by_key(|ack| ack.timeline) else { return false };
+    let alone =
+        acks.iter().rev().take_while(|ack| ack.at > taken_over && ack.server == newest.server);
+    let mut served = alone.filter(|ack| ack.row.client < SIDE_WRITERS).map(|ack| ack.at);
+    served.next().is_some_and(|last| served.any(|at| at + SETTLED <= last))
+}
+
+/// The phases of the first failover after the fault, if there was one. A Raft log entry counts from
+/// when the first member applied it.
+fn phases(entries: &[AppliedEntry], acks: &[Ack], fault_at: Duration) -> Option<Phases> {
+    let mut done = entries.iter().filter(|one| one.at > fault_at && one.applied == Applied::Done);
+    let ended = done
+        .find(|one| matches!(one.command, Command::EndEpoch { .. } | Command::StepDown { .. }))?
+        .at;
+    let elected = done.find(|one| matches!(one.command, Command::Elect { .. }))?.at;
+    let promoted = done.find(|one| matches!(one.command, Command::Promoted { .. }))?.at;
+    let former = acks.iter().rfind(|ack| ack.at <= fault_at)?.timeline;
+    let served = acks.iter().find(|ack| ack.timeline > former && ack.row.client < SIDE_WRITERS)?.at;
+    // In `async` mode a client can commit before the promotion is recorded.
+    let promoted = promoted.min(served);
+    let between = |from, to: Duration| to.saturating_sub(from).as_secs_f64();
+    Some(Phases {
+        detection: between(fault_at, ended),
+        election: between(ended, elected),
+        promotion: between(elected, promoted),
+        first_commit: between(promoted, served),
+    })
 }
 
 fn megabytes(usage: ResourceUse) -> f64 {
@@ -285,7 +349,8 @@ fn lost(acks: &[Ack], rows: &BTreeSet<Row>) -> (u64, u64) {
 
 #[cfg(test)]
 mod tests {
-    use pg_replica_protocol::ids::Lsn;
+    use pg_replica_protocol::control::{EndReason, FencingProof};
+    use pg_replica_protocol::ids::{Epoch, Lsn, SystemId};
     use pg_replica_protocol::postgres::SyncStandbys;
 
     use super::*;
@@ -318,6 +383,62 @@ mod tests {
         assert_eq!(overlap(&acks, &rows), (at(100), vec![(at(2_000), at(2_100))]));
         assert_eq!(overlap(&acks[..3], &rows), (at(0), Vec::new()));
         assert_eq!(outage(&acks, &rows, at(800), at(2_300)), (at(0), at(1_500)));
+    }
+
+    #[test]
+    fn a_fault_is_settled_once_the_successor_alone_has_served_clients_for_a_second() {
+        let settled = |acks: &[Ack]| is_settled(acks, Duration::from_millis(1_000));
+        let old = |at| ack(at, 1, 1, 0, at);
+        let new = |at| ack(at, 2, 2, 1, at);
+        let beside = |at, server, timeline| ack(at, server, timeline, SIDE_WRITERS, at);
+        assert!(settled(&[old(0), new(1_100), new(2_100)]));
+        assert!(!settled(&[old(0), new(1_100), new(2_000)]));
+        assert!(!settled(&[new(1_100), beside(1_500, 1, 1), new(2_100)]), "two servers");
+        assert!(!settled(&[beside(1_100, 2, 2), beside(2_100, 2, 2)]), "no client");
+        assert!(!settled(&[new(1_050), old(1_100), old(2_100)]), "the former primary");
+        assert!(!settled(&[old(0), old(1_100)]), "a restart in place counts from its end");
+        assert!(settled(&[old(0), old(1_100), old(2_100)]));
+    }
+
+    #[test]
+    fn the_phases_add_up_to_the_time_from_the_fault_to_the_first_commit() {
+        let entry = |at, command: &Command, applied| AppliedEntry {
+            at: Duration::from_millis(at),
+            node: NodeId(2),
+            index: at,
+            command: command.clone(),
+            applied,
+            contradicting_log: None,
+            state: Arc::default(),
+        };
+        let end = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Operator, down_ms: 0 };
+        let elect = Command::Elect {
+            after: Epoch(1),
+            primary: NodeId(2),
+            sync: SyncStandbys::default(),
+            sync_version: 1,
+            reports: BTreeMap::new(),
+            proof: FencingProof::LeaseExpired,
+        };
+        let promoted =
+            Command::Promoted { epoch: Epoch(2), system_id: SystemId(1), history: Vec::new() };
+        let entries = [
+            entry(500, &end, Applied::Done),
+            entry(1_100, &end, Applied::Refused("too early".into())),
+            entry(1_500, &end, Applied::Done),
+            entry(1_510, &end, Applied::Done),
+            entry(1_750, &elect, Applied::Done),
+            entry(2_750, &promoted, Applied::Done),
+        ];
+        let with_commit_at = |at, entries| {
+            let acks = [ack(900, 1, 1, 0, 1), ack(1_200, 1, 1, 0, 2), ack(at, 2, 2, 0, 3)];
+            phases(entries, &acks, Duration::from_secs(1))
+        };
+        let all = Phases { detection: 0.5, election: 0.25, promotion: 1.0, first_commit: 0.125 };
+        assert_eq!(with_commit_at(2_875, &entries), Some(all));
+        let early = Phases { promotion: 0.75, first_commit: 0.0, ..all };
+        assert_eq!(with_commit_at(2_500, &entries), Some(early));
+        assert_eq!(with_commit_at(2_875, &entries[..2]), None, "a restart in place");
     }
 
     #[test]

@@ -110,7 +110,7 @@ impl World {
         self.kill(node, Process::Host)
     }
 
-    fn kill(&self, node: NodeId, process: Process) -> bool {
+    pub(super) fn kill(&self, node: NodeId, process: Process) -> bool {
         let has_stalled_disk =
             self.with_host(node, |host| Some(host.has_stalled_disk())).unwrap_or_default();
         if has_stalled_disk && process != Process::Postgres {

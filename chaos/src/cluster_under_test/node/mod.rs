@@ -123,8 +123,9 @@ impl NodeCluster {
         if !joining {
             text += &self.settings();
         }
+        text += "\n[log]\nformat = \"json\"\n";
         match self.log {
-            LogDetail::EveryRaftEntry => text + "\n[log]\nformat = \"json\"\nlevel = \"debug\"\n",
+            LogDetail::EveryRaftEntry => text + "level = \"debug\"\n",
             LogDetail::Normal => text,
         }
     }
