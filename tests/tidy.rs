@@ -310,8 +310,8 @@ const RETIRED: &[(&str, &str)] = &[
     ("whoever", "who, or name the reader"),
 ];
 
-/// A setting of Patroni, or an option of `ip link`.
-const FOREIGN_WORD: &str = "\"master";
+/// Names that others chose: Patroni's settings and its health check, and an option of `ip link`.
+const FOREIGN_WORDS: [&str; 3] = ["\"master", "/master", " master hub "];
 
 #[test]
 fn retired_words_do_not_come_back() {
@@ -325,7 +325,9 @@ fn retired_words_do_not_come_back() {
     let mut violations = Vec::new();
     for path in paths.iter().filter(|path| *path != "tests/tidy.rs") {
         for (number, line) in iter::once(path.as_str()).chain(read(path).lines()).enumerate() {
-            let plain = line.to_lowercase().replace(FOREIGN_WORD, "");
+            let plain = FOREIGN_WORDS
+                .iter()
+                .fold(line.to_lowercase(), |rest, word| rest.replace(word, " "));
             let plain = format!(" {}", plain.replace(|c: char| !c.is_alphanumeric(), " "));
             for (retired, instead) in RETIRED {
                 if plain.contains(&format!(" {retired}")) {

@@ -46,6 +46,17 @@ number!(
     /// uses a number twice, not even after the member was removed.
     NodeId(u64), "n"
 );
+
+impl FromStr for NodeId {
+    type Err = String;
+
+    /// Reads `n2`, or only `2`.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number = text.strip_prefix('n').unwrap_or(text).parse();
+        number.map(Self).map_err(|_| format!("{text:?} is not the name of a member, such as n2"))
+    }
+}
+
 number!(
     /// The number of an election of a primary. Each election increases it by one, so an epoch has
     /// at most one primary (I2). Zero means that no primary has been elected yet.

@@ -288,8 +288,7 @@ async fn request_json(
 /// in etcd has expired, so the members are `all`: a cluster that lacks one has not recovered.
 fn parse_view(page: &Value, all: &[NodeId], synchronous: bool) -> Option<ClusterView> {
     let members = page["members"].as_array()?;
-    let node_of =
-        |member: &Value| member["name"].as_str()?.strip_prefix('n')?.parse().ok().map(NodeId);
+    let node_of = |member: &Value| member["name"].as_str()?.parse::<NodeId>().ok();
     let confirms = |member: &&Value| {
         let role = member["role"].as_str().unwrap_or_default();
         ["leader", "quorum_standby", "sync_standby"].contains(&role)

@@ -259,8 +259,7 @@ fn parse_names(text: &str) -> SyncStandbys {
 
 /// The member in a standby's application name.
 fn node_in(name: &str) -> Option<NodeId> {
-    let part = name.split('_').find_map(|part| part.strip_prefix('n')?.parse().ok());
-    part.map(NodeId)
+    name.split('_').find_map(|part| part.parse().ok())
 }
 
 #[cfg(test)]

@@ -12,7 +12,6 @@ use pg_replica_protocol::ids::NodeId;
 
 use super::target::{Side, Target};
 use super::text::write_duration;
-use super::write::mode_name;
 
 /// A fault or an operator's order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -443,6 +442,9 @@ pub enum Answer {
 macro_rules! names {
     ($type:ty, $what:literal: $($variant:ident = $name:literal),+ $(,)?) => {
         impl $type {
+            /// The names of all variants.
+            pub const NAMES: &[&str] = &[$($name),+];
+
             /// The name in files.
             #[must_use]
             pub fn name(self) -> &'static str {
@@ -457,7 +459,7 @@ macro_rules! names {
                     _ => Err(format!(
                         concat!("unknown ", $what, " {:?}; expected one of {}"),
                         text,
-                        [$($name),+].join(", ")
+                        Self::NAMES.join(", ")
                     )),
                 }
             }
@@ -610,7 +612,7 @@ impl fmt::Display for Order {
             Self::Add { node, witness: false } => write!(f, "add {node}"),
             Self::Add { node, witness: true } => write!(f, "add {node} as witness"),
             Self::Remove { target } => write!(f, "remove {target}"),
-            Self::SetMode(mode) => write!(f, "change the mode to {}", mode_name(*mode)),
+            Self::SetMode(mode) => write!(f, "change the mode to {mode}"),
             Self::SetLease(lease) => write!(f, "change the lease to {}", write_duration(*lease)),
             Self::SetMaxLag(bytes) => write!(f, "change max_lag to {bytes} bytes"),
             Self::SetParameter(name, value) => write!(f, "set {name} = {value}"),

@@ -33,7 +33,6 @@ pub use read::{Document, files_of, read, read_file};
 pub use swarm::Profile;
 pub use target::{Roles, Side, Target};
 pub use text::{BadInput, parse_duration, write_duration};
-pub use write::mode_name;
 
 /// The name of a mutant in files and on the command line, for example `guard-never-fires`.
 #[must_use]

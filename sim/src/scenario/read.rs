@@ -29,7 +29,7 @@ use super::target::Target;
 use super::text::{
     BadInput, Fields, Item, Source, Value, parse_duration, split_range, write_duration,
 };
-use super::write::timing_fields;
+use super::write::duration_key;
 
 /// The content of a file.
 #[derive(Clone, Debug)]
@@ -314,20 +314,10 @@ pub(super) fn check_size(nodes: u64, witnesses: u64) -> Result<(), String> {
 }
 
 fn read_timing(fields: &mut Fields<'_>, timing: &mut Timing) -> Result<(), BadInput> {
-    for (key, before) in timing_fields(timing) {
-        let Some(span) = fields.duration(key)? else { continue };
-        let ms = u64::try_from(span.as_millis()).unwrap_or(before);
-        let field = match key {
-            "lease" => &mut timing.lease_ms,
-            "heartbeat" => &mut timing.heartbeat_ms,
-            "suspect" => &mut timing.suspect_ms,
-            "fence_margin" => &mut timing.fence_margin_ms,
-            "guard_margin" => &mut timing.guard_margin_ms,
-            "restart" => &mut timing.restart_ms,
-            "promote" => &mut timing.promote_ms,
-            _ => &mut timing.stop_ms,
-        };
-        *field = ms;
+    for (name, ms) in timing.durations_mut() {
+        if let Some(span) = fields.duration(duration_key(name))? {
+            *ms = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+        }
     }
     timing.clock_rate_ppm = fields.integer("clock_rate_ppm")?.unwrap_or(timing.clock_rate_ppm);
     timing.check().map_err(|why| fields.error(why))

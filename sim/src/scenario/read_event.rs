@@ -19,8 +19,8 @@ use super::plan::PlanEvent;
 use super::target::{Side, Target};
 use super::text::{BadInput, Fields, Item, Span, Value, parse_duration};
 
-/// The names of all faults in files.
-pub(super) const FAULTS: [&str; 39] = [
+/// The faults that `read_fault` reads by name. [`PostgresFlaw`] and [`SocketFlaw`] have the others.
+const FAULTS: &[&str] = &[
     "partition",
     "loss",
     "delay",
@@ -37,28 +37,6 @@ pub(super) const FAULTS: [&str; 39] = [
     "disk-stall",
     "disk-full",
     "disk-error",
-    "postgres-hang",
-    "postgres-slow-stop",
-    "postgres-stop-hangs",
-    "postgres-stop-fails",
-    "postgres-slow-start",
-    "postgres-slow-recovery",
-    "postgres-observation-fails",
-    "initdb-fails",
-    "walsender-stuck",
-    "checkpointer-stuck",
-    "replay-stuck",
-    "long-transaction",
-    "rewind-fails",
-    "base-backup-fails",
-    "wal-recycled",
-    "postgres-disk-full",
-    "foreign-data",
-    "half-open",
-    "cut-frames",
-    "slow-readers",
-    "connection-flood",
-    "garbage",
     "order",
 ];
 
@@ -102,7 +80,8 @@ pub(super) fn read_event(mut fields: Fields<'_>, known: &mut Known) -> Result<Pl
     let at = at_value.duration(fields.source(), "at")?;
     let lasts = read_lasts(&mut fields, &kind)?;
     let Some(fault) = read_fault(&kind, &mut fields, known)? else {
-        let why = format!("unknown fault {kind:?}; expected one of {}", FAULTS.join(", "));
+        let all = [FAULTS, PostgresFlaw::NAMES, SocketFlaw::NAMES].concat();
+        let why = format!("unknown fault {kind:?}; expected one of {}", all.join(", "));
         return Err(fields.source().error(&kind_value.span, why));
     };
     if matches!(fault, Fault::CrashLoop { .. }) && lasts.is_none() {
@@ -378,16 +357,7 @@ fn read_order(fields: &mut Fields<'_>, known: &mut Known) -> Result<Fault, BadIn
 pub(super) fn read_mode(fields: &mut Fields<'_>) -> Result<Mode, BadInput> {
     let value = fields.require("mode")?;
     let text = value.text(fields.source(), "mode")?;
-    mode_named(&text).map_err(|why| fields.source().error(&value.span, why))
-}
-
-/// The mode with this name.
-pub(super) fn mode_named(name: &str) -> Result<Mode, String> {
-    match name {
-        "async" => Ok(Mode::Async),
-        "quorum-sync" => Ok(Mode::QuorumSync),
-        _ => Err(format!("unknown mode {name:?}; expected one of async, quorum-sync")),
-    }
+    text.parse().map_err(|why: String| fields.source().error(&value.span, why))
 }
 
 fn process(fields: &mut Fields<'_>) -> Result<Process, BadInput> {

@@ -21,7 +21,7 @@ use crate::streams::{Concern, Stream, Streams};
 use super::guarantee::{outside_guarantee, short_freeze_may_outlast_lease};
 use super::plan::{Bounds, Overlap, Plan, PlanEvent};
 use super::read::{bounds, check_size, check_target};
-use super::read_event::{Known, mode_named, read_event};
+use super::read_event::{Known, read_event};
 use super::text::{
     BadInput, Fields, Item, Source, Span, Value, parse_duration, split_range, write_duration,
 };
@@ -160,7 +160,7 @@ pub(super) fn read_swarm(
     let mut modes = Vec::new();
     for value in fields.list("modes")?.unwrap_or_default() {
         let name = value.text(source, "modes")?;
-        modes.push(mode_named(&name).map_err(|why| source.error(&value.span, why))?);
+        modes.push(name.parse().map_err(|why: String| source.error(&value.span, why))?);
     }
     let mut commit_fence = Vec::new();
     for value in fields.list("commit_fence")?.unwrap_or_default() {

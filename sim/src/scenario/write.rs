@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Mode, Timing};
 use toml::{Table, Value};
 
 use super::fault::{Answer, DiskFlaw, Fault, LinkFlaw, Links, Order, Ports, Shape};
@@ -44,27 +43,18 @@ pub(super) fn plan_table(plan: &Plan, with_seed: bool) -> Table {
     table
 }
 
-/// The name of a replication mode in files.
-#[must_use]
-pub fn mode_name(mode: Mode) -> &'static str {
-    match mode {
-        Mode::Async => "async",
-        Mode::QuorumSync => "quorum-sync",
-    }
-}
-
 fn cluster_table(cluster: &Cluster) -> Table {
     let mut table = Table::new();
     put(&mut table, "nodes", integer(cluster.nodes));
     put(&mut table, "witnesses", integer(cluster.witnesses));
-    put(&mut table, "mode", mode_name(cluster.mode));
+    put(&mut table, "mode", cluster.mode.name());
     put(&mut table, "commit_fence", cluster.commit_fence);
     put(&mut table, "before_bootstrap", cluster.before_bootstrap);
     put(&mut table, "max_lag", integer(cluster.max_lag_bytes));
     put(&mut table, "size", integer(u64::from(cluster.size)));
     put(&mut table, "snapshot_every", integer(cluster.snapshot_every));
-    for (key, ms) in timing_fields(&cluster.timing) {
-        put(&mut table, key, span(Duration::from_millis(ms)));
+    for (name, ms) in cluster.timing.durations() {
+        put(&mut table, duration_key(name), span(Duration::from_millis(ms)));
     }
     put(&mut table, "clock_rate_ppm", integer(cluster.timing.clock_rate_ppm));
     let mut priorities = Table::new();
@@ -81,18 +71,10 @@ fn cluster_table(cluster: &Cluster) -> Table {
     table
 }
 
-/// The durations of `[cluster]` and their names in files.
-pub(super) fn timing_fields(timing: &Timing) -> [(&'static str, u64); 8] {
-    [
-        ("lease", timing.lease_ms),
-        ("heartbeat", timing.heartbeat_ms),
-        ("suspect", timing.suspect_ms),
-        ("fence_margin", timing.fence_margin_ms),
-        ("guard_margin", timing.guard_margin_ms),
-        ("restart", timing.restart_ms),
-        ("promote", timing.promote_ms),
-        ("stop", timing.stop_ms),
-    ]
+/// The key in `[cluster]` for a duration of the cluster's settings. It has no unit, because the
+/// value has one.
+pub(super) fn duration_key(name: &str) -> &str {
+    name.trim_end_matches("_ms")
 }
 
 fn workload_table(workload: &Workload) -> Table {
@@ -268,7 +250,7 @@ fn order_fields(table: &mut Table, order: &Order) {
             "remove"
         }
         Order::SetMode(mode) => {
-            put(table, "mode", mode_name(*mode));
+            put(table, "mode", mode.name());
             "set-mode"
         }
         Order::SetLease(lease) => {

@@ -323,9 +323,8 @@ fn resolve(address: &str) -> io::Result<(Endpoint, Service)> {
         Some(host) => (host, Service::Http),
         None => (address, Service::Peers),
     };
-    let number = host.strip_prefix('n').and_then(|number| number.parse().ok());
-    let unknown = || io::Error::new(io::ErrorKind::NotFound, "no member has this address");
-    number.map(|number| (Endpoint::Host(NodeId(number)), service)).ok_or_else(unknown)
+    let unknown = |_| io::Error::new(io::ErrorKind::NotFound, "no member has this address");
+    host.parse().map(|node| (Endpoint::Host(node), service)).map_err(unknown)
 }
 
 impl Drop for SimListener {

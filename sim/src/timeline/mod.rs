@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use crate::record::recording::Recording;
 use crate::report::{ImportantEvent, RunReport, Violation};
-use crate::scenario::{Plan, mode_name, mutant_name, write_duration};
+use crate::scenario::{Plan, mutant_name, write_duration};
 
 use fault_spans::{fault_spans, is_instant};
 use figure::{Window, draw};
@@ -127,7 +127,7 @@ fn conditions(plan: &Plan) -> String {
         "{}{witnesses}, {}, {fence} commit fence; {}, {}; {} in {}{mutant}; plan hash \
          {:016x}",
         counted(cluster.nodes, "data member", "data members"),
-        mode_name(cluster.mode),
+        cluster.mode,
         counted(workload.writers.into(), "writer", "writers"),
         counted(workload.readers.into(), "reader", "readers"),
         counted(plan.events.len() as u64, "event", "events"),

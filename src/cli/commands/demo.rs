@@ -20,7 +20,7 @@ pub(super) struct Demo {
     seconds: Option<u64>,
     /// Replication mode: with `quorum-sync` a commit waits for a standby, with `async` it does not.
     /// Your own cluster uses `async`, unless you change that.
-    #[arg(long, value_name = "MODE", default_value = "quorum-sync", value_parser = mode)]
+    #[arg(long, value_name = "MODE", default_value_t = Mode::QuorumSync)]
     mode: Mode,
     /// Number of clients that write all the time.
     #[arg(long, value_name = "N", default_value_t = WRITERS)]
@@ -34,14 +34,6 @@ pub(super) struct Demo {
 impl Default for Demo {
     fn default() -> Self {
         Self { seconds: None, mode: Mode::QuorumSync, writers: WRITERS, json: false }
-    }
-}
-
-fn mode(text: &str) -> Result<Mode, String> {
-    match text {
-        "async" => Ok(Mode::Async),
-        "quorum-sync" => Ok(Mode::QuorumSync),
-        _ => Err("expected quorum-sync or async".into()),
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) struct Init {
     #[arg(long, value_delimiter = ',', value_name = "NETWORK,...", requires = "hosts")]
     clients: Vec<String>,
     /// Whether commits wait for standbys: quorum-sync or async.
-    #[arg(long, value_parser = read_mode)]
+    #[arg(long)]
     mode: Option<Mode>,
     /// File to write. An existing file is never overwritten.
     #[arg(long, value_name = "FILE", default_value = "pg_replica.toml")]
@@ -42,13 +42,6 @@ pub(super) struct Init {
     /// members.
     #[arg(long, value_name = "DIR", requires = "hosts", conflicts_with_all = ["node", "output"])]
     dir: Option<PathBuf>,
-}
-
-fn read_mode(text: &str) -> Result<Mode, String> {
-    [Mode::Async, Mode::QuorumSync]
-        .into_iter()
-        .find(|mode| mode.to_string() == text)
-        .ok_or_else(|| "expected quorum-sync or async".to_owned())
 }
 
 impl Init {

@@ -4,6 +4,8 @@
 //! (which environment variable sets which key), `pg_replica init` (the commented file), and the
 //! test that compares it with `docs/configuration.md`.
 
+use pg_replica_protocol::control::Mode;
+
 /// What values a key takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ValueKind {
@@ -311,7 +313,7 @@ pub(crate) const KEYS: &[Key] = &[
     ),
     key(
         "settings.mode",
-        Choice(&["async", "quorum-sync"]),
+        Choice(&Mode::NAMES),
         Value("\"async\""),
         "When a commit is acknowledged. `async`: when the primary has it on disk; a failover may \
          lose the last commits. `quorum-sync`: when enough standbys have it on disk, too, so that \

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use pg_replica_protocol::control::{MemberKind, Mode, Settings, Timing};
+use pg_replica_protocol::control::{MemberKind, Settings, Timing};
 use pg_replica_protocol::ids::{NodeId, SystemId};
 
 use super::address::Address;
@@ -163,12 +163,9 @@ fn settings(entries: &Entries) -> Result<Settings, ConfigError> {
     }
     let timing: Timing = serde_json::from_value(timing)
         .map_err(|error| entries.error("settings", format!("{error}; correct the value")))?;
-    let mode = match entries.text("settings.mode").as_deref() {
-        Some("quorum-sync") => Mode::QuorumSync,
-        Some(_) | None => Mode::Async,
-    };
+    let mode = entries.text("settings.mode").and_then(|name| name.parse().ok());
     Ok(Settings {
-        mode,
+        mode: mode.unwrap_or_default(),
         longest_lease_ms: timing.lease_ms,
         timing,
         max_lag_bytes: entries.number("settings.max_lag_bytes").unwrap_or_default(),

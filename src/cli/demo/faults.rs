@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use pg_replica_host::guard::{command_line, kill_postgres, server_processes};
+use pg_replica_protocol::ids::NodeId;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
@@ -125,7 +126,7 @@ impl Experiment {
     ) -> Result<Self, String> {
         let writes = results.acknowledged > 0 && results.since_last < OUTAGE_MIN;
         let node = primary.filter(|_| writes).ok_or("Wait until the clients can write.")?;
-        let member = node.trim_start_matches('n').parse().map_err(|_| "unknown member")?;
+        let member = usize::try_from(node.parse::<NodeId>()?.0).map_err(|why| why.to_string())?;
         let began = Instant::now();
         let refused = |why| format!("Cannot {}: {why}.", fault.what());
         fault.begin(cluster, member).await.map_err(refused)?;

@@ -14,8 +14,6 @@ use rustix::fs::statvfs;
 
 /// The prefix of the names of all namespaces; the process ID of the demo follows.
 const PREFIX: &str = "pgd";
-/// The word with which `ip` connects a link to a bridge.
-const JOIN: &str = concat!("mas", "ter");
 /// The size of a member's disk.
 const DISK_SIZE: &str = "1g";
 /// How often to try to make a disk as small as its content, while somebody writes to it.
@@ -54,14 +52,14 @@ impl Lab {
         ip(&format!("link add {name} type veth peer name host netns {switch}"))?;
         ip(&format!("address add {subnet}.254/24 dev {name}"))?;
         ip(&format!("link set {name} up"))?;
-        ip(&format!("-n {switch} link set host {JOIN} hub up"))?;
+        ip(&format!("-n {switch} link set host master hub up"))?;
         for (member, folder) in (1..).zip(folders) {
             let namespace = self.namespace(member);
             ip(&format!("netns add {namespace}"))?;
             ip(&format!(
                 "-n {switch} link add m{member} type veth peer name eth0 netns {namespace}"
             ))?;
-            ip(&format!("-n {switch} link set m{member} {JOIN} hub up"))?;
+            ip(&format!("-n {switch} link set m{member} master hub up"))?;
             ip(&format!("-n {namespace} link set lo up"))?;
             ip(&format!("-n {namespace} address add {subnet}.{member}/24 dev eth0"))?;
             ip(&format!("-n {namespace} link set eth0 up"))?;

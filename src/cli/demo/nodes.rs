@@ -125,10 +125,7 @@ impl DemoCluster {
 
     fn configuration(&self, number: usize, ports: &[u16]) -> String {
         let folder = self.folder.display();
-        let mode = match self.mode {
-            Mode::Async => "async",
-            Mode::QuorumSync => "quorum-sync",
-        };
+        let mode = self.mode;
         let mut text = format!(
             "cluster = \"demo\"\nnode = {number}\nstate_dir = \"{folder}/n{number}/state\"\n"
         );

@@ -84,7 +84,7 @@ impl ApiState {
 const CHECKS: [(&str, HealthCheck); 19] = [
     ("/", HealthCheck::Primary),
     ("/primary", HealthCheck::Primary),
-    (concat!("/mas", "ter"), HealthCheck::Primary),
+    ("/master", HealthCheck::Primary),
     ("/read-write", HealthCheck::Primary),
     ("/leader", HealthCheck::Leader),
     ("/standby-leader", HealthCheck::StandbyLeader),

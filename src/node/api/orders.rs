@@ -49,11 +49,6 @@ async fn json_object(body: Body) -> Result<Map<String, Value>, ApiError> {
 /// Order IDs are below this number, which every JSON parser reads without rounding.
 const ORDER_ID_END: u64 = 1 << 53;
 
-/// Reads a member's name: `n2`, or only `2`.
-fn node_id(text: &str) -> Option<NodeId> {
-    text.strip_prefix('n').unwrap_or(text).parse().ok().map(NodeId)
-}
-
 /// How an order is sent.
 #[derive(Clone)]
 struct Delivery {
@@ -79,7 +74,7 @@ impl RequestFields {
             None | Some(Value::Null) => return Ok(None),
             Some(Value::Number(number)) => number.as_u64().map(NodeId),
             Some(Value::String(text)) if text.is_empty() => return Ok(None),
-            Some(Value::String(text)) => node_id(&text),
+            Some(Value::String(text)) => text.parse().ok(),
             Some(Value::Bool(_) | Value::Array(_) | Value::Object(_)) => None,
         };
         let why =
@@ -444,8 +439,7 @@ fn address(fields: &mut RequestFields, key: &str) -> Result<Option<String>, ApiE
 }
 
 fn node_in_path(name: &str) -> Result<NodeId, ApiError> {
-    let why = || ApiError::bad_request(format!("{name:?} is not the name of a member, such as n2"));
-    node_id(name).ok_or_else(why)
+    name.parse().map_err(|why: String| ApiError::bad_request(why))
 }
 
 fn priority(fields: &mut RequestFields) -> Result<Option<u32>, ApiError> {

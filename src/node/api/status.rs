@@ -77,8 +77,8 @@ impl Status {
     /// The member with this name, such as `n2` or `2`.
     #[must_use]
     pub fn member(&self, name: &str) -> Option<&MemberStatus> {
-        let is_named = |node: &str| node == name || node.strip_prefix('n') == Some(name);
-        self.members.iter().find(|member| is_named(&member.node))
+        let name = name.parse::<NodeId>().ok()?.to_string();
+        self.members.iter().find(|member| member.node == name)
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -20,11 +21,33 @@ pub enum Mode {
     QuorumSync,
 }
 
-impl fmt::Display for Mode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
+impl Mode {
+    /// The names of all modes, as people write them.
+    pub const NAMES: [&str; 2] = [Self::Async.name(), Self::QuorumSync.name()];
+
+    /// The name in files, on the command line and in JSON.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
             Self::Async => "async",
             Self::QuorumSync => "quorum-sync",
+        }
+    }
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl FromStr for Mode {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mode = [Self::Async, Self::QuorumSync].into_iter().find(|mode| mode.name() == text);
+        mode.ok_or_else(|| {
+            format!("unknown mode {text:?}; expected one of {}", Self::NAMES.join(", "))
         })
     }
 }
@@ -124,6 +147,37 @@ impl Default for Timing {
 }
 
 impl Timing {
+    /// Every duration with the name of its field. This is the only list of them: it names all
+    /// fields, so a new one does not compile until it is here.
+    pub fn durations_mut(&mut self) -> [(&'static str, &mut u64); 8] {
+        let Self {
+            lease_ms,
+            heartbeat_ms,
+            suspect_ms,
+            clock_rate_ppm: _,
+            fence_margin_ms,
+            guard_margin_ms,
+            restart_ms,
+            promote_ms,
+            stop_ms,
+        } = self;
+        [
+            ("lease_ms", lease_ms),
+            ("heartbeat_ms", heartbeat_ms),
+            ("suspect_ms", suspect_ms),
+            ("fence_margin_ms", fence_margin_ms),
+            ("guard_margin_ms", guard_margin_ms),
+            ("restart_ms", restart_ms),
+            ("promote_ms", promote_ms),
+            ("stop_ms", stop_ms),
+        ]
+    }
+
+    /// The values of [`Self::durations_mut`].
+    pub fn durations(&self) -> impl Iterator<Item = (&'static str, u64)> + use<> {
+        self.clone().durations_mut().map(|(name, ms)| (name, *ms)).into_iter()
+    }
+
     /// The lease.
     #[must_use]
     pub fn lease(&self) -> Duration {
@@ -185,17 +239,7 @@ impl Timing {
     }
 
     fn check_bounds(&self) -> Result<(), String> {
-        let durations = [
-            ("lease_ms", self.lease_ms),
-            ("heartbeat_ms", self.heartbeat_ms),
-            ("suspect_ms", self.suspect_ms),
-            ("fence_margin_ms", self.fence_margin_ms),
-            ("guard_margin_ms", self.guard_margin_ms),
-            ("restart_ms", self.restart_ms),
-            ("promote_ms", self.promote_ms),
-            ("stop_ms", self.stop_ms),
-        ];
-        for (name, value) in durations {
+        for (name, value) in self.durations() {
             if value == 0 || value > DURATION_MAX_MS {
                 return Err(format!("{name} is {value}: it must be from 1 to {DURATION_MAX_MS}"));
             }
@@ -309,23 +353,33 @@ mod tests {
         assert_eq!(Settings::default().check(), Ok(()));
     }
 
+    #[test]
+    fn every_duration_is_listed_under_the_name_of_its_field() {
+        let mut timing = Timing::default();
+        timing.durations_mut().into_iter().zip(1..).for_each(|((_, ms), number)| *ms = number);
+        let mut fields: BTreeMap<String, u64> =
+            serde_json::from_value(serde_json::to_value(&timing).unwrap()).unwrap();
+        fields.retain(|name, _| name.ends_with("_ms"));
+        assert_eq!(fields, timing.durations().map(|(name, ms)| (name.into(), ms)).collect());
+    }
+
+    #[test]
+    fn a_mode_has_the_same_name_in_text_and_in_json() {
+        for name in Mode::NAMES {
+            let mode: Mode = name.parse().unwrap();
+            assert_eq!(serde_json::to_value(mode).unwrap(), name);
+        }
+        let why = "sync".parse::<Mode>().unwrap_err();
+        assert_eq!(why, "unknown mode \"sync\"; expected one of async, quorum-sync");
+    }
+
     /// A panic while a committed command is applied would stop every member, at each start again.
     #[test]
     fn a_duration_out_of_bounds_is_refused_before_any_arithmetic() {
-        let fields: [fn(&mut Timing) -> &mut u64; 8] = [
-            |t| &mut t.lease_ms,
-            |t| &mut t.heartbeat_ms,
-            |t| &mut t.suspect_ms,
-            |t| &mut t.fence_margin_ms,
-            |t| &mut t.guard_margin_ms,
-            |t| &mut t.restart_ms,
-            |t| &mut t.promote_ms,
-            |t| &mut t.stop_ms,
-        ];
-        for field in fields {
+        for (index, (name, _)) in Timing::default().durations().enumerate() {
             for value in [0, DURATION_MAX_MS + 1, u64::MAX / 2, u64::MAX] {
-                let why = error(|timing| *field(timing) = value);
-                assert!(why.contains("_ms is "), "{why}");
+                let why = error(|timing| *timing.durations_mut()[index].1 = value);
+                assert!(why.starts_with(&format!("{name} is {value}: it must be")), "{why}");
             }
         }
         assert!(error(|t| t.clock_rate_ppm = u64::MAX).contains("clock_rate_ppm"));

@@ -137,5 +137,5 @@ fn name_of(target: &Target) -> String {
 }
 
 fn node_named(name: &str) -> Option<NodeId> {
-    name.strip_prefix('n')?.parse().ok().map(NodeId)
+    name.parse().ok()
 }

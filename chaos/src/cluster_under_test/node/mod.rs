@@ -16,7 +16,7 @@ use std::time::Duration;
 use pg_replica_host::OsEntropy;
 use pg_replica_host::postgres::NODE_ROLE;
 use pg_replica_node::env::Entropy;
-use pg_replica_protocol::control::{Mode, OrderOutcome};
+use pg_replica_protocol::control::OrderOutcome;
 use pg_replica_protocol::ids::{CommandId, NodeId};
 use sim::env::endpoint::Endpoint;
 use sim::scenario::{Order, Plan, Process};
@@ -132,24 +132,11 @@ impl NodeCluster {
 
     fn settings(&self) -> String {
         let cluster = &self.setup.plan.cluster;
-        let mode = match cluster.mode {
-            Mode::Async => "async",
-            Mode::QuorumSync => "quorum-sync",
-        };
+        let mode = cluster.mode;
         let timing = &cluster.timing;
         let mut text =
             format!("\n[settings]\nmode = \"{mode}\"\nmax_lag_bytes = {}\n", cluster.max_lag_bytes);
-        for (key, value) in [
-            ("lease_ms", timing.lease_ms),
-            ("heartbeat_ms", timing.heartbeat_ms),
-            ("suspect_ms", timing.suspect_ms),
-            ("clock_rate_ppm", timing.clock_rate_ppm),
-            ("fence_margin_ms", timing.fence_margin_ms),
-            ("guard_margin_ms", timing.guard_margin_ms),
-            ("restart_ms", timing.restart_ms),
-            ("promote_ms", timing.promote_ms),
-            ("stop_ms", timing.stop_ms),
-        ] {
+        for (key, value) in timing.durations().chain([("clock_rate_ppm", timing.clock_rate_ppm)]) {
             let _ = writeln!(text, "{key} = {value}");
         }
         text
