@@ -20,9 +20,6 @@ pub fn unsupported(plan: &Plan) -> Option<&'static str> {
     if !plan.cluster.existing.is_empty() {
         return Some("an existing database cannot be prepared here");
     }
-    if !plan.cluster.outdated.is_empty() {
-        return Some("all members run the same program here; ci/tests/recipes runs different ones");
-    }
     let joining = plan.joining().map(|(node, _)| node);
     if plan.cluster.members().chain(joining).any(|node| u8::try_from(node.0).is_err()) {
         return Some("a member's number is the last part of its IP address, so it is at most 255");

@@ -15,7 +15,7 @@ use redb::{ReadableDatabase, TableDefinition};
 use pg_replica_node::runtime::raft::{
     OpenError, StateMachine, Store, StoreOwner, StoredState, TypeConfig,
 };
-use pg_replica_protocol::control::{ControlState, LogEntry, Proposed};
+use pg_replica_protocol::control::{ControlState, LogEntry};
 use pg_replica_protocol::ids::{NodeId, StoreId, UnixTime};
 use pg_replica_protocol::rules::{Mutant, Rules};
 
@@ -70,8 +70,8 @@ fn log_id(index: u64) -> LogIdOf<C> {
 }
 
 fn bootstrap_entry(index: u64) -> EntryOf<C> {
-    let proposed = Proposed { at: UnixTime(1), ..Proposed::default() };
-    let command = LogEntry { command: super::bootstrap_command(), proposed };
+    let command =
+        LogEntry { command: super::bootstrap_command(), at: UnixTime(1), written_history: 0 };
     EntryOf::<C> { log_id: log_id(index), payload: EntryPayload::Normal(command) }
 }
 

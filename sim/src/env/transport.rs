@@ -4,7 +4,7 @@
 //! behind a broken link only sees its own deadline expire. A process that does not listen refuses
 //! requests; one that listens but does not read them lets its callers time out.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::{Future, pending};
 use std::pin::pin;
@@ -14,7 +14,6 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use pg_replica_node::env::{Incoming, Network, NetworkError, Peer, ReplyTo};
 use pg_replica_node::runtime::wire;
-use pg_replica_protocol::ha::Report;
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use pg_replica_protocol::rules::Rules;
 use tokio::sync::{Mutex as TurnLock, mpsc, oneshot};
@@ -50,8 +49,6 @@ pub struct SimNetwork {
 struct Inner {
     fabric: Fabric,
     rules: Rules,
-    /// The members whose program speaks the previous version of the protocol only.
-    outdated: BTreeSet<NodeId>,
     listeners: Mutex<BTreeMap<NodeId, Arc<ListeningNode>>>,
 }
 
@@ -81,8 +78,8 @@ struct SentRequest {
 impl Exchange {
     /// Creates an exchange over `fabric`. No member listens yet.
     #[must_use]
-    pub fn new(fabric: Fabric, rules: Rules, outdated: BTreeSet<NodeId>) -> Self {
-        Self(Arc::new(Inner { fabric, rules, outdated, listeners: Mutex::default() }))
+    pub fn new(fabric: Fabric, rules: Rules) -> Self {
+        Self(Arc::new(Inner { fabric, rules, listeners: Mutex::default() }))
     }
 
     /// The network for a node process that starts now. Requests to the previous process are
@@ -129,8 +126,6 @@ impl Exchange {
         request: Request,
         deadline: impl Future<Output = ()>,
     ) -> CallResult {
-        let is_outdated = matches!(from, Endpoint::Host(node) if self.0.outdated.contains(&node));
-        let request = if is_outdated { in_previous_protocol(request) } else { request };
         let (sender, reply) = oneshot::channel();
         let reply_slot = Arc::new(Mutex::new(Some(sender)));
         let sent = SentRequest { from, to, store_id, request, reply_slot };
@@ -218,23 +213,4 @@ impl fmt::Debug for SimNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "SimNetwork({})", self.node)
     }
-}
-
-/// The request as a member of version 1 sends it: its reports lack the fields of version 2.
-fn in_previous_protocol(request: Request) -> Request {
-    let Request::Heartbeat { report, ask, relayed, promise: _ } = request else { return request };
-    let report = Report {
-        protocol: 1,
-        primary_position: None,
-        leaving: false,
-        activity: None,
-        serves_backup: false,
-        cancelled_waits: 0,
-        moved_aside_bytes: 0,
-        archive: None,
-        extension: None,
-        api: None,
-        ..*report
-    };
-    Request::Heartbeat { report: Box::new(report), ask, relayed, promise: false }
 }

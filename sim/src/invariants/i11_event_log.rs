@@ -139,7 +139,7 @@ mod tests {
                 number,
                 previous: number - 1,
                 at: UnixTime(number),
-                event: Some(event),
+                event,
             })
             .collect();
         let mut check = EventLog::default();

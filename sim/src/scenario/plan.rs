@@ -62,8 +62,6 @@ pub struct Cluster {
     pub before_bootstrap: bool,
     /// The members whose hosts have an existing database, from which the cluster is bootstrapped.
     pub existing: BTreeSet<NodeId>,
-    /// The members whose program speaks the previous version of the protocol only.
-    pub outdated: BTreeSet<NodeId>,
     /// Timeouts and intervals.
     pub timing: Timing,
     /// How much WAL a new primary may lack in async mode.

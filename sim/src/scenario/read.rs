@@ -262,7 +262,6 @@ fn read_cluster(fields: Option<Fields<'_>>) -> Result<Cluster, BadInput> {
         snapshot_every: SNAPSHOT_EVERY,
         priorities: std::collections::BTreeMap::new(),
         no_failover: BTreeSet::new(),
-        outdated: BTreeSet::new(),
         existing: BTreeSet::new(),
     };
     let Some(mut fields) = fields else { return Ok(cluster) };
@@ -336,7 +335,6 @@ fn read_tags(fields: &mut Fields<'_>, cluster: &mut Cluster) -> Result<(), BadIn
         }
     }
     cluster.no_failover = read_data_members(fields, cluster, "no_failover")?;
-    cluster.outdated = read_data_members(fields, cluster, "outdated")?;
     cluster.existing = read_data_members(fields, cluster, "existing_database")?;
     Ok(())
 }

@@ -64,8 +64,6 @@ fn cluster_table(cluster: &Cluster) -> Table {
     put(&mut table, "priorities", priorities);
     let barred: Vec<Value> = cluster.no_failover.iter().map(|node| integer(node.0)).collect();
     put(&mut table, "no_failover", barred);
-    let outdated: Vec<Value> = cluster.outdated.iter().map(|node| integer(node.0)).collect();
-    put(&mut table, "outdated", outdated);
     let existing: Vec<Value> = cluster.existing.iter().map(|node| integer(node.0)).collect();
     put(&mut table, "existing_database", existing);
     table

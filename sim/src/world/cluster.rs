@@ -111,7 +111,7 @@ impl World {
         let world = Arc::new_cyclic(|shared_self| Self {
             plan: plan.clone(),
             rules,
-            exchange: Exchange::new(fabric.clone(), rules, plan.cluster.outdated.clone()),
+            exchange: Exchange::new(fabric.clone(), rules),
             registry: Registry::new(fabric.clone()),
             kind: options.world,
             tcp,

@@ -3,7 +3,6 @@
 
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test needs only one arm")]
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -219,7 +218,7 @@ const STORE: StoreId = StoreId(7);
 
 fn pair(streams: &Streams, rules: Rules) -> Pair {
     let fabric = Fabric::new(streams);
-    let exchange = Exchange::new(fabric.clone(), rules, BTreeSet::new());
+    let exchange = Exchange::new(fabric.clone(), rules);
     let (one, two) = (running(ONE, streams), running(TWO, streams));
     let caller = exchange.open(ONE, one.clock().clone());
     let served = Arc::default();

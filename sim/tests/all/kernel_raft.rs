@@ -98,7 +98,7 @@ struct Cluster {
 impl Cluster {
     fn new(streams: &Streams, size: u64) -> Self {
         let fabric = Fabric::new(streams);
-        let exchange = Exchange::new(fabric.clone(), Rules::ALL_KEPT, BTreeSet::new());
+        let exchange = Exchange::new(fabric.clone(), Rules::ALL_KEPT);
         let hosts = (1..=size).map(|n| (NodeId(n), Host::new(NodeId(n), streams))).collect();
         let cluster = Self { fabric, exchange, hosts, handles: Handles::default() };
         for node in cluster.hosts.keys() {

@@ -1,8 +1,8 @@
 //! `pg_replica version`.
 
 use clap::Args;
+use pg_replica_node::net::PROTOCOL;
 use pg_replica_protocol::control::FORMAT;
-use pg_replica_protocol::ha::PROTOCOL;
 
 use crate::error::CliError;
 use crate::screen::print;

@@ -17,8 +17,7 @@ use pg_replica_protocol::control::{
     Settings, SettingsChange,
 };
 use pg_replica_protocol::ha::{
-    Action, Ask, Core, Event, HeartbeatReply, OperatorRequest, PROTOCOL, RaftView, Report,
-    RequestId,
+    Action, Ask, Core, Event, HeartbeatReply, OperatorRequest, RaftView, Report, RequestId,
 };
 use pg_replica_protocol::ids::{
     CommandId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Term, Timeline, UnixTime, WalPosition,
@@ -139,7 +138,6 @@ pub fn report(node: u64, seen: &Observation) -> Report {
     Report {
         node: NodeId(node),
         version: 0,
-        protocol: PROTOCOL,
         observed: true,
         system_id: seen.system_id,
         process: seen.process,

@@ -8,7 +8,7 @@ use axum::response::Response;
 use pg_replica_protocol::control::{
     ControlState, Member, MemberChange, MemberKind, MemberTags, Order,
 };
-use pg_replica_protocol::ha::{OperatorRequest, PROTOCOL};
+use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 use serde_json::{Map, Value, json};
 
@@ -448,25 +448,9 @@ fn priority(fields: &mut RequestFields) -> Result<Option<u32>, ApiError> {
     u32::try_from(number).map(Some).map_err(why)
 }
 
-/// A member of the previous version could not read the Raft log after a newer order.
-async fn check_versions(api: &ApiState) -> Result<(), ApiError> {
-    let reports = api.reports().await;
-    let outdated = reports.latest.values().find(|(report, _)| report.protocol < PROTOCOL);
-    let Some((outdated, _)) = outdated else { return Ok(()) };
-    let why = format!(
-        "{} still runs the previous version of pg_replica, which does not know this order: update \
-         all members first",
-        outdated.node
-    );
-    Err(ApiError::new(StatusCode::CONFLICT, why))
-}
-
 /// Sends the order and responds with its outcome.
 async fn execute(api: &ApiState, delivery: Delivery, order: Order) -> Result<Response, ApiError> {
     let Delivery { id, wait, by } = delivery;
-    if !order.is_known_to_previous_version() {
-        check_versions(api).await?;
-    }
     let end = if wait {
         api.backend.execute_order(id, order, by).await
     } else {

@@ -241,8 +241,7 @@ pub(super) fn history(control: &ControlState) -> Value {
         let primary = control.timelines.get(&new.epoch).map(|record| record.primary.to_string());
         let reason = format!("promotion in epoch {}", new.epoch.0);
         let is_promotion = |entry: &&HistoryEntry| {
-            entry.epoch == new.epoch
-                && matches!(entry.event, Some(ClusterEvent::PrimaryPromoted { .. }))
+            entry.epoch == new.epoch && matches!(entry.event, ClusterEvent::PrimaryPromoted { .. })
         };
         let at = control.history.iter().find(is_promotion);
         let at = at.map(|entry| entry.at.to_string().replacen(' ', "T", 1));

@@ -3,7 +3,7 @@
 //! The command line reads the same types that are written here.
 
 use pg_replica_protocol::control::{ControlState, HandoverKind, MemberKind, Mode};
-use pg_replica_protocol::ha::{Activity, PROTOCOL, Report, Role};
+use pg_replica_protocol::ha::{Activity, Report, Role};
 use pg_replica_protocol::ids::{Lsn, Moment, NodeId};
 use pg_replica_protocol::postgres::{ArchiveState, Process, Progress};
 use serde::{Deserialize, Serialize};
@@ -15,8 +15,6 @@ use super::reports::ClusterReports;
 
 /// The document.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-// During an update, the nodes of the previous version leave out some fields.
-#[serde(default)]
 pub struct Status {
     /// The version of the node that responds.
     pub version: String,
@@ -84,7 +82,6 @@ impl Status {
 
 /// One member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct MemberStatus {
     /// The member's name.
     pub node: String,
@@ -318,15 +315,6 @@ fn member(
     if let Some(why) = own.and_then(|(observed, _)| observed.stream_refusal.as_ref()) {
         let refused = format!("new data, because the primary refuses to stream WAL to it: {why}");
         explained.waiting_for.push(refused);
-    }
-    let is_outdated = |node| {
-        let report = reports.latest.get(&node).map(|(report, _)| report);
-        report.is_some_and(|report| report.protocol < PROTOCOL)
-    };
-    // A Raft leader of the previous version passes on no versions.
-    let leader = snapshot.raft.leader.filter(|leader| *leader != node);
-    if valid.is_some() && is_outdated(node) && !leader.is_some_and(is_outdated) {
-        explained.waiting_for.push("an update of pg_replica: this node has a newer version".into());
     }
     let is_primary = primary_state(control, node, valid) == PrimaryState::Promoted;
     let flush_lsn = report.and_then(|report| report.position).map(|position| position.flush_lsn);

@@ -62,7 +62,7 @@ impl RecentHistory {
     }
 
     fn event(&self, entry: &HistoryEntry) -> Option<NewEvent> {
-        let event = entry.event.as_ref()?;
+        let event = &entry.event;
         let mut data = serde_json::to_value(event).ok()?;
         let fields = data.as_object_mut()?;
         let Some(Value::String(kind)) = fields.remove("type") else { return None };
@@ -160,7 +160,7 @@ mod tests {
             number,
             previous: number - 1,
             at: UnixTime(number * 1_000),
-            event: Some(event),
+            event,
         };
         RecentHistory { id: 7, entries: (1..).zip(events).map(entry).collect() }
     }

@@ -157,7 +157,7 @@ impl<S: Sockets> ConnectionTask<S> {
         };
         let mut framed = Framed::new(stream, Frames::new());
         let handshake = Handshake {
-            protocol: OLDEST_PROTOCOL,
+            oldest_protocol: OLDEST_PROTOCOL,
             newest_protocol: PROTOCOL,
             cluster: self.identity.cluster.clone(),
             from: self.identity.node,

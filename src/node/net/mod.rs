@@ -1,9 +1,9 @@
 //! The network between members: JSON messages over TCP, with mutual TLS if certificates are
 //! configured.
 //!
-//! A connection starts with a handshake. Both sides send their protocol version, cluster, member
-//! number and store ID. If something does not match, the server sends the reason and closes the
-//! connection.
+//! A connection starts with a handshake. Both sides send their range of protocol versions, cluster,
+//! member number and store ID. If something does not match, the server sends the reason and closes
+//! the connection.
 //!
 //! After that the client sends numbered requests. The responses carry the same numbers and may come
 //! in any order. There is one connection per peer and `Purpose`, so that a large snapshot cannot
@@ -23,7 +23,6 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use openraft_rt::{AsyncRuntime, Instant};
-use pg_replica_protocol::ha::PROTOCOL;
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
@@ -42,8 +41,14 @@ pub use tls::{
 };
 pub(crate) use tls::{read_certificates, verify_chain};
 
-/// The oldest version of the protocol between members that this program speaks.
-const OLDEST_PROTOCOL: u32 = PROTOCOL - 1;
+/// The newest version of the protocol between members that this program speaks.
+///
+/// Until the first release, messages may change freely. After it, a change needs a new version, and
+/// no member may send what is new in it before all members speak it.
+pub const PROTOCOL: u32 = 2;
+/// The oldest one. A release has to speak the version of the release before it, too, so that
+/// members can be updated one after the other.
+const OLDEST_PROTOCOL: u32 = 2;
 
 /// How many received requests may wait for the node. Further ones are dropped, and their callers
 /// get no response.
@@ -68,18 +73,16 @@ pub struct Identity {
 /// The part of the handshake that every version of the protocol has.
 #[derive(Deserialize)]
 struct ProtocolVersions {
-    protocol: u32,
-    #[serde(default)]
+    oldest_protocol: u32,
     newest_protocol: u32,
 }
 
 /// The first message in each direction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Handshake {
-    /// The oldest version of the protocol that the sender speaks. Version 1 knows only this field.
-    protocol: u32,
+    /// The oldest version of the protocol that the sender speaks.
+    oldest_protocol: u32,
     /// The newest one.
-    #[serde(default)]
     newest_protocol: u32,
     cluster: String,
     /// The sender.

@@ -143,12 +143,12 @@ fn check_handshake<S: Sockets>(
     certificate_is_of: &dyn Fn(NodeId) -> bool,
 ) -> io::Result<(Option<NodeId>, HandshakeReply)> {
     let identity = &network.identity;
-    let ProtocolVersions { protocol, newest_protocol } = decode(frame)?;
-    let newest = newest_protocol.max(protocol);
-    if protocol > PROTOCOL || newest < OLDEST_PROTOCOL {
+    let ProtocolVersions { oldest_protocol, newest_protocol } = decode(frame)?;
+    if oldest_protocol > PROTOCOL || newest_protocol < OLDEST_PROTOCOL {
         let why = format!(
-            "the node speaks version {newest} of the protocol, and {} speaks versions \
-             {OLDEST_PROTOCOL} and {PROTOCOL}: update the older one to a release in between first",
+            "the node speaks versions {oldest_protocol} to {newest_protocol} of the protocol, and \
+             {} speaks versions {OLDEST_PROTOCOL} to {PROTOCOL}: update the older one, one release \
+             at a time",
             identity.node
         );
         return Ok((None, HandshakeReply::Refused(why)));
@@ -167,7 +167,7 @@ fn check_handshake<S: Sockets>(
             HandshakeReply::WrongStoreId(*own)
         }
         Some(own) => HandshakeReply::Accepted(Handshake {
-            protocol: OLDEST_PROTOCOL,
+            oldest_protocol: OLDEST_PROTOCOL,
             newest_protocol: PROTOCOL,
             cluster: identity.cluster.clone(),
             from: identity.node,

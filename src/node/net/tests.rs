@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use openraft_rt_tokio::TokioRuntime;
+use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
@@ -104,40 +105,48 @@ async fn idle_clients_cannot_keep_a_member_out() {
     assert!(hello(&one, &to_two).await.is_ok());
 }
 
-#[tokio::test]
-async fn a_client_of_another_cluster_or_protocol_version_gets_the_reason() {
+/// The handshake of n1 if it speaks these versions of the protocol.
+fn handshake(oldest_protocol: u32, newest_protocol: u32) -> Handshake {
+    let (cluster, from, store_id) = ("test".into(), NodeId(1), StoreId::default());
+    Handshake { oldest_protocol, newest_protocol, cluster, from, store_id }
+}
+
+/// What a running member n2 replies to this first message.
+async fn reply_to(first: &impl Serialize) -> HandshakeReply {
     let (two, to_two) = member(2).await;
     serve(two, 2);
     sleep(Duration::from_millis(20)).await;
-    let good = Handshake {
-        protocol: OLDEST_PROTOCOL,
-        newest_protocol: PROTOCOL,
-        cluster: "test".into(),
-        from: NodeId(1),
-        store_id: StoreId::default(),
-    };
+    let body = serde_json::to_vec(first).unwrap();
+    let mut stream = TcpStream::connect(&to_two.address).await.unwrap();
+    stream.write_u32(u32::try_from(body.len()).unwrap()).await.unwrap();
+    stream.write_all(&body).await.unwrap();
+    let mut reply = vec![0; stream.read_u32().await.unwrap() as usize];
+    stream.read_exact(&mut reply).await.unwrap();
+    serde_json::from_slice(&reply).unwrap()
+}
+
+#[tokio::test]
+async fn a_client_with_one_protocol_version_in_common_is_accepted() {
+    for first in [handshake(PROTOCOL, PROTOCOL + 1), handshake(0, OLDEST_PROTOCOL)] {
+        let reply = reply_to(&first).await;
+        assert!(matches!(reply, HandshakeReply::Accepted(_)), "{first:?}: {reply:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_client_of_another_cluster_or_protocol_version_gets_the_reason() {
+    let other_cluster = Handshake { cluster: "other".into(), ..handshake(PROTOCOL, PROTOCOL) };
+    let own = format!("of the protocol, and n2 speaks versions {OLDEST_PROTOCOL} to {PROTOCOL}");
     let cases = [
-        (
-            Handshake { protocol: 99, newest_protocol: 100, ..good.clone() },
-            "version 100 of the protocol",
-        ),
-        (Handshake { cluster: "other".into(), ..good.clone() }, "belongs to the cluster other"),
+        (json!(other_cluster), "belongs to the cluster other"),
+        (json!(handshake(PROTOCOL + 1, PROTOCOL + 2)), &own),
+        (json!(handshake(0, OLDEST_PROTOCOL - 1)), &own),
+        // Only the range is common to all versions.
+        (json!({ "oldest_protocol": 99, "newest_protocol": 100, "name": "n1" }), "99 to 100"),
     ];
-    let written = |greeting: &Handshake| serde_json::to_vec(greeting).unwrap();
-    let mut cases = cases.map(|(greeting, expected)| (written(&greeting), expected)).to_vec();
-    // Only the field `protocol` is common to all versions.
-    cases.push((
-        br#"{"protocol":0,"name":"n1","store":[1]}"#.to_vec(),
-        "version 0 of the protocol, and n2 speaks versions 1 and 2: update",
-    ));
-    for (body, expected) in cases {
-        let mut stream = TcpStream::connect(&to_two.address).await.unwrap();
-        stream.write_u32(u32::try_from(body.len()).unwrap()).await.unwrap();
-        stream.write_all(&body).await.unwrap();
-        let mut answer = vec![0; stream.read_u32().await.unwrap() as usize];
-        stream.read_exact(&mut answer).await.unwrap();
-        let Ok(HandshakeReply::Refused(why)) = serde_json::from_slice(&answer) else {
-            panic!("{} was accepted", String::from_utf8_lossy(&body));
+    for (first, expected) in cases {
+        let HandshakeReply::Refused(why) = reply_to(&first).await else {
+            panic!("{first} was accepted");
         };
         assert!(why.contains(expected), "{why}");
     }

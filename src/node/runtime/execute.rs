@@ -81,8 +81,7 @@ impl<E: NodeEnv> Node<E> {
         report.primary_position = report.primary_position.max(self.context.raft.primary_position());
         let context = self.context.clone();
         if to != context.config.node {
-            // An earlier version does not know `promise`. `relayed` keeps it from passing this on.
-            let request = Request::Heartbeat { report, ask, relayed: promise, promise };
+            let request = Request::Heartbeat { report, ask, relayed: false, promise };
             self.context.spawn(exchange_heartbeat(context, to, sent, request));
             return;
         }

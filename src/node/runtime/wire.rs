@@ -43,8 +43,7 @@ pub enum Request<Rt: AsyncRuntime + Send + Sync> {
         ask: Ask,
         /// Whether another member has relayed it.
         relayed: bool,
-        /// Whether the receiver is to promise the lease itself. Earlier versions do not know this.
-        #[serde(default)]
+        /// Whether the receiver is to promise the lease itself.
         promise: bool,
     },
     /// Propose this command to Raft.

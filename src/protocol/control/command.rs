@@ -6,8 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 
 use crate::ids::{CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
@@ -139,23 +138,8 @@ pub enum Order {
     },
 }
 
-impl Order {
-    /// Whether members of the previous protocol version can carry it out.
-    #[must_use]
-    pub fn is_known_to_previous_version(&self) -> bool {
-        !matches!(
-            self,
-            Self::ScheduleSwitchover { .. }
-                | Self::CancelSwitchover { .. }
-                | Self::BeginScheduledSwitchover { .. }
-                | Self::ChangeMember { .. }
-        )
-    }
-}
-
 /// A change of a member's addresses and tags.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct MemberChange {
     /// The new address of its node.
     pub address: Option<String>,
@@ -236,7 +220,6 @@ pub enum Command {
         /// Its first settings.
         settings: Settings,
         /// The existing database on which the cluster is built; `None` for a new database.
-        #[serde(default)]
         adopts: Option<SystemId>,
     },
     /// The Raft leader gives the primary up. From here on, its lease is not renewed (L2).
@@ -246,7 +229,6 @@ pub enum Command {
         /// Why.
         why: EndReason,
         /// For how long the primary has not been heard.
-        #[serde(default)]
         down_ms: u64,
     },
     /// The primary's own node ends the epoch, after its PostgreSQL has stopped.
@@ -256,7 +238,6 @@ pub enum Command {
         /// Why.
         why: EndReason,
         /// For how long PostgreSQL has been down.
-        #[serde(default)]
         down_ms: u64,
     },
     /// Elects the primary of the next epoch.
@@ -326,7 +307,6 @@ pub enum Command {
         /// The order.
         order: Order,
         /// Who gave it, as far as that is known.
-        #[serde(default)]
         by: Option<String>,
     },
     /// Gives up a switchover or failover that did not finish in time.
@@ -339,50 +319,14 @@ pub enum Command {
 }
 
 /// An entry of the Raft log: a command, and what the Raft leader knew when it proposed it.
-///
-/// Its JSON is that of the command, with one more field. A member of the previous version ignores
-/// that.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEntry {
     /// The command.
     pub command: Command,
-    /// What the Raft leader knew.
-    pub proposed: Proposed,
-}
-
-/// What a Raft leader knew when it proposed a command.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proposed {
-    /// The time by the clock of its host; zero if that is unknown.
+    /// The time by the clock of the Raft leader's host.
     pub at: UnixTime,
-    /// The [`ControlState::history_id`](super::ControlState::history_id).
-    pub history_id: u64,
     /// The number of the last entry of the history that the event log has.
     pub written_history: u64,
-}
-
-const PROPOSED: &str = "proposed";
-
-impl Serialize for LogEntry {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut json = serde_json::to_value(&self.command).map_err(serde::ser::Error::custom)?;
-        let proposed = serde_json::to_value(self.proposed).map_err(serde::ser::Error::custom)?;
-        let fields = json.as_object_mut().and_then(|command| command.values_mut().next());
-        if let Some(fields) = fields.and_then(Value::as_object_mut) {
-            fields.insert(PROPOSED.into(), proposed);
-        }
-        json.serialize(serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for LogEntry {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let json = Value::deserialize(deserializer)?;
-        let fields = json.as_object().and_then(|command| command.values().next());
-        let proposed = fields.and_then(|fields| Proposed::deserialize(fields.get(PROPOSED)?).ok());
-        let command = Command::deserialize(json).map_err(serde::de::Error::custom)?;
-        Ok(Self { command, proposed: proposed.unwrap_or_default() })
-    }
 }
 
 impl fmt::Display for LogEntry {

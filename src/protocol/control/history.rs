@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{Epoch, UnixTime};
 use crate::rules::Rules;
 
-use super::command::Proposed;
 use super::state::{ControlState, OrderOutcome};
 
 /// How many entries are kept if the event log cannot be written. It then says what is missing.
@@ -27,18 +26,14 @@ pub struct HistoryEntry {
     pub epoch: Epoch,
     /// What happened, as a sentence.
     pub what: String,
-    /// Grows from entry to entry, with gaps. Zero if a member of the previous version recorded it.
-    #[serde(default)]
+    /// Grows from entry to entry, with gaps.
     pub number: u64,
-    /// The number of the previous entry; zero if there is no such entry, or if it has no number.
-    #[serde(default)]
+    /// The number of the previous entry; zero if this is the first one.
     pub previous: u64,
     /// When the Raft leader proposed the command, by the clock of its host.
-    #[serde(default)]
     pub at: UnixTime,
-    /// The same for programs; `None` if a member of the previous version recorded it.
-    #[serde(default)]
-    pub event: Option<ClusterEvent>,
+    /// The same for programs.
+    pub event: ClusterEvent,
 }
 
 /// What can happen to a cluster, with members as people write them (`n1`). The event log contains
@@ -111,7 +106,7 @@ impl ControlState {
             number: first_of_command.max(last + 1),
             previous: last,
             at: UnixTime::default(),
-            event: Some(event),
+            event,
         });
         while self.history.len() > HISTORY_MAX {
             self.history.pop_front();
@@ -125,14 +120,10 @@ impl ControlState {
         }
     }
 
-    /// Drops old entries that the event log has.
-    pub fn drop_written_history(&mut self, proposed: Proposed, rules: Rules) {
-        if self.history_id == 0 {
-            // A member that ran the previous version for a while has forgotten it.
-            self.history_id = proposed.history_id;
-        }
+    /// Drops old entries that the event log has: those up to the number `written_history`.
+    pub fn drop_written_history(&mut self, written_history: u64, rules: Rules) {
         let kept = if rules.keep_written_history() { WRITTEN_KEPT } else { 0 };
-        let is_written = |entry: &&HistoryEntry| entry.number <= proposed.written_history;
+        let is_written = |entry: &&HistoryEntry| entry.number <= written_history;
         let written = self.history.iter().take_while(is_written).count();
         self.history.drain(..written.min(self.history.len().saturating_sub(kept)));
     }

@@ -23,7 +23,7 @@ mod state;
 mod tests;
 
 pub use apply::Applied;
-pub use command::{Command, EndReason, FencingProof, LogEntry, MemberChange, Order, Proposed};
+pub use command::{Command, EndReason, FencingProof, LogEntry, MemberChange, Order};
 pub use evidence::{MissingEvidence, missing_evidence};
 pub use history::{ClusterEvent, HistoryEntry};
 pub use members::{NO_CANDIDATE_LEFT, TOO_FEW_FOR_QUORUM_SYNC};

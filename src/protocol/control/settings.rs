@@ -104,7 +104,7 @@ const CLOCK_RATE_MAX_PPM: u64 = 200_000;
 
 /// The durations on which leases and failovers rely.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[serde(deny_unknown_fields)]
 pub struct Timing {
     /// How long the primary may write after it has sent a successful request for renewal (L1).
     pub lease_ms: u64,
@@ -256,7 +256,7 @@ impl Timing {
 
 /// The settings of the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[serde(deny_unknown_fields)]
 pub struct Settings {
     /// Grows with every change.
     pub version: u64,
@@ -307,7 +307,7 @@ impl Default for Settings {
 
 /// A change of settings. `None` leaves a setting as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[serde(deny_unknown_fields)]
 pub struct SettingsChange {
     /// The version of the settings for which the change was made; `None` accepts any version.
     pub expected_version: Option<u64>,

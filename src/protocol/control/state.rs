@@ -52,7 +52,6 @@ pub struct Member {
     /// Never elected, unless it was the last primary. A primary that gets this tag stays primary.
     pub no_failover: bool,
     /// Further tags.
-    #[serde(default, skip_serializing_if = "MemberTags::are_default")]
     pub tags: MemberTags,
 }
 
@@ -60,17 +59,9 @@ pub struct Member {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberTags {
     /// Load balancers send no queries to it.
-    #[serde(default)]
     pub no_load_balance: bool,
     /// Commits wait for it only while too few other standbys are connected.
-    #[serde(default)]
     pub no_sync: bool,
-}
-
-impl MemberTags {
-    fn are_default(&self) -> bool {
-        *self == Self::default()
-    }
 }
 
 impl Member {
@@ -89,7 +80,6 @@ pub struct ElectedPrimary {
     pub last_primary: Option<NodeId>,
     /// Where the elected member's WAL ended at the election. This does not change until the
     /// promotion. `None` if the position was not reported.
-    #[serde(default)]
     pub wal_end: Option<WalPosition>,
     /// Why the epoch ended; `None` while it lasts.
     pub end_reason: Option<EndReason>,
@@ -255,7 +245,6 @@ pub struct OrderRecord {
     /// The order. Another order with the same ID is refused.
     pub order: Order,
     /// Who gave it, as far as that is known.
-    #[serde(default)]
     pub by: Option<String>,
     /// Its outcome.
     pub outcome: OrderOutcome,
@@ -284,7 +273,6 @@ pub struct ControlState {
     pub joining: BTreeSet<NodeId>,
     /// The cluster took over an existing database, and is to change to quorum-sync as soon as one
     /// standby has a copy. Until then commits cannot wait for standbys.
-    #[serde(default)]
     pub quorum_sync_after_copy: bool,
     /// The numbers of removed members. They are never used again (I6).
     pub removed_members: BTreeSet<NodeId>,
@@ -310,7 +298,6 @@ pub struct ControlState {
     /// The switchover or manual failover in progress.
     pub handover: Option<Handover>,
     /// The switchover that begins at a set time.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduled_switchover: Option<ScheduledSwitchover>,
     /// The last orders and their outcomes, oldest first.
     pub orders: VecDeque<OrderRecord>,
@@ -318,8 +305,7 @@ pub struct ControlState {
     /// order with this ID or a lower one may have been carried out already (I10).
     pub newest_forgotten_order: Option<CommandId>,
     /// Distinguishes the events of this cluster from those of an earlier one in the same database:
-    /// the store ID of a member at the bootstrap. Zero if the previous version bootstrapped it.
-    #[serde(default)]
+    /// the store ID of a member at the bootstrap.
     pub history_id: u64,
     /// What happened to the cluster, oldest first. The event log in PostgreSQL has older entries.
     pub history: VecDeque<HistoryEntry>,

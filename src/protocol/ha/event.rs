@@ -194,7 +194,6 @@ pub struct HeartbeatReply {
     /// if the heartbeat asked for nothing.
     pub current_version: Option<u64>,
     /// The promise of a voter that was asked for one.
-    #[serde(default)]
     pub promise: Option<LeasePromise>,
 }
 

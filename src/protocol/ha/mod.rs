@@ -90,5 +90,5 @@ pub use event::{
     RequestId,
 };
 pub use lease::{DecisiveEntry, GuardDeadline, Lease, LeasePromise, PromisedLeases};
-pub use report::{Activity, PROTOCOL, ReceiverReport, Report};
+pub use report::{Activity, ReceiverReport, Report};
 pub use role::Role;

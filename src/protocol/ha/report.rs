@@ -11,14 +11,6 @@ use crate::postgres::{
     ArchiveState, AttachedStandby, Process, Progress, Side, SyncStandbys, TimelineOrigin,
 };
 
-/// The newest version of the protocol between members that this program speaks. It also speaks the
-/// one before, so members can be updated one after the other.
-///
-/// Version 2 added fields to the members' reports. A member of version 1 ignores them, and for its
-/// own reports their defaults apply. New commands and new fields of the control state are
-/// different: no member may use them before all members report a version that has them.
-pub const PROTOCOL: u32 = 2;
-
 /// How many heartbeats in a row may be lost before a member counts as dead.
 const HEARTBEATS_LOST_MAX: u32 = 4;
 /// A member that is silent for less than this counts as alive, however short the heartbeats are.
@@ -60,12 +52,8 @@ pub struct Report {
     /// The version of the control state that it has applied. It only grows, so it tells which of
     /// two reports is older.
     pub version: u64,
-    /// The newest version of the protocol between members that its node speaks.
-    #[serde(default = "first_protocol")]
-    pub protocol: u32,
     /// Whether it has observed PostgreSQL since its node started. Until then its data directory may
     /// have a database although the fields below do not say so.
-    #[serde(default)]
     pub observed: bool,
     /// The system identifier of its database. `None` if the data directory is empty.
     pub system_id: Option<SystemId>,
@@ -81,7 +69,6 @@ pub struct Report {
     pub replay_lsn: Option<WalPosition>,
     /// The newest end of the primary's WAL that the primary has sent to this member, because no
     /// Raft leader answered. The next leader needs it (I4).
-    #[serde(default)]
     pub primary_position: Option<WalPosition>,
     /// Its WAL receiver, if one is running.
     pub receiver: Option<ReceiverReport>,
@@ -100,42 +87,27 @@ pub struct Report {
     /// Why it cannot do what the control state requires.
     pub problem: Option<String>,
     /// PostgreSQL parameters whose new values need a restart.
-    #[serde(default)]
     pub pending_restart: Vec<String>,
     /// Whether its node is about to shut down, and PostgreSQL with it.
-    #[serde(default)]
     pub leaving: bool,
     /// What its node does to PostgreSQL now.
-    #[serde(default)]
     pub activity: Option<Activity>,
     /// Whether a base backup is being taken from it.
-    #[serde(default)]
     pub serves_backup: bool,
     /// How many of its commits were acknowledged without the confirmations of standbys, because
     /// their clients cancelled the wait.
-    #[serde(default)]
     pub cancelled_waits: u64,
     /// The size of the data directories and WAL that were moved aside.
-    #[serde(default)]
     pub moved_aside_bytes: u64,
     /// What it has yet to archive as the primary.
-    #[serde(default)]
     pub archive: Option<ArchiveState>,
     /// The version of the extension `pg_replica` that its PostgreSQL has loaded.
-    #[serde(default)]
     pub extension: Option<String>,
     /// The address of its HTTP interface, such as `https://10.0.0.1:8008`.
-    #[serde(default)]
     pub api: Option<String>,
     /// The last epoch in which it has written the cluster's history to the event log, and the
     /// number of the last entry that it wrote.
-    #[serde(default)]
     pub written_history: (Epoch, u64),
-}
-
-/// Members of this version did not report it.
-fn first_protocol() -> u32 {
-    1
 }
 
 impl Report {

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::{Method, Request, StatusCode};
 use pg_replica_protocol::control::{Command, MemberChange, MemberKind, Mode, Order};
-use pg_replica_protocol::ha::{Event, Report};
+use pg_replica_protocol::ha::Event;
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 use serde_json::json;
 
 use crate::api::{Access, Caller, OrderEnd};
-use crate::runtime::wire::MemberReport;
 
-use crate::api::fixtures::{TestApi, TestNode, apply, cluster, report, standby};
+use crate::api::fixtures::{TestApi, TestNode, apply, cluster};
 
 const TWO: Option<NodeId> = Some(NodeId(2));
 
@@ -58,20 +57,6 @@ async fn a_failover_from_a_leader_is_a_switchover_as_in_patroni() {
     let body = r#"{"leader": "n1", "candidate": "n2"}"#;
     assert_eq!(api.post("/failover", body).await.0, StatusCode::OK);
     assert_eq!(api.backend.ordered(), [Order::Switchover { to: TWO }]);
-}
-
-#[tokio::test]
-async fn an_order_that_a_member_of_the_previous_version_does_not_know_is_refused() {
-    let api = TestApi::new(&TestNode::primary(), 1_001);
-    let outdated = Report { protocol: 1, ..report(3, &standby(900)) };
-    *api.backend.reports.lock().unwrap() = vec![MemberReport { report: outdated, age_ms: 20 }];
-    let patch = r#"{"no_sync": true}"#;
-    let (status, body) = api.request(Method::PATCH, "/members/n2", patch).await;
-    assert_eq!(status, StatusCode::CONFLICT);
-    assert!(body["error"].as_str().unwrap().starts_with("n3 still runs the previous"), "{body}");
-    api.request(Method::PATCH, "/members/n2", r#"{"priority": 3}"#).await;
-    let tagged = Order::TagMember { node: NodeId(2), priority: 3, no_failover: false };
-    assert_eq!(api.backend.ordered(), [tagged]);
 }
 
 #[tokio::test]

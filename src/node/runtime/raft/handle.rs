@@ -17,7 +17,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Precondition, Raft, RaftMetrics, ReadPolicy, ServerState, SnapshotPolicy};
 use openraft_rt::{AsyncRuntime, Select2, WatchReceiver};
-use pg_replica_protocol::control::{self, Applied, Command, ControlState, LogEntry, Proposed};
+use pg_replica_protocol::control::{self, Applied, Command, ControlState, LogEntry};
 use pg_replica_protocol::ha::{DecisiveEntry, NEAR_ENTRIES_MAX, PromisedLeases, RaftView};
 use pg_replica_protocol::ids::{Epoch, NodeId, StoreId, Term, UnixTime, WalPosition};
 use pg_replica_protocol::rules::Rules;
@@ -319,12 +319,12 @@ impl<E: NodeEnv> RaftHandle<E> {
             return Proposal::NotLeader(None);
         }
         self.await_promised(DecisiveEntry::of(&command)).await;
-        let proposed = Proposed {
+        let entry = LogEntry {
+            command,
             at: UnixTime(self.0.clock.wall_ms()),
-            history_id: self.control().history_id,
             written_history: self.0.written_history.load(Ordering::Relaxed),
         };
-        let written = self.0.raft.client_write(LogEntry { command, proposed });
+        let written = self.0.raft.client_write(entry);
         match E::Rt::timeout(self.request_timeout(), written).await {
             Ok(Ok(response)) => Proposal::Applied(response.data),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {

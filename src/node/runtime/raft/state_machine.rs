@@ -107,9 +107,9 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftStateMachine<TypeConfig<Rt>> f
             progress.last_applied = Some(entry.log_id);
             let applied = match entry.payload {
                 EntryPayload::Blank => Applied::Done,
-                EntryPayload::Normal(LogEntry { command, proposed }) => {
-                    let applied = control.apply(&command, proposed.at, self.rules);
-                    control.drop_written_history(proposed, self.rules);
+                EntryPayload::Normal(LogEntry { command, at, written_history }) => {
+                    let applied = control.apply(&command, at, self.rules);
+                    control.drop_written_history(written_history, self.rules);
                     self.observer.applied(entry.log_id.index, &command, &applied);
                     applied
                 }

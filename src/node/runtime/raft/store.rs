@@ -36,9 +36,9 @@ use super::types::{Entry, LogId, Membership, Payload, StoredMembership, TypeConf
 
 /// The name of the store's file.
 pub const FILE: &str = "raft.redb";
-/// The version of the file's format, and the newest one that this program can read. To be increased
-/// with every change that an older program could not read, including changes of
-/// [`Command`](pg_replica_protocol::control::Command).
+/// The version of the file's format, and the newest one that this program can read. From the first
+/// release on, it grows with every change that an older program could not read, including changes
+/// of [`Command`](pg_replica_protocol::control::Command).
 const FORMAT: u32 = 1;
 
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");

@@ -24,7 +24,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::control::ControlState;
-use crate::ha::PROTOCOL;
 use crate::ids::{ActionId, Epoch, Lsn, Moment, NodeId, WalPosition};
 use crate::postgres::{Observation, Process, Side, StopMode};
 use crate::rules::Rules;
@@ -278,7 +277,6 @@ impl Agent {
         Report {
             node: me,
             version: control.version,
-            protocol: PROTOCOL,
             observed: seen.is_some(),
             system_id: seen.and_then(|seen| seen.system_id),
             process: seen.map_or(Process::Down { clean: true }, |seen| seen.process),

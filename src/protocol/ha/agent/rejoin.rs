@@ -2,8 +2,8 @@
 //! has diverged and must be rewound or replaced.
 //!
 //! Two timelines are the same only if they were created in the same epoch at the same LSN. Every
-//! epoch has a timeline number of its own, but clusters that an older build has managed may have
-//! two timelines with one number. PostgreSQL's own tools compare by number alone
+//! epoch has a timeline number of its own, but a server that somebody promotes by hand may take the
+//! same number. PostgreSQL's own tools compare by number alone
 //! (docs/postgres.md), so they are not used where that would mislead them.
 
 use crate::control::ControlState;

@@ -8,7 +8,7 @@ use crate::control::{
     Applied, Command, ControlState, EndReason, FencingProof, Member, MemberKind, MemberTags, Mode,
     Settings, Timing,
 };
-use crate::ha::{Action, Core, Event, HeartbeatReply, Operation, PROTOCOL, Report};
+use crate::ha::{Action, Core, Event, HeartbeatReply, Operation, Report};
 use crate::ids::{
     ActionId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Timeline, UnixTime, WalPosition,
 };
@@ -149,7 +149,6 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
     Report {
         node: NodeId(node),
         version: 0,
-        protocol: PROTOCOL,
         observed: true,
         system_id: Some(SYSTEM),
         process: Process::Up,
