@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::Output;
+use std::process::{Command, Output};
 
 use super::folder::Folder;
 use super::output_text;
@@ -37,6 +38,42 @@ fn the_scenario_that_the_help_names_exists() {
     let scenario = command.and_then(|rest| rest.split(' ').next()).expect("a command to copy");
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
     assert!(root.join(scenario).exists(), "{scenario} does not exist");
+}
+
+#[test]
+fn without_a_command_pg_replica_prints_the_help_and_node_starts_the_demo() {
+    let help = output_text(&run(&["--help"]));
+    let alone = run(&[]);
+    assert!(alone.status.success());
+    assert_eq!(output_text(&alone), help);
+    // The demo cannot create its directory there, so it ends at once.
+    let node_as = |name: &str| {
+        let mut node = Command::new(env!("CARGO_BIN_EXE_node"));
+        node.arg0(name).env("TMPDIR", "/dev/null/tmp");
+        node
+    };
+    let text = |command: &mut Command| output_text(&command.output().expect("it was built"));
+    let demo = text(node_as("target/debug/node").arg("demo"));
+    assert_ne!(demo, help);
+    let without_digits = |text: &str| text.replace(|letter: char| letter.is_ascii_digit(), "");
+    assert_eq!(without_digits(&text(&mut node_as("target/debug/node"))), without_digits(&demo));
+    assert_eq!(text(&mut node_as("/usr/bin/pg_replica")), help);
+}
+
+#[test]
+fn packages_get_man_pages_of_the_visible_commands_and_completions() {
+    let folder = Folder::new("package-files");
+    assert!(run(&["package-files", &folder.path("out")]).status.success());
+    let read = |file: &str| fs::read_to_string(folder.path(&format!("out/{file}")));
+    let manual = read("man1/pg_replica.1").expect("the program has a man page");
+    let commands = manual.split_once("SUBCOMMANDS").expect("it lists the commands").1;
+    assert!(commands.starts_with("\n.TP\npg_replica\\-status(1)"), "{manual}");
+    assert!(read("man1/pg_replica-status.1").expect("status has one").contains("An epoch is"));
+    assert!(read("man1/pg_replica-guard.1").is_err());
+    for file in ["pg_replica.bash", "pg_replica.fish", "_pg_replica"] {
+        let completions = read(&format!("completions/{file}")).expect("the shell has completions");
+        assert!(completions.contains("switchover"), "{file}");
+    }
 }
 
 #[test]

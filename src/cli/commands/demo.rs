@@ -1,4 +1,4 @@
-//! `pg_replica demo`, which is also the default command.
+//! `pg_replica demo`, which is also what `node` does without a command.
 
 use std::time::Duration;
 

@@ -10,6 +10,7 @@ mod check;
 mod cluster;
 mod demo;
 mod guard;
+mod help;
 mod init;
 mod package_files;
 mod restore;
@@ -18,9 +19,10 @@ mod run;
 mod tests;
 mod version;
 
+use std::path::Path;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{FromArgMatches, Parser, Subcommand};
 use tokio::runtime::Builder;
 
 use crate::container::{Container, TakeOver};
@@ -37,7 +39,10 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum CliCommand {
-    /// Start a three-node demo cluster on this host (the default command).
+    /// Start a three-node demo cluster on this host.
+    ///
+    /// It runs three nodes with PostgreSQL in a temporary directory, and clients that write all the
+    /// time. Ctrl-C stops it and deletes the directory.
     Demo(demo::Demo),
     /// Run the node of this host. This is the command for the service manager.
     Run(run::Run),
@@ -52,6 +57,7 @@ enum CliCommand {
     /// Create the TLS certificates of a cluster, and the password for replication.
     Certs(certs::Certs),
     /// Kill PostgreSQL when its lease expires. Started automatically by `pg_replica run`.
+    #[command(hide = true)]
     Guard(guard::Guard),
     /// Turn an existing PostgreSQL service into a member of a cluster. Started automatically by the
     /// extension.
@@ -65,17 +71,17 @@ enum CliCommand {
     /// The subcommands that talk to a running cluster.
     #[command(flatten)]
     Cluster(cluster::CliCommand),
-    /// Print the SQL script that creates an event log for your own programs: `pg_replica event-log
-    /// | psql -d app`.
+    /// Print the SQL script that creates an event log for your own programs.
+    ///
+    /// To create the event log in the database `app`: `pg_replica event-log | psql -d app`.
     EventLog,
     /// Print the versions of pg_replica, its data format and its protocol.
     Version(version::Version),
 }
 
 const EXAMPLES: &str = "\
-Without a command, pg_replica starts a demo cluster: three nodes with PostgreSQL in a temporary
-directory, and clients that write all the time. Ctrl-C stops it and deletes the directory.
-
+To try it out on this host:
+    pg_replica demo
 To set up a member of your own cluster:
     pg_replica init --help
 To watch a simulated network partition, in a checkout of the source code:
@@ -111,8 +117,17 @@ impl CliCommand {
 /// Runs the program with the arguments of this process.
 #[must_use]
 pub fn main() -> ExitCode {
-    let subcommand =
-        Cli::parse().subcommand.unwrap_or_else(|| CliCommand::Demo(demo::Demo::default()));
+    let mut command_line = help::command_line();
+    let parsed = Cli::from_arg_matches(&command_line.get_matches_mut());
+    let subcommand = match parsed.unwrap_or_else(|error| error.exit()).subcommand {
+        Some(subcommand) => subcommand,
+        None if is_called_node() => CliCommand::Demo(demo::Demo::default()),
+        None => {
+            // An error means that nobody reads the output any more.
+            let _ = command_line.print_long_help();
+            return ExitCode::SUCCESS;
+        }
+    };
     match subcommand.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -122,4 +137,10 @@ pub fn main() -> ExitCode {
             ExitCode::from(error.exit_code)
         }
     }
+}
+
+/// Whether the program was started as `node`, as by `cargo run --bin node`. The name decides, so
+/// that a copy of `node` that is installed as `pg_replica` does not start a demo by surprise.
+fn is_called_node() -> bool {
+    std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with("node"))
 }

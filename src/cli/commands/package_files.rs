@@ -5,10 +5,10 @@ use std::fs::create_dir_all;
 use std::io;
 use std::path::PathBuf;
 
-use clap::{Args, CommandFactory};
+use clap::Args;
 use clap_complete::{Shell, generate_to};
 
-use super::Cli;
+use super::help::command_line;
 use crate::error::CliError;
 
 /// The arguments of `pg_replica package-files`.
@@ -28,9 +28,9 @@ impl PackageFiles {
         let (manual, completions) = (self.folder.join("man1"), self.folder.join("completions"));
         create_dir_all(&manual)?;
         create_dir_all(&completions)?;
-        clap_mangen::generate_to(Cli::command(), manual)?;
+        clap_mangen::generate_to(command_line(), manual)?;
         for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
-            generate_to(shell, &mut Cli::command(), "pg_replica", &completions)?;
+            generate_to(shell, &mut command_line(), "pg_replica", &completions)?;
         }
         Ok(())
     }

@@ -23,20 +23,28 @@ use crate::client::{ApiClient, ClientError};
 
 pub(super) use confirm::confirm;
 
+const EPOCH: &str =
+    "An epoch is the time of one elected primary. Each election increases its number by one.";
+
 /// The subcommands with their arguments.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CliCommand {
     /// Show the members, their state, and whether they can take over.
+    #[command(after_help = EPOCH)]
     Status(status::StatusArgs),
-    /// Show what happened to the cluster: outages and their causes, orders and who gave them, and
-    /// the availability of each month.
+    /// Show what happened to the cluster.
+    ///
+    /// Lists outages and their causes, orders and who gave them, the latest events, and the
+    /// availability of each month.
+    #[command(after_help = EPOCH)]
     History(history::HistoryArgs),
     /// Make a standby the primary, without losing data.
     Switchover(switchover::SwitchoverArgs),
     /// Replace a failed primary by hand, when automatic failover is off or refused.
     Failover(failover::FailoverArgs),
-    /// Switch off automatic failover. Even then, a primary that loses contact with the majority of
-    /// the members is stopped.
+    /// Switch off automatic failover.
+    ///
+    /// Even then, a primary that loses contact with the majority of the members is stopped.
     Pause(pause::PauseArgs),
     /// Switch on automatic failover again.
     Resume(pause::PauseArgs),
@@ -46,8 +54,7 @@ pub(crate) enum CliCommand {
     Reload(operator_request::MemberArgs),
     /// Replace the data of a standby with a new base backup.
     Reinit(operator_request::MemberArgs),
-    /// Delete old data directories and WAL that a base backup or a rewind has moved aside on a
-    /// member.
+    /// Delete the data directories and WAL that a base backup or a rewind has moved aside.
     Purge(operator_request::MemberArgs),
     /// Show or change the settings that all members share.
     Config(config::ConfigArgs),

@@ -1,0 +1,45 @@
+//! The program's own help: its commands, grouped by task.
+//!
+//! `clap` can only list all commands under one heading, so this module writes the list.
+
+use clap::{Command, CommandFactory};
+
+use super::Cli;
+
+/// The commands by task. Every command that is not hidden has to be in one group.
+pub(super) const GROUPS: [(&str, &[&str]); 6] = [
+    ("See what the cluster does", &["status", "explain", "history"]),
+    ("Change the primary", &["switchover", "failover", "pause", "resume"]),
+    ("Change the cluster", &["config", "members"]),
+    ("Maintain one member", &["restart", "reload", "reinit", "purge"]),
+    ("Set up a member", &["init", "certs", "check", "adopt", "restore", "run", "container"]),
+    ("Other commands", &["demo", "event-log", "version", "help"]),
+];
+
+/// The whole command line, for parsing, man pages and shell completions.
+pub(super) fn command_line() -> Command {
+    // Only a built command has the subcommand `help`.
+    let mut built = Cli::command();
+    built.build();
+    let style = *built.get_styles().get_header();
+    let mut groups = String::new();
+    for (task, names) in GROUPS {
+        groups += &format!("{style}{task}:{style:#}\n");
+        for command in names.iter().filter_map(|name| built.find_subcommand(name)) {
+            let about = command.get_about().cloned().unwrap_or_default();
+            groups += &format!("  {:<10}  {about}\n", command.get_name());
+        }
+        groups.push('\n');
+    }
+    let template = format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n\
+         {groups}{style}Options:{style:#}\n{{options}}{{after-help}}"
+    );
+    // The man page lists the commands in the same order.
+    let names = GROUPS.iter().flat_map(|(_, names)| *names);
+    let order = |name: &str| names.clone().position(|other| *other == name).unwrap_or(usize::MAX);
+    Cli::command().help_template(template).mut_subcommands(|command| {
+        let place = order(command.get_name());
+        command.display_order(place)
+    })
+}
