@@ -205,14 +205,13 @@ fn as_request(order: &Order) -> (&'static str, String, Value) {
             }),
         ),
         Order::RemoveMember { node } => ("DELETE", format!("/members/{}", name(*node)), json!({})),
-        Order::TagMember { node, priority, no_failover } => (
+        Order::ChangeMember { node, change } => (
             "PATCH",
             format!("/members/{}", name(*node)),
-            json!({ "priority": priority, "no_failover": no_failover }),
+            json!({ "priority": change.priority, "no_failover": change.no_failover }),
         ),
         Order::ScheduleSwitchover { .. }
         | Order::CancelSwitchover { .. }
-        | Order::BeginScheduledSwitchover { .. }
-        | Order::ChangeMember { .. } => unreachable!("no plan has this order: {order}"),
+        | Order::BeginScheduledSwitchover { .. } => unreachable!("no plan has this order: {order}"),
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::control::{
-    Applied, Command, Member, MemberKind, MemberTags, Order as ControlOrder, OrderOutcome,
-    SettingsChange,
+    Applied, Command, Member, MemberChange, MemberKind, MemberTags, Order as ControlOrder,
+    OrderOutcome, SettingsChange,
 };
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
 
@@ -238,11 +238,11 @@ impl World {
                 let parameters = [(name.clone(), Some(value.clone()))].into();
                 change(SettingsChange { parameters, ..SettingsChange::default() })
             }
-            Order::Tag { target, priority, no_failover } => Some(ControlOrder::TagMember {
-                node: named(target)?,
-                priority: *priority,
-                no_failover: *no_failover,
-            }),
+            Order::Tag { target, priority, no_failover } => {
+                let (priority, no_failover) = (Some(*priority), Some(*no_failover));
+                let change = MemberChange { priority, no_failover, ..MemberChange::default() };
+                Some(ControlOrder::ChangeMember { node: named(target)?, change })
+            }
         }
     }
 

@@ -395,19 +395,10 @@ pub(super) async fn tag_member(
     let Some(member) = control.members.get(&node) else {
         return Err(ApiError::new(StatusCode::NOT_FOUND, format!("{node} is not a member")));
     };
-    let MemberChange { priority, no_failover, .. } = change;
-    let known_before = MemberChange { priority, no_failover, ..MemberChange::default() };
-    let order = if change == known_before {
-        let priority = priority.unwrap_or(member.priority);
-        let no_failover = no_failover.unwrap_or(member.no_failover);
-        Order::TagMember { node, priority, no_failover }
-    } else {
-        if let Some(address) = change.address.as_ref().filter(|_| !force) {
-            check_address(&api, node, member.store_id, address).await?;
-        }
-        Order::ChangeMember { node, change }
-    };
-    execute(&api, delivery, order).await
+    if let Some(address) = change.address.as_ref().filter(|_| !force) {
+        check_address(&api, node, member.store_id, address).await?;
+    }
+    execute(&api, delivery, Order::ChangeMember { node, change }).await
 }
 
 /// From now on the others look for the member there, so its node has to answer.

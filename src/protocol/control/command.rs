@@ -101,15 +101,6 @@ pub enum Order {
         /// Its number.
         node: NodeId,
     },
-    /// Change a member's tags.
-    TagMember {
-        /// Its number.
-        node: NodeId,
-        /// Its new priority.
-        priority: u32,
-        /// Whether the member must not be elected any more.
-        no_failover: bool,
-    },
     /// Switch over at a set time. Replaces the last such order.
     ScheduleSwitchover {
         /// When.
@@ -193,9 +184,6 @@ impl fmt::Display for Order {
                 write!(f, "add {kind} {node} at {}", member.address)
             }
             Self::RemoveMember { node } => write!(f, "remove member {node}"),
-            Self::TagMember { node, priority, no_failover } => {
-                write!(f, "tag {node}: priority {priority}, no_failover {no_failover}")
-            }
             Self::ScheduleSwitchover { at, from: _, to } => {
                 write!(f, "switchover{} at {at}", ToMember(*to))
             }

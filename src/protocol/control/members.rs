@@ -189,34 +189,6 @@ impl ControlState {
         Ok(OrderOutcome::Done(format!("{node} was removed")))
     }
 
-    /// Changes a member's tags. Enough members that may become primary have to remain.
-    pub(super) fn tag_member(
-        &mut self,
-        node: NodeId,
-        priority: u32,
-        no_failover: bool,
-    ) -> Result<OrderOutcome, Refusal> {
-        let others = self.joined_candidates().filter(|other| *other != node).count();
-        let Some(member) = self.members.get_mut(&node) else {
-            return Err(format!("{node} is not a member"));
-        };
-        let mode = self.settings.mode;
-        let needed = if mode == Mode::QuorumSync { 2 } else { 1 };
-        if no_failover && others < needed {
-            return Err(format!(
-                "{node} cannot get the tag no_failover: too few other members may become primary \
-                 ({others}; {mode} needs {needed})"
-            ));
-        }
-        member.priority = priority;
-        member.no_failover = no_failover;
-        let may = if no_failover { "must not" } else { "may" };
-        let what = format!("{node} {may} become primary and has priority {priority}");
-        self.note(ClusterEvent::MemberChanged { node: node.to_string() }, what);
-        self.begin_quorum_sync_after_copy();
-        Ok(OrderOutcome::Done(String::new()))
-    }
-
     /// Changes a member's addresses and tags: all that are given, or none.
     pub(super) fn change_member(
         &mut self,
@@ -229,26 +201,34 @@ impl ControlState {
         if present.kind == MemberKind::Witness && change.postgres.is_some() {
             return Err(format!("{node} is a witness and has no PostgreSQL"));
         }
+        if *change == MemberChange::default() {
+            return Err(format!("the order changes nothing; name an address or a tag of {node}"));
+        }
         let mut next = present.clone();
         next.address = change.address.clone().unwrap_or(next.address);
         next.postgres = change.postgres.clone().unwrap_or(next.postgres);
+        next.priority = change.priority.unwrap_or(next.priority);
+        next.no_failover = change.no_failover.unwrap_or(next.no_failover);
         let tags = &mut next.tags;
         tags.no_load_balance = change.no_load_balance.unwrap_or(tags.no_load_balance);
         tags.no_sync = change.no_sync.unwrap_or(tags.no_sync);
         let mut members = self.members.clone();
-        members.insert(node, next.clone());
+        members.insert(node, next);
         check_identities(&members)?;
-        if change.priority.is_some() || change.no_failover.is_some() {
-            let no_failover = change.no_failover.unwrap_or(next.no_failover);
-            self.tag_member(node, change.priority.unwrap_or(next.priority), no_failover)?;
+        let others = self.joined_candidates().filter(|other| *other != node).count();
+        let mode = self.settings.mode;
+        let needed = if mode == Mode::QuorumSync { 2 } else { 1 };
+        if change.no_failover == Some(true) && others < needed {
+            return Err(format!(
+                "{node} cannot get the tag no_failover: too few other members may become primary \
+                 ({others}; {mode} needs {needed})"
+            ));
         }
-        if let Some(member) = self.members.get_mut(&node) {
-            (member.address, member.postgres, member.tags) =
-                (next.address, next.postgres, next.tags);
-        }
+        self.members = members;
         let what = format!("{node} was changed: {change}");
-        self.note(ClusterEvent::MemberChanged { node: node.to_string() }, what);
-        Ok(OrderOutcome::Done(format!("{node} was changed: {change}")))
+        self.note(ClusterEvent::MemberChanged { node: node.to_string() }, what.clone());
+        self.begin_quorum_sync_after_copy();
+        Ok(OrderOutcome::Done(what))
     }
 }
 

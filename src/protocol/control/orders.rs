@@ -43,9 +43,6 @@ impl ControlState {
             Order::Configure(change) => self.configure(change),
             Order::AddMember { node, member } => self.add_member(*node, member),
             Order::RemoveMember { node } => self.remove_member(*node, rules),
-            Order::TagMember { node, priority, no_failover } => {
-                self.tag_member(*node, *priority, *no_failover)
-            }
             Order::ScheduleSwitchover { at, from, to } => {
                 self.schedule_switchover(ScheduledSwitchover { id, at: *at, from: *from, to: *to })
             }

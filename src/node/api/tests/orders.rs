@@ -185,7 +185,9 @@ async fn settings_and_members_are_changed_by_orders() {
     assert_eq!((node, member.kind), (NodeId(4), MemberKind::Data));
     assert_eq!(member.priority, 100, "the default, also for the first members");
     assert_eq!(member.store_id, StoreId(400), "the store of the node at that address");
-    let tagged = Order::TagMember { node: NodeId(3), priority: 1, no_failover: true };
+    let change =
+        MemberChange { priority: Some(1), no_failover: Some(true), ..MemberChange::default() };
+    let tagged = Order::ChangeMember { node: NodeId(3), change };
     assert_eq!(ordered.next(), Some(tagged));
     let change = MemberChange {
         address: Some("10.0.0.9:7400".into()),

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::control::{
-    Applied, Command, ControlState, EndReason, FencingProof, Member, MemberKind, MemberTags, Mode,
-    Order, Settings,
+    Applied, Command, ControlState, EndReason, FencingProof, Member, MemberChange, MemberKind,
+    MemberTags, Mode, Order, Settings,
 };
 use crate::ids::{CommandId, Lsn, NodeId, StoreId, SystemId, Timeline, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
@@ -111,4 +111,11 @@ pub(super) fn promote(control: &mut ControlState) {
 pub(super) fn end_epoch(control: &mut ControlState, why: EndReason) {
     let epoch = control.elected.epoch;
     assert_done(control, &Command::EndEpoch { epoch, why, down_ms: 0 });
+}
+
+/// The order that gives a member the tag `no_failover`, and this priority.
+pub(super) fn no_failover(node: u64, priority: u32) -> Order {
+    let (priority, no_failover) = (Some(priority), Some(true));
+    let change = MemberChange { priority, no_failover, ..MemberChange::default() };
+    Order::ChangeMember { node: NodeId(node), change }
 }

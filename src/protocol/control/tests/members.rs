@@ -135,8 +135,7 @@ fn a_member_needs_a_store_id_and_addresses_of_its_own() {
 #[test]
 fn a_primary_that_gets_the_tag_no_failover_stays_primary() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
-    let tag = Order::TagMember { node: NodeId(1), priority: 1, no_failover: true };
-    assert_done(&mut control, &order(1, tag));
+    assert_done(&mut control, &order(1, no_failover(1, 1)));
     assert_eq!(control.elected.primary, Some(NodeId(1)));
 }
 
@@ -166,5 +165,6 @@ fn a_members_addresses_and_tags_are_changed_together_or_not_at_all() {
     let before = control.members.clone();
     assert_refused(&mut control, &change(4, 3, tagged("b", true)), "too few other members");
     assert_refused(&mut control, &change(5, 9, tagged("c", false)), "n9 is not a member");
+    assert_refused(&mut control, &change(6, 2, MemberChange::default()), "changes nothing");
     assert_eq!(control.members, before);
 }

@@ -42,7 +42,7 @@ fn orders() -> Vec<Order> {
         Order::AddMember { node: NodeId(4), member: member(4) },
         Order::AddMember { node: NodeId(5), member: witness(5) },
         Order::RemoveMember { node: N2 },
-        Order::TagMember { node: N2, priority: 50, no_failover: true },
+        no_failover(2, 50),
         Order::ScheduleSwitchover { at: UnixTime(1_800_000_000_000), from: None, to: Some(N2) },
         Order::CancelSwitchover { scheduled: None },
         Order::BeginScheduledSwitchover { scheduled: CommandId(9) },
@@ -114,7 +114,7 @@ fn a_refused_order_says_why_and_what_to_do() {
     elect(&mut control, 1);
     promote(&mut control);
     let to = |node| Order::Switchover { to: Some(NodeId(node)) };
-    let tag = |node| Order::TagMember { node: NodeId(node), priority: 1, no_failover: true };
+    let tag = |node| no_failover(node, 1);
     let set = |change| Order::Configure(change);
     let short = Timing { lease_ms: 100, ..Timing::default() };
     let orders = [
@@ -156,7 +156,7 @@ fn the_history_of_a_cluster_reads_as_sentences() {
     assert_done(&mut control, &remove(2, 3));
     for (id, given) in (3..).zip(orders()) {
         let is_about_settings =
-            matches!(given, Order::Pause | Order::Resume | Order::TagMember { .. });
+            matches!(given, Order::Pause | Order::Resume | Order::ChangeMember { .. });
         if is_about_settings {
             assert_done(&mut control, &order(id, given));
         }
