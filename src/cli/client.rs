@@ -4,15 +4,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::Method;
 use pg_replica_host::{OsClock, OsEntropy};
-use pg_replica_node::api::{NO_LEADER_ACCEPTED, Status};
+use pg_replica_node::api::requests::{ApiRequest, order_end};
+use pg_replica_node::api::{OrderEnd, Status};
 use pg_replica_node::env::{Clock, Entropy};
 use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse, read_token};
 use pg_replica_node::net::client_config_for_any_member;
 use pg_replica_protocol::ids::CommandId;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio_rustls::TlsConnector;
 
 use crate::config::{API_PORT, FILE_VARIABLE, FILES, Overrides, read};
@@ -187,45 +187,19 @@ impl ApiClient {
         parsed(address, serde_json::from_value(page))
     }
 
-    /// Sends an order to one node after the other until one returns its outcome. All nodes get the
-    /// same order ID, so the order is executed once.
-    pub async fn send_order(
-        &self,
-        method: Method,
-        path: &str,
-        body: Map<String, Value>,
-    ) -> Result<Value, ClientError> {
-        self.send_change(method, path, body, true).await
-    }
-
-    /// Asks a member to restart, reload or reinitialize its PostgreSQL. Such a request does not go
-    /// through Raft and is executed every time it arrives, so it is not repeated if it may have
-    /// arrived.
-    pub(crate) async fn send_operator_request(
-        &self,
-        path: &str,
-        body: Map<String, Value>,
-    ) -> Result<Value, ClientError> {
-        self.send_change(Method::POST, path, body, false).await
-    }
-
-    async fn send_change(
-        &self,
-        method: Method,
-        path: &str,
-        mut body: Map<String, Value>,
-        may_repeat: bool,
-    ) -> Result<Value, ClientError> {
+    /// Sends a request to one node after the other until one returns its outcome. All nodes get the
+    /// same order ID, so an order is executed once. A request that does not go through Raft is not
+    /// repeated if it may have arrived.
+    pub async fn send_order(&self, request: impl Into<ApiRequest>) -> Result<Value, ClientError> {
+        let request = request.into();
         let (token, tls) = (self.token()?, self.tls()?);
         let id = CommandId::fresh(OsClock.wall_ms(), OsEntropy.next_u64());
-        body.insert("id".into(), id.0.into());
-        let body = Value::Object(body).to_string().into_bytes();
-        let send =
-            || self.send_once(&method, path, &body, tls.as_ref(), token.as_deref(), may_repeat);
+        let send = || self.send_once(&request, id, tls.as_ref(), token.as_deref());
         loop {
             match send().await {
                 // The first checkpoint of a switchover may take minutes.
-                Err(ClientError::Unknown(_)) if may_repeat && self.has_handover().await => {}
+                Err(ClientError::Unknown(_)) if request.may_repeat && self.has_handover().await => {
+                }
                 ended => return ended,
             }
         }
@@ -240,38 +214,28 @@ impl ApiClient {
     /// Sends the request to one node after the other, until one returns its outcome.
     async fn send_once(
         &self,
-        method: &Method,
-        path: &str,
-        body: &[u8],
+        request: &ApiRequest,
+        id: CommandId,
         tls: Option<&TlsConnector>,
         token: Option<&str>,
-        may_repeat: bool,
     ) -> Result<Value, ClientError> {
         let mut errors = Vec::new();
         let (mut unknown, mut not_accepted) = (None, None);
         for endpoint in &self.endpoints {
             let address = &endpoint.address;
-            let (method, body) = (method.clone(), body.to_vec());
-            let from = Some(self.sender.as_str());
-            let request = HttpRequest { method, path, token, from, body };
-            match self.send(endpoint, tls, request, ORDER_TIMEOUT).await {
-                // 202: a switchover was scheduled.
-                Ok(response) if matches!(response.status, 200 | 202) => {
-                    return Ok(serde_json::from_slice(&response.body).unwrap_or_default());
-                }
-                Ok(response) if response.status == 504 => {
-                    unknown = Some(refusal(address, response.status, &response.body));
-                }
-                Ok(response) => match refusal(address, response.status, &response.body) {
-                    // Another node may reach the Raft leader.
-                    ClientError::Refused(why) if why.starts_with(NO_LEADER_ACCEPTED) => {
+            let (method, path, body) = (request.method.clone(), &*request.path, request.body(id));
+            let http = HttpRequest { method, path, token, from: Some(&self.sender), body };
+            match self.send(endpoint, tls, http, ORDER_TIMEOUT).await {
+                Ok(HttpResponse { status, body }) => match order_end(status, &body) {
+                    OrderEnd::Done(_) | OrderEnd::InProgress => {
+                        return Ok(serde_json::from_slice(&body).unwrap_or_default());
+                    }
+                    OrderEnd::Refused(_) => return Err(refusal(address, status, &body)),
+                    OrderEnd::Unknown(why) => unknown = Some(ClientError::Unknown(why)),
+                    OrderEnd::NotAccepted(why) => {
                         let why = format!("{address}: {why}");
                         not_accepted = not_accepted.or(Some(ClientError::Refused(why)));
                     }
-                    other @ (ClientError::Refused(_)
-                    | ClientError::Usage(_)
-                    | ClientError::Unknown(_)
-                    | ClientError::Unreachable(_)) => return Err(other),
                 },
                 Err(HttpError::NotSent(why)) => errors.push(why),
                 Err(HttpError::NoAnswer(why)) => {
@@ -279,7 +243,7 @@ impl ApiClient {
                     unknown = Some(ClientError::Unknown(why));
                 }
             }
-            if unknown.is_some() && !may_repeat {
+            if unknown.is_some() && !request.may_repeat {
                 break;
             }
         }

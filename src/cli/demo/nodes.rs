@@ -8,14 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::Duration;
 
-use axum::http::Method;
 use pg_replica_host::guard::kill_postgres;
 use pg_replica_host::postgres::Installation;
 use pg_replica_host::{OsEntropy, ports};
+use pg_replica_node::api::requests::Switchover;
 use pg_replica_node::env::Entropy;
 use pg_replica_protocol::control::Mode;
 use rustix::process::{Signal, geteuid};
-use serde_json::Map;
 use tokio::time::{Instant, sleep};
 
 use crate::client::{ApiArgs, ApiClient};
@@ -188,8 +187,8 @@ impl DemoCluster {
             token_file,
             ..ApiArgs::default()
         });
-        let order = Map::from_iter([("wait".to_owned(), false.into())]);
-        let sent = client.send_order(Method::POST, "/switchover", order).await;
+        let sent =
+            client.send_order(Switchover { wait: Some(false), ..Switchover::default() }).await;
         sent.map(drop).map_err(|why| why.to_string())
     }
 

@@ -4,10 +4,10 @@
 use std::fmt;
 use std::sync::Arc;
 
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, header};
 use base64::prelude::{BASE64_STANDARD, Engine};
 
-use super::response::ApiError;
+use super::response::{ApiError, ErrorCode};
 
 /// Longer names are cut.
 const SENDER_LENGTH_MAX: usize = 100;
@@ -65,7 +65,7 @@ impl Access {
         if certificate.is_some_and(is_server_name) {
             let why = "the certificate of a PostgreSQL server does not allow changes; use \
                        operator.crt";
-            return Err(ApiError::new(StatusCode::FORBIDDEN, why));
+            return Err(ApiError::new(ErrorCode::Forbidden, why));
         }
         if self.certificates && certificate.is_some() {
             if !web_page {
@@ -73,19 +73,19 @@ impl Access {
             }
             if self.token.is_none() {
                 let why = "a web page needs the token; a client certificate is not enough";
-                return Err(ApiError::new(StatusCode::FORBIDDEN, why));
+                return Err(ApiError::new(ErrorCode::Forbidden, why));
             }
         }
         if self.certificates && !caller.is_some_and(|caller| caller.encrypted || caller.loopback) {
             let why = "changes from other hosts need TLS: use https://";
-            return Err(ApiError::new(StatusCode::FORBIDDEN, why));
+            return Err(ApiError::new(ErrorCode::Forbidden, why));
         }
         if let Some(token) = &self.token {
             return self.check_token(headers, token, web_page);
         }
         if self.certificates {
             return Err(ApiError::new(
-                StatusCode::UNAUTHORIZED,
+                ErrorCode::Unauthorized,
                 "changes need a client certificate of the cluster",
             ));
         }
@@ -117,7 +117,7 @@ impl Access {
             }
             None => "changes need the token in the header `Authorization: Bearer <token>`",
         };
-        Err(ApiError::new(StatusCode::UNAUTHORIZED, why))
+        Err(ApiError::new(ErrorCode::Unauthorized, why))
     }
 }
 
@@ -164,7 +164,7 @@ fn check_loopback(headers: &HeaderMap, caller: Option<&Caller>) -> Result<(), Ap
     } else {
         return Ok(());
     };
-    Err(ApiError::new(StatusCode::FORBIDDEN, why))
+    Err(ApiError::new(ErrorCode::Forbidden, why))
 }
 
 /// Reads `user:password`, encoded as HTTP clients do for basic authentication.
@@ -215,7 +215,7 @@ mod tests {
         assert_eq!(access.may_change(&shown, None), Ok(()));
         for wrong in [headers(&[]), headers(&[("authorization", "Bearer other")])] {
             let refused = access.may_change(&wrong, same_host().as_ref()).unwrap_err();
-            assert_eq!(refused.status, StatusCode::UNAUTHORIZED);
+            assert_eq!(refused.code, ErrorCode::Unauthorized);
         }
         assert!(!format!("{access:?}").contains("secret"));
     }
@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(access.may_change(&shown, None), Ok(()));
         for wrong in [&basic("secret:other"), &basic("secret"), "Basic secret", "Basic "] {
             let refused = access.may_change(&headers(&[("authorization", wrong)]), None);
-            assert_eq!(refused.unwrap_err().status, StatusCode::UNAUTHORIZED, "{wrong}");
+            assert_eq!(refused.unwrap_err().code, ErrorCode::Unauthorized, "{wrong}");
         }
         let page =
             [("authorization", &*basic("postgres:secret")), ("origin", "https://evil.example")];
@@ -258,23 +258,19 @@ mod tests {
         let access = Access { certificates: true, ..Access::with_token("secret") };
         assert_eq!(access.may_change(&headers(&[]), Some(&caller)), Ok(()));
         let page = headers(&[("origin", "https://evil.example")]);
-        let refused = |access: &Access| access.may_change(&page, Some(&caller)).unwrap_err().status;
-        assert_eq!(
-            refused(&access),
-            StatusCode::UNAUTHORIZED,
-            "a web page does not know the token"
-        );
+        let refused = |access: &Access| access.may_change(&page, Some(&caller)).unwrap_err().code;
+        assert_eq!(refused(&access), ErrorCode::Unauthorized, "a web page does not know the token");
         let server =
             Caller { certificate: Some("postgres.n1.main.pg-replica".into()), ..caller.clone() };
         let refused_server = access.may_change(&headers(&[]), Some(&server)).unwrap_err();
-        assert_eq!(refused_server.status, StatusCode::FORBIDDEN);
+        assert_eq!(refused_server.code, ErrorCode::Forbidden);
         let no_token = Access { token: None, certificates: true };
-        assert_eq!(refused(&no_token), StatusCode::FORBIDDEN);
+        assert_eq!(refused(&no_token), ErrorCode::Forbidden);
         let unconfigured = Access::default();
         assert!(unconfigured.may_change(&headers(&[]), Some(&caller)).is_err());
         let in_clear = headers(&[("authorization", "Bearer secret")]);
         let refused = access.may_change(&in_clear, Some(&Caller::default())).unwrap_err();
-        assert_eq!(refused.status, StatusCode::FORBIDDEN, "the token was sent without TLS");
+        assert_eq!(refused.code, ErrorCode::Forbidden, "the token was sent without TLS");
         let alone = Access { token: None, certificates: true };
         assert!(alone.may_change(&headers(&[]), same_host().as_ref()).is_err());
     }
@@ -285,13 +281,13 @@ mod tests {
         let here = same_host();
         assert_eq!(access.may_change(&headers(&[]), here.as_ref()), Ok(()));
         let refused = |headers: &HeaderMap, caller: Option<&Caller>| {
-            access.may_change(headers, caller).unwrap_err().status
+            access.may_change(headers, caller).unwrap_err().code
         };
-        assert_eq!(refused(&headers(&[]), None), StatusCode::FORBIDDEN);
-        assert_eq!(refused(&headers(&[]), Some(&Caller::default())), StatusCode::FORBIDDEN);
+        assert_eq!(refused(&headers(&[]), None), ErrorCode::Forbidden);
+        assert_eq!(refused(&headers(&[]), Some(&Caller::default())), ErrorCode::Forbidden);
         let page = headers(&[("origin", "http://evil.example")]);
-        assert_eq!(refused(&page, here.as_ref()), StatusCode::FORBIDDEN);
+        assert_eq!(refused(&page, here.as_ref()), ErrorCode::Forbidden);
         let proxied = headers(&[("x-forwarded-for", "10.0.0.1")]);
-        assert_eq!(refused(&proxied, here.as_ref()), StatusCode::FORBIDDEN);
+        assert_eq!(refused(&proxied, here.as_ref()), ErrorCode::Forbidden);
     }
 }

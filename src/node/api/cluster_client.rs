@@ -40,9 +40,8 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long to look for a Raft leader that accepts the order.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The beginning of a refusal that is not about the order itself: this member reaches no Raft
-/// leader, and another member may.
-pub const NO_LEADER_ACCEPTED: &str = "no Raft leader accepted the order";
+/// The beginning of the message if this member reaches no Raft leader.
+const NO_LEADER_ACCEPTED: &str = "no Raft leader accepted the order";
 
 /// How an order ended, for the client that sent it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +50,9 @@ pub enum OrderEnd {
     Done(String),
     /// The order was not executed and will not be.
     Refused(String),
+    /// The order was not executed, for a reason that is not about the order itself. Another member
+    /// or a later attempt may succeed.
+    NotAccepted(String),
     /// The outcome is not known. The client may send the same order with the same ID again.
     Unknown(String),
     /// The cluster has accepted the order, and the client did not want to wait for its outcome.
@@ -63,7 +65,7 @@ impl OrderEnd {
     pub fn label(&self) -> &'static str {
         match self {
             Self::Done(_) => "done",
-            Self::Refused(_) => "refused",
+            Self::Refused(_) | Self::NotAccepted(_) => "refused",
             Self::Unknown(_) => "unknown",
             Self::InProgress => "in_progress",
         }
@@ -74,7 +76,7 @@ impl fmt::Display for OrderEnd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Done(what) => write!(f, "done: {what}"),
-            Self::Refused(why) => write!(f, "refused: {why}"),
+            Self::Refused(why) | Self::NotAccepted(why) => write!(f, "refused: {why}"),
             Self::Unknown(why) => write!(f, "outcome unknown: {why}"),
             Self::InProgress => f.write_str("in progress"),
         }
@@ -229,7 +231,7 @@ where
     ) -> OrderEnd {
         let snapshot = self.board.snapshot();
         if snapshot.control.cluster.is_empty() {
-            return OrderEnd::Refused(format!(
+            return OrderEnd::NotAccepted(format!(
                 "{NO_LEADER_ACCEPTED}: {} is not a member of a running cluster yet; send the order \
                  to a member, or wait for the bootstrap",
                 snapshot.node
@@ -276,7 +278,7 @@ where
                 id.0
             ))
         } else {
-            OrderEnd::Refused(format!("{NO_LEADER_ACCEPTED}: {last}"))
+            OrderEnd::NotAccepted(format!("{NO_LEADER_ACCEPTED}: {last}"))
         }
     }
 

@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 
 use super::Shared;
 use super::cluster_client::Backend;
-use super::response::{ApiError, json_response};
+use super::response::{ApiError, ErrorCode, json_response};
 
 /// How many events, outages and orders a page shows unless it is asked for more.
 const LIMIT: u32 = 100;
@@ -63,7 +63,7 @@ pub(super) async fn events(State(api): State<Shared>, uri: Uri) -> Result<Respon
 /// write, what operators ordered, and the availability of each month.
 pub(super) async fn audit(State(api): State<Shared>, uri: Uri) -> Result<Response, ApiError> {
     let history = api.history_cache.get(&*api.backend, limit(&uri)?).await;
-    let unavailable = |why| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why);
+    let unavailable = |why| ApiError::new(ErrorCode::Unavailable, why);
     Ok(json_response(StatusCode::OK, &history.map_err(unavailable)?))
 }
 

@@ -8,6 +8,7 @@
 //! * The pages (`health`, `status`, `patroni`, `metrics`) are pure functions of that state and the
 //!   current time.
 //! * An order is sent to the Raft leader through the [`Backend`], as a command like any other.
+//! * Clients build their orders with [`requests`].
 //!
 //! This module opens no socket: `http` serves the [`router`].
 
@@ -25,6 +26,7 @@ mod orders;
 mod page;
 mod patroni;
 mod reports;
+pub mod requests;
 mod response;
 mod role_change;
 mod schedule;
@@ -45,8 +47,7 @@ use axum::routing::{MethodRouter, get, patch, post};
 pub use access::{Access, Caller, TokenCheck};
 pub use board::{BY_SNAPSHOT, Snapshot, StatusBoard};
 pub use cluster_client::{
-    Backend, ClusterClient, HistoryReader, LeaderReports, NO_LEADER_ACCEPTED, OrderEnd,
-    SettingsCheck,
+    Backend, ClusterClient, HistoryReader, LeaderReports, OrderEnd, SettingsCheck,
 };
 pub use counters::Counters;
 pub use role_change::RoleChange;
@@ -60,7 +61,7 @@ use history::HistoryCache;
 use metrics::MetricsPage;
 use orders::RequestFields;
 use reports::{ClusterReports, ReportCache};
-use response::{ApiError, json_response, response};
+use response::{ApiError, ErrorCode, json_response, response};
 
 /// What all handlers share.
 struct ApiState {
@@ -134,17 +135,18 @@ fn orders_router(api: &Shared) -> Router<Shared> {
         .route("/failover", post(orders::failover))
         .route("/members", post(orders::add_member))
         .route("/members/{node}", patch(orders::tag_member).delete(orders::remove_member))
-        .route("/restart", operator_route(OperatorRequest::Restart))
-        .route("/reload", operator_route(OperatorRequest::Reload))
-        .route("/reinitialize", operator_route(OperatorRequest::Reinitialise))
-        .route("/purge", operator_route(OperatorRequest::Purge))
+        .merge(operator_route(OperatorRequest::Restart))
+        .merge(operator_route(OperatorRequest::Reload))
+        .merge(operator_route(OperatorRequest::Reinitialise))
+        .merge(operator_route(OperatorRequest::Purge))
         .route_layer(middleware::from_fn_with_state(api.clone(), check_access))
 }
 
-fn operator_route(request: OperatorRequest) -> MethodRouter<Shared> {
-    post(move |State(api): State<Shared>, fields: RequestFields| {
+fn operator_route(request: OperatorRequest) -> Router<Shared> {
+    let handler = move |State(api): State<Shared>, fields: RequestFields| {
         orders::operator_request(api, request, fields)
-    })
+    };
+    Router::new().route(requests::path_of(request), post(handler))
 }
 
 async fn check_access(State(api): State<Shared>, request: Request, next: Next) -> Response {
@@ -160,13 +162,13 @@ async fn check_access(State(api): State<Shared>, request: Request, next: Next) -
 }
 
 async fn not_found(uri: Uri) -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, format!("there is no endpoint {}", uri.path()))
+    ApiError::new(ErrorCode::NotFound, format!("there is no endpoint {}", uri.path()))
 }
 
 async fn method_not_allowed(request: Request) -> ApiError {
     let (method, path) = (request.method(), request.uri().path());
     let message = format!("{path} does not support {method}");
-    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, message)
+    ApiError::new(ErrorCode::MethodNotAllowed, message)
 }
 
 /// `HEAD` and `OPTIONS` get the status code of `GET`, without a body.

@@ -6,7 +6,7 @@ use axum::extract::{FromRequest, Path, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use pg_replica_protocol::control::{
-    ControlState, Member, MemberChange, MemberKind, MemberTags, Order,
+    ControlState, Member, MemberChange, MemberKind, MemberTags, NO_SWITCHOVER_SCHEDULED, Order,
 };
 use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 
 use super::access::{clean_name, sender};
 use super::cluster_client::{Backend, OrderEnd};
-use super::response::{ApiError, json_response};
+use super::response::{ApiError, ErrorCode, json_response};
 use super::{ApiState, Shared, settings};
 
 /// The largest accepted body: enough for settings with a few hundred parameters.
@@ -34,7 +34,7 @@ impl FromRequest<Shared> for RequestFields {
 async fn json_object(body: Body) -> Result<Map<String, Value>, ApiError> {
     let bytes = to_bytes(body, BODY_MAX).await.map_err(|_| {
         let why = format!("the body is incomplete or longer than {BODY_MAX} bytes");
-        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, why)
+        ApiError::new(ErrorCode::TooLarge, why)
     })?;
     if bytes.iter().all(u8::is_ascii_whitespace) {
         return Ok(Map::new());
@@ -130,7 +130,7 @@ impl RequestFields {
             Some((key, _)) if ["schedule", "scheduled_at"].contains(&key.as_str()) => {
                 let why = "only a switchover can be scheduled: send this request when it should be \
                            executed";
-                Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, why))
+                Err(ApiError::new(ErrorCode::NotSupported, why))
             }
             Some((key, _)) => Err(ApiError::bad_request(format!("unknown field {key}"))),
         }
@@ -180,7 +180,7 @@ pub(super) async fn switchover(
             Some(primary) => format!("the primary is {primary}, not {leader}"),
             None => format!("the cluster has no primary, so {leader} is not the primary"),
         };
-        return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, why));
+        return Err(ApiError::new(ErrorCode::NotPrimary, why));
     }
     let order = switchover_order(at.as_deref(), leader, to)?;
     let scheduled_at =
@@ -212,11 +212,14 @@ pub(super) async fn cancel_switchover(
 ) -> Result<Response, ApiError> {
     let delivery = fields.delivery(&*api.backend)?;
     fields.reject_unknown()?;
-    let scheduled = api.board.snapshot().control.scheduled_switchover;
-    let Some(scheduled) = scheduled else {
-        return Err(ApiError::new(StatusCode::NOT_FOUND, "no switchover is scheduled"));
-    };
-    execute(&api, delivery, Order::CancelSwitchover { scheduled: Some(scheduled.id) }).await
+    // I10: the Raft leader decides. This member's control state may be outdated, or may already
+    // show the effect of an order that the client now repeats.
+    let ended = execute(&api, delivery, Order::CancelSwitchover { scheduled: None }).await;
+    ended.map_err(|error| match error.message.as_str() {
+        // Patroni's status for this case.
+        NO_SWITCHOVER_SCHEDULED => ApiError { code: ErrorCode::NotFound, ..error },
+        _ => error,
+    })
 }
 
 /// A base backup ends with a restart or a promotion of the server that it is taken from, and a new
@@ -235,7 +238,7 @@ async fn check_backups(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiErro
          (`--interrupt-backups`, over HTTP `\"interrupt_backups\": true`)",
         source.node
     );
-    Err(ApiError::new(StatusCode::CONFLICT, why))
+    Err(ApiError::new(ErrorCode::Refused, why))
 }
 
 /// `POST /failover` with Patroni's `candidate` (or `to`), and whether data loss is accepted. With
@@ -277,8 +280,10 @@ pub(super) async fn operator_request(
     match api.backend.operator_request(node, operator_request).await {
         OrderEnd::Done(what) => Ok(json_response(StatusCode::OK, &json!({ "message": what }))),
         OrderEnd::InProgress => Ok(json_response(StatusCode::ACCEPTED, &json!({}))),
-        OrderEnd::Refused(why) => Err(ApiError::new(StatusCode::CONFLICT, why)),
-        OrderEnd::Unknown(why) => Err(ApiError::new(StatusCode::GATEWAY_TIMEOUT, why)),
+        OrderEnd::Refused(why) | OrderEnd::NotAccepted(why) => {
+            Err(ApiError::new(ErrorCode::Refused, why))
+        }
+        OrderEnd::Unknown(why) => Err(ApiError::new(ErrorCode::OutcomeUnknown, why)),
     }
 }
 
@@ -293,7 +298,7 @@ async fn check_restart(
     let only_if_pending = fields.flag("restart_pending")?.unwrap_or_default();
     let only_role = fields.text("role")?;
     let is_primary = api.board.snapshot().control.elected.primary == Some(node);
-    let unmet = |why| Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why));
+    let unmet = |why| Err(ApiError::new(ErrorCode::Unavailable, why));
     match only_role.as_deref() {
         None => {}
         Some("primary") if !is_primary => return unmet(format!("{node} is not the primary")),
@@ -318,7 +323,15 @@ pub(super) async fn configure(
     mut fields: RequestFields,
 ) -> Result<Response, ApiError> {
     let delivery = fields.delivery(&*api.backend)?;
-    let present = api.board.snapshot().control.settings.clone();
+    let control = api.board.snapshot().control.clone();
+    let mut present = control.settings.clone();
+    // I10: a patch of `timing` is completed from the settings, which have changed if the client
+    // repeats it. The repetition must become the same order, or it would be refused.
+    let first = control.orders.iter().find(|known| known.id == delivery.id);
+    if let Some(Order::Configure(first)) = first.map(|known| &known.order) {
+        present.version = first.expected_version.unwrap_or(present.version);
+        present.timing = first.timing.clone().unwrap_or(present.timing);
+    }
     let order = settings::order(&fields.fields, &present).map_err(ApiError::bad_request)?;
     if let Order::Configure(change) = &order {
         api.backend.check_settings(change.clone()).await.map_err(ApiError::bad_request)?;
@@ -350,11 +363,11 @@ pub(super) async fn add_member(
         return Err(ApiError::bad_request("the numbers of members begin with 1"));
     }
     let store_id = api.backend.store_id_at(node, address.clone()).await.map_err(|why| {
-        ApiError::new(StatusCode::BAD_GATEWAY, format!("cannot add {node}: {why}"))
+        ApiError::new(ErrorCode::MemberUnreachable, format!("cannot add {node}: {why}"))
     })?;
     if store_id == StoreId::default() {
         let why = format!("cannot add {node}: its node is still starting; try again");
-        return Err(ApiError::new(StatusCode::BAD_GATEWAY, why));
+        return Err(ApiError::new(ErrorCode::MemberUnreachable, why));
     }
     let tags = MemberTags::default();
     let member = Member { kind, address, postgres, store_id, priority, no_failover, tags };
@@ -393,7 +406,7 @@ pub(super) async fn tag_member(
     fields.reject_unknown()?;
     let control: std::sync::Arc<ControlState> = api.board.snapshot().control.clone();
     let Some(member) = control.members.get(&node) else {
-        return Err(ApiError::new(StatusCode::NOT_FOUND, format!("{node} is not a member")));
+        return Err(ApiError::new(ErrorCode::NotFound, format!("{node} is not a member")));
     };
     if let Some(address) = change.address.as_ref().filter(|_| !force) {
         check_address(&api, node, member.store_id, address).await?;
@@ -414,7 +427,7 @@ async fn check_address(
         Err(why) => why,
     };
     let why = format!("cannot move {node}: {why}. Start its node at the new address first");
-    Err(ApiError::new(StatusCode::CONFLICT, why))
+    Err(ApiError::new(ErrorCode::Refused, why))
 }
 
 /// An address that the other members can use.
@@ -447,7 +460,7 @@ async fn execute(api: &ApiState, delivery: Delivery, order: Order) -> Result<Res
     } else {
         api.backend.begin_order(id, order, by).await
     };
-    let refused = |status, message| ApiError { status, message, id: Some(id.0) };
+    let refused = |code, message| ApiError { code, message, id: Some(id.0) };
     match end {
         OrderEnd::Done(text) => {
             let body = json!({ "id": id.0, "outcome": "done", "message": text });
@@ -458,7 +471,8 @@ async fn execute(api: &ApiState, delivery: Delivery, order: Order) -> Result<Res
             let body = json!({ "id": id.0, "outcome": "in progress", "message": message });
             Ok(json_response(StatusCode::ACCEPTED, &body))
         }
-        OrderEnd::Refused(why) => Err(refused(StatusCode::CONFLICT, why)),
-        OrderEnd::Unknown(why) => Err(refused(StatusCode::GATEWAY_TIMEOUT, why)),
+        OrderEnd::Refused(why) => Err(refused(ErrorCode::Refused, why)),
+        OrderEnd::NotAccepted(why) => Err(refused(ErrorCode::NoRaftLeader, why)),
+        OrderEnd::Unknown(why) => Err(refused(ErrorCode::OutcomeUnknown, why)),
     }
 }

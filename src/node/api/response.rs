@@ -1,38 +1,81 @@
-//! HTTP responses: JSON, and for every error a message that says what is wrong.
+//! HTTP responses: JSON, and for every error a code for programs and a message for people.
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 use axum::response::IntoResponse;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
+
+/// The field `code` of an error. Clients act on it, and never on the words of the message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ErrorCode {
+    Invalid,
+    Unauthorized,
+    Forbidden,
+    NotFound,
+    MethodNotAllowed,
+    TooLarge,
+    /// The cluster or the member refuses the request itself.
+    Refused,
+    /// This member reaches no Raft leader; another member may.
+    NoRaftLeader,
+    /// The member that the request names as the primary is not the primary.
+    NotPrimary,
+    NotSupported,
+    /// The node of a new member does not respond yet.
+    MemberUnreachable,
+    /// A condition of the request is not met, or this member lacks what was asked for.
+    Unavailable,
+    OutcomeUnknown,
+}
+
+impl ErrorCode {
+    fn status(self) -> StatusCode {
+        match self {
+            Self::Invalid => StatusCode::BAD_REQUEST,
+            Self::Unauthorized => StatusCode::UNAUTHORIZED,
+            Self::Forbidden => StatusCode::FORBIDDEN,
+            Self::NotFound => StatusCode::NOT_FOUND,
+            Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
+            Self::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::Refused | Self::NoRaftLeader => StatusCode::CONFLICT,
+            Self::NotPrimary => StatusCode::PRECONDITION_FAILED,
+            Self::NotSupported => StatusCode::NOT_IMPLEMENTED,
+            Self::MemberUnreachable => StatusCode::BAD_GATEWAY,
+            Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            Self::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
+        }
+    }
+}
 
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ApiError {
-    pub(super) status: StatusCode,
+    pub(super) code: ErrorCode,
     pub(super) message: String,
     /// The ID of the order, if one was sent: the caller can repeat the order under it.
     pub(super) id: Option<u64>,
 }
 
 impl ApiError {
-    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status, message: message.into(), id: None }
+    pub(super) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self { code, message: message.into(), id: None }
     }
 
     pub(super) fn bad_request(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, message)
+        Self::new(ErrorCode::Invalid, message)
     }
 }
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> axum::response::Response {
-        let body = match self.id {
-            Some(id) => json!({ "error": self.message, "id": id }),
-            None => json!({ "error": self.message }),
-        };
-        let mut response = json_response(self.status, &body);
-        if self.status == StatusCode::UNAUTHORIZED {
+        let mut body = json!({ "error": self.message, "code": self.code });
+        if let Some(id) = self.id {
+            body["id"] = id.into();
+        }
+        let mut response = json_response(self.code.status(), &body);
+        if self.code == ErrorCode::Unauthorized {
             let value = HeaderValue::from_static("Bearer");
             response.headers_mut().insert(header::WWW_AUTHENTICATE, value);
         }

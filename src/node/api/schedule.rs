@@ -33,7 +33,9 @@ pub async fn begin_scheduled_switchovers(
         };
         match backend.execute_order(backend.new_order_id(), order, by()).await {
             end @ (OrderEnd::Done(_) | OrderEnd::InProgress) => tracing::info!("{what}: {end}"),
-            end @ (OrderEnd::Refused(_) | OrderEnd::Unknown(_)) => tracing::warn!("{what}: {end}"),
+            end @ (OrderEnd::Refused(_) | OrderEnd::NotAccepted(_) | OrderEnd::Unknown(_)) => {
+                tracing::warn!("{what}: {end}")
+            }
         }
     }
 }

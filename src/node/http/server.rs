@@ -147,8 +147,9 @@ async fn serve_http<Rt: AsyncRuntime>(
 }
 
 fn timeout_response() -> Response<Body> {
-    let body = Body::from(r#"{"error":"the request took too long; its outcome is unknown"}"#);
-    let mut response = Response::new(body);
+    let body =
+        r#"{"code":"outcome_unknown","error":"the request took too long; its outcome is unknown"}"#;
+    let mut response = Response::new(Body::from(body));
     *response.status_mut() = StatusCode::GATEWAY_TIMEOUT;
     response
 }

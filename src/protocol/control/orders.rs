@@ -17,6 +17,9 @@ use super::state::{
     ScheduledSwitchover,
 };
 
+/// Why a cancellation is refused.
+pub const NO_SWITCHOVER_SCHEDULED: &str = "no switchover is scheduled";
+
 impl ControlState {
     /// I10: carries out an order, unless the same order was received before.
     pub(super) fn operate(
@@ -129,7 +132,7 @@ impl ControlState {
     fn cancel_switchover(&mut self, id: Option<CommandId>) -> Result<OrderOutcome, Refusal> {
         let is_meant = |known: &mut ScheduledSwitchover| id.is_none_or(|id| known.id == id);
         let scheduled = self.scheduled_switchover.take_if(is_meant);
-        let scheduled = scheduled.ok_or("no switchover is scheduled")?;
+        let scheduled = scheduled.ok_or(NO_SWITCHOVER_SCHEDULED)?;
         Ok(OrderOutcome::Done(format!("the switchover {scheduled} was cancelled")))
     }
 

@@ -1,7 +1,7 @@
 //! `pg_replica config`: the settings of the cluster.
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
+use pg_replica_node::api::requests::Configure;
 use serde_json::{Map, Value};
 
 use crate::client::{ApiArgs, ApiClient, ClientError};
@@ -42,7 +42,7 @@ pub(super) async fn run(args: &ConfigArgs, client: &ApiClient) -> Result<(), Cli
         }
         ConfigCommand::Set { settings } => {
             let body = patch(settings).map_err(ClientError::Usage)?;
-            let response = client.send_order(Method::PATCH, "/config", body).await?;
+            let response = client.send_order(Configure(body.into())).await?;
             client.print_outcome(&response);
         }
     }

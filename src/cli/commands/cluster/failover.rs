@@ -1,9 +1,8 @@
 //! `pg_replica failover`: replaces a primary that is down or does not respond.
 
-use axum::http::Method;
 use clap::Args;
+use pg_replica_node::api::requests::Failover;
 use pg_replica_node::api::{Status, bytes_text};
-use serde_json::Map;
 
 use super::confirm;
 use crate::client::{ApiArgs, ApiClient, ClientError};
@@ -28,10 +27,8 @@ pub(crate) struct FailoverArgs {
 pub(super) async fn run(args: &FailoverArgs, client: &ApiClient) -> Result<(), ClientError> {
     let status: Status = client.get("/status").await?;
     confirm(&question(args, &status), args.yes)?;
-    let mut body = Map::new();
-    body.insert("candidate".into(), args.to.clone().into());
-    body.insert("accept_data_loss".into(), args.accept_data_loss.into());
-    let response = client.send_order(Method::POST, "/failover", body).await?;
+    let request = Failover { candidate: args.to.clone(), accept_data_loss: args.accept_data_loss };
+    let response = client.send_order(request).await?;
     client.print_outcome(&response);
     Ok(())
 }

@@ -1,9 +1,10 @@
 //! `pg_replica members`: the members of the cluster.
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
+use pg_replica_node::api::requests::{AddMember, ChangeMember, RemoveMember};
 use pg_replica_node::api::{MemberStatus, Status};
-use serde_json::{Map, Value};
+use pg_replica_protocol::control::MemberChange;
+use serde_json::Value;
 
 use super::confirm;
 use crate::client::{ApiArgs, ApiClient, ClientError};
@@ -19,7 +20,7 @@ pub(crate) struct MembersArgs {
 }
 
 /// The subcommands of `pg_replica members`.
-#[derive(Debug, Subcommand)]
+#[derive(Clone, Debug, Subcommand)]
 pub(super) enum MembersCommand {
     /// Show the members with their addresses and tags.
     List,
@@ -87,71 +88,52 @@ pub(super) enum MembersCommand {
 }
 
 pub(super) async fn run(args: &MembersArgs, client: &ApiClient) -> Result<(), ClientError> {
-    let response = match &args.command {
+    let response = match args.command.clone() {
         MembersCommand::List => return list(client).await,
         MembersCommand::Add { node, address, postgres, witness, priority, no_failover } => {
-            let mut body = Map::new();
-            body.insert("node".into(), node.clone().into());
-            body.insert("address".into(), address.clone().into());
-            body.insert("witness".into(), (*witness).into());
-            body.insert("no_failover".into(), (*no_failover).into());
-            insert(&mut body, "postgres", postgres.clone());
-            insert(&mut body, "priority", *priority);
-            client.send_order(Method::POST, "/members", body).await?
+            let request = AddMember { node, address, postgres, witness, priority, no_failover };
+            client.send_order(request).await?
         }
         MembersCommand::Tag { node, priority, no_failover, no_load_balance, no_sync } => {
-            let mut body = Map::new();
-            insert(&mut body, "priority", *priority);
-            insert(&mut body, "no_failover", *no_failover);
-            insert(&mut body, "no_load_balance", *no_load_balance);
-            insert(&mut body, "no_sync", *no_sync);
-            change(client, node, body).await?
+            let unchanged = MemberChange::default();
+            let tags =
+                MemberChange { priority, no_failover, no_load_balance, no_sync, ..unchanged };
+            change(client, ChangeMember { node, change: tags, force: false }).await?
         }
         MembersCommand::Move { node, address, postgres, force } => {
-            let mut body = Map::new();
-            insert(&mut body, "address", address.clone());
-            insert(&mut body, "postgres", postgres.clone());
-            insert(&mut body, "force", force.then_some(true));
-            change(client, node, body).await?
+            let addresses = MemberChange { address, postgres, ..MemberChange::default() };
+            change(client, ChangeMember { node, change: addresses, force }).await?
         }
         MembersCommand::Remove { node, yes } => {
-            let path = member_path(node)?;
+            check_name(&node)?;
             let question = format!(
                 "Remove {node} from the cluster? Its data directory is kept, but its number cannot \
                  be used again."
             );
-            confirm(&question, *yes)?;
-            client.send_order(Method::DELETE, &path, Map::new()).await?
+            confirm(&question, yes)?;
+            client.send_order(RemoveMember(node)).await?
         }
     };
     client.print_outcome(&response);
     Ok(())
 }
 
-async fn change(
-    client: &ApiClient,
-    node: &str,
-    body: Map<String, Value>,
-) -> Result<Value, ClientError> {
-    if body.is_empty() {
+async fn change(client: &ApiClient, request: ChangeMember) -> Result<Value, ClientError> {
+    if request.change == MemberChange::default() {
         return Err(ClientError::Usage("nothing to change: --help lists the options".into()));
     }
-    client.send_order(Method::PATCH, &member_path(node)?, body).await
+    check_name(&request.node)?;
+    client.send_order(request).await
 }
 
-fn insert(body: &mut Map<String, Value>, key: &str, value: Option<impl Into<Value>>) {
-    if let Some(value) = value {
-        body.insert(key.to_owned(), value.into());
-    }
-}
-
-fn member_path(node: &str) -> Result<String, ClientError> {
+/// The name becomes a part of the request's path.
+fn check_name(node: &str) -> Result<(), ClientError> {
     if node.is_empty() || !node.chars().all(|letter| letter.is_ascii_alphanumeric()) {
         return Err(ClientError::Usage(format!(
             "{node:?} is not the name of a member, such as n2"
         )));
     }
-    Ok(format!("/members/{node}"))
+    Ok(())
 }
 
 async fn list(client: &ApiClient) -> Result<(), ClientError> {

@@ -1,7 +1,8 @@
 //! `pg_replica reload`, `reinit` and `purge`: requests to the PostgreSQL of one member.
 
 use clap::Args;
-use serde_json::{Map, Value};
+use pg_replica_node::api::requests::MemberRequest;
+use pg_replica_protocol::ha::OperatorRequest;
 
 use super::confirm;
 use crate::client::{ApiArgs, ApiClient, ClientError};
@@ -19,7 +20,7 @@ pub(crate) struct MemberArgs {
 }
 
 pub(super) async fn reload(args: &MemberArgs) -> Result<(), ClientError> {
-    request(args, "/reload").await
+    request(args, OperatorRequest::Reload).await
 }
 
 pub(super) async fn purge(args: &MemberArgs) -> Result<(), ClientError> {
@@ -29,7 +30,7 @@ pub(super) async fn purge(args: &MemberArgs) -> Result<(), ClientError> {
         args.node
     );
     confirm(&question, args.yes)?;
-    request(args, "/purge").await
+    request(args, OperatorRequest::Purge).await
 }
 
 pub(super) async fn reinitialise(args: &MemberArgs) -> Result<(), ClientError> {
@@ -39,17 +40,12 @@ pub(super) async fn reinitialise(args: &MemberArgs) -> Result<(), ClientError> {
          and {node} cannot take over until the backup is complete."
     );
     confirm(&question, args.yes)?;
-    request(args, "/reinitialize").await
+    request(args, OperatorRequest::Reinitialise).await
 }
 
-async fn request(args: &MemberArgs, path: &str) -> Result<(), ClientError> {
+async fn request(args: &MemberArgs, request: OperatorRequest) -> Result<(), ClientError> {
     let client = ApiClient::new(&args.api);
-    client.print_outcome(&send(&client, path, &args.node).await?);
+    let request = MemberRequest { node: args.node.clone(), request };
+    client.print_outcome(&client.send_order(request).await?);
     Ok(())
-}
-
-pub(super) async fn send(client: &ApiClient, path: &str, node: &str) -> Result<Value, ClientError> {
-    let mut body = Map::new();
-    body.insert("node".into(), node.into());
-    client.send_operator_request(path, body).await
 }

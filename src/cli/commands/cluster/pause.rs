@@ -1,8 +1,7 @@
 //! `pg_replica pause` and `pg_replica resume`: switch automatic failover off and on.
 
-use axum::http::Method;
 use clap::Args;
-use serde_json::Map;
+use pg_replica_node::api::requests::Pause;
 
 use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::{print_json, print_line};
@@ -15,9 +14,7 @@ pub(crate) struct PauseArgs {
 }
 
 pub(super) async fn run(pause: bool, client: &ApiClient) -> Result<(), ClientError> {
-    let mut body = Map::new();
-    body.insert("pause".into(), pause.into());
-    let response = client.send_order(Method::PATCH, "/config", body).await?;
+    let response = client.send_order(Pause(pause)).await?;
     if client.json() {
         print_json(&response);
     } else if pause {

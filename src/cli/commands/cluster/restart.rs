@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use clap::Args;
 use pg_replica_host::OsClock;
+use pg_replica_node::api::requests::MemberRequest;
 use pg_replica_node::api::{MemberStatus, Status};
 use pg_replica_node::env::Clock;
+use pg_replica_protocol::ha::OperatorRequest;
 
 use super::confirm;
-use super::operator_request::send;
 use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::print_line;
 
@@ -46,7 +47,8 @@ pub(super) async fn run(args: &RestartArgs, client: &ApiClient) -> Result<(), Cl
 }
 
 async fn restart(client: &ApiClient, node: &str) -> Result<(), ClientError> {
-    client.print_outcome(&send(client, "/restart", node).await?);
+    let request = MemberRequest { node: node.into(), request: OperatorRequest::Restart };
+    client.print_outcome(&client.send_order(request).await?);
     wait_until_running(client, node).await
 }
 

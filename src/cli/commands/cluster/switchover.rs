@@ -4,13 +4,12 @@ use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::Args;
 use futures_util::future::{Either, select};
 use pg_replica_host::OsClock;
 use pg_replica_node::api::Status;
+use pg_replica_node::api::requests::{CancelSwitchover, Switchover};
 use pg_replica_node::env::Clock;
-use serde_json::Map;
 
 use super::confirm;
 use crate::client::{ApiArgs, ApiClient, ClientError};
@@ -43,7 +42,7 @@ pub(crate) struct SwitchoverArgs {
 
 pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(), ClientError> {
     if args.cancel {
-        let response = client.send_order(Method::DELETE, "/switchover", Map::new()).await?;
+        let response = client.send_order(CancelSwitchover).await?;
         client.print_outcome(&response);
         return Ok(());
     }
@@ -63,19 +62,14 @@ pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(),
         status.cluster
     );
     confirm(&question, args.yes)?;
-    let mut body = Map::new();
-    // The order is refused if another member has become the primary since the question.
-    body.insert("leader".into(), primary.clone().into());
-    if let Some(to) = &args.to {
-        body.insert("candidate".into(), to.clone().into());
-    }
-    if let Some(at) = &args.at {
-        body.insert("scheduled_at".into(), at.clone().into());
-    }
-    if args.interrupt_backups {
-        body.insert("interrupt_backups".into(), true.into());
-    }
-    let order = client.send_order(Method::POST, "/switchover", body);
+    let order = client.send_order(Switchover {
+        // The order is refused if another member has become the primary since the question.
+        leader: Some(primary.clone()),
+        candidate: args.to.clone(),
+        scheduled_at: args.at.clone(),
+        interrupt_backups: args.interrupt_backups,
+        wait: None,
+    });
     let response = match select(pin!(order), pin!(show_progress(client))).await {
         Either::Left((response, _)) => response?,
         Either::Right((never, _)) => match never {},

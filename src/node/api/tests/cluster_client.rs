@@ -9,7 +9,7 @@ use pg_replica_protocol::control::{Applied, Order, OrderOutcome, OrderRecord};
 use pg_replica_protocol::ha::{Event, RaftView};
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId};
 
-use crate::api::{Backend, ClusterClient, NO_LEADER_ACCEPTED, OrderEnd, StatusBoard};
+use crate::api::{Backend, ClusterClient, OrderEnd, StatusBoard};
 use crate::env::{Clock, Entropy, Incoming, Network, NetworkError, Peer};
 use crate::runtime::wire;
 
@@ -166,17 +166,17 @@ async fn after_a_lost_response_the_outcome_is_found_out_or_reported_as_unknown()
 async fn an_order_that_no_leader_accepted_is_refused_and_not_unknown() {
     let unreachable = setup(|_, peer, _| Err(NetworkError::Unreachable(peer.node)));
     let end = unreachable.client.execute_order(ID, SWITCH, None).await;
-    let OrderEnd::Refused(why) = end else { panic!("{end:?}") };
-    assert!(why.starts_with(NO_LEADER_ACCEPTED), "{why}");
+    let OrderEnd::NotAccepted(why) = end else { panic!("{end:?}") };
+    assert!(why.starts_with("no Raft leader accepted the order: "), "{why}");
     let mut leaderless = setup(|_, _, _| panic!("there is no leader to send a request to"));
     leaderless.node.step(1_100, Event::Raft(RaftView::default()));
     let end = leaderless.client.execute_order(ID, SWITCH, None).await;
-    assert!(matches!(end, OrderEnd::Refused(_)), "{end:?}");
+    assert!(matches!(end, OrderEnd::NotAccepted(_)), "{end:?}");
     let board = Arc::new(StatusBoard::new(NodeId(1), "test", Moment::default()));
     let no_member =
         ClusterClient::new(board, unreachable.network, JumpingClock::default(), FixedEntropy);
     let end = no_member.execute_order(ID, SWITCH, None).await;
-    let OrderEnd::Refused(why) = end else { panic!("{end:?}") };
+    let OrderEnd::NotAccepted(why) = end else { panic!("{end:?}") };
     assert!(why.contains("not a member of a running cluster yet"), "{why}");
 }
 

@@ -5,3 +5,4 @@ mod board;
 mod cluster_client;
 mod orders;
 mod pages;
+mod requests;

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::{Method, Request, StatusCode};
-use pg_replica_protocol::control::{Command, MemberChange, MemberKind, Mode, Order};
+use pg_replica_protocol::control::{
+    Command, MemberChange, MemberKind, Mode, NO_SWITCHOVER_SCHEDULED, Order,
+};
 use pg_replica_protocol::ha::Event;
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 use serde_json::json;
@@ -40,15 +42,16 @@ async fn a_switchover_is_scheduled_as_in_patroni() {
     let at = UnixTime(1_893_456_000_000);
     let order = Order::ScheduleSwitchover { at, from: Some(NodeId(1)), to: TWO };
     assert_eq!(api.backend.ordered(), std::slice::from_ref(&order));
-    assert_eq!(api.request(Method::DELETE, "/switchover", "").await.0, StatusCode::NOT_FOUND);
     let mut control = cluster();
     apply(&mut control, &Command::Operate { id: CommandId(5), order, by: None });
     node.step(1_100, Event::Control(Arc::new(control)));
     let shown = json!({ "at": "2030-01-01 00:00:00+00:00", "from": "n1", "to": "n2" });
     assert_eq!(api.get("/cluster").await.1["scheduled_switchover"], shown);
     assert_eq!(api.request(Method::DELETE, "/switchover", "").await.0, StatusCode::OK);
-    let cancelled = Order::CancelSwitchover { scheduled: Some(CommandId(5)) };
-    assert_eq!(api.backend.ordered()[1], cancelled);
+    assert_eq!(api.backend.ordered()[1], Order::CancelSwitchover { scheduled: None });
+    *api.backend.end.lock().unwrap() = Some(OrderEnd::Refused(NO_SWITCHOVER_SCHEDULED.into()));
+    let (status, body) = api.request(Method::DELETE, "/switchover", "").await;
+    assert_eq!((status, &body["code"]), (StatusCode::NOT_FOUND, &json!("not_found")));
 }
 
 #[tokio::test]

@@ -4,15 +4,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::Method;
 use clap::Parser;
 use pg_replica_host::OsClock;
 use pg_replica_node::api::fixtures::{FakeBackend, TestNode, primary, report, serve_here};
-use pg_replica_node::api::{Access, NO_LEADER_ACCEPTED, OrderEnd, Status, router};
+use pg_replica_node::api::requests::{Configure, MemberRequest, Switchover};
+use pg_replica_node::api::{Access, OrderEnd, Status, router};
 use pg_replica_node::env::Clock as _;
 use pg_replica_node::runtime::wire::MemberReport;
 use pg_replica_protocol::control::Order;
-use serde_json::{Map, Value, json};
+use pg_replica_protocol::ha::OperatorRequest;
+use serde_json::{Value, json};
 
 use crate::client::{ApiArgs, ApiClient, ClientError};
 
@@ -131,7 +132,7 @@ async fn a_frozen_node_is_skipped() {
     let began = OsClock.now();
     let status: Status = client.get("/status").await.unwrap();
     assert_eq!(status.node, "n2");
-    client.send_order(Method::POST, "/switchover", Map::new()).await.unwrap();
+    client.send_order(Switchover::default()).await.unwrap();
     assert_eq!(backend.orders.lock().unwrap().len(), 1);
     let took = OsClock.now().since(began);
     assert!(took < Duration::from_secs(4), "{took:?}");
@@ -143,14 +144,14 @@ async fn an_order_has_the_same_id_at_every_node() {
         (node(Access::default()).await, node(Access::default()).await);
     *first.end.lock().unwrap() = Some(OrderEnd::Unknown("repeat the order".into()));
     let client_of_all = client(&[CLOSED_PORT, &one, &two], None);
-    let response = client_of_all.send_order(Method::POST, "/switchover", Map::new()).await.unwrap();
+    let response = client_of_all.send_order(Switchover::default()).await.unwrap();
     assert_eq!(response["message"], "executed");
     let id = first.orders.lock().unwrap()[0].0;
     assert_eq!(*second.orders.lock().unwrap(), [(id, Order::Switchover { to: None })]);
     assert_eq!(response["id"], id.0);
     // If no node knows the outcome, the client reports that.
     let alone = client(&[&one, CLOSED_PORT], None);
-    let end = alone.send_order(Method::POST, "/switchover", Map::new()).await.unwrap_err();
+    let end = alone.send_order(Switchover::default()).await.unwrap_err();
     assert_eq!((end.exit_code(), end.to_string().as_str()), (3, "repeat the order"));
 }
 
@@ -158,11 +159,11 @@ async fn an_order_has_the_same_id_at_every_node() {
 async fn if_a_node_does_not_reach_the_raft_leader_the_next_node_is_tried() {
     let ((one, first), (two, second)) =
         (node(Access::default()).await, node(Access::default()).await);
-    let why = format!("{NO_LEADER_ACCEPTED}: n2 knows no Raft leader");
-    *first.end.lock().unwrap() = Some(OrderEnd::Refused(why.clone()));
+    let why = String::from("n2 knows no Raft leader");
+    *first.end.lock().unwrap() = Some(OrderEnd::NotAccepted(why.clone()));
     let order = |nodes: &[&str]| {
         let client = client(nodes, None);
-        async move { client.send_order(Method::POST, "/switchover", Map::new()).await }
+        async move { client.send_order(Switchover::default()).await }
     };
     order(&[&one, &two]).await.unwrap();
     assert_eq!((first.ordered().len(), second.ordered().len()), (1, 1));
@@ -183,8 +184,8 @@ async fn a_restart_that_may_have_happened_is_not_requested_again() {
     let ((one, first), (two, second)) =
         (node(Access::default()).await, node(Access::default()).await);
     let client = client(&[&one, &two], None);
-    let body = |node: &str| Map::from_iter([("node".to_owned(), node.into())]);
-    let end = client.send_operator_request("/restart", body("n8")).await.unwrap_err();
+    let restart = MemberRequest { node: "n8".into(), request: OperatorRequest::Restart };
+    let end = client.send_order(restart).await.unwrap_err();
     assert_eq!((end.exit_code(), end.to_string().as_str()), (3, "n8 did not answer"));
     let requests = |backend: &FakeBackend| *backend.operator_requests.lock().unwrap();
     assert_eq!((requests(&first), requests(&second)), (1, 0));
@@ -196,12 +197,11 @@ async fn the_reason_for_a_refusal_comes_from_the_node() {
     *backend.end.lock().unwrap() = Some(OrderEnd::Refused("paused already".into()));
     let patch = config::patch(&["pause=true".into()]).unwrap();
     let open = client(&[&address], None);
-    let refused = open.send_order(Method::PATCH, "/config", patch).await.unwrap_err();
+    let refused = open.send_order(Configure(patch.into())).await.unwrap_err();
     assert_eq!(refused, ClientError::Refused("paused already".into()));
     let (protected, backend) = node(Access::with_token("open-sesame")).await;
     let without_token = client(&[&protected], None);
-    let refused =
-        without_token.send_order(Method::POST, "/switchover", Map::new()).await.unwrap_err();
+    let refused = without_token.send_order(Switchover::default()).await.unwrap_err();
     assert!(refused.to_string().contains("--token-file"), "{refused}");
     assert_eq!(backend.ordered(), []);
 }

@@ -1,0 +1,209 @@
+//! The requests that change a cluster, as clients send them, and what their responses mean.
+//!
+//! The command line, the demo, the simulator and `chaos` all use these. The node reads a request in
+//! `orders`, field by field, so that an error can name the field. Members are named by text, such
+//! as `n2`, because the node checks the names.
+
+use axum::http::{Method, StatusCode};
+use pg_replica_protocol::control::MemberChange;
+use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ids::CommandId;
+use serde::Serialize;
+use serde_json::{Map, Value, json};
+
+use super::cluster_client::OrderEnd;
+use super::response::ErrorCode;
+
+/// A request that is ready to be sent. Each struct of this module converts into one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ApiRequest {
+    /// The method.
+    pub method: Method,
+    /// The path.
+    pub path: String,
+    /// Whether it may be sent again if its outcome is unknown. An order may: the cluster executes
+    /// each ID once. A [`MemberRequest`] is executed every time that it arrives.
+    pub may_repeat: bool,
+    fields: Map<String, Value>,
+}
+
+/// Makes a standby the primary without losing data, now or at a set time.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Switchover {
+    /// The request is refused unless this member is the primary. `None`: whichever member is.
+    pub leader: Option<String>,
+    /// The new primary. `None`: the standby with the most WAL.
+    pub candidate: Option<String>,
+    /// A time with its time zone. `None`: now.
+    pub scheduled_at: Option<String>,
+    /// Switch over even if that ends a base backup.
+    pub interrupt_backups: bool,
+    /// `Some(false)`: the node responds as soon as the cluster has accepted the order.
+    pub wait: Option<bool>,
+}
+
+/// Cancels the scheduled switchover.
+#[derive(Clone, Copy, Debug)]
+pub struct CancelSwitchover;
+
+/// Replaces the primary, although it may be alive.
+#[derive(Clone, Debug, Serialize)]
+pub struct Failover {
+    /// The new primary.
+    pub candidate: String,
+    /// Elect it even if it lacks acknowledged commits.
+    pub accept_data_loss: bool,
+}
+
+/// Switches automatic failover off (`true`) or on again.
+#[derive(Clone, Copy, Debug)]
+pub struct Pause(pub bool);
+
+/// Changes settings. The JSON object has the keys of `GET /config` that are to change.
+#[derive(Clone, Debug)]
+pub struct Configure(pub Value);
+
+/// Adds a member whose node is already running.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct AddMember {
+    /// Its name.
+    pub node: String,
+    /// The address of its node.
+    pub address: String,
+    /// The address of its PostgreSQL. `None` for a witness.
+    pub postgres: Option<String>,
+    /// It votes and stores no data.
+    pub witness: bool,
+    /// `None`: the default priority.
+    pub priority: Option<u32>,
+    /// It must not become primary.
+    pub no_failover: bool,
+}
+
+/// Changes a member's tags or addresses.
+#[derive(Clone, Debug, Serialize)]
+pub struct ChangeMember {
+    /// Its name, which becomes a part of the path.
+    #[serde(skip)]
+    pub node: String,
+    /// What changes.
+    #[serde(flatten)]
+    pub change: MemberChange,
+    /// Change the address even if the member's node does not respond there.
+    pub force: bool,
+}
+
+/// Removes the member with this name, which becomes a part of the path.
+#[derive(Clone, Debug)]
+pub struct RemoveMember(pub String);
+
+/// Asks one member to restart, reload, reinitialise or purge. This does not go through Raft.
+#[derive(Clone, Debug)]
+pub struct MemberRequest {
+    /// The member's name.
+    pub node: String,
+    /// What it is to do.
+    pub request: OperatorRequest,
+}
+
+impl From<Switchover> for ApiRequest {
+    fn from(request: Switchover) -> Self {
+        Self::new(Method::POST, "/switchover", json!(request))
+    }
+}
+
+impl From<CancelSwitchover> for ApiRequest {
+    fn from(_: CancelSwitchover) -> Self {
+        Self::new(Method::DELETE, "/switchover", Value::Null)
+    }
+}
+
+impl From<Failover> for ApiRequest {
+    fn from(request: Failover) -> Self {
+        Self::new(Method::POST, "/failover", json!(request))
+    }
+}
+
+impl From<Pause> for ApiRequest {
+    fn from(Pause(pause): Pause) -> Self {
+        Configure(json!({ "pause": pause })).into()
+    }
+}
+
+impl From<Configure> for ApiRequest {
+    fn from(Configure(patch): Configure) -> Self {
+        Self::new(Method::PATCH, "/config", patch)
+    }
+}
+
+impl From<AddMember> for ApiRequest {
+    fn from(request: AddMember) -> Self {
+        Self::new(Method::POST, "/members", json!(request))
+    }
+}
+
+impl From<ChangeMember> for ApiRequest {
+    fn from(request: ChangeMember) -> Self {
+        Self::new(Method::PATCH, &format!("/members/{}", request.node), json!(request))
+    }
+}
+
+impl From<RemoveMember> for ApiRequest {
+    fn from(RemoveMember(node): RemoveMember) -> Self {
+        Self::new(Method::DELETE, &format!("/members/{node}"), Value::Null)
+    }
+}
+
+impl From<MemberRequest> for ApiRequest {
+    fn from(MemberRequest { node, request }: MemberRequest) -> Self {
+        let fields = json!({ "node": node });
+        Self { may_repeat: false, ..Self::new(Method::POST, path_of(request), fields) }
+    }
+}
+
+impl ApiRequest {
+    fn new(method: Method, path: &str, fields: Value) -> Self {
+        let fields = if let Value::Object(fields) = fields { fields } else { Map::new() };
+        Self { method, path: path.to_owned(), may_repeat: true, fields }
+    }
+
+    /// The body. Every repetition of an order must have the same `id`.
+    #[must_use]
+    pub fn body(&self, id: CommandId) -> Vec<u8> {
+        let mut fields = self.fields.clone();
+        fields.insert("id".into(), id.0.into());
+        Value::Object(fields).to_string().into_bytes()
+    }
+}
+
+/// How a request ended, according to the status and the body of its response.
+#[must_use]
+pub fn order_end(status: u16, body: &[u8]) -> OrderEnd {
+    let body: Value = serde_json::from_slice(body).unwrap_or_default();
+    if status == StatusCode::OK || status == StatusCode::ACCEPTED {
+        return match body["outcome"].as_str() {
+            Some("in progress") => OrderEnd::InProgress,
+            _ => OrderEnd::Done(body["message"].as_str().unwrap_or_default().to_owned()),
+        };
+    }
+    let why = body["error"].as_str().map_or_else(
+        || format!("HTTP status {status} without a reason; is this the API of pg_replica?"),
+        str::to_owned,
+    );
+    match serde_json::from_value(body["code"].clone()) {
+        Ok(ErrorCode::NoRaftLeader | ErrorCode::MemberUnreachable) => OrderEnd::NotAccepted(why),
+        // By the status, because a proxy that gives up waiting sends no code.
+        _ if status == StatusCode::GATEWAY_TIMEOUT => OrderEnd::Unknown(why),
+        _ => OrderEnd::Refused(why),
+    }
+}
+
+/// The path of a [`MemberRequest`].
+pub(super) fn path_of(request: OperatorRequest) -> &'static str {
+    match request {
+        OperatorRequest::Restart => "/restart",
+        OperatorRequest::Reload => "/reload",
+        OperatorRequest::Reinitialise => "/reinitialize",
+        OperatorRequest::Purge => "/purge",
+    }
+}
