@@ -200,6 +200,8 @@ pub struct Measured {
     pub rewinds: u64,
     /// Number of completed base backups, without those of the bootstrap.
     pub base_backups: u64,
+    /// How often a running server read its configuration again, for a parameter or an operator.
+    pub reloads: u64,
     /// Orders that ended differently than the plan expects, one sentence each.
     pub wrong_answers: Vec<String>,
     /// The rare states that the run reached.
@@ -335,6 +337,7 @@ impl Measured {
             ("failovers", self.failovers, expect.failovers),
             ("rewinds", self.rewinds, expect.rewinds),
             ("base backups", self.base_backups, expect.base_backups),
+            ("reloads", self.reloads, expect.reloads),
         ];
         for (what, count, bounds) in counts {
             if let Some(bounds) = bounds

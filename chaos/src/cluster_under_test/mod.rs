@@ -17,7 +17,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use pg_replica_protocol::control::{self, Applied, ControlState, OrderOutcome};
-use pg_replica_protocol::ids::{CommandId, NodeId};
+use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use sim::scenario::{Order, Plan, Process};
 
 pub use patroni::PatroniTiming;
@@ -50,6 +50,8 @@ pub struct ClusterView {
     pub members: BTreeMap<NodeId, bool>,
     /// Whether automatic failover is paused.
     pub paused: bool,
+    /// Whether a switchover is scheduled or in progress.
+    pub is_switching: bool,
     /// Whether all standbys that should confirm commits do so, according to the cluster's own
     /// record.
     pub sync_standbys_complete: bool,
@@ -140,12 +142,14 @@ pub trait ClusterUnderTest: Send + Sync {
     fn view(&self, node: NodeId) -> BoxFuture<'_, Option<ClusterView>>;
     /// Asks a member for the PostgreSQL parameters that are set for the cluster.
     fn parameters(&self, node: NodeId) -> BoxFuture<'_, Option<BTreeMap<String, String>>>;
-    /// Sends an order with this ID to a member. `Pending` and `None` mean: ask again.
+    /// Sends an order with this ID to a member. `Pending` and `None` mean: ask again. `began` is
+    /// the wall clock at the plan's time 0.
     fn send_order<'a>(
         &'a self,
         to: NodeId,
         id: CommandId,
         order: &'a Order,
+        began: UnixTime,
     ) -> BoxFuture<'a, Option<OrderOutcome>>;
     /// Reads what the members agreed on, in the order of time, after all of them have ended.
     /// `began` is the wall clock time at which the run began. Only members that lost their disk

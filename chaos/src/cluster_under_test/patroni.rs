@@ -16,7 +16,7 @@ use axum::http::Method;
 use pg_replica_host::postgres::Account;
 use pg_replica_node::http::HttpRequest;
 use pg_replica_protocol::control::{Mode, OrderOutcome};
-use pg_replica_protocol::ids::{CommandId, NodeId};
+use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use serde_json::{Value, json};
 use sim::env::endpoint::Endpoint;
 use sim::scenario::{Order, Plan, Process, Target};
@@ -246,6 +246,7 @@ impl ClusterUnderTest for PatroniCluster {
         to: NodeId,
         _id: CommandId,
         order: &'a Order,
+        _began: UnixTime,
     ) -> BoxFuture<'a, Option<OrderOutcome>> {
         Box::pin(async move {
             let Order::Switchover { to: wanted } = order else {
@@ -301,6 +302,7 @@ fn parse_view(page: &Value, all: &[NodeId], synchronous: bool) -> Option<Cluster
         leader: None,
         members: all.iter().map(|node| (*node, true)).collect(),
         paused: page["pause"].as_bool().unwrap_or_default(),
+        is_switching: false,
         sync_standbys_complete: !synchronous
             || members.iter().filter(confirms).count() == all.len(),
     })

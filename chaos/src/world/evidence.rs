@@ -86,6 +86,8 @@ pub(super) struct Evidence {
     pub(super) server_ends: Vec<(NodeId, Duration)>,
     /// The members whose disks were lost, and when.
     pub(super) disks_lost: Vec<(NodeId, Duration)>,
+    /// The members on which the operator may have deleted what was moved aside.
+    pub(super) purged: BTreeSet<NodeId>,
     pub(super) orders: Vec<SentOrder>,
     /// Which clients could not reach a majority of the members, from each time on.
     pub(super) cut_off: BTreeMap<Duration, BTreeSet<u32>>,

@@ -21,12 +21,12 @@ mod verdict;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::chown;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use pg_replica_cli::demo::create_demo_database;
 use pg_replica_host::postgres::Account;
-use pg_replica_protocol::ids::{CommandId, NodeId};
+use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use sim::nemesis;
 use sim::record::plan_time::PlanTime;
 use sim::report::{CLUSTER_NOT_READY, Measured, Violation};
@@ -98,6 +98,8 @@ struct World {
     monitor: Mutex<MonitorState>,
     evidence: Mutex<Evidence>,
     clients_began: Mutex<Duration>,
+    /// The same by the wall clock. It is computed once, so that a repeated order has the same time.
+    wall_began: OnceLock<UnixTime>,
     /// How many active faults hang the PostgreSQL of each member.
     hangs: Mutex<BTreeMap<NodeId, u32>>,
     pending_orders: Mutex<u32>,
@@ -153,6 +155,7 @@ impl World {
             monitor: Mutex::default(),
             evidence: Mutex::default(),
             clients_began: Mutex::default(),
+            wall_began: OnceLock::new(),
             hangs: Mutex::default(),
             pending_orders: Mutex::default(),
             order_ids: Mutex::default(),

@@ -232,6 +232,9 @@ impl World {
                 Some(_) => {}
             }
         }
+        if self.view().is_some_and(|view| view.is_switching) {
+            return Some("a switchover is scheduled or in progress".into());
+        }
         if self.view().is_some_and(|view| !view.sync_standbys_complete) {
             return Some("not all standbys that should confirm commits do so".into());
         }

@@ -6,10 +6,11 @@ use std::time::Duration;
 use pg_replica_host::{OsClock, OsEntropy};
 use pg_replica_node::env::{Clock, Entropy};
 use pg_replica_protocol::control::OrderOutcome;
-use pg_replica_protocol::ids::{CommandId, NodeId};
+use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use sim::invariants::OrderAnswer;
 use sim::nemesis::FaultInjector;
-use sim::scenario::{Answer, Order, Target};
+use sim::scenario::{Answer, Order, Target, wall_time};
 use sim::streams::lock;
 use tokio::time::sleep;
 
@@ -129,6 +130,16 @@ impl World {
     }
 
     async fn carry_out(&self, id: CommandId, order: &Order, is_first: bool) -> OrderAnswer {
+        if let Order::Request { target, request } = order {
+            // I10 does not cover it: it does not go through Raft.
+            let end = self.ask_until_known(id, order).await;
+            if let (Target::Node(node), OperatorRequest::Purge) = (target, request)
+                && !matches!(end, OrderAnswer::Known(OrderOutcome::Refused(_)))
+            {
+                lock(&self.evidence).purged.insert(*node);
+            }
+            return end;
+        }
         if !is_first {
             return self.ask_until_known(id, order).await;
         }
@@ -143,9 +154,14 @@ impl World {
         end
     }
 
-    /// I10: the order is sent again and again under the same ID, which carries it out once.
+    /// I10: the order is sent again and again under the same ID, which carries it out once. A
+    /// request to one member is not repeated if it may have arrived.
     async fn ask_until_known(&self, id: CommandId, order: &Order) -> OrderAnswer {
         let limit = self.now() + ORDER_TIMEOUT;
+        let began = *self.wall_began.get_or_init(|| {
+            wall_time(UnixTime(0), self.wall_at_start() + *lock(&self.clients_began))
+        });
+        let may_repeat = !matches!(order, Order::Request { .. });
         let mut last = OrderAnswer::Unknown;
         for attempt in 0.. {
             if self.now() >= limit {
@@ -153,12 +169,12 @@ impl World {
             }
             let hosts = self.hosts();
             let Some(to) = hosts.get(attempt % hosts.len().max(1)) else { break };
-            match self.cluster.send_order(*to, id, order).await {
+            match self.cluster.send_order(*to, id, order, began).await {
                 None | Some(OrderOutcome::Pending) => {}
-                Some(unknown @ OrderOutcome::Unknown(_)) => last = OrderAnswer::Known(unknown),
-                Some(end @ (OrderOutcome::Done(_) | OrderOutcome::Refused(_))) => {
-                    return OrderAnswer::Known(end);
+                Some(unknown @ OrderOutcome::Unknown(_)) if may_repeat => {
+                    last = OrderAnswer::Known(unknown)
                 }
+                Some(end) => return OrderAnswer::Known(end),
             }
             sleep(ASK_INTERVAL).await;
         }

@@ -70,6 +70,8 @@ pub(super) fn with_slack(plan: &Plan) -> Plan {
     }
     // Most rare states can only be seen inside the simulator's models.
     expect.sometimes.clear();
+    // A real server also reloads for a new upstream or new synchronous standbys.
+    expect.reloads = None;
     plan
 }
 
@@ -211,12 +213,15 @@ fn first_acknowledgements(acknowledged: &[Acknowledged]) -> Vec<Duration> {
     first.into_values().collect()
 }
 
-/// The acknowledged rows that do not exist in the end. A host whose disk was lost is not
-/// responsible for its rows.
+/// The acknowledged rows that do not exist in the end. A host whose disk was lost, or that the
+/// operator purged, is not responsible for its rows.
 fn lost(world: &World, rows: &[Row]) -> Vec<Ack> {
     let rows: BTreeSet<&Row> = rows.iter().collect();
     let evidence = lock(&world.evidence);
-    let is_responsible = |server| evidence.disks_lost.iter().all(|(node, _)| *node != server);
+    let is_responsible = |server| {
+        !evidence.purged.contains(&server)
+            && evidence.disks_lost.iter().all(|(node, _)| *node != server)
+    };
     let is_lost = |ack: &&Ack| !rows.contains(&ack.row) && is_responsible(ack.server);
     evidence.acks.iter().filter(is_lost).cloned().collect()
 }

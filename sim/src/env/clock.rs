@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::task::AtomicWaker;
 use madsim::time::TimeHandle;
 use pg_replica_node::env::Clock;
-use pg_replica_protocol::ids::Moment;
+use pg_replica_protocol::ids::{Moment, UnixTime};
 
 use crate::env::engine;
 use crate::streams::{Stream, lock};
@@ -52,6 +52,9 @@ pub struct TrueSleep {
     /// The timer on turmoil.
     tokio: Option<Pin<Box<tokio::time::Sleep>>>,
 }
+
+/// What a correct wall clock shows at the true time 0: a day in 2026, the same in every run.
+pub const WALL_START: UnixTime = UnixTime(1_790_000_000_000);
 
 /// The monotonic clock and the wall clock of a host. Its clones are the same clock.
 #[derive(Clone)]
@@ -157,15 +160,13 @@ impl HostClock {
     }
 
     fn new_piece(piece_start: Duration, shown_at_start: Duration) -> Self {
-        /// The start of the wall clock: a day in 2026, the same in every run.
-        const WALL_START_MS: i64 = 1_790_000_000_000;
-        let shown_ms = i64::try_from(shown_at_start.as_millis()).unwrap_or(i64::MAX / 2);
+        let ms = |span: Duration| i64::try_from(span.as_millis()).unwrap_or(i64::MAX / 2);
         Self(Arc::new(Mutex::new(ClockState {
             piece_start,
             shown_at_start,
             rate_ppm: 0,
             freezes: 0,
-            wall_offset_ms: WALL_START_MS - shown_ms,
+            wall_offset_ms: WALL_START.0.cast_signed() + ms(piece_start) - ms(shown_at_start),
             next_sleeper_id: 0,
             sleepers: BTreeMap::new(),
         })))

@@ -477,36 +477,14 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
         times: u32,
         name: Option<u32>,
     ) -> bool {
-        let one = |target: Target| {
-            let mut nodes = self.machines.resolve(index, target);
-            (!nodes.is_empty()).then(|| Target::Node(nodes.remove(0)))
-        };
-        let named = match order {
-            Order::Switchover { to: Some(to) } => {
-                one(*to).map(|to| Order::Switchover { to: Some(to) })
-            }
-            Order::Failover { to: Some(to), accept_data_loss } => one(*to)
-                .map(|to| Order::Failover { to: Some(to), accept_data_loss: *accept_data_loss }),
-            Order::Remove { target } => one(*target).map(|target| Order::Remove { target }),
-            Order::Tag { target, priority, no_failover } => one(*target).map(|target| Order::Tag {
-                target,
-                priority: *priority,
-                no_failover: *no_failover,
-            }),
-            Order::Switchover { to: None }
-            | Order::Failover { to: None, .. }
-            | Order::Pause
-            | Order::Resume
-            | Order::Add { .. }
-            | Order::SetMode(_)
-            | Order::SetLease(_)
-            | Order::SetMaxLag(_)
-            | Order::SetParameter(..) => Some(order.clone()),
-        };
-        let Some(named) = named else {
-            self.machines.note(format!("order not sent, its target does not exist: {order}"));
-            return false;
-        };
+        let mut named = order.clone();
+        if let Some(target) = named.target_mut() {
+            let Some(node) = self.machines.resolve(index, *target).first().copied() else {
+                self.machines.note(format!("order not sent, its target does not exist: {order}"));
+                return false;
+            };
+            *target = Target::Node(node);
+        }
         self.machines.note(format!("the operator orders: {named}"));
         let asked = named.target().map_or(Vec::new(), |target| self.resolve(index, target));
         self.machines.struck(index, &asked, &[]);

@@ -289,6 +289,7 @@ impl Postgres for SimPostgres {
             let waits = |name: &&str| run.parameters.get(*name) != parameters.get(*name);
             let names = FIXED_AT_START.into_iter().filter(waits);
             state.pending = names.map(str::to_owned).collect();
+            state.reloads += 1;
         }
         Ok(())
     }
@@ -418,6 +419,8 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
         process,
         parameters: state.parameters.clone(),
         pending_restart: state.pending.clone(),
+        // Only whether there is anything matters: a purge is refused otherwise.
+        moved_aside_bytes: u64::from(!state.moved_aside.is_empty()),
         ..Observation::of_empty_directory()
     };
     let Some(directory) = &state.directory else {

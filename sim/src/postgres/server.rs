@@ -297,6 +297,12 @@ impl Server {
         !at_work && state.directory.as_ref().is_some_and(|own| !own.broken && own.is_complete())
     }
 
+    /// How often the running server has read its configuration again.
+    #[must_use]
+    pub fn reloads(&self) -> u64 {
+        self.0.state().reloads
+    }
+
     /// Whether the node has set exactly these parameters.
     #[must_use]
     pub fn has_parameters(&self, parameters: &BTreeMap<String, String>) -> bool {

@@ -26,6 +26,8 @@ pub(super) struct State {
     pub(super) parameters: BTreeMap<String, String>,
     /// The parameters whose new value needs a restart.
     pub(super) pending: Vec<String>,
+    /// How often the node has set them while the server was running.
+    pub(super) reloads: u64,
     /// Data directories and WAL that were moved aside.
     pub(super) moved_aside: Vec<MovedAside>,
     /// The running process; `None` if there is none.

@@ -13,6 +13,7 @@ mod guarantee;
 mod plan;
 mod read;
 mod read_event;
+mod request;
 mod swarm;
 mod target;
 mod text;
@@ -30,6 +31,7 @@ pub use plan::{
     Bounds, Cluster, EndPrimary, Expect, FORMAT, Overlap, Plan, PlanEvent, Workload, fnv1a,
 };
 pub use read::{Document, files_of, read, read_file};
+pub use request::wall_time;
 pub use swarm::Profile;
 pub use target::{Roles, Side, Target};
 pub use text::{BadInput, parse_duration, write_duration};

@@ -131,6 +131,8 @@ pub struct Expect {
     pub rewinds: Option<Bounds>,
     /// Number of base backups after the bootstrap.
     pub base_backups: Option<Bounds>,
+    /// How often a running server read its configuration again, for a parameter or an operator.
+    pub reloads: Option<Bounds>,
     /// Rare states that must be reached.
     pub sometimes: BTreeSet<RareState>,
     /// The first violation of the run must be of this kind: `I1` to `I10`, `expect`, `client`,
@@ -228,6 +230,14 @@ impl Plan {
             | Fault::Disk { .. }
             | Fault::Postgres { .. }
             | Fault::Sockets { .. } => None,
+        })
+    }
+
+    /// Whether the operator schedules a switchover.
+    #[must_use]
+    pub fn schedules_switchover(&self) -> bool {
+        self.events.iter().any(|event| {
+            matches!(event.fault, Fault::Order { order: Order::ScheduleSwitchover { .. }, .. })
         })
     }
 

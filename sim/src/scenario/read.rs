@@ -423,6 +423,7 @@ fn read_expect(
     expect.failovers = read_bounds(&mut fields, "failovers")?;
     expect.rewinds = read_bounds(&mut fields, "rewinds")?;
     expect.base_backups = read_bounds(&mut fields, "base_backups")?;
+    expect.reloads = read_bounds(&mut fields, "reloads")?;
     for value in fields.list("rare_states")?.unwrap_or_default() {
         let name = value.text(fields.source(), "rare_states")?;
         let state = RareState::from_str(&name)
@@ -526,8 +527,17 @@ fn check_time(event: &PlanEvent, duration: Duration) -> Result<(), String> {
     Ok(())
 }
 
-/// Rejects a target that can never exist, because the fault would silently have no effect.
+/// Rejects a target that can never exist, because the fault would silently have no effect. The same
+/// holds for a switchover that is scheduled for a time outside the rest of the run.
 pub(super) fn check_target(event: &PlanEvent, plan: &Plan) -> Result<(), String> {
+    if let Fault::Order { order: Order::ScheduleSwitchover { due, .. }, .. } = &event.fault
+        && (*due <= event.at || *due >= plan.duration)
+    {
+        let (at, end) = (write_duration(event.at), write_duration(plan.duration));
+        return Err(format!(
+            "`due` must be after the order ({at}) and before the run ends ({end})"
+        ));
+    }
     let cluster = &plan.cluster;
     let orders = |wanted: fn(&Fault) -> bool| plan.events.iter().any(|other| wanted(&other.fault));
     let ever_sync = cluster.mode == Mode::QuorumSync

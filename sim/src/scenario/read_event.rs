@@ -9,6 +9,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::NodeId;
 
 use super::fault::{
@@ -299,15 +300,40 @@ fn jump(fields: &mut Fields<'_>) -> Result<i64, BadInput> {
 
 fn read_order(fields: &mut Fields<'_>, known: &mut Known) -> Result<Fault, BadInput> {
     let value = fields.require("order")?;
-    let name = fields.integer("name")?.map(|name| u32::try_from(name).unwrap_or(u32::MAX));
     let answer = parsed(fields, "answer")?.unwrap_or(Answer::Any);
     let times = u32::try_from(fields.integer("times")?.unwrap_or(1)).unwrap_or(0);
     if !(1..=10).contains(&times) {
         return Err(fields.error("`times` must be between 1 and 10"));
     }
+    let order = order_named(&value, fields, known)?;
+    let name = fields.integer("name")?.map(|name| u32::try_from(name).unwrap_or(u32::MAX));
+    if name.is_some() && matches!(order, Order::Request { .. }) {
+        return Err(
+            fields.error("this order goes directly to the member and has no ID; remove `name`")
+        );
+    }
+    Ok(Fault::Order { order, answer, times, name })
+}
+
+fn order_named(
+    value: &Value,
+    fields: &mut Fields<'_>,
+    known: &mut Known,
+) -> Result<Order, BadInput> {
     let kind = value.text(fields.source(), "order")?;
-    let order = match kind.as_str() {
+    let mut request =
+        |request| Ok(Order::Request { target: target(fields, "target", known)?, request });
+    Ok(match kind.as_str() {
+        "restart" => request(OperatorRequest::Restart)?,
+        "reload" => request(OperatorRequest::Reload)?,
+        "reinit" => request(OperatorRequest::Reinitialise)?,
+        "purge" => request(OperatorRequest::Purge)?,
         "switchover" => Order::Switchover { to: parsed_target(fields, "to", known)? },
+        "schedule-switchover" => Order::ScheduleSwitchover {
+            to: parsed_target(fields, "to", known)?,
+            due: fields.require("due")?.duration(fields.source(), "due")?,
+        },
+        "cancel-switchover" => Order::CancelSwitchover,
         "failover" => Order::Failover {
             to: parsed_target(fields, "to", known)?,
             accept_data_loss: fields.flag("accept_data_loss")?.unwrap_or(false),
@@ -339,18 +365,20 @@ fn read_order(fields: &mut Fields<'_>, known: &mut Known) -> Result<Fault, BadIn
             target: target(fields, "target", known)?,
             priority: u32::try_from(fields.integer("priority")?.unwrap_or(100)).unwrap_or(u32::MAX),
             no_failover: fields.flag("no_failover")?.unwrap_or(false),
+            no_sync: fields.flag("no_sync")?,
+            no_load_balance: fields.flag("no_load_balance")?,
         },
         _ => {
             return Err(fields.source().error(
                 &value.span,
                 format!(
-                    "unknown order {kind:?}; expected one of switchover, failover, pause, resume, \
-                     add, remove, set-mode, set-lease, set-max-lag, set-parameter, tag"
+                    "unknown order {kind:?}; expected one of switchover, schedule-switchover, \
+                     cancel-switchover, failover, pause, resume, add, remove, set-mode, set-lease, \
+                     set-max-lag, set-parameter, tag, restart, reload, reinit, purge"
                 ),
             ));
         }
-    };
-    Ok(Fault::Order { order, answer, times, name })
+    })
 }
 
 /// Reads the required field `mode`.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pg_replica_protocol::ha::OperatorRequest;
 use toml::{Table, Value};
 
 use super::fault::{Answer, DiskFlaw, Fault, LinkFlaw, Links, Order, Ports, Shape};
@@ -224,15 +225,17 @@ fn disk_fields(table: &mut Table, target: &str, flaw: DiskFlaw) {
 fn order_fields(table: &mut Table, order: &Order) {
     let name = match order {
         Order::Switchover { to } => {
-            if let Some(to) = to {
-                put(table, "to", to.to_string());
-            }
+            put_some(table, "to", to.map(|to| to.to_string()));
             "switchover"
         }
+        Order::ScheduleSwitchover { to, due } => {
+            put_some(table, "to", to.map(|to| to.to_string()));
+            put(table, "due", span(*due));
+            "schedule-switchover"
+        }
+        Order::CancelSwitchover => "cancel-switchover",
         Order::Failover { to, accept_data_loss } => {
-            if let Some(to) = to {
-                put(table, "to", to.to_string());
-            }
+            put_some(table, "to", to.map(|to| to.to_string()));
             put(table, "accept_data_loss", *accept_data_loss);
             "failover"
         }
@@ -264,11 +267,22 @@ fn order_fields(table: &mut Table, order: &Order) {
             put(table, "value", value.clone());
             "set-parameter"
         }
-        Order::Tag { target, priority, no_failover } => {
+        Order::Tag { target, priority, no_failover, no_sync, no_load_balance } => {
             put(table, "target", target.to_string());
             put(table, "priority", i64::from(*priority));
             put(table, "no_failover", *no_failover);
+            put_some(table, "no_sync", *no_sync);
+            put_some(table, "no_load_balance", *no_load_balance);
             "tag"
+        }
+        Order::Request { target, request } => {
+            put(table, "target", target.to_string());
+            match request {
+                OperatorRequest::Restart => "restart",
+                OperatorRequest::Reload => "reload",
+                OperatorRequest::Reinitialise => "reinit",
+                OperatorRequest::Purge => "purge",
+            }
         }
     };
     put(table, "order", name);
@@ -314,6 +328,7 @@ fn expect_table(expect: &Expect) -> Table {
         ("failovers", expect.failovers),
         ("rewinds", expect.rewinds),
         ("base_backups", expect.base_backups),
+        ("reloads", expect.reloads),
     ] {
         if let Some(bounds) = bounds {
             put(&mut table, key, bounds.to_string());
@@ -337,6 +352,12 @@ fn named(table: &mut Table, fault: &str, target: &super::target::Target) {
 
 fn put(table: &mut Table, key: &str, value: impl Into<Value>) {
     table.insert(key.to_owned(), value.into());
+}
+
+fn put_some(table: &mut Table, key: &str, value: Option<impl Into<Value>>) {
+    if let Some(value) = value {
+        put(table, key, value);
+    }
 }
 
 fn span(span: Duration) -> Value {

@@ -5,9 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pg_replica_node::runtime::{
-    InitialMember, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, run,
-};
+use pg_replica_node::runtime::{InitialMember, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS};
 use pg_replica_protocol::control::{MemberKind, Settings};
 use pg_replica_protocol::ids::{NodeId, SystemId};
 use pg_replica_protocol::postgres::{Process as ServerProcess, Side};
@@ -21,7 +19,7 @@ use crate::env::guard::SimGuard;
 use crate::env::host::{Host, ProcessKind};
 use crate::env::transport::Exchange;
 use crate::invariants::{Oracle, Promise, ServerView, WorldView};
-use crate::postgres::{FOREIGN_SYSTEM_ID, Registry, Server, ServerConfig, SimPostgres};
+use crate::postgres::{FOREIGN_SYSTEM_ID, Registry, Server, ServerConfig};
 use crate::record::facts::Row;
 use crate::record::plan_time::PlanTime;
 use crate::record::trace::{LineKind, Trace};
@@ -32,7 +30,7 @@ use crate::streams::{Concern, Streams, lock};
 use crate::workload::Workload;
 
 use super::event_log::EventLog;
-use super::full_node::run_full_node;
+use super::full_node::{run_full_node, run_node};
 use super::http_clients::HealthChecks;
 use super::observer::{Counters, MemberObserver};
 use super::operator::Orders;
@@ -49,6 +47,9 @@ pub(super) struct MemberHost {
     pub(super) server: Server,
     pub(super) guard: SimGuard,
     pub(super) config: Arc<NodeConfig>,
+    /// Whether its node begins scheduled switchovers. Only plans that schedule one pay for the task
+    /// and for the status board that it reads.
+    pub(super) runs_schedule: bool,
     /// The host was destroyed, with its disk.
     pub(super) destroyed: bool,
 }
@@ -215,7 +216,8 @@ impl World {
         if self.plan.cluster.existing.contains(&node) {
             server.create_existing_database();
         }
-        let member = MemberHost { host, server, guard, config, destroyed: false };
+        let runs_schedule = self.plan.schedules_switchover();
+        let member = MemberHost { host, server, guard, config, runs_schedule, destroyed: false };
         lock(&self.members).insert(node, member);
     }
 
@@ -262,9 +264,7 @@ impl World {
                 let ports = [Service::Peers, Service::Http].map(TurmoilTcp::listen);
                 run_full_node(member, TurmoilTcp, ports, observer).await
             } else {
-                let postgres = SimPostgres::new(member.server.clone());
-                let env = member.host.env(&exchange, postgres, member.guard.clone());
-                run(env, (*member.config).clone(), observer).await
+                run_node(member, &exchange, observer).await
             }
         };
         let life = node_of(member.clone());

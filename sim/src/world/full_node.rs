@@ -1,9 +1,12 @@
-//! Runs a complete node, with the transport, TLS and HTTP interface that it has in production, over
-//! simulated TCP.
+//! Runs the node of a host: over simulated messages, or complete, with the transport, TLS and HTTP
+//! interface that it has in production, over simulated TCP.
 
+use std::pin::pin;
 use std::sync::Arc;
 
-use pg_replica_node::api::{self, Access, ClusterClient, StatusBoard};
+use futures_util::future::{Either, select};
+use pg_replica_node::api::{self, Access, Backend, ClusterClient, StatusBoard};
+use pg_replica_node::env::Env;
 use pg_replica_node::http;
 use pg_replica_node::net::{Certificates, Identity, OsNetwork, client_config_for_any_member};
 use pg_replica_node::runtime::{Observer, RunError, run};
@@ -15,6 +18,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::env::engine;
 use crate::env::host::SimEnv;
+use crate::env::transport::Exchange;
 use crate::postgres::SimPostgres;
 use crate::sockets::CLUSTER;
 use crate::sockets::certificates::certificate_folder;
@@ -22,7 +26,26 @@ use crate::streams::Concern;
 
 use super::cluster::MemberHost;
 
-/// Runs the node of this host until it exits.
+/// Runs the node of this host over simulated messages, until it exits.
+pub(super) async fn run_node(
+    member: MemberHost,
+    exchange: &Exchange,
+    observer: Arc<dyn Observer>,
+) -> Result<(), RunError> {
+    let postgres = SimPostgres::new(member.server.clone());
+    let env = member.host.env(exchange, postgres, member.guard.clone());
+    if !member.runs_schedule {
+        return run(env, (*member.config).clone(), observer).await;
+    }
+    let (board, clock) = (status_board(&member), member.host.clock().clone());
+    let entropy = member.host.streams().stream(Concern::Node(member.config.node));
+    let backend = ClusterClient::new(board.clone(), env.network().clone(), clock, entropy);
+    let node =
+        run(env, (*member.config).clone(), Arc::new(BoardAndOracle(board.clone(), observer)));
+    with_schedule(node, &member, &board, &backend).await
+}
+
+/// Runs the complete node of this host until it exits.
 pub(super) async fn run_full_node<S: Sockets>(
     member: MemberHost,
     sockets: S,
@@ -35,21 +58,44 @@ pub(super) async fn run_full_node<S: Sockets>(
     let network = OsNetwork::on(sockets, peers, identity, Some(certificates.clone()));
 
     let clock = host.clock().clone();
-    let board = StatusBoard::new(node, CLUSTER, clock.now()).with_rules(member.config.rules);
-    let board = Arc::new(board);
+    let board = status_board(&member);
     let entropy = host.streams().stream(Concern::Node(node));
     let operator = Arc::new(ClusterClient::new(board.clone(), network.clone(), clock, entropy));
     let access = Access { token: None, certificates: true };
-    let router = api::router(board.clone(), operator, access);
+    let router = api::router(board.clone(), operator.clone(), access);
     let acceptor = certificates.acceptor_for_any_client();
     let serving = engine::spawn(http::serve::<S>(http, router, Some(acceptor)));
 
     let postgres = SimPostgres::new(member.server.clone());
     let env: SimEnv<_, _, S::Rt> = host.env_over(network, postgres, member.guard.clone());
-    let ended = run(env, (*member.config).clone(), Arc::new(BoardAndOracle(board, observer))).await;
+    let node =
+        run(env, (*member.config).clone(), Arc::new(BoardAndOracle(board.clone(), observer)));
+    let ended = with_schedule(node, &member, &board, &*operator).await;
     // The HTTP interface ends with the node.
     serving.abort();
     ended
+}
+
+fn status_board(member: &MemberHost) -> Arc<StatusBoard> {
+    let board = StatusBoard::new(member.config.node, CLUSTER, member.host.clock().now());
+    Arc::new(board.with_rules(member.config.rules))
+}
+
+/// Begins scheduled switchovers for as long as `node` runs, if the plan has any.
+async fn with_schedule<T>(
+    node: impl Future<Output = T>,
+    member: &MemberHost,
+    board: &StatusBoard,
+    backend: &dyn Backend,
+) -> T {
+    if !member.runs_schedule {
+        return node.await;
+    }
+    let schedule = api::begin_scheduled_switchovers(board, backend, member.host.clock());
+    match select(pin!(node), pin!(schedule)).await {
+        Either::Left((ended, _)) => ended,
+        Either::Right((never, _)) => match never {},
+    }
 }
 
 /// Passes everything to the status page and to the oracle.

@@ -5,16 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica_node::api::NO_LEADER_ACCEPTED;
+use pg_replica_node::api::OrderEnd;
+use pg_replica_node::api::requests::{ApiRequest, order_end};
 use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse};
-use pg_replica_protocol::control::{MemberKind, Order, OrderOutcome};
 use pg_replica_protocol::ids::{CommandId, NodeId};
-use serde_json::{Value, json};
 
 use crate::env::clock::{sleep, true_now};
 use crate::env::endpoint::Endpoint;
 use crate::env::engine;
-use crate::invariants::OrderAnswer;
 use crate::record::trace::LineKind;
 use crate::scenario::{Fault, Plan};
 use crate::sockets::{Service, TurmoilTcp, address};
@@ -47,7 +45,7 @@ impl World {
 
     async fn check(&self, node: NodeId) {
         let asked = true_now();
-        let request = request("GET", "/primary", None);
+        let request = HttpRequest::get("/primary");
         let health_checks = self.http_request(node, request, false, CHECK_DEADLINE).await;
         let status = health_checks.ok().map(|answer| answer.status);
         let before = lock(&self.health_checks).insert(node, status);
@@ -88,28 +86,15 @@ impl World {
         }
     }
 
-    /// Sends an order through a member's HTTP interface. `None`: the order must be repeated.
-    pub(super) async fn order_over_http(
-        &self,
-        id: CommandId,
-        order: &Order,
-    ) -> Option<OrderAnswer> {
-        let hosts = self.hosts_in_order();
-        let to = *hosts.get(self.draw_for_operator(hosts.len()))?;
-        let (method, path, mut body) = as_request(order);
-        body["id"] = id.0.into();
-        let request = request(method, &path, Some(&body));
-        let answer = self.http_request(to, request, true, ORDER_DEADLINE).await.ok()?;
-        let said: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-        let text = |key: &str| said[key].as_str().unwrap_or_default().to_owned();
-        let known = |outcome| Some(OrderAnswer::Known(outcome));
-        match answer.status {
-            200 => known(OrderOutcome::Done(text("message"))),
-            // The order was not accepted, or its outcome is unknown: it may be repeated at any
-            // member.
-            409 if text("error").starts_with(NO_LEADER_ACCEPTED) => None,
-            400 | 404 | 409 | 412 => known(OrderOutcome::Refused(text("error"))),
-            _ => None,
+    /// Sends a request once, to the HTTP interface of the next member.
+    pub(super) async fn send_over_http(&self, id: CommandId, request: &ApiRequest) -> OrderEnd {
+        let Some(to) = self.next_host() else { return OrderEnd::NotAccepted("no host".into()) };
+        let (method, path, body) = (request.method.clone(), &*request.path, request.body(id));
+        let request = HttpRequest { method, path, from: None, token: None, body };
+        match self.http_request(to, request, true, ORDER_DEADLINE).await {
+            Ok(response) => order_end(response.status, &response.body),
+            Err(HttpError::NotSent(why)) => OrderEnd::NotAccepted(why),
+            Err(HttpError::NoAnswer(why)) => OrderEnd::Unknown(why),
         }
     }
 
@@ -149,69 +134,4 @@ fn clocks_are_true(plan: &Plan) -> bool {
         | Fault::Sockets { .. }
         | Fault::Order { .. } => true,
     })
-}
-
-fn request<'a>(method: &str, path: &'a str, body: Option<&Value>) -> HttpRequest<'a> {
-    HttpRequest {
-        method: method.parse().expect("a method of HTTP"),
-        path,
-        from: None,
-        token: None,
-        body: body.map_or_else(Vec::new, |body| body.to_string().into_bytes()),
-    }
-}
-
-/// An order as a request to the HTTP interface.
-fn as_request(order: &Order) -> (&'static str, String, Value) {
-    let name = |node: NodeId| format!("n{}", node.0);
-    match order {
-        Order::Switchover { to } => ("POST", "/switchover".into(), json!({ "to": to.map(name) })),
-        Order::Failover { to, accept_data_loss } => (
-            "POST",
-            "/failover".into(),
-            json!({ "to": to.map(name), "accept_data_loss": accept_data_loss }),
-        ),
-        Order::Pause => ("PATCH", "/config".into(), json!({ "pause": true })),
-        Order::Resume => ("PATCH", "/config".into(), json!({ "pause": false })),
-        Order::Configure(change) => {
-            let mut patch = json!({});
-            if let Some(version) = change.expected_version {
-                patch["expected_version"] = version.into();
-            }
-            if let Some(mode) = change.mode {
-                patch["mode"] = json!(mode);
-            }
-            if let Some(timing) = &change.timing {
-                patch["timing"] = json!(timing);
-            }
-            if let Some(bytes) = change.max_lag_bytes {
-                patch["max_lag_bytes"] = bytes.into();
-            }
-            if !change.parameters.is_empty() {
-                patch["parameters"] = json!(change.parameters);
-            }
-            ("PATCH", "/config".into(), patch)
-        }
-        Order::AddMember { node, member } => (
-            "POST",
-            "/members".into(),
-            json!({
-                "node": name(*node),
-                "address": member.address,
-                "postgres": member.postgres,
-                "witness": member.kind == MemberKind::Witness,
-                "priority": member.priority,
-                "no_failover": member.no_failover,
-            }),
-        ),
-        Order::RemoveMember { node } => ("DELETE", format!("/members/{}", name(*node)), json!({})),
-        Order::ChangeMember { node, change } => (
-            "PATCH",
-            format!("/members/{}", name(*node)),
-            json!({ "priority": change.priority, "no_failover": change.no_failover }),
-        ),
-        Order::ScheduleSwitchover { .. }
-        | Order::CancelSwitchover { .. }
-        | Order::BeginScheduledSwitchover { .. } => unreachable!("no plan has this order: {order}"),
-    }
 }

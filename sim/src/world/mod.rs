@@ -351,6 +351,7 @@ fn count(world: &World, clients: &Workload, began: Duration, measured: &mut Meas
     let counters = world.counters();
     measured.rewinds = counters.rewinds;
     measured.base_backups = counters.base_backups;
+    measured.reloads = lock(&world.members).values().map(|member| member.server.reloads()).sum();
     measured.wrong_answers = world.unexpected_outcomes();
     measured.sometimes = world.oracle.reached().iter().map(|(state, _)| state).collect();
     let cut_off = lock(&world.cut_off);

@@ -3,19 +3,22 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use pg_replica_node::api::OrderEnd;
+use pg_replica_node::api::requests::{AddMember, ApiRequest};
 use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::control::{
     Applied, Command, Member, MemberChange, MemberKind, MemberTags, Order as ControlOrder,
     OrderOutcome, SettingsChange,
 };
-use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
+use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 
-use crate::env::clock::{sleep, true_now};
+use crate::env::clock::{WALL_START, sleep, true_now};
 use crate::env::endpoint::Endpoint;
 use crate::env::engine;
 use crate::invariants::OrderAnswer;
 use crate::nemesis::FaultInjector;
-use crate::scenario::{Answer, Order, Target};
+use crate::scenario::{Answer, Order, Target, wall_time};
 use crate::streams::lock;
 
 use super::cluster::World;
@@ -41,9 +44,22 @@ pub(super) struct Orders {
     unexpected: Vec<String>,
 }
 
+/// How an order reaches the cluster.
+enum Delivery {
+    /// Through the HTTP interface of any member, in the worlds that have one.
+    Http(ApiRequest),
+    /// As a message to any member, which proposes it to Raft.
+    Proposal(ControlOrder),
+    /// As a message to the member that is to do it.
+    Direct(NodeId, OperatorRequest),
+}
+
 impl World {
+    /// Whether an order has no answer yet, or a scheduled switchover has not ended.
     pub(super) fn orders_pending(&self) -> bool {
-        lock(&self.orders).pending > 0
+        let control = self.oracle.newest();
+        let is_switching = control.scheduled_switchover.is_some() || control.handover.is_some();
+        lock(&self.orders).pending > 0 || (is_switching && self.plan.schedules_switchover())
     }
 
     pub(super) fn give_no_more_orders(&self) {
@@ -138,28 +154,59 @@ impl World {
     }
 
     async fn send_until_known(&self, id: CommandId, order: &Order, first: bool) -> OrderAnswer {
-        let Some(order) = self.translate(order).await else { return OrderAnswer::Unknown };
-        if !first {
-            return self.ask_until_known(id, order).await;
+        if let Order::Add { node, .. } = order
+            && self.member(*node).is_none()
+        {
+            self.add_host(*node, BTreeMap::new());
+            self.start_host(*node);
         }
-        self.oracle.order_sent(id);
-        let end = self.ask_until_known(id, order).await;
-        self.oracle.order_answered(id, &end);
+        let Some(delivery) = self.delivery(order).await else { return OrderAnswer::Unknown };
+        let is_checked = first && !matches!(order, Order::Request { .. });
+        if is_checked {
+            self.oracle.order_sent(id);
+        }
+        let end = match delivery {
+            Delivery::Http(request) => self.ask_over_http(id, &request).await,
+            Delivery::Proposal(order) => self.propose_until_known(id, order).await,
+            Delivery::Direct(node, request) => self.ask_member(node, request).await,
+        };
+        if is_checked {
+            self.oracle.order_answered(id, &end);
+        }
         end
     }
 
     /// I10: repeats an order with the same ID, which must be carried out once.
-    async fn ask_until_known(&self, id: CommandId, order: ControlOrder) -> OrderAnswer {
+    async fn ask_over_http(&self, id: CommandId, request: &ApiRequest) -> OrderAnswer {
         let limit = true_now() + ORDER_LIMIT;
-        if self.has_http() {
-            while true_now() < limit {
-                if let Some(answer) = self.order_over_http(id, &order).await {
-                    return answer;
-                }
-                sleep(ASK_INTERVAL).await;
+        while true_now() < limit {
+            match self.send_over_http(id, request).await {
+                OrderEnd::Done(what) => return OrderAnswer::Known(OrderOutcome::Done(what)),
+                OrderEnd::Refused(why) => return OrderAnswer::Known(OrderOutcome::Refused(why)),
+                OrderEnd::Unknown(_) if !request.may_repeat => break,
+                OrderEnd::Unknown(_) | OrderEnd::NotAccepted(_) | OrderEnd::InProgress => {}
             }
-            return OrderAnswer::Unknown;
+            sleep(ASK_INTERVAL).await;
         }
+        OrderAnswer::Unknown
+    }
+
+    /// Sends a request once. A node accepts it only from a member, so it comes from the node's own
+    /// host, as if the operator had used the HTTP interface there.
+    async fn ask_member(&self, node: NodeId, request: OperatorRequest) -> OrderAnswer {
+        let request = Request::OperatorRequest(request);
+        let call = self.exchange.operator_call(Endpoint::Host(node), node, request, ASK_DEADLINE);
+        OrderAnswer::Known(match call.await {
+            Ok(Response::Accepted(what)) => OrderOutcome::Done(what),
+            Ok(Response::Refused(why)) => OrderOutcome::Refused(why),
+            Err(why) if !why.outcome_unknown() => OrderOutcome::Refused(why.to_string()),
+            Ok(_) | Err(_) => return OrderAnswer::Unknown,
+        })
+    }
+
+    /// I10: repeats an order with the same ID, which must be carried out once.
+    async fn propose_until_known(&self, id: CommandId, order: ControlOrder) -> OrderAnswer {
+        let limit = true_now() + ORDER_LIMIT;
         let command = Command::Operate { id, order, by: None };
         let mut last = OrderAnswer::Unknown;
         while true_now() < limit {
@@ -190,78 +237,80 @@ impl World {
         &self,
         request: Request<crate::env::rt::SimRt>,
     ) -> Option<Response<crate::env::rt::SimRt>> {
-        let hosts = self.hosts_in_order();
-        let to = *hosts.get(self.draw_for_operator(hosts.len()))?;
+        let to = self.next_host()?;
         self.exchange.operator_call(Endpoint::Operator, to, request, ASK_DEADLINE).await.ok()
     }
 
-    pub(super) fn draw_for_operator(&self, n: usize) -> usize {
+    pub(super) fn next_host(&self) -> Option<NodeId> {
+        let hosts = self.hosts_in_order();
         let mut orders = lock(&self.orders);
         // Round robin instead of a random choice: the number of requests depends on pg_replica, and
         // must not change the random numbers that the faults use.
         orders.next_member = orders.next_member.wrapping_add(1);
-        orders.next_member % n.max(1)
+        hosts.get(orders.next_member % hosts.len().max(1)).copied()
     }
 
-    /// Converts an order of the plan into one of pg_replica. For `add`, it starts the new host
-    /// first and asks for its store ID.
-    async fn translate(&self, order: &Order) -> Option<ControlOrder> {
-        // The targets are resolved. pg_replica must answer whether such a member exists.
-        let named = |target: &Target| {
-            if let Target::Node(node) = target { Some(*node) } else { None }
-        };
-        let change = |change: SettingsChange| Some(ControlOrder::Configure(change));
-        match order {
-            Order::Switchover { to } => {
-                Some(ControlOrder::Switchover { to: to.as_ref().and_then(named) })
+    /// Converts an order of the plan into what this world sends. `None`: the node of a new member
+    /// does not tell its store ID.
+    async fn delivery(&self, order: &Order) -> Option<Delivery> {
+        if self.has_http() {
+            return Some(Delivery::Http(order.to_request(self.wall_began(), new_host)));
+        }
+        // The nemesis has resolved the target. pg_replica must answer whether such a member exists.
+        let to = if let Some(Target::Node(node)) = order.target() { Some(node) } else { None };
+        let (change, unchanged) = (ControlOrder::Configure, SettingsChange::default());
+        Some(Delivery::Proposal(match order {
+            Order::Switchover { .. } => ControlOrder::Switchover { to },
+            Order::ScheduleSwitchover { due, .. } => {
+                let at = wall_time(self.wall_began(), *due);
+                ControlOrder::ScheduleSwitchover { at, from: None, to }
             }
-            Order::Failover { to, accept_data_loss } => Some(ControlOrder::Failover {
-                to: to.as_ref().and_then(named),
-                accept_data_loss: *accept_data_loss,
-            }),
-            Order::Pause => Some(ControlOrder::Pause),
-            Order::Resume => Some(ControlOrder::Resume),
-            Order::Add { node, witness } => self.add_member_order(*node, *witness).await,
-            Order::Remove { target } => Some(ControlOrder::RemoveMember { node: named(target)? }),
-            Order::SetMode(mode) => {
-                change(SettingsChange { mode: Some(*mode), ..SettingsChange::default() })
+            Order::CancelSwitchover => ControlOrder::CancelSwitchover { scheduled: None },
+            &Order::Failover { accept_data_loss, .. } => {
+                ControlOrder::Failover { to, accept_data_loss }
             }
+            Order::Pause => ControlOrder::Pause,
+            Order::Resume => ControlOrder::Resume,
+            Order::Add { node, witness } => self.add_member_order(*node, *witness).await?,
+            Order::Remove { .. } => ControlOrder::RemoveMember { node: to? },
+            Order::SetMode(mode) => change(SettingsChange { mode: Some(*mode), ..unchanged }),
             Order::SetLease(lease) => {
                 let mut timing = self.oracle.newest().settings.timing.clone();
                 timing.lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
-                change(SettingsChange { timing: Some(timing), ..SettingsChange::default() })
+                change(SettingsChange { timing: Some(timing), ..unchanged })
             }
             Order::SetMaxLag(bytes) => {
-                change(SettingsChange { max_lag_bytes: Some(*bytes), ..SettingsChange::default() })
+                change(SettingsChange { max_lag_bytes: Some(*bytes), ..unchanged })
             }
             Order::SetParameter(name, value) => {
                 let parameters = [(name.clone(), Some(value.clone()))].into();
-                change(SettingsChange { parameters, ..SettingsChange::default() })
+                change(SettingsChange { parameters, ..unchanged })
             }
-            Order::Tag { target, priority, no_failover } => {
-                let (priority, no_failover) = (Some(*priority), Some(*no_failover));
-                let change = MemberChange { priority, no_failover, ..MemberChange::default() };
-                Some(ControlOrder::ChangeMember { node: named(target)?, change })
+            &Order::Tag { priority, no_failover, no_sync, no_load_balance, .. } => {
+                let (priority, no_failover) = (Some(priority), Some(no_failover));
+                let unchanged = MemberChange::default();
+                let change =
+                    MemberChange { priority, no_failover, no_sync, no_load_balance, ..unchanged };
+                ControlOrder::ChangeMember { node: to?, change }
             }
-        }
+            Order::Request { request, .. } => return Some(Delivery::Direct(to?, *request)),
+        }))
+    }
+
+    /// What a correct wall clock showed when the clients started.
+    fn wall_began(&self) -> UnixTime {
+        wall_time(WALL_START, *lock(&self.began))
     }
 
     async fn add_member_order(&self, node: NodeId, witness: bool) -> Option<ControlOrder> {
-        if self.member(node).is_none() {
-            self.add_host(node, BTreeMap::new());
-            self.start_host(node);
-        }
-        // The HTTP interface asks the new member itself.
-        let store_id =
-            if self.has_http() { StoreId::default() } else { self.ask_store_id(node).await? };
-        let kind = if witness { MemberKind::Witness } else { MemberKind::Data };
+        let AddMember { address, postgres, priority, no_failover, .. } = new_host(node);
         let member = Member {
-            kind,
-            address: node.to_string(),
-            postgres: format!("{node}-postgres"),
-            store_id,
-            priority: 1,
-            no_failover: false,
+            kind: if witness { MemberKind::Witness } else { MemberKind::Data },
+            address,
+            postgres: postgres.unwrap_or_default(),
+            store_id: self.ask_store_id(node).await?,
+            priority: priority.unwrap_or(Member::DEFAULT_PRIORITY),
+            no_failover,
             tags: MemberTags::default(),
         };
         Some(ControlOrder::AddMember { node, member })
@@ -279,6 +328,12 @@ impl World {
         }
         None
     }
+}
+
+/// The addresses and the priority of a new member.
+fn new_host(node: NodeId) -> AddMember {
+    let (address, postgres) = (node.to_string(), Some(format!("{node}-postgres")));
+    AddMember { address, postgres, priority: Some(1), ..AddMember::default() }
 }
 
 /// The command ID for an order ID of the plan. It cannot collide with automatic IDs.

@@ -27,7 +27,7 @@ fn documents(folder: &str) -> Vec<Document> {
 #[test]
 fn every_scenario_is_valid_and_has_a_unique_claim() {
     let documents = documents("scenarios");
-    assert!(documents.len() >= 177, "only {} scenarios", documents.len());
+    assert!(documents.len() >= 185, "only {} scenarios", documents.len());
     let claims: BTreeSet<&str> =
         documents.iter().map(|document| document.base().claim.as_str()).collect();
     assert_eq!(claims.len(), documents.len(), "two scenarios have the same claim");

@@ -41,7 +41,7 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(45);
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The beginning of the message if this member reaches no Raft leader.
-const NO_LEADER_ACCEPTED: &str = "no Raft leader accepted the order";
+pub const NO_LEADER_ACCEPTED: &str = "no Raft leader accepted the order";
 
 /// How an order ended, for the client that sent it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -47,7 +47,8 @@ use axum::routing::{MethodRouter, get, patch, post};
 pub use access::{Access, Caller, TokenCheck};
 pub use board::{BY_SNAPSHOT, Snapshot, StatusBoard};
 pub use cluster_client::{
-    Backend, ClusterClient, HistoryReader, LeaderReports, OrderEnd, SettingsCheck,
+    Backend, ClusterClient, HistoryReader, LeaderReports, NO_LEADER_ACCEPTED, OrderEnd,
+    SettingsCheck,
 };
 pub use counters::Counters;
 pub use role_change::RoleChange;

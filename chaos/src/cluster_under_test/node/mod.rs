@@ -17,7 +17,7 @@ use pg_replica_host::OsEntropy;
 use pg_replica_host::postgres::NODE_ROLE;
 use pg_replica_node::env::Entropy;
 use pg_replica_protocol::control::OrderOutcome;
-use pg_replica_protocol::ids::{CommandId, NodeId};
+use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use sim::env::endpoint::Endpoint;
 use sim::scenario::{Order, Plan, Process};
 
@@ -207,8 +207,9 @@ impl ClusterUnderTest for NodeCluster {
         to: NodeId,
         id: CommandId,
         order: &'a Order,
+        began: UnixTime,
     ) -> BoxFuture<'a, Option<OrderOutcome>> {
-        Box::pin(api_client::send_order(to, id, order, &self.token))
+        Box::pin(api_client::send_order(to, id, order, began, &self.token))
     }
 
     fn raft_history(

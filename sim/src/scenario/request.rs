@@ -1,0 +1,79 @@
+//! A plan's order as a request to the HTTP interface, for simulated and for real nodes.
+
+use std::time::Duration;
+
+use pg_replica_node::api::requests::{
+    AddMember, ApiRequest, CancelSwitchover, ChangeMember, Configure, Failover, MemberRequest,
+    Pause, RemoveMember, Switchover,
+};
+use pg_replica_protocol::control::MemberChange;
+use pg_replica_protocol::ids::{NodeId, UnixTime};
+use serde_json::json;
+
+use super::fault::Order;
+use super::target::Target;
+
+impl Order {
+    /// The request for this order, after the nemesis has replaced a target such as `standby` by a
+    /// member. `began` is the wall clock at the plan's time 0. `host` returns the addresses and the
+    /// priority of a new member, which depend on the world.
+    #[must_use]
+    pub fn to_request(&self, began: UnixTime, host: impl Fn(NodeId) -> AddMember) -> ApiRequest {
+        let member = self.target().map(name_of);
+        let node = member.clone().unwrap_or_default();
+        match self {
+            Self::Switchover { .. } => {
+                Switchover { candidate: member, ..Switchover::default() }.into()
+            }
+            Self::ScheduleSwitchover { due, .. } => {
+                let scheduled_at = Some(wall_time(began, *due).to_string());
+                Switchover { candidate: member, scheduled_at, ..Switchover::default() }.into()
+            }
+            Self::CancelSwitchover => CancelSwitchover.into(),
+            Self::Failover { accept_data_loss, .. } => {
+                Failover { candidate: node, accept_data_loss: *accept_data_loss }.into()
+            }
+            Self::Pause => Pause(true).into(),
+            Self::Resume => Pause(false).into(),
+            Self::Add { node, witness } => {
+                let host = host(*node);
+                let postgres = host.postgres.filter(|_| !witness);
+                AddMember { node: node.to_string(), witness: *witness, postgres, ..host }.into()
+            }
+            Self::Remove { .. } => RemoveMember(node).into(),
+            Self::SetMode(mode) => Configure(json!({ "mode": mode })).into(),
+            Self::SetLease(lease) => {
+                Configure(json!({ "timing": { "lease_ms": milliseconds(*lease) } })).into()
+            }
+            Self::SetMaxLag(bytes) => Configure(json!({ "max_lag_bytes": bytes })).into(),
+            Self::SetParameter(name, value) => {
+                Configure(json!({ "parameters": { name: value } })).into()
+            }
+            Self::Tag { priority, no_failover, no_sync, no_load_balance, .. } => {
+                let change = MemberChange {
+                    priority: Some(*priority),
+                    no_failover: Some(*no_failover),
+                    no_sync: *no_sync,
+                    no_load_balance: *no_load_balance,
+                    ..MemberChange::default()
+                };
+                ChangeMember { node, change, force: false }.into()
+            }
+            Self::Request { request, .. } => MemberRequest { node, request: *request }.into(),
+        }
+    }
+}
+
+/// The wall clock at a time of the plan. `began` is the wall clock at its time 0.
+#[must_use]
+pub fn wall_time(began: UnixTime, at: Duration) -> UnixTime {
+    UnixTime(began.0.saturating_add(milliseconds(at)))
+}
+
+fn milliseconds(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn name_of(target: Target) -> String {
+    if let Target::Node(node) = target { node.to_string() } else { target.to_string() }
+}
