@@ -1,5 +1,7 @@
 //! The commands `run`, `replay` and `list`.
 
+use std::fs;
+
 use clap::Args;
 use pg_replica_protocol::rules::Mutant;
 use serde_json::json;
@@ -140,6 +142,8 @@ pub(super) fn replay(runner: Runner, args: &ReplayArgs) -> Result<Outcome, BadIn
 }
 
 pub(super) fn list(args: &ListArgs) -> Result<Outcome, BadInput> {
+    fs::read_dir(&args.folder)
+        .map_err(|error| tool_error(format!("cannot read the folder {}: {error}", args.folder)))?;
     let files = files_of(&[&args.folder])?;
     for file in &files {
         let document = read_file(file)?;
