@@ -188,8 +188,7 @@ async fn settings_and_members_are_changed_by_orders() {
     assert_eq!((node, member.kind), (NodeId(4), MemberKind::Data));
     assert_eq!(member.priority, 100, "the default, also for the first members");
     assert_eq!(member.store_id, StoreId(400), "the store of the node at that address");
-    let change =
-        MemberChange { priority: Some(1), no_failover: Some(true), ..MemberChange::default() };
+    let change = MemberChange { no_failover: Some(true), ..MemberChange::default() };
     let tagged = Order::ChangeMember { node: NodeId(3), change };
     assert_eq!(ordered.next(), Some(tagged));
     let change = MemberChange {
