@@ -68,7 +68,7 @@ fn packages_get_man_pages_of_the_visible_commands_and_completions() {
     let manual = read("man1/pg_replica.1").expect("the program has a man page");
     let commands = manual.split_once("SUBCOMMANDS").expect("it lists the commands").1;
     assert!(commands.starts_with("\n.TP\npg_replica\\-status(1)"), "{manual}");
-    assert!(read("man1/pg_replica-status.1").expect("status has one").contains("An epoch is"));
+    assert!(read("man1/pg_replica-status.1").expect("status has one").contains("The epoch"));
     assert!(read("man1/pg_replica-guard.1").is_err());
     for file in ["pg_replica.bash", "pg_replica.fish", "_pg_replica"] {
         let completions = read(&format!("completions/{file}")).expect("the shell has completions");

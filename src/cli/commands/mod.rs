@@ -48,11 +48,11 @@ enum CliCommand {
     Run(run::Run),
     /// Write a configuration file with explanations.
     Init(init::Init),
-    /// Check the configuration file and show what it means.
+    /// Check the configuration file and print the resulting settings.
     Check(check::Check),
     /// Prepare an existing database for a new cluster.
     Adopt(adopt::Adopt),
-    /// Recover a backup, for a new cluster or for a standby.
+    /// Replay the WAL archive on a restored backup, for a new cluster or a standby.
     Restore(restore::Restore),
     /// Create the TLS certificates of a cluster, and the password for replication.
     Certs(certs::Certs),
@@ -124,7 +124,7 @@ pub fn main() -> ExitCode {
         None if is_called_node() => CliCommand::Demo(demo::Demo::default()),
         None => {
             // An error means that nobody reads the output any more.
-            let _ = command_line.print_long_help();
+            let _ = command_line.print_help();
             return ExitCode::SUCCESS;
         }
     };

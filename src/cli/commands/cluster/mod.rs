@@ -24,7 +24,7 @@ use crate::client::{ApiClient, ClientError};
 pub(super) use confirm::confirm;
 
 const EPOCH: &str =
-    "An epoch is the time of one elected primary. Each election increases its number by one.";
+    "The epoch counts the elections of a primary. Each failover or switchover adds 1.";
 
 /// The subcommands with their arguments.
 #[derive(Debug, Subcommand)]
@@ -44,7 +44,8 @@ pub(crate) enum CliCommand {
     Failover(failover::FailoverArgs),
     /// Switch off automatic failover.
     ///
-    /// Even then, a primary that loses contact with the majority of the members is stopped.
+    /// A primary that loses contact with the majority of the members is still stopped, so that
+    /// there are never two primaries.
     Pause(pause::PauseArgs),
     /// Switch on automatic failover again.
     Resume(pause::PauseArgs),
