@@ -9,6 +9,7 @@ mod folder;
 mod machine;
 mod plugin;
 mod run;
+mod runner;
 
 use std::process::{Command, Output};
 use std::thread::sleep;

@@ -1,0 +1,32 @@
+//! The script that provides PostgreSQL in a checkout uses only a folder that is its own.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use super::output_text;
+
+/// Runs the script with this private folder, and with a PostgreSQL that does not exist.
+fn provide_in(folder: &Path) -> String {
+    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.cargo/provide-postgres"));
+    script.env("POSTGRES_CACHE_DIR", folder).env("PG_REPLICA_POSTGRES_BIN_DIR", "/nowhere");
+    output_text(&script.output().expect("the script is part of the repository"))
+}
+
+#[test]
+fn a_folder_with_other_files_or_open_to_other_users_is_refused() {
+    let top = std::env::temp_dir().join(format!("pg_replica-runner-{}", std::process::id()));
+    let thesis = top.join("home/work/thesis");
+    fs::create_dir_all(&thesis).unwrap();
+    let text = provide_in(&top.join("home"));
+    assert!(text.contains("contains other files") && thesis.exists(), "{text}");
+    for _ in 0..2 {
+        let text = provide_in(&top.join("new"));
+        assert!(text.contains("PostgreSQL is not installed in /nowhere"), "{text}");
+    }
+    fs::set_permissions(&top, Permissions::from_mode(0o777)).unwrap();
+    let text = provide_in(&top.join("new"));
+    assert!(text.contains("other users can change"), "{text}");
+    fs::remove_dir_all(&top).unwrap();
+}
