@@ -285,6 +285,8 @@ impl TestNode {
 #[derive(Default)]
 pub struct FakeBackend {
     pub now: Mutex<Moment>,
+    /// The wall clock; `None`: a fixed time in 2023.
+    pub wall_ms: Mutex<Option<u64>>,
     pub orders: Mutex<Vec<(CommandId, Order)>>,
     /// How every order ends; `None`: it is done.
     pub end: Mutex<Option<OrderEnd>>,
@@ -315,7 +317,7 @@ impl Backend for FakeBackend {
     }
 
     fn wall_ms(&self) -> u64 {
-        1_700_000_000_000
+        self.wall_ms.lock().unwrap().unwrap_or(1_700_000_000_000)
     }
 
     fn new_order_id(&self) -> CommandId {

@@ -85,6 +85,7 @@ fn valid_command_lines_are_accepted_and_others_are_refused() {
 /// Serves the API of a node on a socket. Returns its address and its backend.
 async fn node(access: Access) -> (String, Arc<FakeBackend>) {
     let backend = FakeBackend::at(1_001);
+    *backend.wall_ms.lock().unwrap() = Some(OsClock.wall_ms());
     let routes = router(TestNode::standby().board, backend.clone(), access);
     (serve_here(routes).await, backend)
 }
