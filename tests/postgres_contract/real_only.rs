@@ -45,6 +45,25 @@ fn a_directory_of_another_postgresql_version_is_neither_started_nor_replaced() {
     });
 }
 
+#[test]
+fn a_preloaded_library_that_is_not_installed_is_refused() {
+    run(1, false, async |cluster| {
+        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        let check = async |name: &str, value: &str| {
+            cluster.server(1).check_parameters(&[(name.into(), Some(value.into()))].into()).await
+        };
+        for name in ["shared_preload_libraries", "session_preload_libraries"] {
+            for installed in ["", "plpgsql", "plpgsql.so, \"$libdir/plpgsql\""] {
+                assert_eq!(check(name, installed).await, Ok(()), "{installed}");
+            }
+            for missing in ["plpgsql, nosuch", "$libdir/nosuch", "/nowhere/nosuch.so"] {
+                let why = check(name, missing).await.unwrap_err();
+                assert!(why.contains("nosuch") && why.contains("not installed"), "{why}");
+            }
+        }
+    });
+}
+
 /// The lines of `postgres.hba` are read from the node's configuration at every start.
 #[test]
 fn changed_hba_lines_apply_from_the_next_start() {

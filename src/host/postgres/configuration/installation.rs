@@ -106,11 +106,20 @@ impl Installation {
     /// Whether the extension `pg_replica`, which contains the commit fence, is installed.
     #[must_use]
     pub fn has_extension(&self) -> bool {
+        self.library_folders().iter().any(|folder| folder.join("pg_replica.so").exists())
+    }
+
+    /// PostgreSQL's `$libdir`; `None` if this installation has it in an unusual place.
+    pub(crate) fn library_folder(&self) -> Option<PathBuf> {
+        self.library_folders().into_iter().find(|folder| folder.join("plpgsql.so").exists())
+    }
+
+    /// The places in which installations keep their libraries.
+    fn library_folders(&self) -> Vec<PathBuf> {
         // PostgreSQL looks for its libraries relative to its program, which may be a link.
-        let Ok(program) = fs::canonicalize(self.program("postgres")) else { return false };
+        let Ok(program) = fs::canonicalize(self.program("postgres")) else { return Vec::new() };
         let prefix = program.ancestors().nth(2).unwrap_or(Path::new("/"));
-        let folders = ["lib", "lib/postgresql", "lib64/pgsql"];
-        folders.iter().any(|lib| prefix.join(lib).join("pg_replica.so").exists())
+        ["lib", "lib/postgresql", "lib64/pgsql"].map(|lib| prefix.join(lib)).into()
     }
 
     /// The major version. These programs work with data directories of this version only.

@@ -63,6 +63,44 @@ pub(crate) async fn check(
     }
 }
 
+/// Refuses preloaded libraries that are not installed on this host. PostgreSQL accepts any name,
+/// and then fails at its next start, or in every new session.
+pub(crate) async fn check_libraries(
+    instance: &PostgresInstance,
+    parameters: &BTreeMap<String, String>,
+) -> Result<(), String> {
+    const SEARCH_PATH: &str = "dynamic_library_path";
+    let preloads = |name: &str| name.to_ascii_lowercase().ends_with("_preload_libraries");
+    for (name, list) in parameters.iter().filter(|(name, _)| preloads(name)) {
+        // Where the node cannot tell how PostgreSQL searches, it refuses nothing.
+        let Some(libdir) = instance.installation.library_folder() else { break };
+        let mut command = instance.command("postgres");
+        command.arg("-D").arg(&instance.data).args(["-C", SEARCH_PATH]);
+        let Ok(configured) = run(command).await else { break };
+        let mut path = parameters.get(SEARCH_PATH).unwrap_or(&configured.stdout).trim();
+        if name.eq_ignore_ascii_case("local_preload_libraries") {
+            path = "$libdir/plugins";
+        }
+        let expand = |text: &str| text.replace("$libdir", &libdir.to_string_lossy());
+        let libraries = list.split(',').map(|library| library.trim().trim_matches('"'));
+        for library in libraries.filter(|library| !library.is_empty()) {
+            // A name with a slash is a path, and may be relative to the data directory.
+            let folders = if library.contains('/') { "" } else { path };
+            let exists = |folder: &str| {
+                let folder = instance.data.join(expand(folder));
+                ["", ".so"].iter().any(|ending| folder.join(expand(library) + ending).is_file())
+            };
+            if !folders.split(':').any(exists) {
+                return Err(format!(
+                    "{name}: the library {library} is not installed on this host, so PostgreSQL \
+                     would fail; install it on every member first"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// The node adds its own library to this parameter, on the command line of the server. Its
 /// configuration files stay as they are: with them, a service manager may start PostgreSQL, which
 /// then has to load the library that hands over to the node.

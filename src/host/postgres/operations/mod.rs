@@ -148,6 +148,7 @@ impl OsPostgres {
         let new = changes.clone().into_iter();
         let new = new.filter_map(|(name, value)| Some((name, value?))).collect();
         parameters::check(self.instance(), &new).await.map_err(|why| why.to_string())?;
+        parameters::check_libraries(self.instance(), &new).await?;
         // A server that is down cannot tell, and it has to be possible to correct its parameters.
         let Ok(client) = connect(self.instance()).await else { return Ok(()) };
         let own = user_slots::read(&client).await.unwrap_or_default();
