@@ -388,8 +388,9 @@ fn every_invariant_has_a_check_and_a_place_in_the_documents() {
 #[test]
 fn every_path_that_the_documents_name_exists() {
     let mut violations = Vec::new();
-    for document in
-        files("docs", "md").into_iter().chain(["README.md", "ARCHITECTURE.md"].map(String::from))
+    for document in files("docs", "md")
+        .into_iter()
+        .chain(["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md"].map(String::from))
     {
         let Ok(text) = fs::read_to_string(root().join(&document)) else { continue };
         for quoted in text.split('`').skip(1).step_by(2) {
@@ -467,9 +468,12 @@ fn the_first_documents_exist_and_name_the_first_commands() {
         needed.iter().filter(|path| !root().join(path).exists()).map(ToString::to_string).collect();
     assert_none("a newcomer needs these files", &missing);
     let readme = read("README.md");
-    for command in ["cargo run -p sim -- run ", "cargo test --features sim", "ci/check"] {
+    for command in ["cargo run --bin node", "cargo test --features sim"] {
         assert!(readme.contains(command), "README.md does not tell `{command}`");
     }
+    assert!(read("ci/check").contains(" cargo test --features sim "), "the gate runs it, too");
+    assert!(read("docs/testing.md").contains("cargo run -p sim -- run "));
+    assert!(read("CONTRIBUTING.md").contains("ci/check"));
 }
 
 #[test]
