@@ -460,7 +460,11 @@ mod tests {
                 assert_eq!(plan.home, folder.path("state/home"));
                 assert_eq!(plan.parameters["work_mem"], "8MB");
             }
-            Err(bad) => assert!(bad.to_string().contains("node.toml: "), "{bad}"),
+            Err(bad) => {
+                let bad = bad.to_string();
+                let is_missing = bad.contains("were not found") || bad.contains("does not exist");
+                assert!(bad.contains("node.toml:") && is_missing, "{bad}");
+            }
         }
     }
 
