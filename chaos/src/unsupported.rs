@@ -72,6 +72,8 @@ pub(crate) enum FaultMethod {
     Fail(WrappedProgram),
     /// Fills the disk with its data directory.
     Fill,
+    /// Freezes the file system with its data directory.
+    Stall,
 }
 
 /// How this fault is applied to a real server, or why that is impossible.
@@ -82,7 +84,9 @@ pub(crate) fn fault_method(flaw: PostgresFlaw) -> Result<FaultMethod, &'static s
         PostgresFlaw::BaseBackupFails => Ok(FaultMethod::Fail(WrappedProgram::BaseBackup)),
         PostgresFlaw::InitdbFails => Ok(FaultMethod::Fail(WrappedProgram::Initdb)),
         PostgresFlaw::DiskFull => Ok(FaultMethod::Fill),
+        PostgresFlaw::DiskStall => Ok(FaultMethod::Stall),
         PostgresFlaw::SlowStart
+        | PostgresFlaw::PostmasterHang
         | PostgresFlaw::SlowStop
         | PostgresFlaw::StopHangs
         | PostgresFlaw::StopFails

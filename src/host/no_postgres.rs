@@ -7,8 +7,8 @@ use pg_replica_node::event_log::RecentHistory;
 use pg_replica_protocol::ha::GuardDeadline;
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
-    Observation, PostgresError, RewindReport, StartMode, StopMode, SyncStandbys, TimelineOrigin,
-    Upstream,
+    Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
+    SyncStandbys, TimelineOrigin, Upstream,
 };
 
 /// A part that only data members have. `None` on a witness, where every operation fails or does
@@ -39,6 +39,10 @@ impl<P: Postgres> Postgres for DataMemberOnly<P> {
         }
     }
 
+    async fn check(&self, check: &Check) -> Result<(), CheckFailure> {
+        self.server().map_err(|why| CheckFailure::Refused(why.to_string()))?.check(check).await
+    }
+
     async fn initdb(&self, epoch: Epoch) -> Result<SystemId, PostgresError> {
         self.server()?.initdb(epoch).await
     }
@@ -65,6 +69,10 @@ impl<P: Postgres> Postgres for DataMemberOnly<P> {
 
     async fn detach(&self) -> Result<(), PostgresError> {
         self.server()?.detach().await
+    }
+
+    async fn release_replay(&self) -> Result<(), PostgresError> {
+        self.server()?.release_replay().await
     }
 
     async fn set_sync_standbys(&self, sync: &SyncStandbys) -> Result<(), PostgresError> {

@@ -272,6 +272,12 @@ impl fmt::Display for Moment {
     }
 }
 
+/// A duration in whole milliseconds, as messages and the control state have it.
+#[must_use]
+pub fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -89,6 +89,20 @@ pub enum Process {
     Hung,
 }
 
+impl Process {
+    /// What the server does instead of accepting connections; `None` if it is up.
+    #[must_use]
+    pub fn why_not_up(self) -> Option<&'static str> {
+        match self {
+            Self::Up => None,
+            Self::Down { .. } => Some("PostgreSQL is down"),
+            Self::Starting => Some("PostgreSQL is starting or recovering"),
+            Self::Stopping => Some("PostgreSQL is shutting down"),
+            Self::Hung => Some("PostgreSQL does not respond"),
+        }
+    }
+}
+
 /// Whether a server is a primary or a standby.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Side {
@@ -270,6 +284,61 @@ pub struct ArchiveState {
     pub failed_file: Option<String>,
 }
 
+/// Something that a client or a failover needs. The node tries it regularly, because an
+/// observation uses an old session and writes nothing, and so cannot show that it works.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Check {
+    /// Write and sync a small file on the disks with the data directory and the WAL.
+    Disk,
+    /// Open a new session with this host's server.
+    OwnLogin,
+    /// Open a new session with the server of this member, at this address.
+    Login(NodeId, String),
+}
+
+impl fmt::Display for Check {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Disk => f.write_str("write to the disk of PostgreSQL"),
+            Self::OwnLogin => f.write_str("log in to its own PostgreSQL"),
+            Self::Login(node, address) => write!(f, "log in to PostgreSQL on {node} ({address})"),
+        }
+    }
+}
+
+/// Why a check failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum CheckFailure {
+    /// The answer was no: too many clients, a wrong password, too little free space. That is a
+    /// sign of life, and a client can cause it, so it never causes a failover.
+    #[error("{0}")]
+    Refused(String),
+    /// No answer came, or one that shows a damaged server or disk.
+    #[error("{0}")]
+    Dead(String),
+}
+
+/// Why a standby does not replay the WAL that it has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReplayHold {
+    /// Somebody has called `pg_wal_replay_pause`, or a parameter is lower than on the primary.
+    Paused,
+    /// `recovery_min_apply_delay` is set.
+    Delayed,
+    /// A query needs rows or locks that the replay would take away.
+    Query,
+}
+
+impl fmt::Display for ReplayHold {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Paused => "replay is paused",
+            Self::Delayed => "recovery_min_apply_delay delays the replay",
+            Self::Query => "replay waits for a query",
+        })
+    }
+}
+
 /// What only monitoring asks about a running server. The protocol does not use it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServerFacts {
@@ -316,6 +385,12 @@ pub struct Observation {
     pub flush_lsn: Option<Lsn>,
     /// The replay LSN. On a primary it equals `flush_lsn`.
     pub replay_lsn: Option<Lsn>,
+    /// Why a standby does not replay; `None` if nothing holds the replay up.
+    pub replay_hold: Option<ReplayHold>,
+    /// Whether a session of a primary waits until WAL is written or synced.
+    pub waits_for_wal_disk: bool,
+    /// The names of the users' replication slots: originals on a primary, copies on a standby.
+    pub user_slots: BTreeSet<String>,
     /// Whether the server is starting and its configuration names an upstream.
     pub awaits_upstream: bool,
     /// The WAL receiver; `None` if there is none.
@@ -373,6 +448,9 @@ impl Observation {
             restored: false,
             flush_lsn: None,
             replay_lsn: None,
+            replay_hold: None,
+            waits_for_wal_disk: false,
+            user_slots: BTreeSet::new(),
             awaits_upstream: false,
             receiver: None,
             stream_refusal: None,

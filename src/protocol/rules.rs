@@ -189,6 +189,10 @@ rules! {
     /// A WAL file of a new timeline that was received only in part is removed. PostgreSQL would
     /// read it instead of the complete file of the previous timeline.
     remove_half_copied_wal: ReadHalfCopiedWal,
+    /// A primary that runs and cannot serve clients is replaced.
+    replace_primary_that_cannot_serve: KeepPrimaryThatCannotServe,
+    /// A standby whose WAL receiver waits for the replay removes what holds the replay up.
+    release_replay_for_receiver: WaitForHeldReplay,
     /// A standby that is starting and waits for WAL of a former primary is restarted.
     restart_standby_of_former_primary: WaitForFormerPrimary,
 }

@@ -20,8 +20,8 @@ use pg_replica_protocol::control::{Applied, Command, EndReason, FencingProof};
 use pg_replica_protocol::ha::GuardDeadline;
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, StoreId, SystemId};
 use pg_replica_protocol::postgres::{
-    Observation, PostgresError, RewindReport, StartMode, StopMode, SyncStandbys, TimelineOrigin,
-    Upstream,
+    Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
+    SyncStandbys, TimelineOrigin, Upstream,
 };
 
 use super::bootstrap_command;
@@ -84,6 +84,12 @@ impl Postgres for Unused {
         match *self {}
     }
     async fn follow(&self, _: &Upstream) -> Result<(), PostgresError> {
+        match *self {}
+    }
+    async fn check(&self, _: &Check) -> Result<(), CheckFailure> {
+        match *self {}
+    }
+    async fn release_replay(&self) -> Result<(), PostgresError> {
         match *self {}
     }
     async fn detach(&self) -> Result<(), PostgresError> {

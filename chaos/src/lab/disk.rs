@@ -41,9 +41,9 @@ impl Disks {
     #[must_use]
     pub fn are_for(plan: &Plan) -> bool {
         plan.events.iter().any(|event| {
-            let full_data = PostgresFlaw::DiskFull;
+            let of_data = [PostgresFlaw::DiskFull, PostgresFlaw::DiskStall];
             matches!(&event.fault, Fault::Disk { .. })
-                || matches!(&event.fault, Fault::Postgres { flaw, .. } if *flaw == full_data)
+                || matches!(&event.fault, Fault::Postgres { flaw, .. } if of_data.contains(flaw))
         })
     }
 

@@ -327,6 +327,11 @@ impl FaultInjector for World {
                 }
                 return true;
             }
+            Ok(FaultMethod::Stall) => {
+                let speed = if on { DiskSpeed::Stalled } else { DiskSpeed::Normal };
+                self.with_disks(node, |disks| disks.data.set_speed(speed));
+                return true;
+            }
             Ok(FaultMethod::Fail(program)) => {
                 Programs::of(&self.cluster.folder(node)).fail(program, on)
             }

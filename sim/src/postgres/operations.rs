@@ -20,13 +20,15 @@ use pg_replica_node::env::Postgres;
 use pg_replica_node::event_log::{RecentHistory, entry_number};
 use pg_replica_protocol::ids::{Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
-    AttachedStandby, OBSERVE_TIMEOUT, Observation, PostgresError, Process, Progress, RewindReport,
-    Side, StartMode, StopMode, SyncStandbys, TimelineOrigin, Upstream, WalReceiver,
+    AttachedStandby, Check, CheckFailure, OBSERVE_TIMEOUT, Observation, PostgresError, Process,
+    Progress, ReplayHold, RewindReport, Side, StartMode, StopMode, SyncStandbys, TimelineOrigin,
+    Upstream, WalReceiver,
 };
 use tokio::sync::oneshot;
 
 use super::control::{Control, Reply};
 use super::durable::Directory;
+use super::process::STALL_CHECK_INTERVAL;
 use super::server::Server;
 use super::session::WriteOutcome;
 use super::state::{Phase, Receiver, State, Walsender};
@@ -75,11 +77,19 @@ impl SimPostgres {
 
     /// Writes the file that every operation writes first.
     async fn write_request_file(&self) -> Result<(), PostgresError> {
+        self.outlast(PostgresFlaw::DiskStall).await;
         let disk = self.server.core().host.disk();
         if let Some(current_stall) = disk.current_stall() {
             self.stalled_in.store(current_stall, Ordering::Relaxed);
         }
         disk.write_small_file().await.map_err(|error| PostgresError::Transient(error.to_string()))
+    }
+
+    /// Waits until this fault is over.
+    async fn outlast(&self, flaw: PostgresFlaw) {
+        while self.server.core().state().flaws.has(flaw) {
+            sleep(STALL_CHECK_INTERVAL).await;
+        }
     }
 
     /// Restarts a standby so that it discards the histories of timelines that it has no WAL for.
@@ -180,15 +190,36 @@ impl Postgres for SimPostgres {
         self.server.core().ended.notified().await;
     }
 
+    async fn check(&self, check: &Check) -> Result<(), CheckFailure> {
+        let core = self.server.core();
+        match check {
+            Check::Disk => {
+                self.outlast(PostgresFlaw::DiskStall).await;
+                let is_full = core.state().flaws.has(PostgresFlaw::DiskFull);
+                if is_full { Err(CheckFailure::Refused("the disk is full".into())) } else { Ok(()) }
+            }
+            Check::OwnLogin => {
+                self.outlast(PostgresFlaw::PostmasterHang).await;
+                Ok(())
+            }
+            Check::Login(node, _) => {
+                let login = core.registry.handshake(core.place(), *node, 1, COMMAND_TIMEOUT);
+                login.await.map_err(CheckFailure::Dead)
+            }
+        }
+    }
+
     async fn initdb(&self, epoch: Epoch) -> Result<SystemId, PostgresError> {
         tools::initdb(&self.server, epoch).await
     }
 
     async fn base_backup(&self, sources: &[Upstream]) -> Result<(), PostgresError> {
+        self.outlast(PostgresFlaw::DiskStall).await;
         tools::base_backup(&self.server, sources).await
     }
 
     async fn rewind(&self, source: &Upstream) -> Result<RewindReport, PostgresError> {
+        self.outlast(PostgresFlaw::DiskStall).await;
         tools::rewind(&self.server, source).await
     }
 
@@ -262,6 +293,20 @@ impl Postgres for SimPostgres {
         self.write_request_file().await?;
         self.handshake.cancel();
         self.command(Control::Detach).await
+    }
+
+    async fn release_replay(&self) -> Result<(), PostgresError> {
+        let core = self.server.core();
+        sleep(core.stream.long_tail(Duration::from_millis(35), Duration::from_millis(100))).await;
+        let replayed_at =
+            true_now() + core.stream.long_tail(Duration::from_millis(200), Duration::from_secs(1));
+        let state = &mut *core.state();
+        if let Some(run) = &mut state.running
+            && state.flaws.0.remove(&PostgresFlaw::ReplayStuck)
+        {
+            run.replay.iter_mut().for_each(|(at, _)| *at = replayed_at);
+        }
+        Ok(())
     }
 
     async fn set_sync_standbys(&self, sync: &SyncStandbys) -> Result<(), PostgresError> {
@@ -382,6 +427,8 @@ impl Postgres for SimPostgres {
                 let typical = Duration::from_millis(50);
                 sleep(core.stream.long_tail(typical, Duration::from_millis(400))).await;
                 self.server.kill_process("immediate stop");
+                // A process that waits for the disk acknowledges nothing, but it does not end.
+                self.outlast(PostgresFlaw::DiskStall).await;
             }
             // The process sends nothing; it drops its end of the channel when it ends.
             StopMode::Fast => drop(ended.await),
@@ -464,6 +511,9 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
             Some(run.advance_replay(true_now(), state.flaws.has(PostgresFlaw::ReplayStuck)))
         }
     };
+    let is_held = run.side == Side::Standby && state.flaws.has(PostgresFlaw::ReplayStuck);
+    observation.replay_hold = is_held.then_some(ReplayHold::Paused);
+    observation.waits_for_wal_disk = run.side == Side::Primary && run.flushing.is_some();
     observation.receiver =
         run.receiver.as_ref().filter(|receiver| receiver.is_open()).map(|receiver| WalReceiver {
             upstream: receiver.upstream.node,

@@ -25,6 +25,9 @@ use crate::scenario::PostgresFlaw;
 /// For so long after a checkpoint a shutdown has little to write.
 const CHECKPOINT_HELPS_FOR: Duration = Duration::from_secs(5);
 
+/// How often what waits for a stalled disk looks whether the stall is over.
+pub(super) const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 /// A running server while it handles one message or timer.
 pub(super) struct RunningServer<'a> {
     pub(super) core: &'a Core,
@@ -56,6 +59,7 @@ impl Core {
         let (side, promotion) = (run.side, run.promotion.take());
         let target_history = std::mem::take(&mut run.target_history);
         let replay_lsn = run.advance_replay(true_now(), state.flaws.has(PostgresFlaw::ReplayStuck));
+        state.flaws.0.remove(&PostgresFlaw::PostmasterHang);
         self.host.kill(ProcessKind::Postgres);
         self.ended.notify_one();
         if !state.powered_off {
@@ -241,6 +245,10 @@ impl Core {
 
 impl RunningServer<'_> {
     fn on_input(&mut self, input: Input) {
+        if self.flaws.has(PostgresFlaw::PostmasterHang) && input.needs_postmaster() {
+            self.run.backlog.push(input);
+            return;
+        }
         match input {
             Input::Control(control) => self.on_control(control),
             Input::Connect(link) => self.on_connect(link),
@@ -258,6 +266,14 @@ impl RunningServer<'_> {
     }
 
     fn on_timer(&mut self, timer: Timer) {
+        let needs_disk = matches!(
+            timer,
+            Timer::Recovered | Timer::Promoted | Timer::Flushed | Timer::Checkpointed
+        );
+        if needs_disk && self.flaws.has(PostgresFlaw::DiskStall) {
+            self.run.timers.add(self.now + STALL_CHECK_INTERVAL, timer);
+            return;
+        }
         match timer {
             Timer::Recovered => self.on_recovered(),
             Timer::OwnWalReplayed => self.on_own_wal_replayed(),
@@ -495,6 +511,7 @@ impl Running {
             accepts_clients: false,
             lease: None,
             inbox: VecDeque::new(),
+            backlog: Vec::new(),
             wake: Arc::default(),
             timers: Timers::default(),
             checkpoint_ends: None,
@@ -527,9 +544,15 @@ impl Running {
         self.wake.notify_one();
     }
 
+    /// The postmaster goes on.
+    pub(super) fn take_up_backlog(&mut self) {
+        self.inbox.extend(self.backlog.drain(..));
+        self.wake.notify_one();
+    }
+
     /// Closes the connections of the ended process, as the operating system does.
     fn close_connections(self) {
-        for input in self.inbox {
+        for input in self.inbox.into_iter().chain(self.backlog) {
             input.refuse();
         }
         for link in self.sessions.values() {

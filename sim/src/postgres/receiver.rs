@@ -126,6 +126,11 @@ impl RunningServer<'_> {
         if is_stopping || !matches!(receiver.connection, ReceiverConnection::Idle) {
             return;
         }
+        if self.flaws.has(PostgresFlaw::ReplayStuck) {
+            // The startup process starts the WAL receiver, and only when it needs more WAL.
+            self.reconnect_after(RECONNECT_AFTER);
+            return;
+        }
         let core = self.core;
         let link =
             core.registry.link(core.place(), receiver.upstream.node, Peer::Standby(core.node));

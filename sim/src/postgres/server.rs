@@ -193,6 +193,9 @@ impl Server {
             PostgresFlaw::WalRecycled if on => {
                 state.directory.iter_mut().for_each(Directory::recycle)
             }
+            PostgresFlaw::PostmasterHang if !on => {
+                state.running.iter_mut().for_each(Running::take_up_backlog)
+            }
             PostgresFlaw::ForeignData => self.0.show_foreign_data(&mut state, on),
             PostgresFlaw::WalRecycled
             | PostgresFlaw::SlowStop
@@ -207,6 +210,8 @@ impl Server {
             | PostgresFlaw::LongTransaction
             | PostgresFlaw::RewindFails
             | PostgresFlaw::BaseBackupFails
+            | PostgresFlaw::DiskStall
+            | PostgresFlaw::PostmasterHang
             | PostgresFlaw::DiskFull => {}
         }
     }

@@ -106,6 +106,8 @@ pub(super) struct Running {
     pub(super) lease: Option<(Epoch, Moment)>,
     /// Messages that have arrived and were not processed yet.
     pub(super) inbox: VecDeque<Input>,
+    /// New connections and commands that wait for a postmaster that is stopped.
+    pub(super) backlog: Vec<Input>,
     pub(super) wake: Arc<Notify>,
     pub(super) timers: Timers,
     /// When the last checkpoint ends, requested or at the shutdown; `None` if there was none.

@@ -292,6 +292,19 @@ impl Connection {
 }
 
 impl Input {
+    /// Whether it is a new connection, or a command that takes a signal or a new session.
+    pub(super) fn needs_postmaster(&self) -> bool {
+        match self {
+            Self::Control(control) => !matches!(control, Control::ExtendLease(..)),
+            Self::Connect(_) | Self::Attach(..) | Self::Copy(_) | Self::Handshake(_) => true,
+            Self::ClientRequest(..)
+            | Self::Closed(_)
+            | Self::Confirm(..)
+            | Self::ReceiverGone(_)
+            | Self::ReplicationMessage(..) => false,
+        }
+    }
+
     /// Refuses the sender, in place of a process or a connection that does not exist.
     pub(super) fn refuse(self) {
         let refused = || "connection refused".to_owned();

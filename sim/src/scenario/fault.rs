@@ -260,7 +260,8 @@ pub enum PostgresFlaw {
     /// An asynchronous primary that is told to wait for standbys does not do so: its checkpointer,
     /// which must update the shared setting, is busy.
     CheckpointerStuck,
-    /// A standby receives and confirms WAL but does not replay it, as during a long query.
+    /// A standby replays nothing, as after `pg_wal_replay_pause`. Its WAL receiver goes on, but no
+    /// new one starts. The node can end this.
     ReplayStuck,
     /// A transaction with many subtransactions is open. A standby that starts without an upstream
     /// then accepts no connections until it has received WAL from a primary.
@@ -273,6 +274,10 @@ pub enum PostgresFlaw {
     WalRecycled,
     /// The disk with the WAL is full: the server panics and cannot restart.
     DiskFull,
+    /// The disk with the data directory hangs: no write or sync ends. The server answers queries.
+    DiskStall,
+    /// Only the postmaster is stopped: sessions go on, and new connections get no answer.
+    PostmasterHang,
     /// A member without data finds the database of another cluster in its data directory.
     ForeignData,
 }
@@ -520,6 +525,7 @@ names!(
     ReplayStuck = "replay-stuck", LongTransaction = "long-transaction",
     RewindFails = "rewind-fails", BaseBackupFails = "base-backup-fails",
     WalRecycled = "wal-recycled", DiskFull = "postgres-disk-full",
+    DiskStall = "postgres-disk-stall", PostmasterHang = "postmaster-hang",
     ForeignData = "foreign-data",
 );
 

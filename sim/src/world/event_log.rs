@@ -67,6 +67,7 @@ impl EventLog {
             | Event::Proposed { .. }
             | Event::Wake
             | Event::Observed { .. }
+            | Event::Checked { .. }
             | Event::PostgresEnded
             | Event::GuardArmed { ok: true, .. }
             | Event::Heartbeat { .. }
@@ -107,6 +108,7 @@ impl EventLog {
             // A line of the log says the same.
             Action::AnnounceDivergence(_)
             | Action::Observe { .. }
+            | Action::Check { .. }
             | Action::ArmGuard { .. }
             | Action::DisarmGuard { .. }
             | Action::SendHeartbeat { .. }

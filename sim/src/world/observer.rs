@@ -155,6 +155,7 @@ impl MemberObserver {
             | Event::Wake
             | Event::LeadershipReady { .. }
             | Event::Observed { .. }
+            | Event::Checked { .. }
             | Event::PostgresEnded
             | Event::OperationDone { .. }
             | Event::GuardArmed { .. }
@@ -242,6 +243,7 @@ impl MemberObserver {
                 self.oracle.mark(RareState::RaftLeaderMovedOffPrimary);
             }
             Action::Observe { .. }
+            | Action::Check { .. }
             | Action::ArmGuard { .. }
             | Action::DisarmGuard { .. }
             | Action::SendHeartbeat { .. }
@@ -269,6 +271,7 @@ fn event_has_line(event: &Event) -> bool {
         | Event::Proposed { .. } => true,
         Event::Wake
         | Event::Observed { .. }
+        | Event::Checked { .. }
         | Event::PostgresEnded
         | Event::GuardArmed { ok: true, .. }
         | Event::Heartbeat { .. }
@@ -288,6 +291,7 @@ fn action_has_line(action: &Action) -> bool {
         | Action::Log(_)
         | Action::AnnounceDivergence(_) => true,
         Action::Observe { .. }
+        | Action::Check { .. }
         | Action::ArmGuard { .. }
         | Action::SendHeartbeat { .. }
         | Action::ConfirmLeadership { .. }

@@ -12,8 +12,8 @@ use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode, RaftOptions
 use pg_replica_protocol::control::{Command, Order};
 use pg_replica_protocol::ids::{CommandId, Epoch, Moment, NodeId, StoreId, SystemId};
 use pg_replica_protocol::postgres::{
-    Observation, PostgresError, RewindReport, StartMode, StopMode, SyncStandbys, TimelineOrigin,
-    Upstream,
+    Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
+    SyncStandbys, TimelineOrigin, Upstream,
 };
 use pg_replica_protocol::rules::Rules;
 use sim::env::clock::{sleep, true_now};
@@ -52,6 +52,12 @@ impl Postgres for NoPostgres {
         unreachable!("this test runs no PostgreSQL")
     }
     async fn follow(&self, _: &Upstream) -> Result<()> {
+        unreachable!("this test runs no PostgreSQL")
+    }
+    async fn check(&self, _: &Check) -> std::result::Result<(), CheckFailure> {
+        unreachable!("this test runs no PostgreSQL")
+    }
+    async fn release_replay(&self) -> Result<()> {
         unreachable!("this test runs no PostgreSQL")
     }
     async fn detach(&self) -> Result<()> {

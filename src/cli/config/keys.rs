@@ -385,6 +385,12 @@ pub(crate) const KEYS: &[Key] = &[
         Value("2000"),
         "How long a clean shutdown of PostgreSQL may make no progress before the node kills it.",
     ),
+    key(
+        "settings.unresponsive_ms",
+        MS,
+        Value("15000"),
+        "How long a primary that runs may be unable to serve clients before it is replaced.",
+    ),
     key("raft.heartbeat_ms", MS, Value("100"), "How often the Raft leader sends a heartbeat."),
     key(
         "raft.election_min_ms",

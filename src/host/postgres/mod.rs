@@ -28,8 +28,8 @@ use pg_replica_node::env::Postgres;
 use pg_replica_node::event_log::RecentHistory;
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
-    Observation, PostgresError, RewindReport, StartMode, StopMode, SyncStandbys, TimelineOrigin,
-    Upstream,
+    Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
+    SyncStandbys, TimelineOrigin, Upstream,
 };
 
 pub use configuration::installation::{Installation, InstallationError};
@@ -51,6 +51,10 @@ impl Postgres for OsPostgres {
 
     async fn ended(&self) {
         self.server_ended().await;
+    }
+
+    async fn check(&self, check: &Check) -> Result<(), CheckFailure> {
+        self.run_check(check).await
     }
 
     async fn initdb(&self, epoch: Epoch) -> Result<SystemId, PostgresError> {
@@ -79,6 +83,10 @@ impl Postgres for OsPostgres {
 
     async fn detach(&self) -> Result<(), PostgresError> {
         self.run(self.detach_from_upstream()).await
+    }
+
+    async fn release_replay(&self) -> Result<(), PostgresError> {
+        self.run(self.remove_replay_hold()).await
     }
 
     async fn set_sync_standbys(&self, sync: &SyncStandbys) -> Result<(), PostgresError> {

@@ -187,6 +187,7 @@ impl StatusBoard {
                 },
                 Action::Postgres { .. } => tracing::debug!(%node, "{action}"),
                 Action::Observe { .. }
+                | Action::Check { .. }
                 | Action::ArmGuard { .. }
                 | Action::DisarmGuard { .. }
                 | Action::SendHeartbeat { .. }
@@ -290,6 +291,7 @@ impl Snapshot {
             | Event::Started { .. }
             | Event::Wake
             | Event::Control(_)
+            | Event::Checked { .. }
             | Event::PostgresEnded
             | Event::GuardArmed { .. }
             | Event::ReadConfirmed { .. }

@@ -3,8 +3,9 @@
 //! They start at zero with the process and only grow. The status board updates them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use pg_replica_protocol::control::{Applied, Command, ControlState, EndReason};
+use pg_replica_protocol::control::{Applied, Command, ControlState, EndReason, Writes};
 use pg_replica_protocol::ha::{Action, Event, Operation, Role};
 use pg_replica_protocol::ids::{ActionId, Moment};
 use pg_replica_protocol::postgres::{Outcome, StopMode};
@@ -26,7 +27,7 @@ pub struct Counters {
     pub epochs_ended: BTreeMap<&'static str, u64>,
     /// Promotions that were recorded in the control state.
     pub promotions: u64,
-    /// Outages: periods without a primary that are over.
+    /// Outages: periods without writes that are over.
     pub outages: u64,
     /// The duration of all outages together, in milliseconds.
     pub outage_ms: u64,
@@ -45,7 +46,7 @@ pub struct Counters {
     /// How often this member installed a snapshot of the control state.
     pub snapshots: u64,
     operation: Option<(ActionId, &'static str)>,
-    no_primary_since: Option<Moment>,
+    outage_since: Option<Moment>,
 }
 
 impl Counters {
@@ -77,6 +78,7 @@ impl Counters {
             | Event::Observed { .. }
             | Event::Heartbeat { .. }
             | Event::ReadConfirmed { .. }
+            | Event::Checked { .. }
             | Event::PostgresEnded
             | Event::Proposed { .. } => {}
         }
@@ -106,6 +108,8 @@ impl Counters {
             | Command::SettleSync { .. }
             | Command::Join { .. }
             | Command::NotePrimaryPosition { .. }
+            | Command::WritesStopped { .. }
+            | Command::WritesResumed { .. }
             | Command::Operate { .. }
             | Command::EndHandover { .. } => {}
         }
@@ -128,11 +132,10 @@ impl Counters {
         *self.operations.entry((operation, end)).or_default() += 1;
     }
 
-    /// An outage lasts from the end of an epoch until the next promotion is recorded.
     fn note_outage(&mut self, now: Moment, control: &ControlState) {
-        if !control.primary_is_promoted() && control.has_had_primary() {
-            self.no_primary_since.get_or_insert(now);
-        } else if let Some(since) = self.no_primary_since.take() {
+        if let Writes::Stopped { down_ms, .. } = control.writes {
+            self.outage_since.get_or_insert(now.before(Duration::from_millis(down_ms)));
+        } else if let Some(since) = self.outage_since.take() {
             let lasted = u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX);
             self.outages += 1;
             self.outage_ms = self.outage_ms.saturating_add(lasted);
@@ -150,6 +153,7 @@ fn label(operation: &Operation) -> &'static str {
         Operation::Promote(_) => "promote",
         Operation::Follow(_) => "follow",
         Operation::Detach => "detach",
+        Operation::ReleaseReplay => "release_replay",
         Operation::SetSyncStandbys(_) => "set_sync_standbys",
         Operation::AcceptClients => "accept_clients",
         Operation::Checkpoint => "checkpoint",
@@ -166,6 +170,7 @@ fn reason_label(why: &EndReason) -> &'static str {
         EndReason::CannotRenew => "cannot_renew",
         EndReason::NotPromoted => "not_promoted",
         EndReason::PostgresFailed(_) => "postgres_failed",
+        EndReason::CannotServe { .. } => "cannot_serve",
         EndReason::Operator => "operator",
     }
 }

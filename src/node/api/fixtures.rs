@@ -23,7 +23,7 @@ use pg_replica_protocol::ids::{
     CommandId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Term, Timeline, UnixTime, WalPosition,
 };
 use pg_replica_protocol::postgres::{
-    Observation, Outcome, Process, Side, SyncStandbys, TimelineOrigin, WalReceiver,
+    AttachedStandby, Observation, Outcome, Process, Side, SyncStandbys, TimelineOrigin, WalReceiver,
 };
 use pg_replica_protocol::rules::Rules;
 use serde_json::{Value, json};
@@ -99,6 +99,8 @@ pub fn cluster() -> ControlState {
 }
 
 pub fn primary(flush_lsn: u64) -> Observation {
+    let attached =
+        |node| AttachedStandby { node: NodeId(node), epoch: Epoch(1), flush_lsn: Lsn(flush_lsn) };
     Observation {
         system_id: Some(SystemId(77)),
         ever_started: true,
@@ -114,7 +116,7 @@ pub fn primary(flush_lsn: u64) -> Observation {
         awaits_upstream: false,
         receiver: None,
         stream_refusal: None,
-        attached_standbys: Vec::new(),
+        attached_standbys: [2, 3].map(attached).into(),
         sync: cluster().sync.target().cloned().unwrap(),
         accepts_clients: true,
         extension: Some(env!("CARGO_PKG_VERSION").into()),
@@ -127,6 +129,7 @@ pub fn standby(flush_lsn: u64) -> Observation {
         WalReceiver { upstream: NodeId(1), epoch: Epoch(1), silent_for: Duration::from_millis(5) };
     Observation {
         side: Side::Standby,
+        attached_standbys: Vec::new(),
         receiver: Some(receiver),
         sync: SyncStandbys::default(),
         ..primary(flush_lsn)
@@ -152,7 +155,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
             silent_ms: 5,
         }),
         detached: None,
-        attached_standbys: Vec::new(),
+        attached_standbys: seen.attached_standbys.clone(),
         sync: SyncStandbys::default(),
         accepts_clients: seen.accepts_clients,
         leased: seen.side == Side::Primary,
@@ -161,6 +164,10 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         leaving: false,
         activity: None,
         serves_backup: false,
+        replay_hold: None,
+        waits_for_wal_disk: false,
+        user_slots: seen.user_slots.clone(),
+        failed_checks: Vec::new(),
         cancelled_waits: 0,
         moved_aside_bytes: 0,
         archive: None,

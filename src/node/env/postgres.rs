@@ -12,17 +12,17 @@ use std::future::Future;
 
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
-    Observation, PostgresError, RewindReport, StartMode, StopMode, SyncStandbys, TimelineOrigin,
-    Upstream,
+    Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
+    SyncStandbys, TimelineOrigin, Upstream,
 };
 
 use crate::event_log::RecentHistory;
 
 /// The PostgreSQL server of this host.
 ///
-/// The node calls one operation at a time, with two exceptions. `observe`, `ended`, `maintain` and
-/// `record_history` may be called at any time. `stop` may be called while another operation runs,
-/// and then that operation fails.
+/// The node calls one operation at a time, with two exceptions. `observe`, `ended`, `check`,
+/// `maintain` and `record_history` may be called at any time. `stop` may be called while another
+/// operation runs, and then that operation fails.
 pub trait Postgres: Clone + Send + Sync + 'static {
     /// Returns the state of the server. Changes nothing. A server that does not answer within
     /// `OBSERVE_TIMEOUT` is reported as `Process::Hung`.
@@ -38,6 +38,13 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     fn ended(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
+
+    /// Tries something that clients or a failover need. It writes no WAL, so an idle cluster stays
+    /// idle, and it leaves nothing behind.
+    ///
+    /// It may never return: the caller cancels it. A sync that hangs cannot be cancelled, so the
+    /// next check of the disk goes on waiting for the same sync.
+    fn check(&self, check: &Check) -> impl Future<Output = Result<(), CheckFailure>> + Send;
 
     /// Runs `initdb`: creates a database in an empty data directory. Its first timeline belongs to
     /// `epoch`.
@@ -144,6 +151,15 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// - **If cancelled**, the receiver may still run.
     /// - **A second call is harmless.**
     fn detach(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
+
+    /// Removes what holds up the replay of a standby ([`Observation::replay_hold`]): it ends the
+    /// queries that are in the way, resumes a paused replay, or turns a delay off until the next
+    /// start. A server that has paused itself, because its parameters are too low, shuts down
+    /// instead; the next `start` raises them.
+    ///
+    /// - **If cancelled**, the replay may go on or not.
+    /// - **A second call is harmless.**
+    fn release_replay(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
     /// Sets the synchronous standbys and waits until they are in force.
     ///

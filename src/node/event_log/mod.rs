@@ -127,7 +127,9 @@ fn subject(event: &ClusterEvent) -> String {
         ClusterEvent::ClusterCreated { .. } => "cluster".into(),
         ClusterEvent::PrimaryElected { .. }
         | ClusterEvent::PrimaryPromoted { .. }
-        | ClusterEvent::EpochEnded { .. } => "primary".into(),
+        | ClusterEvent::EpochEnded { .. }
+        | ClusterEvent::WritesStopped { .. }
+        | ClusterEvent::WritesResumed { .. } => "primary".into(),
         ClusterEvent::MemberAdded { node }
         | ClusterEvent::MemberCaughtUp { node }
         | ClusterEvent::MemberChanged { node }
@@ -176,7 +178,8 @@ mod tests {
 
     fn ended(node: u64, down_ms: u64) -> ClusterEvent {
         let reason = EndReason::Silent.to_string();
-        ClusterEvent::EpochEnded { node: format!("n{node}"), reason, planned: false, down_ms }
+        let (node, begins_outage) = (format!("n{node}"), down_ms > 0);
+        ClusterEvent::EpochEnded { node, reason, planned: false, down_ms, begins_outage }
     }
 
     fn tables(history: &RecentHistory) -> Rows {
@@ -214,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_lasts_until_the_next_promotion() {
+    fn an_outage_lasts_until_clients_can_commit_again() {
         let history = history(vec![
             (1, elected(1)),
             (1, promoted(1)),
@@ -224,12 +227,13 @@ mod tests {
             (2, ended(2, 0)),
             (3, elected(3)),
             (3, promoted(3)),
+            (3, ClusterEvent::WritesResumed { node: "n3".into(), outage: 3, up_ms: 100 }),
         ]);
         let tables = tables(&history);
         let outages: Vec<&Value> = tables.of(&OUTAGES).collect();
         assert_eq!(outages.len(), 1);
         assert_eq!(outages[0]["began_at"], "1970-01-01T00:00:02.4Z");
-        assert_eq!(outages[0]["ended_at"], "1970-01-01T00:00:07Z");
+        assert_eq!(outages[0]["ended_at"], "1970-01-01T00:00:07.9Z");
         assert_eq!(
             (&outages[0]["former_primary"], &outages[0]["next_primary"]),
             (&json!("n1"), &json!("n3"))

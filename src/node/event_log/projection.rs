@@ -14,7 +14,7 @@ use super::VERSION;
 
 /// Who was elected primary, from when to when.
 pub const PRIMARIES: Table = Table { name: "replica.primaries", key: "id" };
-/// When no primary accepted writes, and why.
+/// When no client could commit, and why.
 pub const OUTAGES: Table = Table { name: "replica.outages", key: "id" };
 /// What operators ordered, and how it ended.
 pub const ORDERS: Table = Table { name: "replica.orders", key: "id" };
@@ -78,39 +78,32 @@ impl Projection for ClusterHistory {
             ClusterEvent::PrimaryElected { node } => {
                 rows.put(&PRIMARIES, PrimaryRow::elected(epoch, node, at))
             }
-            ClusterEvent::PrimaryPromoted { node, timeline, start_lsn } => {
+            ClusterEvent::PrimaryPromoted { timeline, start_lsn, .. } => {
                 let primary = rows.get::<PrimaryRow>(&PRIMARIES, epoch.id())?;
                 let Some(mut primary) = primary else { return Ok(()) };
                 primary.promoted_at = Some(at);
                 primary.timeline = Some(timeline);
                 primary.start_lsn = Some(start_lsn);
-                rows.put(&PRIMARIES, primary)?;
-                end_outage(epoch, node, at, rows)
+                rows.put(&PRIMARIES, primary)
             }
-            ClusterEvent::EpochEnded { node, reason, planned, down_ms } => {
-                let began_at = at - Duration::from_millis(down_ms);
-                // Without a row, the log begins in this epoch, which probably had a promoted
-                // primary.
+            ClusterEvent::EpochEnded { node, reason, planned, down_ms, begins_outage } => {
+                let outage = OutageRow::begun(event, node, reason, planned, down_ms);
                 if let Some(mut primary) = rows.get::<PrimaryRow>(&PRIMARIES, epoch.id())? {
-                    primary.ended_at = Some(began_at);
-                    primary.reason = Some(reason.clone());
-                    let accepted_writes = primary.promoted_at.is_some();
+                    primary.ended_at = Some(outage.began_at);
+                    primary.reason = Some(outage.reason.clone());
                     rows.put(&PRIMARIES, primary)?;
-                    if !accepted_writes {
-                        return Ok(());
-                    }
                 }
-                let (id, ended_at, next_primary) = (epoch.id(), None, None);
-                let former_primary = node;
-                let outage = OutageRow {
-                    id,
-                    began_at,
-                    ended_at,
-                    planned,
-                    reason,
-                    former_primary,
-                    next_primary,
-                };
+                if begins_outage { rows.put(&OUTAGES, outage) } else { Ok(()) }
+            }
+            ClusterEvent::WritesStopped { node, reason, planned, down_ms } => {
+                rows.put(&OUTAGES, OutageRow::begun(event, node, reason, planned, down_ms))
+            }
+            ClusterEvent::WritesResumed { node, outage, up_ms } => {
+                let id = Uuid::from_u64_pair(epoch.history, outage);
+                let Some(mut outage) = rows.get::<OutageRow>(&OUTAGES, id)? else { return Ok(()) };
+                // The two times may come from the clocks of two hosts.
+                outage.ended_at = Some((at - Duration::from_millis(up_ms)).max(outage.began_at));
+                outage.next_primary = Some(node);
                 rows.put(&OUTAGES, outage)
             }
             ClusterEvent::OrderGiven { id, order, by, outcome, message } => {
@@ -163,26 +156,19 @@ impl PrimaryRow {
     }
 }
 
-/// Clients can write again. The outage began with the last epoch that had a promoted primary.
-fn end_outage(
-    epoch: EpochOfHistory,
-    next: String,
-    at: OffsetDateTime,
-    rows: &mut Rows,
-) -> Result<(), Stop> {
-    for earlier in (0..epoch.epoch).rev() {
-        let earlier = EpochOfHistory { epoch: earlier, ..epoch };
-        let primary = rows.get::<PrimaryRow>(&PRIMARIES, earlier.id())?;
-        if primary.as_ref().is_some_and(|primary| primary.promoted_at.is_none()) {
-            continue;
+impl OutageRow {
+    /// The outage that began `down_ms` before this event. It has the ID of the event.
+    fn begun(event: &Event, node: String, reason: String, planned: bool, down_ms: u64) -> Self {
+        Self {
+            id: event.id,
+            began_at: event.happened_at - Duration::from_millis(down_ms),
+            ended_at: None,
+            planned,
+            reason,
+            former_primary: node,
+            next_primary: None,
         }
-        let Some(mut outage) = rows.get::<OutageRow>(&OUTAGES, earlier.id())? else { break };
-        // The two times come from the clocks of two hosts.
-        outage.ended_at = Some(at.max(outage.began_at));
-        outage.next_primary = Some(next);
-        return rows.put(&OUTAGES, outage);
     }
-    Ok(())
 }
 
 /// The epoch and the content of a cluster's event; `None` for an event of another kind, also one

@@ -11,7 +11,7 @@ CREATE TABLE replica.primaries (
     ended_at timestamptz,
     reason text
 );
-COMMENT ON TABLE replica.primaries IS 'who was elected primary, from when to when; promoted_at is null if it never accepted writes';
+COMMENT ON TABLE replica.primaries IS 'who was elected primary, from when to when; promoted_at is null if it was never promoted';
 
 CREATE TABLE replica.outages (
     id uuid PRIMARY KEY,
@@ -22,7 +22,7 @@ CREATE TABLE replica.outages (
     former_primary text,
     next_primary text
 );
-COMMENT ON TABLE replica.outages IS 'when no primary accepted writes, and why; ended_at is null while this lasts';
+COMMENT ON TABLE replica.outages IS 'when no client could commit, and why; ended_at is null while this lasts';
 
 CREATE TABLE replica.orders (
     id numeric PRIMARY KEY,

@@ -2,15 +2,17 @@
 //! tasks of their own and end with an event.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use pg_replica_protocol::control::{Applied, Command};
 use pg_replica_protocol::ha::{
     Action, Ask, Event, GuardDeadline, HeartbeatReply, Lease, Report, RequestId,
 };
 use pg_replica_protocol::ids::{ActionId, Epoch, Moment, NodeId};
-use pg_replica_protocol::postgres::{Outcome, PostgresError};
+use pg_replica_protocol::postgres::{Check, CheckFailure, Outcome, PostgresError};
 use tokio::sync::mpsc;
 
 use crate::env::{Clock, Guard, Network, Postgres, ReplyTo};
@@ -34,6 +36,7 @@ impl<E: NodeEnv> Node<E> {
         let context = self.context.clone();
         match action {
             Action::Observe { id } => self.context.spawn(observe(context, id)),
+            Action::Check { check, limit } => self.context.spawn(run_check(context, check, limit)),
             Action::Postgres { id, epoch, operation } => {
                 self.queue_operation(QueuedOperation { id, epoch, operation })
             }
@@ -160,6 +163,16 @@ fn raft_nodes_for<E: NodeEnv>(
 async fn observe<E: NodeEnv>(context: Arc<NodeContext<E>>, id: ActionId) {
     let outcome = outcome_of(context.env.postgres().observe().await.map(Box::new));
     context.send_event(Event::Observed { id, outcome }).await;
+}
+
+async fn run_check<E: NodeEnv>(context: Arc<NodeContext<E>>, check: Check, limit: Duration) {
+    let clock = context.env.clock();
+    let too_late = pin!(clock.sleep_until(clock.now() + limit));
+    let failure = match select(pin!(context.env.postgres().check(&check)), too_late).await {
+        Either::Left((result, _)) => result.err(),
+        Either::Right(_) => Some(CheckFailure::Dead(format!("no answer within {limit:?}"))),
+    };
+    context.send_event(Event::Checked { check, failure }).await;
 }
 
 /// Runs the operations on PostgreSQL and passes their results to the loop.

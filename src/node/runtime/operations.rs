@@ -213,6 +213,7 @@ impl<P: Postgres> OperationCall<P> {
             Operation::SetParameters(parameters) => {
                 postgres.set_parameters(parameters).await.map(without_result)
             }
+            Operation::ReleaseReplay => postgres.release_replay().await.map(without_result),
             Operation::Purge => postgres.purge().await.map(without_result),
             Operation::Stop(how) => postgres.stop(*how).await.map(without_result),
         }
@@ -253,7 +254,7 @@ mod tests {
 
     use pg_replica_protocol::ids::{Moment, NodeId, SystemId};
     use pg_replica_protocol::postgres::{
-        Observation, RewindReport, StartMode, StopMode, SyncStandbys, Upstream,
+        Check, CheckFailure, Observation, RewindReport, StartMode, StopMode, SyncStandbys, Upstream,
     };
 
     use super::*;
@@ -314,6 +315,13 @@ mod tests {
             Err(overtaken_by_stop())
         }
         async fn follow(&self, _: &Upstream) -> Result<(), PostgresError> {
+            Ok(())
+        }
+        async fn check(&self, _: &Check) -> Result<(), CheckFailure> {
+            Ok(())
+        }
+        async fn release_replay(&self) -> Result<(), PostgresError> {
+            self.record("release_replay");
             Ok(())
         }
         async fn detach(&self) -> Result<(), PostgresError> {

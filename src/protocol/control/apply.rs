@@ -16,6 +16,7 @@ use super::command::{Command, EndReason, FencingProof, election_basis};
 use super::evidence::missing_evidence;
 use super::history::ClusterEvent;
 use super::members::check_bootstrap;
+use super::outage::Writes;
 use super::settings::{Mode, Settings};
 use super::state::{
     ControlState, ElectedPrimary, HandoverKind, Member, OrderOutcome, TIMELINES_MAX, TimelineRecord,
@@ -88,6 +89,10 @@ impl ControlState {
             Command::NotePrimaryPosition { epoch, position } => {
                 self.note_primary_position(*epoch, *position)
             }
+            Command::WritesStopped { epoch, why, down_ms } => {
+                self.writes_stopped(*epoch, why, *down_ms)
+            }
+            Command::WritesResumed { epoch, up_ms } => self.writes_resumed(*epoch, *up_ms),
             Command::Operate { id, order, by } => {
                 return self.operate(*id, order, by.as_deref(), rules);
             }
@@ -138,14 +143,17 @@ impl ControlState {
     /// Ends the current epoch. From here on no lease of this epoch is renewed (L2), and the next
     /// election may begin.
     fn end_epoch(&mut self, epoch: Epoch, why: &EndReason, down_ms: u64) -> Result<(), Refusal> {
-        self.require_current_epoch(epoch)?;
-        let primary = self.elected.primary.take();
+        let node = self.require_current_epoch(epoch)?.to_string();
+        self.elected.primary = None;
         self.elected.end_reason = Some(why.clone());
-        if let Some(node) = primary {
-            let (reason, planned) = (why.to_string(), *why == EndReason::Operator);
-            let event =
-                ClusterEvent::EpochEnded { node: node.to_string(), reason, planned, down_ms };
-            self.note(event, format!("{node} is no longer the elected primary: {why}"));
+        self.unserved_epochs =
+            if let EndReason::CannotServe { in_a_row, .. } = why { *in_a_row } else { 0 };
+        let what = format!("{node} is no longer the elected primary: {why}");
+        let (reason, planned) = (why.to_string(), *why == EndReason::Operator);
+        let begins_outage = self.writes == Writes::Possible;
+        self.note(ClusterEvent::EpochEnded { node, reason, planned, down_ms, begins_outage }, what);
+        if begins_outage {
+            self.begin_outage(down_ms);
         }
         self.handover_after_epoch_end(epoch, why);
         Ok(())

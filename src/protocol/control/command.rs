@@ -26,6 +26,13 @@ pub enum EndReason {
     NotPromoted,
     /// PostgreSQL failed on the primary and could not be restarted in time.
     PostgresFailed(String),
+    /// PostgreSQL ran on the primary, but clients could not connect or commit.
+    CannotServe {
+        /// The evidence.
+        why: String,
+        /// How many epochs in a row have ended like this, this one included.
+        in_a_row: u32,
+    },
     /// An operator ordered a switchover or failover.
     Operator,
 }
@@ -37,6 +44,9 @@ impl fmt::Display for EndReason {
             Self::CannotRenew => f.write_str("the primary could not renew its lease"),
             Self::NotPromoted => f.write_str("the elected primary was not promoted in time"),
             Self::PostgresFailed(why) => write!(f, "PostgreSQL failed on the primary: {why}"),
+            Self::CannotServe { why, .. } => {
+                write!(f, "the primary could not serve clients: {why}")
+            }
             Self::Operator => f.write_str("an operator ordered it"),
         }
     }
@@ -287,6 +297,22 @@ pub enum Command {
         /// The end of its WAL on disk.
         position: WalPosition,
     },
+    /// Clients cannot commit, although the epoch goes on.
+    WritesStopped {
+        /// The epoch of the primary.
+        epoch: Epoch,
+        /// Why.
+        why: String,
+        /// For how long they have not been able to.
+        down_ms: u64,
+    },
+    /// Clients can commit.
+    WritesResumed {
+        /// The epoch of the primary.
+        epoch: Epoch,
+        /// For how long they have been able to.
+        up_ms: u64,
+    },
     /// Carries out an operator's order.
     Operate {
         /// The ID that the sender gave to the order. A repetition has the same ID; later orders
@@ -367,6 +393,12 @@ impl fmt::Display for Command {
                     "the primary of epoch {} has flushed WAL to {}",
                     epoch.0, position.flush_lsn
                 )
+            }
+            Self::WritesStopped { epoch, why, .. } => {
+                write!(f, "clients cannot write in epoch {}: {why}", epoch.0)
+            }
+            Self::WritesResumed { epoch, .. } => {
+                write!(f, "clients can write in epoch {}", epoch.0)
             }
             Self::Operate { id, order, .. } => write!(f, "order {}: {order}", id.0),
             Self::EndHandover { id, outcome } => write!(f, "order {} ended: {outcome}", id.0),

@@ -49,7 +49,6 @@ pub enum ClusterEvent {
     PrimaryElected {
         node: String,
     },
-    /// From now on clients can write.
     PrimaryPromoted {
         node: String,
         timeline: u32,
@@ -63,6 +62,23 @@ pub enum ClusterEvent {
         planned: bool,
         /// For how long it had not been heard, or had been down.
         down_ms: u64,
+        /// Whether clients could write until then.
+        begins_outage: bool,
+    },
+    /// An outage has begun, `down_ms` before this event, and the epoch goes on.
+    WritesStopped {
+        node: String,
+        reason: String,
+        /// Whether a switchover or a failover that an operator ordered is in progress.
+        planned: bool,
+        down_ms: u64,
+    },
+    /// An outage has ended, `up_ms` before this event.
+    WritesResumed {
+        node: String,
+        /// The number of the entry with which the outage began.
+        outage: u64,
+        up_ms: u64,
     },
     MemberAdded {
         node: String,

@@ -16,6 +16,7 @@ mod evidence;
 mod history;
 mod members;
 mod orders;
+mod outage;
 mod settings;
 mod snapshot;
 mod state;
@@ -28,6 +29,7 @@ pub use evidence::{MissingEvidence, missing_evidence};
 pub use history::{ClusterEvent, HistoryEntry};
 pub use members::{NO_CANDIDATE_LEFT, TOO_FEW_FOR_QUORUM_SYNC};
 pub use orders::NO_SWITCHOVER_SCHEDULED;
+pub use outage::Writes;
 pub use settings::{Mode, OWN_PARAMETERS, Settings, SettingsChange, Timing, is_own_parameter};
 pub use snapshot::{FORMAT, SnapshotError, decode, encode};
 pub use state::{

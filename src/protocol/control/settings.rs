@@ -101,6 +101,8 @@ const DURATION_MAX_MS: u64 = 3_600_000;
 /// The largest difference between clock rates: one fifth, which is far more than any real clock
 /// has.
 const CLOCK_RATE_MAX_PPM: u64 = 200_000;
+/// The shortest `unresponsive_ms`. A login or a sync may take a quarter of it.
+const UNRESPONSIVE_MIN_MS: u64 = 3_000;
 
 /// The durations on which leases and failovers rely.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,6 +130,9 @@ pub struct Timing {
     pub promote_ms: u64,
     /// How long a clean shutdown may take before PostgreSQL is stopped immediately.
     pub stop_ms: u64,
+    /// How long a primary that runs may be unable to serve clients before another member is
+    /// elected.
+    pub unresponsive_ms: u64,
 }
 
 impl Default for Timing {
@@ -142,6 +147,7 @@ impl Default for Timing {
             restart_ms: 5_000,
             promote_ms: 5_000,
             stop_ms: 2_000,
+            unresponsive_ms: 15_000,
         }
     }
 }
@@ -149,7 +155,7 @@ impl Default for Timing {
 impl Timing {
     /// Every duration with the name of its field. This is the only list of them: it names all
     /// fields, so a new one does not compile until it is here.
-    pub fn durations_mut(&mut self) -> [(&'static str, &mut u64); 8] {
+    pub fn durations_mut(&mut self) -> [(&'static str, &mut u64); 9] {
         let Self {
             lease_ms,
             heartbeat_ms,
@@ -160,6 +166,7 @@ impl Timing {
             restart_ms,
             promote_ms,
             stop_ms,
+            unresponsive_ms,
         } = self;
         [
             ("lease_ms", lease_ms),
@@ -170,6 +177,7 @@ impl Timing {
             ("restart_ms", restart_ms),
             ("promote_ms", promote_ms),
             ("stop_ms", stop_ms),
+            ("unresponsive_ms", unresponsive_ms),
         ]
     }
 
@@ -243,6 +251,13 @@ impl Timing {
             if value == 0 || value > DURATION_MAX_MS {
                 return Err(format!("{name} is {value}: it must be from 1 to {DURATION_MAX_MS}"));
             }
+        }
+        if self.unresponsive_ms < UNRESPONSIVE_MIN_MS {
+            return Err(format!(
+                "unresponsive_ms is {}: it must be at least {UNRESPONSIVE_MIN_MS}, or one slow \
+                 login or sync causes a failover",
+                self.unresponsive_ms
+            ));
         }
         if self.clock_rate_ppm > CLOCK_RATE_MAX_PPM {
             return Err(format!(

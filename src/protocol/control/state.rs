@@ -13,6 +13,7 @@ use crate::postgres::{SyncStandbys, TimelineOrigin};
 
 use super::command::{EndReason, Order};
 use super::history::HistoryEntry;
+use super::outage::Writes;
 
 /// How many orders are kept with their outcomes. An older order is answered with "unknown".
 pub(super) const ORDERS_MAX: usize = 64;
@@ -280,6 +281,11 @@ pub struct ControlState {
     pub settings: Settings,
     /// The elected primary.
     pub elected: ElectedPrimary,
+    /// Whether clients can commit, as far as the history says.
+    pub writes: Writes,
+    /// How many epochs in a row have ended because their primary could not serve clients. Each one
+    /// doubles the wait before the next such failover.
+    pub unserved_epochs: u32,
     /// PostgreSQL's system identifier. `None` until the first primary is promoted, unless the
     /// cluster was bootstrapped on an existing database.
     pub system_id: Option<SystemId>,

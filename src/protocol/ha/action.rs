@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::time::Duration;
 
 use crate::control::Command;
 use crate::ids::{ActionId, Epoch, Lsn, Moment, NodeId};
-use crate::postgres::{StartMode, StopMode, SyncStandbys, Upstream};
+use crate::postgres::{Check, StartMode, StopMode, SyncStandbys, Upstream};
 
 use super::event::{Ask, HeartbeatReply, RequestId};
 use super::lease::Lease;
@@ -33,6 +34,8 @@ pub enum Operation {
     Follow(Upstream),
     /// Stop streaming.
     Detach,
+    /// Remove what holds up the replay of this standby.
+    ReleaseReplay,
     /// Set the synchronous standbys.
     SetSyncStandbys(SyncStandbys),
     /// Begin a checkpoint, so that a planned shutdown has little left to write.
@@ -54,6 +57,13 @@ pub enum Action {
     Observe {
         /// The number of this action.
         id: ActionId,
+    },
+    /// Try something that clients need. Ends with `Checked`.
+    Check {
+        /// What to try.
+        check: Check,
+        /// After this time the check has failed.
+        limit: Duration,
     },
     /// Run an operation on PostgreSQL. Ends with `OperationDone`.
     Postgres {
@@ -172,6 +182,7 @@ impl Operation {
             | Self::Follow(_)
             | Self::Detach
             | Self::SetSyncStandbys(_)
+            | Self::ReleaseReplay
             | Self::Checkpoint
             | Self::AcceptClients
             | Self::SetParameters(_)
@@ -191,6 +202,7 @@ impl Operation {
             | Self::Rewind(_)
             | Self::Promote(_)
             | Self::SetSyncStandbys(_)
+            | Self::ReleaseReplay
             | Self::Checkpoint
             | Self::AcceptClients
             | Self::SetParameters(_)
@@ -219,6 +231,7 @@ impl fmt::Display for Operation {
             Self::Promote(_) => f.write_str("promoting PostgreSQL"),
             Self::Follow(upstream) => write!(f, "connecting PostgreSQL to {}", upstream.node),
             Self::Detach => f.write_str("stopping the WAL receiver"),
+            Self::ReleaseReplay => f.write_str("removing what holds up the replay"),
             Self::SetSyncStandbys(sync) => {
                 write!(f, "changing the synchronous standbys to {sync}")
             }
@@ -236,6 +249,7 @@ impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Observe { .. } => f.write_str("observe PostgreSQL"),
+            Self::Check { check, .. } => write!(f, "try to {check}"),
             Self::Postgres { id, operation, .. } => write!(f, "{id} begins: {operation}"),
             Self::ArmGuard { lease, deadline, .. } => {
                 write!(f, "arm the guard for epoch {} until {deadline}", lease.epoch.0)

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::control::{Applied, ControlState};
 use crate::ha::GuardDeadline;
 use crate::ids::{ActionId, Epoch, Moment, NodeId, Term};
-use crate::postgres::{Observation, Outcome, RewindReport};
+use crate::postgres::{Check, CheckFailure, Observation, Outcome, RewindReport};
 
 use super::lease::{Lease, LeasePromise};
 use super::report::Report;
@@ -104,6 +104,13 @@ pub enum Event {
         id: ActionId,
         /// What was observed.
         outcome: Outcome<Box<Observation>>,
+    },
+    /// A check has ended.
+    Checked {
+        /// What was tried.
+        check: Check,
+        /// Why it failed; `None` if it succeeded.
+        failure: Option<CheckFailure>,
     },
     /// The server that was observed last has ended.
     PostgresEnded,
@@ -258,6 +265,8 @@ impl fmt::Display for Event {
             Self::Observed { outcome: Outcome::Unknown, .. } => {
                 f.write_str("cannot observe PostgreSQL")
             }
+            Self::Checked { check, failure: None } => write!(f, "can {check}"),
+            Self::Checked { check, failure: Some(why) } => write!(f, "cannot {check}: {why}"),
             Self::PostgresEnded => f.write_str("PostgreSQL has stopped"),
             Self::OperationDone { id, outcome: Outcome::Done(_) } => write!(f, "{id} done"),
             Self::OperationDone { id, outcome: Outcome::Failed(why) } => {

@@ -31,6 +31,7 @@
 //!    ends.
 //! 3. If the primary is silent and no standby receives anything from it either, the coordinator
 //!    ends its epoch. Nobody renews its lease from then on (`coordinator::failure_detection`).
+//!    It does the same if the primary runs and cannot serve clients (`coordinator::service`).
 //! 4. Each standby first stops receiving WAL and then reports where its WAL ends (L3). So these
 //!    positions cannot change during the election (`agent::observe`).
 //! 5. The next primary is elected when the former one certainly cannot acknowledge commits any
@@ -83,12 +84,12 @@ mod tests;
 mod timers;
 
 pub use action::{Action, Divergence, Operation};
-pub use coordinator::Obstacle;
+pub use coordinator::{Forecast, Obstacle, Takeover};
 pub use core::Core;
 pub use event::{
     Ask, Event, HeartbeatReply, NEAR_ENTRIES_MAX, OperationResult, OperatorRequest, RaftView,
     RequestId,
 };
 pub use lease::{DecisiveEntry, GuardDeadline, Lease, LeasePromise, PromisedLeases};
-pub use report::{Activity, ReceiverReport, Report};
+pub use report::{Activity, FailedCheck, ReceiverReport, Report};
 pub use role::Role;

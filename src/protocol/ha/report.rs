@@ -1,5 +1,6 @@
 //! What a member reports about itself to the Raft leader, several times per second.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::control::Timing;
 use crate::ids::{Epoch, NodeId, SystemId, WalPosition};
 use crate::postgres::{
-    ArchiveState, AttachedStandby, Process, Progress, Side, SyncStandbys, TimelineOrigin,
+    ArchiveState, AttachedStandby, Check, CheckFailure, Process, Progress, ReplayHold, Side,
+    SyncStandbys, TimelineOrigin,
 };
 
 /// How many heartbeats in a row may be lost before a member counts as dead.
@@ -44,6 +46,23 @@ pub struct Activity {
     pub progress: Option<Progress>,
 }
 
+/// A check whose last attempt has failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedCheck {
+    /// What was tried.
+    pub check: Check,
+    /// Why it failed.
+    pub failure: CheckFailure,
+    /// The time since its last sign of life, in milliseconds.
+    pub silent_ms: u64,
+}
+
+impl fmt::Display for FailedCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cannot {}: {}", self.check, self.failure)
+    }
+}
+
 /// A member's report about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
@@ -67,6 +86,14 @@ pub struct Report {
     pub position: Option<WalPosition>,
     /// How far it has replayed its WAL.
     pub replay_lsn: Option<WalPosition>,
+    /// Why it does not replay; `None` if nothing holds the replay up.
+    pub replay_hold: Option<ReplayHold>,
+    /// Whether a session of this primary waits until WAL is written or synced.
+    pub waits_for_wal_disk: bool,
+    /// The names of the users' replication slots that it has.
+    pub user_slots: BTreeSet<String>,
+    /// The checks that fail. A member checks only while its PostgreSQL is up.
+    pub failed_checks: Vec<FailedCheck>,
     /// The newest end of the primary's WAL that the primary has sent to this member, because no
     /// Raft leader answered. The next leader needs it (I4).
     pub primary_position: Option<WalPosition>,

@@ -31,6 +31,7 @@ impl Core {
             Event::Raft(view) => self.on_raft(view),
             Event::LeadershipReady { term } => self.on_leadership(term),
             Event::Observed { id, outcome } => self.on_observed(id, outcome, actions),
+            Event::Checked { check, failure } => self.on_checked(&check, failure, actions),
             Event::PostgresEnded => {
                 // The observation in progress may still show the server.
                 self.agent.postgres.outdated_before = self.now;
@@ -84,6 +85,7 @@ impl Core {
                     }
                     self.agent.awaits_observation = !self.is_elected();
                     self.observe(actions);
+                    self.start_checks(actions);
                 }
                 Timer::LeaseEnd | Timer::AgentReview => self.observe(actions),
                 Timer::CoordinatorReview => {}

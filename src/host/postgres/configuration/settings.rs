@@ -61,6 +61,9 @@ const REPLICATION: [&str; 4] =
 /// See [`ServerSettings::subscribers_wait_for`].
 const SUBSCRIBERS_WAIT_FOR: &str = "synchronized_standby_slots";
 
+/// See [`ServerSettings::no_apply_delay`].
+const APPLY_DELAY: &str = "recovery_min_apply_delay";
+
 /// A parameter of the node's own: the epoch of `synchronous_standby_names`.
 pub(crate) const SYNC_EPOCH: &str = "pg_replica.sync_epoch";
 
@@ -78,6 +81,8 @@ pub(crate) struct ServerSettings {
     pub(crate) subscribers_wait_for: String,
     /// Whether `hba.conf` accepts clients.
     pub(crate) accepts_clients: bool,
+    /// Whether the node has turned `recovery_min_apply_delay` off, until the next start.
+    pub(crate) no_apply_delay: bool,
     /// The value of [`RELOAD_ID`].
     pub(crate) reload_id: u64,
 }
@@ -92,6 +97,7 @@ impl ServerSettings {
             sync: SyncStandbyNames { names, epoch },
             subscribers_wait_for: value_in(&text, SUBSCRIBERS_WAIT_FOR),
             accepts_clients: hba::accepts_clients(instance),
+            no_apply_delay: value_in(&text, APPLY_DELAY) == "0",
             reload_id: value_in(&text, RELOAD_ID).parse().unwrap_or_default(),
         }
     }
@@ -124,7 +130,9 @@ impl ServerSettings {
 /// Writes all configuration files. PostgreSQL reads them when it starts or reloads.
 pub(crate) fn write(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<()> {
     include_last(instance)?;
-    remove_managed(instance, &managed_names(instance)?)?;
+    let mut managed = managed_names(instance)?;
+    managed.extend(settings.no_apply_delay.then(|| APPLY_DELAY.to_owned()));
+    remove_managed(instance, &managed)?;
     hba::write(instance, settings.accepts_clients)?;
     let text = text(instance, settings)?;
     replace_file(&instance.data.join(FILE), text.as_bytes())
@@ -179,6 +187,7 @@ fn text(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<St
     }
     all.extend(cluster.iter().map(|(name, value)| (name.as_str(), value.clone())));
     all.extend(owned(instance));
+    all.extend(settings.no_apply_delay.then(|| (APPLY_DELAY, "0".to_owned())));
     all.insert(RELOAD_ID, settings.reload_id.to_string());
     all.extend(EMPTY.map(|name| (name, String::new())));
     if instance.tls.is_some() {

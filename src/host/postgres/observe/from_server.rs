@@ -1,12 +1,13 @@
 //! Querying a running server, and what its answer means.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
 use futures_util::future::try_join;
 use pg_replica_protocol::ids::{Lsn, SystemId, Timeline};
 use pg_replica_protocol::postgres::{
-    AttachedStandby, Observation, Process, ServerFacts, Side, SyncStandbys, WalReceiver,
+    AttachedStandby, Observation, Process, ReplayHold, ServerFacts, Side, SyncStandbys, WalReceiver,
 };
 use serde::Deserialize;
 use tokio::time::timeout;
@@ -70,6 +71,14 @@ select json_build_object(
         then extract(epoch from pg_last_xact_replay_timestamp()) end,
     'replay_paused', case when pg_is_in_recovery()
         then pg_is_wal_replay_paused() else false end,
+    'waits_for_wal_disk', case when pg_is_in_recovery() then false
+        when pg_current_wal_insert_lsn() = pg_current_wal_flush_lsn() then false
+        else exists (select from pg_stat_get_activity(null)
+            where wait_event_type in ('LWLock', 'IO')
+            and wait_event ~* '^wal(write|sync|insert|bufmapping|init)') end,
+    'user_slots', array(select slot_name from pg_get_replication_slots()
+        where not temporary and slot_name !~ '^pg_(replica_|[0-9]+_sync_)'
+        and wal_status is distinct from 'lost'),
     'walsenders', (select coalesce(json_agg(json_build_object(
             'name', application_name, 'state', state, 'flush_lsn', flush_lsn::text)), '[]')
         from pg_stat_replication)
@@ -109,6 +118,8 @@ pub(super) struct ServerState {
     started: f64,
     replayed: Option<f64>,
     replay_paused: bool,
+    waits_for_wal_disk: bool,
+    user_slots: BTreeSet<String>,
     walsenders: Vec<Walsender>,
 }
 
@@ -154,6 +165,21 @@ impl ServerState {
     /// Whether the WAL receiver is receiving WAL.
     pub(super) fn is_streaming(&self) -> bool {
         self.receiver.as_ref().is_some_and(|it| it.status == "streaming")
+    }
+
+    /// Why the startup process does not replay the WAL that it has.
+    fn replay_hold(&self) -> Option<ReplayHold> {
+        match self.startup_wait.as_deref()? {
+            "RecoveryPause" => Some(ReplayHold::Paused),
+            "RecoveryApplyDelay" => Some(ReplayHold::Delayed),
+            // The last two are locks.
+            "RecoveryConflictSnapshot"
+            | "RecoveryConflictTablespace"
+            | "BufferPin"
+            | "relation"
+            | "virtualxid" => Some(ReplayHold::Query),
+            _ => None,
+        }
     }
 
     /// Whether the startup process waits for more WAL, because it found nothing more to replay.
@@ -234,6 +260,9 @@ pub(super) fn interpret(
         history: without_unreached_timelines(origins, flush_lsn),
         flush_lsn,
         replay_lsn: if side == Side::Primary { flush_lsn } else { state.replay_lsn() },
+        replay_hold: state.replay_hold(),
+        waits_for_wal_disk: state.waits_for_wal_disk,
+        user_slots: state.user_slots.clone(),
         receiver: wal_receiver(state, upstream),
         attached_standbys: state.walsenders.iter().filter_map(attached_standby).collect(),
         sync: sync_standbys(instance, state, settled),

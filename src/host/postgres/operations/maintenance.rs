@@ -36,10 +36,11 @@ impl OsPostgres {
         let read = blocking(read_files).await.map_err(transient);
         let client = connect(self.instance()).await?;
         let restored = self.restore_settings(&client).await;
+        let replay = self.restart_if_parameters_too_low(&client).await;
         let archive = self.maintain_archive(&client).await;
         let slots = self.update_slots(&client, members).await;
         let user_slots = self.maintain_user_slots().await;
-        slots.and(restored).and(archive).and(user_slots).and(read)
+        slots.and(restored).and(replay).and(archive).and(user_slots).and(read)
     }
 
     /// Deletes what was moved aside, in the background: that may be terabytes.

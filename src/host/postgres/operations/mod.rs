@@ -2,6 +2,7 @@
 //! state, changes of the settings, and waiting until PostgreSQL has read them.
 
 mod archive;
+mod check;
 mod checkpoint;
 mod clients;
 mod copy;
@@ -11,6 +12,7 @@ mod maintenance;
 mod operation_lock;
 mod promote;
 mod record_history;
+mod release_replay;
 mod restore_settings;
 mod set_parameters;
 mod set_sync_standbys;
@@ -47,6 +49,7 @@ use super::process::{POLL_INTERVAL, progress, server, stuck_startup};
 use super::replication::upstream::{FollowedUpstream, UpstreamQueries};
 use super::replication::user_slots;
 
+use check::DiskCheck;
 use copy_user_slots::UserSlotNotes;
 use operation_lock::OperationLock;
 
@@ -73,6 +76,7 @@ struct State {
     /// The last checkpoint that was requested.
     checkpoint: Mutex<Option<AbortOnDropHandle<Result<(), SessionError>>>>,
     copy_progress: CopyProgress,
+    disk_check: DiskCheck,
     moved_aside: MovedAside,
     /// What the primary had yet to archive when it was last maintained.
     archive: Mutex<Option<ArchiveState>>,
@@ -109,6 +113,7 @@ impl OsPostgres {
             upstream_queries: UpstreamQueries::default(),
             checkpoint: Mutex::default(),
             copy_progress: CopyProgress::default(),
+            disk_check: DiskCheck::default(),
             moved_aside: MovedAside::default(),
             archive: Mutex::default(),
             active_slots: Mutex::default(),

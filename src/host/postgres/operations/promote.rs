@@ -20,6 +20,7 @@ use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::{timelines_with_history, write_missing_before};
 
 use super::clients::end_client_sessions;
+use super::release_replay::end_queries_in_conflict;
 use super::{OsPostgres, lock};
 
 /// How often the node checks whether a query delays the promotion.
@@ -174,22 +175,15 @@ impl OsPostgres {
     /// Ends the queries that conflict with the replay, until this is cancelled. The promotion waits
     /// for the replay, which would wait for such a query as long as `max_standby_streaming_delay`.
     async fn end_conflicting_queries(&self) -> Infallible {
-        // A transaction that waits for its client can only be terminated.
-        const END: &str = "select case state when 'active' then pg_cancel_backend(pid) \
-             else pg_terminate_backend(pid) end from pg_stat_activity \
-             where backend_type = 'client backend' and xact_start is not null and exists (\
-                 select from pg_stat_activity where backend_type = 'startup' and (\
-                     wait_event like 'RecoveryConflict%' or \
-                     wait_event_type in ('Lock', 'BufferPin')))";
         let mut total = 0;
         loop {
             // Most promotions end before the first check.
             sleep(CONFLICT_INTERVAL).await;
             if let Ok(client) = connect(self.instance()).await
-                && let Ok(ended) = client.rows(END, LOCAL_TIMEOUT).await
-                && !ended.is_empty()
+                && let Ok(ended) = end_queries_in_conflict(&client).await
+                && ended > 0
             {
-                total += ended.len();
+                total += ended;
                 tracing::warn!(
                     "ended {total} client queries here: one of them delayed the promotion"
                 );

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pg_replica_protocol::control::{Applied, Command, EndReason};
+use pg_replica_protocol::control::{Applied, Command, ControlState, EndReason, Writes};
 use pg_replica_protocol::ha::{Event, Role};
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
@@ -71,9 +71,10 @@ fn a_slow_listener_delays_nothing_and_learns_how_much_it_missed() {
 }
 
 #[test]
-fn an_outage_lasts_from_the_end_of_an_epoch_to_the_next_promotion() {
+fn an_outage_counts_from_its_beginning_until_clients_can_commit_again() {
     let mut node = TestNode::standby();
-    node.step(5_000, epoch_ends());
+    let stopped = ControlState { writes: Writes::Stopped { entry: 1, down_ms: 600 }, ..cluster() };
+    node.step(5_600, Event::Control(Arc::new(stopped)));
     node.step(6_250, Event::Control(Arc::new(cluster())));
     node.step(7_000, Event::Control(Arc::new(cluster())));
     let counted = node.board.counters();

@@ -94,6 +94,7 @@ pub(super) fn writable_epoch(agent: &Agent, control: &ControlState) -> Option<Ep
             | Operation::Detach
             | Operation::SetSyncStandbys(_)
             | Operation::Checkpoint
+            | Operation::ReleaseReplay
             | Operation::AcceptClients
             | Operation::SetParameters(_)
             | Operation::Purge

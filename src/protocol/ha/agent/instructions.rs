@@ -94,6 +94,7 @@ impl Instructions {
             | Operation::BaseBackup(_)
             | Operation::Rewind(_)
             | Operation::Checkpoint
+            | Operation::ReleaseReplay
             | Operation::AcceptClients
             | Operation::SetParameters(_)
             | Operation::Purge => {}

@@ -4,9 +4,10 @@
 //! This file holds the agent's state. [`reconcile`] picks the next operation, [`fencing`] ends a
 //! primary that may no longer write, [`timeouts`] gives up on what takes too long, [`observe`]
 //! takes observations of PostgreSQL, [`operations`] starts operations and handles their outcomes,
-//! [`heartbeat`] renews the lease, and [`rejoin`] compares the data directory with the cluster's
-//! timeline history.
+//! [`heartbeat`] renews the lease, [`checks`] tries what clients and a failover need, and
+//! [`rejoin`] compares the data directory with the cluster's timeline history.
 
+mod checks;
 mod data_directory;
 mod fencing;
 mod heartbeat;
@@ -35,6 +36,8 @@ use super::lease::Lease;
 use super::report::{Activity, ReceiverReport, Report};
 use super::role::Role;
 
+pub(super) use checks::CheckPace;
+use checks::Checks;
 use data_directory::DataDirectory;
 pub(super) use fencing::must_fence;
 use instructions::{ConfiguredUpstream, Instructions};
@@ -61,6 +64,8 @@ pub(super) struct RunningOperation {
 pub(super) struct Agent {
     /// What was observed of PostgreSQL.
     pub(super) postgres: PostgresView,
+    /// The results of the checks.
+    checks: Checks,
     /// What is known of the data directory besides.
     directory: DataDirectory,
     /// The settings that this node gave PostgreSQL last.
@@ -138,6 +143,7 @@ impl Agent {
     pub(super) fn new() -> Self {
         Self {
             postgres: PostgresView::default(),
+            checks: Checks::default(),
             directory: DataDirectory::default(),
             instructions: Instructions::unknown(),
             running: None,
@@ -198,11 +204,10 @@ impl Agent {
             self.instructions.confirm(&observation, operation);
         }
         self.directory.update(&observation, now);
-        let serves = observation.process == Process::Up && observation.accepts_clients;
-        if serves && observation.side == Side::Primary {
+        self.postgres.update(observation, requested, now);
+        if self.postgres.serves_clients() {
             self.last_served = Some(requested);
         }
-        self.postgres.update(observation, requested, now);
     }
 
     /// For how long the primary has not accepted clients, for the history.
@@ -218,6 +223,7 @@ impl Agent {
             self.down_since = Some(now);
         }
         self.operator_requests.remove(&OperatorRequest::Restart);
+        self.checks.forget();
         self.checkpoint_since = None;
     }
 
@@ -284,6 +290,10 @@ impl Agent {
             origin: seen.and_then(|seen| seen.history.last().copied()),
             position: detached.map_or(position, |detached| detached.position),
             replay_lsn: seen.and_then(Observation::replay_position),
+            replay_hold: seen.and_then(|seen| seen.replay_hold),
+            waits_for_wal_disk: seen.is_some_and(|seen| seen.waits_for_wal_disk),
+            user_slots: seen.map(|seen| seen.user_slots.clone()).unwrap_or_default(),
+            failed_checks: self.checks.failed(now),
             primary_position: self.leader.primary_position,
             receiver,
             detached: detached.map(|detached| detached.epoch),

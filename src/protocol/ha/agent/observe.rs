@@ -41,13 +41,17 @@ impl Core {
         // newer than it is.
         let requested = self.agent.postgres.requested.take_if(|(known, _)| *known == id);
         let Some((_, requested)) = requested else { return };
+        let was_closed =
+            self.agent.postgres.last().is_some() && !self.agent.postgres.serves_clients();
         match outcome {
             Outcome::Done(observation) => self.on_observation(*observation, requested, actions),
             Outcome::Failed(why) => self.on_failed_observation(&why.to_string(), actions),
             Outcome::Unknown => self.on_failed_observation("it does not answer", actions),
         }
         let is_refused = self.coordinator.as_ref().is_some_and(Coordinator::is_refused);
-        if self.agent.awaits_observation || is_refused {
+        // The history takes the end of an outage from this report.
+        let has_opened = was_closed && self.agent.postgres.serves_clients();
+        if self.agent.awaits_observation || is_refused || has_opened {
             self.send_heartbeat(actions);
         }
         if !self.agent.postgres.is_current(requested) {

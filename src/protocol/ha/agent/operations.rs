@@ -29,7 +29,8 @@ impl Core {
         let why_stop = fence
             .map(|why| format!("fencing PostgreSQL: {why}"))
             .or_else(|| self.why_interrupt())
-            .or_else(|| self.why_stop_unobservable());
+            .or_else(|| self.why_stop_unobservable())
+            .or_else(|| self.why_restart_without_logins());
         if let Some(why) = why_stop {
             if self.now >= self.agent.retry.stop_at {
                 actions.push(Action::Log(why));
@@ -105,6 +106,7 @@ impl Core {
             | Operation::Detach
             | Operation::SetSyncStandbys(_)
             | Operation::Checkpoint
+            | Operation::ReleaseReplay
             | Operation::AcceptClients
             | Operation::SetParameters(_)
             | Operation::Purge => {}
@@ -180,6 +182,7 @@ impl Core {
             | Operation::Follow(_)
             | Operation::Detach
             | Operation::SetSyncStandbys(_)
+            | Operation::ReleaseReplay
             | Operation::AcceptClients => {}
         }
         if let OperationResult::Rewound(report) = result {

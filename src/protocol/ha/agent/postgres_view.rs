@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::ids::{ActionId, Moment};
-use crate::postgres::{Observation, Process};
+use crate::postgres::{Observation, Process, Side};
 
 /// How long PostgreSQL may fail to answer before the node stops it: longer than a moment of high
 /// load, and short enough for a failover within seconds.
@@ -65,6 +65,13 @@ impl PostgresView {
     /// operation.
     pub(super) fn is_current(&self, requested: Moment) -> bool {
         requested >= self.outdated_before
+    }
+
+    /// Whether the last observation shows a primary that accepts clients.
+    pub(super) fn serves_clients(&self) -> bool {
+        self.last().is_some_and(|seen| {
+            seen.process == Process::Up && seen.side == Side::Primary && seen.accepts_clients
+        })
     }
 
     /// Stores an observation.

@@ -82,6 +82,9 @@ impl Situation<'_> {
         }
         let next = self.step_for_role();
         match next {
+            NextStep::Nothing | NextStep::Observe { .. } if self.must_release_replay() => {
+                NextStep::Run(Operation::ReleaseReplay)
+            }
             // Parameters and restarts come after all other steps, but before a start, so that it
             // uses the new parameters.
             NextStep::Nothing | NextStep::Observe { .. } | NextStep::Run(Operation::Start(_)) => {
@@ -92,6 +95,20 @@ impl Situation<'_> {
             | NextStep::ConfirmControlState
             | NextStep::NeedsOperator(_) => next,
         }
+    }
+
+    /// PostgreSQL starts a WAL receiver, and knows where its WAL ends after a start, only when it
+    /// has replayed all its WAL. A pause, a delay or a query may hold that up for good. They give
+    /// way on a member that may become primary, because commits and elections wait for it.
+    fn must_release_replay(&self) -> bool {
+        let is_held = self.seen.replay_hold.is_some() && self.seen.receiver.is_none();
+        let has_upstream =
+            matches!(self.agent.instructions.upstream, ConfiguredUpstream::Primary(..));
+        let election_waits = self.control.has_no_primary() && self.seen.flush_lsn.is_none();
+        is_held
+            && (has_upstream || election_waits)
+            && self.control.is_candidate(self.me)
+            && self.rules.release_replay_for_receiver()
     }
 
     /// The cluster's parameters, and a reload or restart that an operator has requested.

@@ -43,6 +43,7 @@ fn limit_of(operation: &Operation, timing: &Timing) -> Duration {
         | Operation::Detach
         | Operation::SetSyncStandbys(_)
         | Operation::Checkpoint
+        | Operation::ReleaseReplay
         | Operation::AcceptClients
         | Operation::SetParameters(_)
         | Operation::Purge => COMMAND_LIMIT,
@@ -114,6 +115,7 @@ impl Core {
             | Operation::Detach
             | Operation::SetSyncStandbys(_)
             | Operation::Checkpoint
+            | Operation::ReleaseReplay
             | Operation::AcceptClients
             | Operation::SetParameters(_)
             | Operation::Purge

@@ -16,7 +16,7 @@ use crate::ids::{Epoch, Moment, NodeId, SystemId, WalPosition};
 use crate::postgres::SyncStandbys;
 use crate::rules::Rules;
 
-use super::Decision;
+use super::{Decision, Takeover};
 use crate::ha::report::Report;
 
 /// How long an election waits for members that are alive and have not detached yet. One of them may
@@ -131,8 +131,8 @@ fn list(nodes: &BTreeSet<NodeId>) -> String {
 pub(in crate::ha) struct LostEpoch {
     /// When that was noticed.
     pub(in crate::ha) at: Moment,
-    /// Whether it had been promoted in that epoch.
-    pub(in crate::ha) was_promoted: bool,
+    /// Whether it would probably fail again: it was not promoted, or ran and could not serve.
+    pub(in crate::ha) is_unfit: bool,
 }
 
 /// The order in which candidates are preferred: the first field that differs decides.
@@ -147,6 +147,9 @@ struct Rank {
     is_not_leaving: bool,
     is_candidate: bool,
     has_not_failed: bool,
+    passes_checks: bool,
+    /// It has copies of all replication slots of users.
+    has_slots: bool,
     /// Its promotion does not have to wait for the replay of much WAL.
     has_replayed: bool,
     priority: u32,
@@ -178,6 +181,10 @@ impl Rank {
             "is tagged no_failover"
         } else if self.has_not_failed != other.has_not_failed {
             "failed within the last minute"
+        } else if self.passes_checks != other.passes_checks {
+            "cannot serve clients"
+        } else if self.has_slots != other.has_slots {
+            "lacks a replication slot"
         } else if self.has_replayed != other.has_replayed {
             "has more of it to replay"
         } else if self.priority != other.priority {
@@ -205,6 +212,8 @@ pub(in crate::ha) struct Election<'a> {
     pub(in crate::ha) primary_position: Option<WalPosition>,
     /// Who lost an epoch lately by a failure of its own.
     pub(in crate::ha) failed: &'a BTreeMap<NodeId, LostEpoch>,
+    /// The users' replication slots on the last primary.
+    pub(in crate::ha) user_slots: &'a BTreeSet<String>,
     pub(in crate::ha) rules: Rules,
 }
 
@@ -217,20 +226,25 @@ impl Election<'_> {
         let positions = self.positions();
         self.await_other_reports(&positions)?;
         let requested = self.requested();
-        let could_not_promote = |node: &NodeId| {
-            requested != Some(*node) && self.failed.get(node).is_some_and(|lost| !lost.was_promoted)
+        let is_unfit = |node: &NodeId| {
+            let has_failed = self.failed.get(node).is_some_and(|lost| lost.is_unfit);
+            requested != Some(*node) && (has_failed || self.takeover().is_unresponsive(*node))
         };
-        if positions.keys().any(could_not_promote) {
-            // A member that was elected and could not be promoted is left out, if the others can do
+        if positions.keys().any(is_unfit) {
+            // A member that could not be promoted or cannot serve is left out, if the others can do
             // without its WAL. If the others only have to wait for the end of the lease, the
             // election waits.
-            let others = positions.clone().into_iter().filter(|(node, _)| !could_not_promote(node));
+            let others = positions.clone().into_iter().filter(|(node, _)| !is_unfit(node));
             let elected = self.choose(others.collect());
             if matches!(elected, Ok(_) | Err(Obstacle::LeaseUntil(_))) {
                 return elected;
             }
         }
         self.choose(positions)
+    }
+
+    fn takeover(&self) -> Takeover<'_> {
+        Takeover::new(self.control, self.alive.values(), None)
     }
 
     fn choose(&self, positions: Positions) -> Result<Decision, Obstacle> {
@@ -458,6 +472,9 @@ impl Election<'_> {
             is_not_leaving: self.leaving() != Some(node),
             is_candidate: self.control.is_candidate(node),
             has_not_failed: !self.failed.contains_key(&node),
+            passes_checks: self.takeover().trouble(node).is_none(),
+            has_slots: (self.alive.get(&node))
+                .is_some_and(|report| report.user_slots.is_superset(self.user_slots)),
             has_replayed: replayed()
                 .is_none_or(|replayed| position.flush_lsn.ahead_of(replayed.flush_lsn) < MUCH_WAL),
             priority: self.priority(node),

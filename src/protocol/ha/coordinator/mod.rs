@@ -2,8 +2,10 @@
 //! must confirm a commit.
 //!
 //! This file holds its state and the order of its decisions: `failure_detection` ends the epoch of
-//! a primary that has failed, `election` elects the next one, `sync_standbys` changes the
-//! synchronous standbys, and `raft_members` changes the Raft voters and moves the Raft leader.
+//! a primary that has failed, `service` that of a primary that runs and cannot serve clients,
+//! `election` elects the next one, `sync_standbys` changes the synchronous standbys, and
+//! `raft_members` changes the Raft voters and moves the Raft leader. `takeover` tells whether
+//! another member could take over.
 //!
 //! The coordinator forgets everything when this member stops being the Raft leader. What must
 //! survive is in the control state.
@@ -11,14 +13,16 @@
 mod election;
 mod failure_detection;
 mod raft_members;
+mod service;
 mod sync_standbys;
+mod takeover;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::control::{Command, ControlState, EndReason, Handover, HandoverKind, OrderOutcome};
-use crate::ids::{Epoch, Moment, NodeId, Term, WalPosition};
-use crate::postgres::{Process, Side};
+use crate::ids::{Epoch, Moment, NodeId, Term, WalPosition, millis};
+use crate::postgres::Process;
 use crate::rules::Rules;
 
 use super::event::{Ask, RaftView, RequestId};
@@ -28,6 +32,9 @@ use super::report::{Report, report_limit};
 pub use election::Obstacle;
 pub(in crate::ha) use election::{Election, LostEpoch};
 pub(in crate::ha) use sync_standbys::SyncProgress;
+pub use takeover::{Forecast, Takeover};
+
+use service::Service;
 
 /// How long a switchover may take without progress of the primary before its order is refused, in
 /// addition to the planned stop.
@@ -73,8 +80,10 @@ struct CurrentEpoch {
     /// How far the elected primary has replayed its WAL, and when it last reported more than
     /// before. It is promoted after it has replayed everything.
     replayed: (Option<WalPosition>, Moment),
-    /// Since when the primary reports that clients can connect.
-    serves_since: Option<Moment>,
+    /// Whether the primary serves clients.
+    service: Service,
+    /// The users' replication slots that the primary had when it last ran.
+    user_slots: BTreeSet<String>,
     /// Since when the primary reports that it has no lease.
     no_lease_since: Option<Moment>,
     /// Since when Raft cannot connect to the primary's node.
@@ -91,7 +100,8 @@ impl CurrentEpoch {
             is_unheard,
             primary_position: None,
             replayed: (None, since),
-            serves_since: None,
+            service: Service::new(since),
+            user_slots: BTreeSet::new(),
             no_lease_since: None,
             refuses_since: None,
             sync: SyncProgress::default(),
@@ -142,9 +152,12 @@ impl From<Command> for Decision {
 /// candidates another one is elected then.
 fn failed_by_itself(control: &ControlState) -> bool {
     match &control.elected.end_reason {
-        Some(EndReason::NotPromoted | EndReason::CannotRenew | EndReason::PostgresFailed(_)) => {
-            true
-        }
+        Some(
+            EndReason::NotPromoted
+            | EndReason::CannotRenew
+            | EndReason::PostgresFailed(_)
+            | EndReason::CannotServe { .. },
+        ) => true,
         Some(EndReason::Silent | EndReason::Operator) | None => false,
     }
 }
@@ -190,7 +203,10 @@ impl Coordinator {
         }
         let is_electing = control.has_no_primary() && epoch > Epoch::default();
         if is_electing && self.electing_since.is_none() && failed_by_itself(control) {
-            let lost = LostEpoch { at: now, was_promoted: control.timelines.contains_key(&epoch) };
+            let could_not_serve =
+                matches!(control.elected.end_reason, Some(EndReason::CannotServe { .. }));
+            let is_unfit = could_not_serve || !control.timelines.contains_key(&epoch);
+            let lost = LostEpoch { at: now, is_unfit };
             self.failed.extend(control.elected.last_primary.map(|primary| (primary, lost)));
         }
         self.failed.retain(|_, lost| now.since(lost.at) < FAILURE_REMEMBERED);
@@ -205,8 +221,7 @@ impl Coordinator {
 
     /// For how long clients have been able to connect to the current primary.
     fn serves_for(&self, now: Moment, control: &ControlState) -> Duration {
-        let since = self.current.serves_since.filter(|_| control.elected.primary.is_some());
-        since.map_or(Duration::ZERO, |since| now.since(since))
+        control.elected.primary.map_or(Duration::ZERO, |_| self.current.service.accepts_for(now))
     }
 
     /// Stores a member's report, unless it is outdated: a member never forgets what it has applied,
@@ -238,8 +253,10 @@ impl Coordinator {
                 let at = if is_first { current.replayed.1 } else { now };
                 current.replayed = (report.replay_lsn, at);
             }
-            let serves = report.accepts_clients && report.side == Side::Primary;
-            current.serves_since = serves.then(|| current.serves_since.unwrap_or(now));
+            current.service.on_report(&report, control, now);
+            if report.process == Process::Up {
+                current.user_slots.clone_from(&report.user_slots);
+            }
             let progress = |report: &Report| report.activity.as_ref().and_then(|it| it.progress);
             if progress(&report).is_some()
                 && last.is_none_or(|last| progress(&last.report) != progress(&report))
@@ -311,13 +328,21 @@ impl Coordinator {
         if let Some(why) = self.why_end_epoch(now, control, primary, rules) {
             let no_lease = self.current.no_lease_since.filter(|_| why == EndReason::CannotRenew);
             let silence = now.since(no_lease.unwrap_or_else(|| self.last_heard(primary)));
-            let down_ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
+            let down_ms = millis(silence.max(self.current.service.closed_for(now, control)));
             let epoch = control.elected.epoch;
             return Some(Command::EndEpoch { epoch, why, down_ms }.into());
         }
         let last = self.last_reports.get(&primary);
         let report = &last.filter(|last| last.is_recent(now, control))?.report;
-        let command = self.current.sync.next_step(now, control, report, rules);
+        let alive = self.last_reports.values().filter(|last| last.is_recent(now, control));
+        let current = &mut self.current;
+        let primary_end = current.primary_position.map(|position| position.flush_lsn);
+        let takeover = Takeover::new(control, alive.map(|last| &last.report), primary_end);
+        let replacement = current.service.replace_primary(now, control, &takeover);
+        let command = replacement
+            .filter(|_| rules.replace_primary_that_cannot_serve())
+            .or_else(|| current.sync.next_step(now, control, report, rules))
+            .or_else(|| current.service.next_record(now, control));
         command.or_else(|| self.note_primary_position(control)).map(Decision::from)
     }
 
@@ -334,6 +359,7 @@ impl Coordinator {
             leases_end: self.leases.expired_at(control.elected.epoch, longest, rules),
             primary_position: self.current.primary_position,
             failed: &self.failed,
+            user_slots: &self.current.user_slots,
             rules,
         };
         match election.decide() {

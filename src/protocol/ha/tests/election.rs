@@ -1,6 +1,6 @@
 //! Who is elected, and what prevents an election.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, FencingProof, Mode, Order};
@@ -16,6 +16,7 @@ struct Given {
     lease_clear_ms: u64,
     primary_position: Option<WalPosition>,
     failed: BTreeMap<NodeId, LostEpoch>,
+    user_slots: BTreeSet<String>,
 }
 
 impl Given {
@@ -28,6 +29,7 @@ impl Given {
             lease_clear_ms: 4_000,
             primary_position: None,
             failed: BTreeMap::new(),
+            user_slots: BTreeSet::new(),
         }
     }
 
@@ -46,6 +48,7 @@ impl Given {
             leases_end: at(self.lease_clear_ms),
             primary_position: self.primary_position,
             failed: &self.failed,
+            user_slots: &self.user_slots,
             rules: Rules::ALL_KEPT,
         };
         election.decide()
@@ -84,7 +87,7 @@ fn a_primary_that_failed_by_itself_ranks_last_among_equals() {
     let reports = vec![detached(1, 100), detached(2, 100), detached(3, 100)];
     let mut given = Given::after_a_failure(3, Mode::Async, reports);
     assert_eq!(given.elected().0, NodeId(1));
-    given.failed = BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), was_promoted: true })]);
+    given.failed = BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), is_unfit: false })]);
     assert_eq!(given.elected().0, NodeId(2));
     given.reports[0] = detached(1, 101);
     assert_eq!(given.elected().0, NodeId(1), "more WAL comes first");
@@ -94,7 +97,7 @@ fn a_primary_that_failed_by_itself_ranks_last_among_equals() {
 fn a_member_that_could_not_be_promoted_is_passed_over_if_possible() {
     let reports = vec![detached(1, 900), detached(2, 100), detached(3, 100)];
     let mut given = Given::after_a_failure(3, Mode::Async, reports);
-    given.failed = BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), was_promoted: false })]);
+    given.failed = BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), is_unfit: true })]);
     assert_eq!(given.elected().0, NodeId(2));
     given.primary_position = Some(position(1, 900));
     given.control.settings.max_lag_bytes = 700;
@@ -338,7 +341,7 @@ fn the_last_primary_may_return_while_failover_is_paused() {
     let reports = vec![detached(1, 100), detached(2, 100), detached(3, 100)];
     let mut given = Given::after_a_failure(3, Mode::Async, reports);
     given.control.settings.paused = true;
-    given.failed = BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), was_promoted: true })]);
+    given.failed = BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), is_unfit: false })]);
     assert_eq!(given.elected().0, NodeId(1));
     given.reports[0] = detached(1, 99);
     assert_eq!(given.decide(), Err(Obstacle::Paused), "more WAL comes first");
@@ -368,6 +371,7 @@ fn the_first_primary_needs_every_member_to_be_empty() {
         lease_clear_ms: 0,
         primary_position: None,
         failed: BTreeMap::new(),
+        user_slots: BTreeSet::new(),
     };
     assert_eq!(given.decide(), Err(Obstacle::BootstrapAwaits([NodeId(3)].into())));
     given.reports.push(empty(3));
@@ -403,6 +407,7 @@ fn only_the_member_with_the_adopted_database_becomes_first_primary() {
         lease_clear_ms: 0,
         primary_position: None,
         failed: BTreeMap::new(),
+        user_slots: BTreeSet::new(),
     };
     assert_eq!(given.decide(), Err(Obstacle::BootstrapAwaits([NodeId(3)].into())));
     given.reports.push(report(3, None));
@@ -426,4 +431,13 @@ fn a_former_primary_may_be_elected_in_spite_of_its_tag() {
     assert_eq!(given.elected().0, NodeId(1));
     given.reports = vec![detached(1, 900), detached(2, 900)];
     assert_eq!(given.elected().0, NodeId(2), "the tag decides among equals");
+}
+
+#[test]
+fn of_two_standbys_with_the_same_wal_the_one_with_all_slots_is_elected() {
+    let user_slots = BTreeSet::from(["orders".to_owned()]);
+    let with_copy = Report { user_slots: user_slots.clone(), ..detached(3, 100) };
+    let given = Given::after_a_failure(3, Mode::QuorumSync, vec![detached(2, 100), with_copy]);
+    assert_eq!(given.elected().0, NodeId(2));
+    assert_eq!(Given { user_slots, ..given }.elected().0, NodeId(3));
 }

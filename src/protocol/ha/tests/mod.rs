@@ -9,5 +9,6 @@ mod election;
 mod failures;
 mod fixtures;
 mod raft_members;
+mod service;
 mod sync_standbys;
 mod upstream;

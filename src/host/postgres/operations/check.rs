@@ -1,0 +1,113 @@
+//! The checks: a sync on the server's disks, and new logins.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use pg_replica_protocol::postgres::{Check, CheckFailure, PostgresError};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::sync::Mutex;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use crate::postgres::process::session::{SessionError, connect, connect_to};
+
+use super::OsPostgres;
+
+/// A promotion needs a new WAL file, and its first checkpoint some more.
+const FREE_BYTES_MIN: u64 = 48 << 20;
+
+/// The check of the disks that is in progress. There is never a second one: each would keep a
+/// thread for as long as the disk hangs.
+#[derive(Debug, Default)]
+pub(super) struct DiskCheck(Mutex<Option<JoinHandle<Result<(), CheckFailure>>>>);
+
+impl OsPostgres {
+    pub(in crate::postgres) async fn run_check(&self, check: &Check) -> Result<(), CheckFailure> {
+        match check {
+            Check::Disk => self.0.disk_check.run(&self.instance().data).await,
+            Check::Login(_, address) => {
+                connect_to(self.instance(), address).await.map(drop).map_err(failure_of_login)
+            }
+            Check::OwnLogin => match connect(self.instance()).await {
+                Ok(_) => Ok(()),
+                // A lock or a busy host can delay a login. Then the postmaster still answers.
+                Err(error @ SessionError::TimedOut(_)) => {
+                    let greeted = greet(&self.instance().socket_file()).await;
+                    greeted.map_err(|error| CheckFailure::Dead(error.to_string()))?;
+                    Err(CheckFailure::Refused(PostgresError::from(error).to_string()))
+                }
+                Err(error) => Err(failure_of_login(error)),
+            },
+        }
+    }
+}
+
+impl DiskCheck {
+    async fn run(&self, data: &Path) -> Result<(), CheckFailure> {
+        let mut running = self.0.lock().await;
+        let data = data.to_owned();
+        let check = move || folders_on_different_disks(&data).try_for_each(|it| sync_in(&it));
+        let ended = running.get_or_insert_with(|| spawn_blocking(check)).await;
+        *running = None;
+        ended.unwrap_or_else(|error| Err(CheckFailure::Refused(error.to_string())))
+    }
+}
+
+/// One folder for each file system that has the data directory, its WAL or a tablespace.
+fn folders_on_different_disks(data: &Path) -> impl Iterator<Item = PathBuf> {
+    let tablespaces = fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten();
+    let folders =
+        tablespaces.map(|entry| entry.path()).chain([data.to_owned(), data.join("pg_wal")]);
+    let device = |folder: &Path| fs::metadata(folder).map(|found| found.dev()).ok();
+    folders.map(|folder| (device(&folder), folder)).collect::<BTreeMap<_, _>>().into_values()
+}
+
+/// The file has no name, so no base backup or rewind meets it, and a crash leaves nothing behind.
+fn sync_in(folder: &Path) -> Result<(), CheckFailure> {
+    let free_bytes = || {
+        let mut file = tempfile::tempfile_in(folder)?;
+        file.write_all(b"pg_replica checks this disk\n")?;
+        file.sync_data()?;
+        let space = rustix::fs::fstatvfs(&file)?;
+        Ok::<_, io::Error>(space.f_bavail.saturating_mul(space.f_frsize))
+    };
+    let folder = folder.display();
+    match free_bytes() {
+        Ok(free) if free >= FREE_BYTES_MIN => Ok(()),
+        Ok(free) => {
+            Err(CheckFailure::Refused(format!("{folder}: only {} MB are free", free >> 20)))
+        }
+        Err(error) if is_damage(&error) => Err(CheckFailure::Dead(format!("{folder}: {error}"))),
+        Err(error) => Err(CheckFailure::Refused(format!("{folder}: {error}"))),
+    }
+}
+
+/// Others can fill a disk or use up the host's open files. That does not show a broken disk.
+fn is_damage(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::NotFound)
+        || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
+}
+
+/// Waits until the server answers the first message of a connection, which needs no lock.
+async fn greet(socket: &Path) -> io::Result<()> {
+    const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
+    let mut stream = UnixStream::connect(socket).await?;
+    stream.write_all(&SSL_REQUEST).await?;
+    stream.read_u8().await.map(drop)
+}
+
+/// An error message of the server is a sign of life, unless it says that its files are damaged.
+fn failure_of_login(error: SessionError) -> CheckFailure {
+    let is_alive = match &error {
+        SessionError::NotListening(_) | SessionError::TimedOut(_) => false,
+        SessionError::Starting | SessionError::Stopping => true,
+        SessionError::Failed(why) => {
+            !why.contains("is not a valid data directory") && !why.starts_with("cannot connect")
+        }
+    };
+    let why = PostgresError::from(error).to_string();
+    if is_alive { CheckFailure::Refused(why) } else { CheckFailure::Dead(why) }
+}

@@ -1,0 +1,95 @@
+//! Removing what holds up the replay of a standby.
+//!
+//! A promotion waits until all WAL is replayed, and so does the start of a WAL receiver.
+
+use std::time::Duration;
+
+use pg_replica_protocol::postgres::{PostgresError, ReplayHold};
+use tokio::time::sleep;
+
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, connect, literal};
+use crate::postgres::wal::control_file::ControlFile;
+
+use super::OsPostgres;
+
+/// The startup process needs a moment to notice that it may go on.
+const NOTICED_AFTER: Duration = Duration::from_millis(30);
+
+impl OsPostgres {
+    pub(in crate::postgres) async fn remove_replay_hold(&self) -> Result<(), PostgresError> {
+        let Some(hold) = self.observation().await?.replay_hold else { return Ok(()) };
+        let session = connect(self.instance()).await?;
+        let done = match hold {
+            ReplayHold::Paused => {
+                let was_paused = resume(&session).await?;
+                was_paused.then(|| "resumed the replay".to_owned())
+            }
+            ReplayHold::Delayed => {
+                self.reloaded(self.change_settings(|it| it.no_apply_delay = true)?).await?;
+                Some("turned recovery_min_apply_delay off".to_owned())
+            }
+            ReplayHold::Query => {
+                let ended = end_queries_in_conflict(&session).await?;
+                (ended > 0).then(|| format!("ended {ended} client queries"))
+            }
+        };
+        if let Some(done) = done {
+            tracing::warn!(
+                "{done}: this standby receives no WAL until it has replayed what it has, and \
+                 commits or a failover may wait for it. A member with the tag no_failover is left \
+                 alone"
+            );
+        }
+        sleep(NOTICED_AFTER).await;
+        Ok(())
+    }
+
+    /// A standby pauses its replay for good when its primary has started with higher values of some
+    /// parameters. It shuts down when the replay is resumed, and the node starts it with the
+    /// primary's values.
+    pub(super) async fn restart_if_parameters_too_low(
+        &self,
+        session: &Session,
+    ) -> Result<(), PostgresError> {
+        if !session.row(IS_PAUSED, LOCAL_TIMEOUT).await?.is_true(0) {
+            return Ok(());
+        }
+        for (name, minimum) in ControlFile::read(self.instance()).await?.standby_minimums {
+            let is_lower = format!("select current_setting({})::bigint < {minimum}", literal(name));
+            if session.row(&is_lower, LOCAL_TIMEOUT).await?.is_true(0) {
+                tracing::warn!(
+                    "restarting the standby with {name} = {minimum}: the primary has this value, \
+                     and a standby with a lower one cannot replay. Set it for all members with \
+                     `pg_replica config set parameters.{name}={minimum}`"
+                );
+                resume(session).await?;
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+const IS_PAUSED: &str =
+    "select case when pg_is_in_recovery() then pg_is_wal_replay_paused() else false end";
+
+/// Returns whether the replay was paused.
+async fn resume(session: &Session) -> Result<bool, SessionError> {
+    let is_paused = session.row(IS_PAUSED, LOCAL_TIMEOUT).await?.is_true(0);
+    if is_paused {
+        session.execute("select pg_wal_replay_resume()", LOCAL_TIMEOUT).await?;
+    }
+    Ok(is_paused)
+}
+
+/// Ends the transactions of clients if the replay waits for one of them. Returns their number.
+pub(super) async fn end_queries_in_conflict(session: &Session) -> Result<usize, SessionError> {
+    // A cancelled query is not enough: a function can catch the error, and a transaction keeps its
+    // snapshot and its locks.
+    const END: &str = "select pg_terminate_backend(pid) from pg_stat_get_activity(null) \
+         where backend_type = 'client backend' and pid <> pg_backend_pid() \
+         and (xact_start is not null or backend_xmin is not null) and exists (\
+             select from pg_stat_get_activity(null) where backend_type = 'startup' and (\
+                 wait_event like 'RecoveryConflict%' or wait_event_type in ('Lock', 'BufferPin')))";
+    Ok(session.rows(END, LOCAL_TIMEOUT).await?.len())
+}

@@ -1,0 +1,150 @@
+//! Checks: while its PostgreSQL is up, every member tries what clients need and what a failover
+//! would ask of it. It syncs a file, and logs in to its own server and to those of the others.
+//!
+//! The agent only reports what fails. The coordinator draws the conclusions
+//! (`coordinator::takeover`), because only all reports together tell a dead server from a broken
+//! link.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::control::Timing;
+use crate::ids::{Moment, millis};
+use crate::postgres::{Check, CheckFailure, Process};
+
+use crate::ha::action::{Action, Operation};
+use crate::ha::core::Core;
+use crate::ha::report::FailedCheck;
+
+/// During a failover, clients wait for every operation. Checks would compete with them for the
+/// processor and the disk, so they wait for this long.
+const FAILOVER_POSTPONES: Duration = Duration::from_secs(2);
+
+/// How often and how long a member checks. A short `unresponsive_ms` shortens all three, so that
+/// several attempts fit into it.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::ha) struct CheckPace {
+    /// The usual pause. Every login costs the server a new process.
+    interval: Duration,
+    /// The pause after a new refusal, and after every failure without a sign of life.
+    retry: Duration,
+    /// How long one attempt may take.
+    limit: Duration,
+}
+
+impl CheckPace {
+    pub(in crate::ha) fn of(timing: &Timing) -> Self {
+        let span = Duration::from_millis(timing.unresponsive_ms).min(Duration::from_secs(15));
+        Self { interval: span / 3, retry: span / 15, limit: span / 4 }
+    }
+
+    /// When a fault ends, every check that it has caused to fail succeeds within this time.
+    pub(in crate::ha) fn recovery(self) -> Duration {
+        self.limit + self.retry
+    }
+}
+
+/// The state of each check.
+#[derive(Debug, Default)]
+pub(super) struct Checks(BTreeMap<Check, CheckState>);
+
+#[derive(Debug)]
+struct CheckState {
+    /// When the next attempt begins; `None` while one is in progress.
+    due: Option<Moment>,
+    /// The last sign of life, or when the checks began.
+    alive_at: Moment,
+    /// Why the last attempt failed; `None` if it succeeded.
+    failure: Option<CheckFailure>,
+}
+
+impl Checks {
+    /// PostgreSQL has stopped. The next server begins without the failures of this one.
+    pub(super) fn forget(&mut self) {
+        self.0.clear();
+    }
+
+    /// The checks whose last attempt has failed.
+    pub(super) fn failed(&self, now: Moment) -> Vec<FailedCheck> {
+        let failed = self.0.iter().filter_map(|(check, state)| {
+            let (failure, silent_ms) = (state.failure.clone()?, millis(now.since(state.alive_at)));
+            Some(FailedCheck { check: check.clone(), failure, silent_ms })
+        });
+        failed.collect()
+    }
+}
+
+impl Core {
+    /// Starts the checks that are due, and forgets those that are not needed any more.
+    pub(in crate::ha) fn start_checks(&mut self, actions: &mut Vec<Action>) {
+        let wanted = self.wanted_checks();
+        let (now, limit) = (self.now, CheckPace::of(&self.control.settings.timing).limit);
+        let is_failover = !self.control.primary_is_promoted();
+        let postponed = if is_failover { FAILOVER_POSTPONES } else { Duration::ZERO };
+        let checks = &mut self.agent.checks.0;
+        checks.retain(|check, _| wanted.contains(check));
+        for check in wanted {
+            let first = CheckState { due: Some(now), alive_at: now, failure: None };
+            let state = checks.entry(check.clone()).or_insert(first);
+            if state.due.take_if(|due| *due + postponed <= now).is_some() {
+                actions.push(Action::Check { check, limit });
+            }
+        }
+    }
+
+    fn wanted_checks(&self) -> Vec<Check> {
+        let is_up = self.agent.postgres.last().is_some_and(|seen| {
+            seen.process == Process::Up && seen.system_id == self.control.system_id
+        });
+        if !is_up {
+            return Vec::new();
+        }
+        let members = self.control.members.iter();
+        let others =
+            members.filter(|(node, _)| **node != self.me && self.control.keeps_data(**node));
+        let logins = others.map(|(node, member)| Check::Login(*node, member.postgres.clone()));
+        [Check::Disk, Check::OwnLogin].into_iter().chain(logins).collect()
+    }
+
+    /// A server that answers the node's old session and takes no new one is restarted. An election
+    /// cannot wait for that. A primary waits twice as long, because a failover is better.
+    pub(super) fn why_restart_without_logins(&self) -> Option<String> {
+        let state = self.agent.checks.0.get(&Check::OwnLogin)?;
+        let Some(CheckFailure::Dead(why)) = &state.failure else { return None };
+        let unresponsive = Duration::from_millis(self.control.settings.timing.unresponsive_ms);
+        let limit = match self.control.elected.primary {
+            Some(_) if self.is_elected() => unresponsive * 2,
+            Some(_) => unresponsive,
+            None => Duration::ZERO,
+        };
+        let is_up = self.agent.postgres.last().is_some_and(|seen| seen.process == Process::Up);
+        let is_stopping = matches!(self.agent.operation(), Some(Operation::Stop(_)));
+        (is_up && !is_stopping && self.now.since(state.alive_at) >= limit)
+            .then(|| format!("stopping PostgreSQL: it takes no new sessions: {why}"))
+    }
+
+    pub(in crate::ha) fn on_checked(
+        &mut self,
+        check: &Check,
+        failure: Option<CheckFailure>,
+        actions: &mut Vec<Action>,
+    ) {
+        let Some(state) = self.agent.checks.0.get_mut(check) else { return };
+        let pace = CheckPace::of(&self.control.settings.timing);
+        let is_dead = matches!(failure, Some(CheckFailure::Dead(_)));
+        let was_refused = matches!(state.failure, Some(CheckFailure::Refused(_)));
+        if !is_dead {
+            state.alive_at = self.now;
+        }
+        // Most refusals come from a server that is starting, and are over at the next attempt.
+        let is_settled = failure.is_none() || (!is_dead && was_refused);
+        state.due = Some(self.now + if is_settled { pace.interval } else { pace.retry });
+        // One line when the trouble begins and one when it ends, however long it lasts.
+        match (&state.failure, &failure) {
+            (None, Some(why)) => actions.push(Action::Log(format!("cannot {check}: {why}"))),
+            (Some(_), None) => actions.push(Action::Log(format!("can {check} again"))),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+        state.failure = failure;
+    }
+}

@@ -1,0 +1,194 @@
+//! A primary that runs and cannot serve, the outages of the history, and the forecast.
+
+use std::time::Duration;
+
+use super::fixtures::*;
+use crate::control::{Command, ControlState, EndReason, Mode};
+use crate::ha::coordinator::Coordinator;
+use crate::ha::{FailedCheck, Forecast, Report, Takeover};
+use crate::ids::{Epoch, Lsn, NodeId, Term};
+use crate::postgres::{AttachedStandby, Check, CheckFailure, Process, Side};
+use crate::rules::Rules;
+
+/// The reports of a healthy, idle cluster whose primary is n1.
+fn healthy(nodes: u64) -> Vec<Report> {
+    let mut reports: Vec<_> =
+        (1..=nodes).map(|node| Report { detached: None, ..detached(node, 100) }).collect();
+    let attached =
+        |node| AttachedStandby { node: NodeId(node), epoch: Epoch(1), flush_lsn: Lsn(100) };
+    reports[0].attached_standbys = (2..=nodes).map(attached).collect();
+    (reports[0].side, reports[0].leased) = (Side::Primary, true);
+    reports
+}
+
+fn login(to: u64) -> Check {
+    Check::Login(NodeId(to), format!("pg{to}"))
+}
+
+fn dead(check: Check, silent_ms: u64) -> FailedCheck {
+    FailedCheck { check, failure: CheckFailure::Dead("no answer".into()), silent_ms }
+}
+
+fn refused(check: Check) -> FailedCheck {
+    FailedCheck { check, failure: CheckFailure::Refused("too many clients".into()), silent_ms: 0 }
+}
+
+/// Runs a coordinator for 70 s or until the epoch ends. `change` gets the time and healthy reports.
+/// Returns the commands with their times.
+fn run(mut control: ControlState, change: impl Fn(u64, &mut [Report])) -> Vec<(u64, Command)> {
+    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
+    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    let mut commands = Vec::new();
+    for ms in (0..70_000).step_by(200) {
+        let mut reports = healthy(3);
+        change(ms, &mut reports);
+        for report in reports {
+            coordinator.on_report(report, &control, at(ms), Rules::ALL_KEPT);
+        }
+        while !control.has_no_primary()
+            && let Some(decision) = coordinator.decide(at(ms), &control, Rules::ALL_KEPT)
+        {
+            do_it(&mut control, &decision.command);
+            commands.push((ms, decision.command));
+        }
+    }
+    commands
+}
+
+fn replaced_at(control: ControlState, change: impl Fn(u64, &mut [Report])) -> Option<u64> {
+    run(control, change).into_iter().find_map(|(ms, command)| {
+        matches!(command, Command::EndEpoch { why: EndReason::CannotServe { .. }, .. })
+            .then_some(ms)
+    })
+}
+
+/// From the first second on, these members get no answer from those.
+fn cut(links: &[(usize, u64)]) -> impl Fn(u64, &mut [Report]) {
+    move |ms, reports| {
+        for (from, to) in links.iter().filter(|_| ms >= 1_000) {
+            reports[from - 1].failed_checks.push(dead(login(*to), ms - 1_000));
+        }
+    }
+}
+
+#[test]
+fn a_primary_is_replaced_if_nobody_reaches_it_and_somebody_reaches_a_standby() {
+    let control = || with_primary(3, Mode::QuorumSync);
+    assert_eq!(replaced_at(control(), cut(&[(2, 1), (3, 1)])), Some(16_000));
+    assert_eq!(replaced_at(control(), cut(&[(2, 1)])), None, "one broken link");
+    let all = [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)];
+    assert_eq!(replaced_at(control(), cut(&all)), None, "the standbys have the same trouble");
+    let mut paused = control();
+    paused.settings.paused = true;
+    assert_eq!(replaced_at(paused, cut(&[(2, 1), (3, 1)])), None);
+}
+
+#[test]
+fn the_end_of_a_fault_of_all_members_causes_no_failover() {
+    let change = |ms, reports: &mut [Report]| match ms {
+        ..30_000 => cut(&[(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)])(ms, reports),
+        30_000..34_000 => cut(&[(2, 1), (3, 1)])(ms, reports),
+        _ => {}
+    };
+    assert_eq!(replaced_at(with_primary(3, Mode::QuorumSync), change), None);
+}
+
+#[test]
+fn a_refusal_is_a_sign_of_life() {
+    let change = |_, reports: &mut [Report]| {
+        reports[0].failed_checks = vec![refused(Check::OwnLogin), refused(Check::Disk)];
+        reports[1].failed_checks.push(refused(login(1)));
+        reports[2].failed_checks.push(refused(login(1)));
+    };
+    assert_eq!(replaced_at(with_primary(3, Mode::QuorumSync), change), None);
+}
+
+#[test]
+fn each_primary_in_a_row_that_cannot_serve_doubles_the_wait() {
+    let hangs = |ms, reports: &mut [Report]| reports[0].failed_checks.push(dead(Check::Disk, ms));
+    for (before, expected) in [(0, Some(15_000)), (1, Some(30_000)), (2, Some(60_000)), (99, None)]
+    {
+        let control = ControlState { unserved_epochs: before, ..with_primary(3, Mode::Async) };
+        assert_eq!(replaced_at(control, hangs), expected);
+    }
+}
+
+#[test]
+fn commits_that_wait_replace_the_primary_only_if_they_make_no_progress() {
+    let waits = |step: u64| {
+        move |ms: u64, reports: &mut [Report]| {
+            reports[0].waits_for_wal_disk = true;
+            reports[0].position = Some(position(1, 100 + ms / step));
+        }
+    };
+    assert_eq!(replaced_at(with_primary(3, Mode::Async), waits(4_000)), None, "slow syncs");
+    assert_eq!(replaced_at(with_primary(3, Mode::Async), waits(u64::MAX)), Some(15_000));
+}
+
+#[test]
+fn a_primary_stays_if_its_commits_wait_for_standbys_that_are_down() {
+    let change = |_, reports: &mut [Report]| {
+        reports[0].attached_standbys.clear();
+        reports[1].process = Process::Down { clean: false };
+        reports[2].process = Process::Starting;
+    };
+    assert_eq!(replaced_at(with_primary(3, Mode::QuorumSync), change), None);
+}
+
+#[test]
+fn an_outage_without_a_failover_is_recorded_from_its_beginning_to_its_end() {
+    let outage = |until: u64| {
+        let commands = run(with_primary(3, Mode::QuorumSync), |ms, reports| {
+            if (10_000..until).contains(&ms) {
+                reports[0].accepts_clients = false;
+            }
+        });
+        let times = commands.into_iter().filter_map(|(ms, command)| match command {
+            Command::WritesStopped { down_ms, .. } => Some(ms - down_ms),
+            Command::WritesResumed { up_ms, .. } => Some(ms - up_ms),
+            _ => None,
+        });
+        times.collect::<Vec<_>>()
+    };
+    assert_eq!(outage(18_000), [10_000, 18_000]);
+    assert_eq!(outage(10_600), [10_000, 10_600]);
+    assert_eq!(outage(10_200), [0; 0], "too short to be measured");
+}
+
+fn forecast(nodes: u64, mode: Mode, change: impl FnOnce(&mut Vec<Report>)) -> Forecast {
+    let mut reports = healthy(nodes);
+    change(&mut reports);
+    Takeover::new(&with_primary(nodes, mode), &reports, Some(Lsn(100))).forecast()
+}
+
+fn obstacles(nodes: u64, mode: Mode, change: impl FnOnce(&mut Vec<Report>)) -> String {
+    match forecast(nodes, mode, change) {
+        Forecast::WritesGoOn(_) => String::new(),
+        Forecast::Obstacles(obstacles) => obstacles.join("; "),
+    }
+}
+
+#[test]
+fn the_forecast_counts_the_standby_that_has_to_confirm() {
+    let second = Forecast::WritesGoOn(Duration::from_secs(1));
+    assert_eq!(forecast(3, Mode::QuorumSync, |_| {}), second);
+    let down = |reports: &mut Vec<Report>| reports[2].process = Process::Down { clean: true };
+    let why = obstacles(3, Mode::QuorumSync, down);
+    assert!(why.starts_with("n3: PostgreSQL is down; quorum-sync mode needs 2 standbys"), "{why}");
+    assert_eq!(obstacles(3, Mode::Async, down), "");
+    assert_eq!(obstacles(5, Mode::QuorumSync, down), "");
+    let why = obstacles(3, Mode::Async, |reports| drop(reports.pop()));
+    assert!(why.starts_with("n3: it does not answer; only 1 of 3 voters"), "{why}");
+}
+
+#[test]
+fn the_forecast_names_what_a_rehearsal_has_found() {
+    let why = obstacles(3, Mode::QuorumSync, |all| all[2].failed_checks.push(refused(login(2))));
+    assert!(why.starts_with("n2: n3 cannot log in to PostgreSQL on n2 (pg2): too many"), "{why}");
+    // The other three standbys do not help, because this one may be elected.
+    let why = obstacles(5, Mode::QuorumSync, |all| all[1].position = Some(position(1, 1 << 30)));
+    assert_eq!(why, "n2: it has 1023 MB of WAL to replay first, which takes about 31 s");
+    let hangs = |ms| move |all: &mut Vec<Report>| all[1].failed_checks.push(dead(Check::Disk, ms));
+    assert!(obstacles(5, Mode::QuorumSync, hangs(4_000)).starts_with("n2: it cannot write"));
+    assert_eq!(obstacles(5, Mode::QuorumSync, hangs(15_000)), "", "the election leaves it out");
+}
