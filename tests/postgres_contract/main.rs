@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 #![allow(clippy::disallowed_methods, reason = "a real server runs in real time")]
 
+mod checks;
 mod cluster;
 mod commit_fence;
 mod event_log;
@@ -72,6 +73,8 @@ cases! {
     replication::a_restarted_standby_reports_its_flush_lsn_only_after_replaying_its_wal(2),
     replication::a_detached_standby_receives_no_more_wal(2),
     replication::a_detach_does_not_wait_for_replay(2),
+    checks::a_standby_with_paused_replay_streams_only_after_its_release(2),
+    checks::checks_tell_a_server_that_runs_from_one_that_does_not(2),
     replication::a_distant_upstream_is_followed_without_blocking_other_operations(2),
     replication::a_standby_hears_an_idle_primary(2),
     replication::a_new_primary_still_has_the_wal_that_the_other_members_need(3),
