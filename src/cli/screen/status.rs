@@ -89,6 +89,10 @@ fn can_take_over(member: &MemberStatus) -> String {
 /// What needs attention and has no column in the table.
 pub(crate) fn status_notes(status: &Status) -> Vec<String> {
     let mut lines = Vec::new();
+    if let Some(primary) = status.primary.as_ref().filter(|_| status.outage) {
+        lines.push(format!("NO WRITES: clients cannot commit; see `pg_replica explain {primary}`"));
+    }
+    lines.extend(status.failover.iter().map(|forecast| forecast.summary.clone()));
     if let (None, Some(why)) = (&status.primary, &status.epoch_end_reason) {
         lines.push(format!("why epoch {} ended: {why}", status.epoch));
     }

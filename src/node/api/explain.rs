@@ -3,12 +3,12 @@
 //! These texts decide nothing: an election checks the conditions itself.
 
 use pg_replica_protocol::control::{ControlState, MemberKind, Mode};
-use pg_replica_protocol::ha::Report;
+use pg_replica_protocol::ha::{Report, Takeover};
 use pg_replica_protocol::ids::{Moment, NodeId};
 use pg_replica_protocol::postgres::{Process, Side};
 
 use super::reports::ClusterReports;
-use super::status::{PrimaryState, duration_text, millis, primary_state};
+use super::status::{PrimaryState, duration_text, is_synchronous, millis, primary_state};
 
 /// The explanation of one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +24,7 @@ pub(super) struct MemberFacts<'a> {
     pub(super) node: NodeId,
     pub(super) control: &'a ControlState,
     pub(super) reports: &'a ClusterReports,
+    pub(super) takeover: &'a Takeover<'a>,
     /// The member's last report and its time. `None`: the member has not reported yet.
     pub(super) report: Option<&'a (Report, Moment)>,
     pub(super) now: Moment,
@@ -81,13 +82,7 @@ impl MemberFacts<'_> {
 
     fn explain_elected(&self, report: &Report, explained: &mut Explanation) {
         if primary_state(self.control, self.node, Some(report)) == PrimaryState::Promoted {
-            if !report.accepts_clients {
-                explained.waiting_for.push(
-                    "synchronous standbys to confirm the WAL from before its promotion or \
-                     recovery; clients can connect after that"
-                        .into(),
-                );
-            }
+            self.explain_primary(report, explained);
             return;
         }
         let epoch = self.control.elected.epoch.0;
@@ -96,32 +91,42 @@ impl MemberFacts<'_> {
         if !report.leased {
             explained.waiting_for.push("a lease, which needs a Raft quorum and the guard".into());
         }
-        if let Some(process) = process_problem(report.process) {
+        if let Some(process) = report.process.why_not_up() {
             explained.waiting_for.push(format!("PostgreSQL to run: {process}"));
         }
     }
 
+    fn explain_primary(&self, report: &Report, explained: &mut Explanation) {
+        let needed = self.control.sync.target().map_or(0, |sync| sync.confirmations as usize);
+        let connected = report.attached_standbys.iter();
+        let connected = connected.filter(|it| is_synchronous(self.control, it.node)).count();
+        if connected < needed {
+            explained.waiting_for.push(format!(
+                "synchronous standbys: commits need {needed}, and {connected} are connected. If \
+                 they cannot return, `pg_replica config set mode=async` lets clients write, at the \
+                 risk of losing commits"
+            ));
+        } else if !report.accepts_clients {
+            explained.waiting_for.push(
+                "synchronous standbys to confirm the WAL from before its promotion or recovery; \
+                 clients can connect after that"
+                    .into(),
+            );
+        }
+    }
+
     fn explain_standby(&self, report: &Report, explained: &mut Explanation) {
+        explained.failover_obstacles.extend(self.takeover.obstacles_of(report));
         if !report.has_data() {
-            let empty = "its data directory is empty; it needs a base backup";
-            explained.failover_obstacles.push(empty.into());
             return;
         }
-        if let Some(process) = process_problem(report.process) {
-            explained.failover_obstacles.push(process.into());
-        }
-        let newest = self.control.last_timeline().map(|record| record.origin);
-        if let (Some(newest), Some(own)) = (newest, report.origin)
-            && own != newest
-        {
-            explained.failover_obstacles.push(format!(
-                "its data is on timeline {} of epoch {}, and the primary's on timeline {} of epoch \
-                 {}; it has to follow, rewind or take a base backup",
-                own.timeline.0, own.epoch.0, newest.timeline.0, newest.epoch.0
-            ));
-        }
         self.explain_streaming(report, explained);
-        self.explain_lag(report, explained);
+        let is_quorum_sync = self.control.settings.mode == Mode::QuorumSync;
+        if is_quorum_sync && !is_synchronous(self.control, self.node) {
+            explained.waiting_for.push("enough WAL to become a synchronous standby".into());
+        }
+        let slots = self.takeover.missing_slots(report).filter(|_| report.process == Process::Up);
+        explained.waiting_for.extend(slots.map(|slot| format!("a copy of the slot {slot}")));
     }
 
     fn explain_streaming(&self, report: &Report, explained: &mut Explanation) {
@@ -131,31 +136,15 @@ impl MemberFacts<'_> {
             Some(receiver) => {
                 format!("a switch of its WAL stream from {} to {primary}", receiver.upstream)
             }
-            None => format!("its WAL stream from {primary} to start"),
+            None => match report.replay_hold {
+                Some(hold) => format!(
+                    "its WAL stream from {primary}, which starts only after the \
+                                       replay has caught up; {hold}"
+                ),
+                None => format!("its WAL stream from {primary} to start"),
+            },
         };
         explained.waiting_for.push(waiting_for);
-    }
-
-    fn explain_lag(&self, report: &Report, explained: &mut Explanation) {
-        let settings = &self.control.settings;
-        match settings.mode {
-            Mode::Async => {
-                let lag = self.reports.lag(report.position.map(|p| p.flush_lsn));
-                if let Some(lag) = lag.filter(|lag| *lag > settings.max_lag_bytes) {
-                    explained.failover_obstacles.push(format!(
-                        "{lag} bytes behind the primary; max_lag_bytes is {}",
-                        settings.max_lag_bytes
-                    ));
-                }
-            }
-            Mode::QuorumSync => {
-                let sync = self.control.sync.target();
-                if !sync.is_some_and(|sync| sync.standbys.contains(&self.node)) {
-                    let behind = "enough WAL to become a synchronous standby";
-                    explained.waiting_for.push(behind.into());
-                }
-            }
-        }
     }
 
     fn explain_cluster(&self, explained: &mut Explanation) {
@@ -170,16 +159,6 @@ impl MemberFacts<'_> {
         {
             explained.waiting_for.push(format!("the handover of order {}", handover.id.0));
         }
-    }
-}
-
-fn process_problem(process: Process) -> Option<&'static str> {
-    match process {
-        Process::Up => None,
-        Process::Down { .. } => Some("PostgreSQL is down"),
-        Process::Starting => Some("PostgreSQL is starting or recovering"),
-        Process::Stopping => Some("PostgreSQL is shutting down"),
-        Process::Hung => Some("PostgreSQL does not respond"),
     }
 }
 

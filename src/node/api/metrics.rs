@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Write};
 
-use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::control::{Mode, Writes};
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::Moment;
 use pg_replica_protocol::postgres::{Observation, Process, Side};
@@ -12,7 +12,7 @@ use super::counters::Counters;
 use super::health;
 use super::patroni::{self, PATRONI_VERSION, dcs_last_seen, own_lag};
 use super::reports::ClusterReports;
-use super::status::{is_synchronous, lease_left};
+use super::status::{forecast, is_synchronous, lease_left};
 
 const ROLES: [Role; 9] = [
     Role::Idle,
@@ -99,6 +99,7 @@ impl MetricsPage<'_> {
         self.patroni_lsns(&mut out);
         self.patroni_server(&mut out);
         self.elected(&mut out);
+        self.failover(&mut out);
         self.lag(&mut out);
         self.raft(&mut out);
         self.counters(&mut out);
@@ -223,6 +224,21 @@ impl MetricsPage<'_> {
         out.flag("pg_replica_problem", help, problem);
     }
 
+    fn failover(&self, out: &mut MetricsWriter) {
+        let control = &self.snapshot.control;
+        let outage = matches!(control.writes, Writes::Stopped { .. });
+        out.flag("pg_replica_outage", "1 while no client can commit.", outage);
+        let forecast = forecast(control, self.reports, self.now).unwrap_or_default();
+        let help = "1 if writes would go on within seconds if the primary failed now; see /status.";
+        out.flag("pg_replica_failover_ready", help, forecast.writes_go_on);
+        let help = "After about how many seconds writes would go on if the primary failed now.";
+        out.optional(
+            "pg_replica_failover_expected_seconds",
+            help,
+            forecast.expected_ms.map(seconds),
+        );
+    }
+
     fn lag(&self, out: &mut MetricsWriter) {
         let help = "How many bytes of WAL this standby has yet to replay.";
         out.optional("pg_replica_lag_bytes", help, own_lag(self.snapshot, self.reports));
@@ -279,7 +295,7 @@ impl MetricsPage<'_> {
         for (reason, count) in &counters.epochs_ended {
             out.sample(name, &[("reason", reason)], count);
         }
-        let help = "Periods without a primary that are over.";
+        let help = "Periods in which no client could commit, and that are over.";
         out.counter("pg_replica_outages_total", help, counters.outages);
         let help = "The total duration of these periods.";
         out.counter("pg_replica_outage_seconds_total", help, seconds(counters.outage_ms));

@@ -53,7 +53,9 @@ pub use cluster_client::{
 pub use counters::Counters;
 pub use role_change::RoleChange;
 pub use schedule::begin_scheduled_switchovers;
-pub use status::{ASYNC_WITHOUT_FENCE, MemberStatus, Status, bytes_text, duration_text};
+pub use status::{
+    ASYNC_WITHOUT_FENCE, FailoverForecast, MemberStatus, Status, bytes_text, duration_text,
+};
 
 use pg_replica_protocol::ha::OperatorRequest;
 

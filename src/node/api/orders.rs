@@ -8,7 +8,7 @@ use axum::response::Response;
 use pg_replica_protocol::control::{
     ControlState, Member, MemberChange, MemberKind, MemberTags, NO_SWITCHOVER_SCHEDULED, Order,
 };
-use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ha::{OperatorRequest, Report, Takeover};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 use serde_json::{Map, Value, json};
 
@@ -173,6 +173,7 @@ pub(super) async fn switchover(
     let leader = fields.node("leader")?;
     let to = fields.node("to")?.or(fields.node("candidate")?);
     let interrupt_backups = fields.flag("interrupt_backups")?.unwrap_or_default();
+    let lose_slots = fields.flag("lose_slots")?.unwrap_or_default();
     let at = fields.text("scheduled_at")?;
     fields.reject_unknown()?;
     let control = api.board.snapshot().control.clone();
@@ -183,6 +184,9 @@ pub(super) async fn switchover(
     }
     if at.is_none() && !interrupt_backups {
         check_backups(&api, to).await?;
+    }
+    if at.is_none() && !lose_slots {
+        check_slots(&api, to).await?;
     }
     if let Some(leader) = leader
         && control.elected.primary != Some(leader)
@@ -250,6 +254,35 @@ async fn check_backups(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiErro
         source.node
     );
     Err(ApiError::new(ErrorCode::Refused, why))
+}
+
+/// A standby gets its copy of a new replication slot after some seconds. If it became primary
+/// before that, the slot would be gone, and its subscriber would have to copy all data again.
+async fn check_slots(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiError> {
+    let reports = api.report_cache.get(&api.board, &*api.backend).await;
+    let control = api.board.snapshot().control.clone();
+    let all = reports.latest.values().map(|(report, _)| report);
+    let Some((node, slot)) = slot_lost_by_switchover(&control, all, to) else { return Ok(()) };
+    let why = format!(
+        "{node} has no copy of the replication slot {slot} yet, so this switchover would lose the \
+         slot; a copy usually takes less than a minute (`pg_replica status`). To give the slot up, \
+         use `--lose-slots`, over HTTP `\"lose_slots\": true`"
+    );
+    Err(ApiError::new(ErrorCode::Refused, why))
+}
+
+/// A standby and a slot that it lacks, if every standby that the switchover could choose lacks one.
+pub(super) fn slot_lost_by_switchover<'a>(
+    control: &'a ControlState,
+    reports: impl Iterator<Item = &'a Report> + Clone,
+    to: Option<NodeId>,
+) -> Option<(NodeId, &'a String)> {
+    let takeover = Takeover::new(control, reports.clone(), None);
+    let lacks = reports
+        .filter(|it| control.elected.primary != Some(it.node) && control.is_candidate(it.node))
+        .filter(|it| to.is_none_or(|to| to == it.node))
+        .map(|it| Some((it.node, takeover.missing_slots(it).next()?)));
+    lacks.collect::<Option<Vec<_>>>()?.into_iter().next()
 }
 
 /// `POST /failover` with Patroni's `candidate` (or `to`), and whether data loss is accepted. With

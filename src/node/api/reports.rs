@@ -8,13 +8,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica_protocol::ha::Report;
+use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::ha::{Report, Takeover};
 use pg_replica_protocol::ids::{Epoch, Lsn, Moment, NodeId};
 use pg_replica_protocol::postgres::Side;
 use tokio::sync::Mutex;
 
 use super::board::{Snapshot, StatusBoard};
 use super::cluster_client::{Backend, LeaderReports};
+use super::explain::REPORT_VALID_MS;
 
 /// How long the leader's response is used again. The reports in it are as old anyway.
 const MAX_AGE: Duration = Duration::from_millis(500);
@@ -110,6 +112,14 @@ impl ClusterReports {
         if self.primary_flush_lsn.is_none_or(|known| known <= reported) {
             self.primary_flush_lsn = Some(reported);
         }
+    }
+
+    /// What follows from the reports that are recent enough.
+    pub(super) fn takeover<'a>(&'a self, control: &'a ControlState, now: Moment) -> Takeover<'a> {
+        let all = self.latest.values();
+        let valid = all.filter(|(_, at)| now.since(*at).as_millis() <= REPORT_VALID_MS);
+        let primary_end = self.primary_flush_lsn.map(|(_, lsn)| lsn);
+        Takeover::new(control, valid.map(|(report, _)| report), primary_end)
     }
 
     /// How many bytes `lsn` is behind the primary's flush LSN; `None` if either is unknown.

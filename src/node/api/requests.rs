@@ -38,6 +38,8 @@ pub struct Switchover {
     pub scheduled_at: Option<String>,
     /// Switch over even if that ends a base backup.
     pub interrupt_backups: bool,
+    /// Switch over even if the new primary has no copy of a replication slot.
+    pub lose_slots: bool,
     /// `Some(false)`: the node responds as soon as the cluster has accepted the order.
     pub wait: Option<bool>,
 }

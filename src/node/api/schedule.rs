@@ -10,10 +10,11 @@ use crate::env::Clock;
 
 use super::board::{Snapshot, StatusBoard};
 use super::cluster_client::{Backend, OrderEnd};
+use super::orders::slot_lost_by_switchover;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A switchover that cannot begin within this time is cancelled, so that it surprises nobody hours
-/// later. Either the cluster was down, or a base backup was running, which it would have ended.
+/// later. Either the cluster was down, or it would have ended a base backup or lost a slot.
 const LATE_MAX_MS: u64 = 5 * 60_000;
 
 /// Begins scheduled switchovers, for as long as the node runs.
@@ -27,7 +28,7 @@ pub async fn begin_scheduled_switchovers(
         let Some(order) = order_that_is_due(&board.snapshot(), backend.wall_ms()) else { continue };
         let what = if matches!(order, Order::CancelSwitchover { .. }) {
             "the scheduled switchover could not begin within 5 minutes, because the cluster was \
-             down or a base backup was running"
+             down, a base backup was running, or no standby had all replication slots"
         } else {
             "the time of the scheduled switchover has come"
         };
@@ -50,9 +51,11 @@ fn order_that_is_due(snapshot: &Snapshot, wall_ms: u64) -> Option<Order> {
     if late_ms > LATE_MAX_MS {
         return Some(Order::CancelSwitchover { scheduled: Some(scheduled.id) });
     }
-    let mut reports = snapshot.reports.iter().flat_map(|reports| reports.values());
-    let is_backing_up = reports.any(|(report, _)| report.serves_backup);
-    (!is_backing_up).then_some(Order::BeginScheduledSwitchover { scheduled: scheduled.id })
+    let reports = snapshot.reports.iter().flat_map(|reports| reports.values());
+    let reports = reports.map(|(report, _)| report);
+    let must_wait = reports.clone().any(|report| report.serves_backup)
+        || slot_lost_by_switchover(&snapshot.control, reports, scheduled.to).is_some();
+    (!must_wait).then_some(Order::BeginScheduledSwitchover { scheduled: scheduled.id })
 }
 
 #[cfg(test)]

@@ -2,8 +2,9 @@
 //!
 //! The command line reads the same types that are written here.
 
-use pg_replica_protocol::control::{ControlState, HandoverKind, MemberKind, Mode};
-use pg_replica_protocol::ha::{Activity, Report, Role};
+use pg_replica_protocol::control::{ControlState, HandoverKind, MemberKind, Mode, Writes};
+use pg_replica_protocol::ha::{Activity, Forecast, Report, Role};
+pub(super) use pg_replica_protocol::ids::millis;
 use pg_replica_protocol::ids::{Lsn, Moment, NodeId};
 use pg_replica_protocol::postgres::{ArchiveState, Process, Progress};
 use serde::{Deserialize, Serialize};
@@ -60,6 +61,10 @@ pub struct Status {
     pub scheduled_switchover: Option<String>,
     /// Why no primary can be elected; `None` if there is a primary or nothing is in the way.
     pub election_obstacle: Option<String>,
+    /// Whether an outage lasts: no client can commit.
+    pub outage: bool,
+    /// What would happen if the primary failed now; `None` while there is no primary.
+    pub failover: Option<FailoverForecast>,
     /// Why this node cannot do what the cluster state requires.
     pub problem: Option<String>,
     /// Why this node could not get the other members' reports from the Raft leader. If it is set,
@@ -78,6 +83,19 @@ impl Status {
         let name = name.parse::<NodeId>().ok()?.to_string();
         self.members.iter().find(|member| member.node == name)
     }
+}
+
+/// What would happen if the primary's host failed now.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailoverForecast {
+    /// Whether writes would go on by themselves, within seconds.
+    pub writes_go_on: bool,
+    /// After about how long; `None` if they might not go on.
+    pub expected_ms: Option<u64>,
+    /// Why they might not go on.
+    pub obstacles: Vec<String>,
+    /// The answer as one sentence.
+    pub summary: String,
 }
 
 /// One member.
@@ -181,10 +199,6 @@ pub(super) fn primary_state(
     }
 }
 
-pub(super) fn millis(span: std::time::Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
-}
-
 /// A duration for people: `40 ms`, `0.7 s`, `75 s`, `40 min`.
 #[must_use]
 pub fn duration_text(ms: u64) -> String {
@@ -257,11 +271,42 @@ pub(super) fn status(snapshot: &Snapshot, reports: &ClusterReports, now: Moment)
         handover: handover(control),
         scheduled_switchover: control.scheduled_switchover.as_ref().map(ToString::to_string),
         election_obstacle: reports.election_obstacle.clone().filter(|_| control.has_no_primary()),
+        outage: matches!(control.writes, Writes::Stopped { .. }),
+        failover: forecast(control, reports, now),
         problem: snapshot.problem.clone(),
         raft_leader_unreachable: reports.leader_unreachable.clone(),
         members: members(snapshot, reports, now),
         next_number: next_number(control),
     }
+}
+
+/// What would happen if the primary failed now; `None` while there is none.
+pub(super) fn forecast(
+    control: &ControlState,
+    reports: &ClusterReports,
+    now: Moment,
+) -> Option<FailoverForecast> {
+    let primary = control.elected.primary.filter(|_| control.primary_is_promoted())?;
+    Some(match reports.takeover(control, now).forecast() {
+        Forecast::WritesGoOn(after) => FailoverForecast {
+            writes_go_on: true,
+            expected_ms: Some(millis(after)),
+            obstacles: Vec::new(),
+            summary: format!(
+                "If {primary} failed now, writes would go on in about {:.0} s",
+                after.as_secs_f64().max(1.0)
+            ),
+        },
+        Forecast::Obstacles(obstacles) => FailoverForecast {
+            writes_go_on: false,
+            expected_ms: None,
+            summary: format!(
+                "If {primary} failed now, writes might not go on: {}",
+                obstacles.join("; ")
+            ),
+            obstacles,
+        },
+    })
 }
 
 fn next_number(control: &ControlState) -> u64 {
@@ -309,7 +354,8 @@ fn member(
     let report = last.map(|(report, _)| report);
     let age = last.map(|(_, at)| now.since(*at));
     let valid = report.filter(|_| age.is_some_and(|age| age.as_millis() <= REPORT_VALID_MS));
-    let facts = MemberFacts { node, control, reports, report: last, now };
+    let takeover = &reports.takeover(control, now);
+    let facts = MemberFacts { node, control, reports, takeover, report: last, now };
     let mut explained = facts.explain();
     let own = snapshot.observed.as_ref().filter(|_| node == snapshot.node);
     if let Some(why) = own.and_then(|(observed, _)| observed.stream_refusal.as_ref()) {
@@ -337,7 +383,10 @@ fn member(
         accepts_clients: valid.is_some_and(|report| report.accepts_clients),
         failover_obstacles: explained.failover_obstacles,
         waiting_for: explained.waiting_for,
-        problem: report.and_then(|report| report.problem.clone()),
+        problem: report.and_then(|report| report.problem.clone()).or_else(|| {
+            let why = takeover.why_cannot_serve(node).filter(|_| is_primary)?;
+            Some(format!("PostgreSQL runs, but cannot serve clients: {why}"))
+        }),
         in_progress: valid.and_then(|report| report.activity.as_ref()).map(activity_text),
         serves_backup: valid.is_some_and(|report| report.serves_backup),
         cancelled_waits: report.map_or(0, |report| report.cancelled_waits),

@@ -28,11 +28,14 @@ pub(crate) struct SwitchoverArgs {
     #[arg(long, value_name = "TIME")]
     pub at: Option<String>,
     /// Cancel the scheduled switchover.
-    #[arg(long, conflicts_with_all = ["to", "at", "interrupt_backups"])]
+    #[arg(long, conflicts_with_all = ["to", "at", "interrupt_backups", "lose_slots"])]
     pub cancel: bool,
     /// Switch over even if that ends a base backup, which then has to begin again.
     #[arg(long)]
     pub interrupt_backups: bool,
+    /// Switch over even if the new primary has no copy of a replication slot, which is then lost.
+    #[arg(long)]
+    pub lose_slots: bool,
     /// Skip the confirmation prompt.
     #[arg(long, short)]
     pub yes: bool,
@@ -68,6 +71,7 @@ pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(),
         candidate: args.to.clone(),
         scheduled_at: args.at.clone(),
         interrupt_backups: args.interrupt_backups,
+        lose_slots: args.lose_slots,
         wait: None,
     });
     let response = match select(pin!(order), pin!(show_progress(client))).await {

@@ -9,11 +9,12 @@ use pg_replica_protocol::control::{
 };
 use pg_replica_protocol::ha::Event;
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
+use pg_replica_protocol::postgres::Observation;
 use serde_json::json;
 
 use crate::api::{Access, Caller, OrderEnd};
 
-use crate::api::fixtures::{TestApi, TestNode, apply, cluster};
+use crate::api::fixtures::{TestApi, TestNode, apply, cluster, primary, report, standby};
 
 const TWO: Option<NodeId> = Some(NodeId(2));
 
@@ -31,6 +32,21 @@ async fn patronis_fields_for_a_switchover_are_accepted() {
     assert_eq!(ordered[0], Order::Switchover { to: TWO });
     assert_eq!(ordered[1], Order::Switchover { to: None });
     assert_eq!(ordered[2], Order::Failover { to: TWO, accept_data_loss: true });
+}
+
+#[tokio::test]
+async fn a_switchover_that_would_lose_a_slot_is_refused() {
+    let with_slot = |seen| Observation { user_slots: ["orders".to_owned()].into(), ..seen };
+    let mut node = TestNode::new(3);
+    let (first, second) = (with_slot(primary(1_000)), with_slot(standby(1_000)));
+    node.leads(1_000, vec![report(1, &first), report(2, &second), report(3, &standby(1_000))]);
+    let api = TestApi::new(&node, 1_001);
+    let (status, body) = api.post("/switchover", r#"{"candidate": "n3"}"#).await;
+    assert_eq!(status, StatusCode::CONFLICT);
+    assert!(body.to_string().contains("n3 has no copy of the replication slot orders"), "{body}");
+    for accepted in ["", r#"{"candidate": "n2"}"#, r#"{"candidate": "n3", "lose_slots": true}"#] {
+        assert_eq!(api.post("/switchover", accepted).await.0, StatusCode::OK, "{accepted}");
+    }
 }
 
 #[tokio::test]
