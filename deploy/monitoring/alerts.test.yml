@@ -13,6 +13,10 @@ tests:
         values: "0x21 1x58"
       - series: patroni_postgres_streaming{scope="main",name="n3"}
         values: "1x80"
+      - series: pg_replica_outage{scope="main",name="n1"}
+        values: "0x20 1 0x58"
+      - series: pg_replica_failover_ready{scope="main",name="n1"}
+        values: "1x20 0 0 1x57"
       - series: pg_replica_problem{scope="main",name="n1"}
         values: "0x80"
       - series: pg_replica_raft_leader_known{scope="main",name="n1"}
@@ -25,6 +29,8 @@ tests:
       - {eval_time: 10m, alertname: SeveralPrimaries}
       - {eval_time: 10m, alertname: MemberDown}
       - {eval_time: 10m, alertname: NoStandby}
+      - {eval_time: 5m30s, alertname: NoWrites}
+      - {eval_time: 10m, alertname: FailoverWouldStopWrites}
       - {eval_time: 10m, alertname: StandbyBehind}
       - {eval_time: 10m, alertname: MemberProblem}
       - {eval_time: 10m, alertname: NoRaftLeader}
@@ -62,6 +68,30 @@ tests:
               description: >-
                 Either it is cut off from the others, or a majority of the members is down. Without a majority, the
                 cluster cannot elect a primary.
+  - name: commits wait for standbys that are down
+    interval: 15s
+    input_series:
+      - series: patroni_primary{scope="main",name="n1"}
+        values: "1x60"
+      - series: pg_replica_outage{scope="main",name="n1"}
+        values: "1x60"
+      - series: pg_replica_failover_ready{scope="main",name="n1"}
+        values: "0x60"
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: NoWrites
+        exp_alerts:
+          - exp_labels: {scope: main, severity: critical}
+            exp_annotations:
+              summary: The cluster main has a primary, but clients cannot commit.
+              description: Run `pg_replica status` on any member. It says what the primary waits for, and what to do.
+      - eval_time: 6m
+        alertname: FailoverWouldStopWrites
+        exp_alerts:
+          - exp_labels: {scope: main, severity: warning}
+            exp_annotations:
+              summary: If the primary of main failed now, writes might not go on.
+              description: Run `pg_replica status` on any member. It names the cause.
   - name: no standby follows the primary, and the archive fails
     interval: 15s
     input_series:

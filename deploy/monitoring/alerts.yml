@@ -40,6 +40,22 @@ groups:
           description: >-
             If the primary fails now, nobody can take over. In quorum-sync mode, writes wait already. `pg_replica status`
             shows the state of each standby.
+      - alert: NoWrites
+        expr: max by (scope) (pg_replica_outage) == 1 and sum by (scope) (patroni_primary) == 1
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: The cluster {{ $labels.scope }} has a primary, but clients cannot commit.
+          description: Run `pg_replica status` on any member. It says what the primary waits for, and what to do.
+      - alert: FailoverWouldStopWrites
+        expr: max by (scope) (pg_replica_failover_ready) == 0 and sum by (scope) (patroni_primary) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: If the primary of {{ $labels.scope }} failed now, writes might not go on.
+          description: Run `pg_replica status` on any member. It names the cause.
       - alert: StandbyBehind
         expr: pg_replica_lag_bytes > 100e6
         for: 5m
