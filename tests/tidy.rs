@@ -241,7 +241,9 @@ fn runs_against_real_servers_are_judged_by_their_records_alone() {
         "chaos/src/unsupported.rs",
     ];
     let mut violations = Vec::new();
-    for path in pure.iter().chain(["chaos/src/slack.rs"].iter()) {
+    let rules = files("chaos/src/explore/rules", "rs");
+    let more = ["chaos/src/slack.rs", "chaos/src/explore/record.rs"];
+    for path in pure.into_iter().chain(more).chain(rules.iter().map(String::as_str)) {
         let code = code_of(&read(path));
         for crate_name in ["tokio", "std"] {
             for module in ["net", "time::Instant", "process", "fs", "env", "thread"] {

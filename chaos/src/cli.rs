@@ -5,12 +5,14 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use serde_json::json;
 use sim::scenario::{BadInput, Plan, files_of, read_file};
+use sim::tools::{Seeds, parse_seeds};
 
 use crate::bench::{self, BenchSettings, Fault, Replication, Runner};
 use crate::cluster_under_test::{ClusterKind, LogDetail};
+use crate::explore::{self, Catalog, Counts, Exploration};
 use crate::runs::{self, Run, Verdict};
 use crate::world::Options;
 use crate::{lab, requirements};
@@ -35,6 +37,8 @@ struct Cli {
 enum CliCommand {
     /// Run scenarios, each against its own cluster.
     Run(RunArgs),
+    /// Do to a cluster what people and platforms do, then fail its primary, and check R1 to R7.
+    Explore(ExploreArgs),
     /// Compare pg_replica with Patroni under the same faults, one cluster at a time.
     Bench(BenchArgs),
     /// Check whether this machine can run scenarios, and print what is missing.
@@ -62,6 +66,37 @@ struct RunArgs {
     /// the seed in the file.
     #[arg(long)]
     seed: Option<u64>,
+    /// The program of a node. Default: `node` in the folder of this program.
+    #[arg(long, value_name = "PROGRAM")]
+    node: Option<PathBuf>,
+}
+
+#[derive(Args)]
+#[command(group(ArgGroup::new("what").required(true).args(["plans", "seeds"])))]
+struct ExploreArgs {
+    /// Saved plans: TOML files, or folders with such files, such as `chaos/plans`.
+    plans: Vec<String>,
+    /// Draw one plan from each of these seeds, such as 1..300 (both ends included) or 7.
+    #[arg(long, value_name = "A..B", value_parser = parse_seeds)]
+    seeds: Option<Seeds>,
+    /// Let the fault of every tenth seed last 15 minutes.
+    #[arg(long, conflicts_with = "plans")]
+    long: bool,
+    /// Print the plans, and run nothing.
+    #[arg(long, conflicts_with = "json")]
+    print: bool,
+    /// Print one JSON object per run, and nothing else, on standard output.
+    #[arg(long)]
+    json: bool,
+    /// Save the logs of clean runs, too.
+    #[arg(long)]
+    keep: bool,
+    /// How many clusters run at the same time.
+    #[arg(long, default_value_t = NonZeroUsize::MIN)]
+    jobs: NonZeroUsize,
+    /// The folder with the actions. Default: `chaos/actions` in the source code of this program.
+    #[arg(long, value_name = "FOLDER", default_value = explore::ACTIONS, hide_default_value = true)]
+    actions: PathBuf,
     /// The program of a node. Default: `node` in the folder of this program.
     #[arg(long, value_name = "PROGRAM")]
     node: Option<PathBuf>,
@@ -122,6 +157,7 @@ struct ReapArgs {
 pub fn main() -> ExitCode {
     let code = match Cli::parse().subcommand {
         CliCommand::Run(args) => run(&args),
+        CliCommand::Explore(args) => explore(&args),
         CliCommand::Bench(args) => bench(&args),
         CliCommand::Check(args) => check(&args),
         CliCommand::Reap(args) => {
@@ -189,6 +225,49 @@ fn run(args: &RunArgs) -> u8 {
     }
     // If all files were skipped, nothing was proven.
     if ok == 0 { NOT_HERE } else { CLEAN }
+}
+
+fn explore(args: &ExploreArgs) -> u8 {
+    let read = Catalog::read(&args.actions).and_then(|catalog| {
+        let files = files_of(&args.plans)?;
+        let saved = files.iter().map(|file| Exploration::read_file(file, &catalog));
+        Ok((saved.collect::<Result<Vec<_>, _>>()?, catalog))
+    });
+    let (saved, catalog) = match read {
+        Ok(read) => read,
+        Err(bad) => {
+            eprintln!("{bad}");
+            return BAD_INPUT;
+        }
+    };
+    let seeds = args.seeds.into_iter().flat_map(Seeds::iter);
+    let plans = seeds.map(|seed| Exploration::draw(seed, args.long, &catalog)).chain(saved);
+    if args.print {
+        plans.for_each(|plan| println!("# {}\n{}", plan.name, plan.to_toml()));
+        return CLEAN;
+    }
+    let program = node_program(args.node.as_deref());
+    let missing = [requirements::missing(&program), requirements::missing_for_actions()].concat();
+    if !missing.is_empty() {
+        missing.iter().for_each(|sentence| eprintln!("{sentence}"));
+        return NOT_HERE;
+    }
+    lab::remove_abandoned();
+    let mut counts = Counts::default();
+    explore::run_all(plans, args.jobs.get(), &catalog, &program, |mut run| {
+        counts.add(&run);
+        if run.failed() || args.keep {
+            run.save();
+        }
+        println!("{}", if args.json { run.object().to_string() } else { run.to_string() });
+    });
+    if !args.json {
+        println!("{counts}");
+    }
+    if counts.failed > 0 || counts.broken > 0 {
+        return VIOLATION;
+    }
+    if counts.ok == 0 { NOT_HERE } else { CLEAN }
 }
 
 fn bench(args: &BenchArgs) -> u8 {

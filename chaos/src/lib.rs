@@ -7,13 +7,14 @@
 //!
 //! Reading order: `lab` (the namespaces, the switch between them, and their removal),
 //! `cluster_under_test`, `unsupported` (what cannot be done on one kernel), `world` (a run, from
-//! the start of the cluster to the verdict), `slack`, `runs`, `bench` (the comparison with Patroni)
-//! and `cli`.
+//! the start of the cluster to the verdict), `slack`, `runs`, `explore` (random runs with what
+//! people and platforms do to real servers), `bench` (the comparison with Patroni) and `cli`.
 #![allow(clippy::disallowed_methods, reason = "it uses the real clock and real tasks")]
 
 pub mod bench;
 pub mod cli;
 pub mod cluster_under_test;
+pub mod explore;
 pub mod lab;
 pub mod requirements;
 pub mod runs;

@@ -77,6 +77,23 @@ pub fn missing_for_some() -> Vec<String> {
     [&DISKS, &LINKS].into_iter().filter_map(|missing| (**missing).clone()).collect()
 }
 
+/// What the scripts of actions need besides PostgreSQL's programs, one sentence each.
+#[must_use]
+pub fn missing_for_actions() -> Vec<String> {
+    let tools = [("bash", "bash"), ("pgrep", "procps"), ("prlimit", "util-linux")].into_iter();
+    let missing = tools.filter(|(tool, _)| !runs(tool, "--version"));
+    missing
+        .map(|(tool, package)| {
+            format!("`{tool}` is not installed: run `apt-get install {package}`")
+        })
+        .collect()
+}
+
+/// Why this machine cannot give hosts disks of their own; `None` if it can.
+pub(crate) fn missing_for_disks() -> Option<String> {
+    DISKS.clone()
+}
+
 /// What is missing for this plan in particular.
 #[must_use]
 pub fn missing_for_plan(plan: &Plan) -> Option<String> {

@@ -16,7 +16,7 @@ use crate::unsupported::unsupported;
 use crate::world::{self, Options, Outcome};
 
 /// The folder for the logs of failed runs.
-const FAILURES: &str = "target/chaos-failures";
+pub(crate) const FAILURES: &str = "target/chaos-failures";
 
 /// How the run of a plan ended.
 #[derive(Debug)]

@@ -35,6 +35,28 @@ fn a_missing_program_is_named_with_a_remedy_and_exit_code_3() {
     assert!(text.contains("/nowhere/node does not exist: run `cargo build"), "{text}");
 }
 
+#[test]
+fn bad_input_to_explore_is_named_and_gives_exit_code_2() {
+    for (arguments, expected) in [
+        (&["explore", "chaos/plans/none.toml"][..], "chaos/plans/none.toml: cannot read this file"),
+        (&["explore", "scenarios/orders/switchover.toml"], "unknown field"),
+        (&["explore", "--seeds", "1", "--actions", "docs"], "docs/helpers.sh: cannot read"),
+        (&["explore", "--seeds", "one"], "write 1..500 or 7"),
+        (&["explore"], "--seeds <A..B>"),
+    ] {
+        let output = chaos(arguments);
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && text.contains(expected), "{text}");
+    }
+}
+
+#[test]
+fn explore_prints_the_plan_of_a_seed_without_a_lab() {
+    let output = chaos(&["explore", "--seeds", "7", "--print", "--node", "/nowhere/node"]);
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && text.contains("seed = 7\n"), "{text}");
+}
+
 /// The output of `check` if only these programs are installed, each one a script of one line.
 fn check_with(programs: &[(&str, &str)]) -> (Option<i32>, String) {
     let folder = std::env::temp_dir().join(format!("chaos-path-{}", std::process::id()));

@@ -18,6 +18,7 @@ use std::{fs, io};
 
 use pg_replica_protocol::control::{self, Applied, ControlState, OrderOutcome};
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
+use serde_json::Value;
 use sim::scenario::{Order, Plan, Process};
 
 pub use patroni::PatroniTiming;
@@ -140,6 +141,14 @@ pub trait ClusterUnderTest: Send + Sync {
     }
     /// Asks a member for its view of the cluster. `None` if it does not answer.
     fn view(&self, node: NodeId) -> BoxFuture<'_, Option<ClusterView>>;
+    /// Asks a member for a page of pg_replica's HTTP interface. `None` if it does not answer.
+    fn page<'a>(&'a self, _node: NodeId, _path: &'a str) -> BoxFuture<'a, Option<Value>> {
+        Box::pin(async { None })
+    }
+    /// The environment in which `$PROGRAM` is the command line of an operator of these members.
+    fn command_line_variables(&self, _members: &[NodeId]) -> Vec<(&'static str, String)> {
+        Vec::new()
+    }
     /// Asks a member for the PostgreSQL parameters that are set for the cluster.
     fn parameters(&self, node: NodeId) -> BoxFuture<'_, Option<BTreeMap<String, String>>>;
     /// Sends an order with this ID to a member. `Pending` and `None` mean: ask again. `began` is
@@ -151,6 +160,10 @@ pub trait ClusterUnderTest: Send + Sync {
         order: &'a Order,
         began: UnixTime,
     ) -> BoxFuture<'a, Option<OrderOutcome>>;
+    /// Keeps a copy of a member's Raft log for `raft_history`, because a snapshot will shorten it.
+    fn keep_raft_log(&self, _node: NodeId) -> io::Result<()> {
+        Ok(())
+    }
     /// Reads what the members agreed on, in the order of time, after all of them have ended.
     /// `began` is the wall clock time at which the run began. Only members that lost their disk
     /// (`lost`) may have no Raft store.

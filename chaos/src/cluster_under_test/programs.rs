@@ -1,7 +1,8 @@
 //! PostgreSQL's programs in a folder of each host, some of them behind a wrapper script.
 //!
 //! The wrapper counts the successful rewinds and base backups, and makes a program fail if the
-//! scenario says so. All other programs are links to the installed ones.
+//! scenario says so. If there is a script `notes/<program>.next`, the wrapper lets that script
+//! start the program, once. All other programs are links to the installed ones.
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -80,7 +81,7 @@ impl Programs {
             let name = entry?.file_name();
             let link = self.folder.join(&name);
             match WrappedProgram::ALL.iter().find(|program| name == program.file_name()) {
-                Some(program) => self.wrap(&real.join(&name), &link, program.count_file())?,
+                Some(program) => self.wrap(&real.join(&name), &link, *program)?,
                 None if !link.exists() => symlink(real.join(&name), link)?,
                 None => {}
             }
@@ -91,7 +92,8 @@ impl Programs {
         fs::set_permissions(state_dir, fs::Permissions::from_mode(0o777))
     }
 
-    fn wrap(&self, real: &Path, link: &Path, count_file: &str) -> io::Result<()> {
+    fn wrap(&self, real: &Path, link: &Path, program: WrappedProgram) -> io::Result<()> {
+        let (name, count_file) = (program.file_name(), program.count_file());
         let (real, state_dir) = (real.display(), self.state_dir().display().to_string());
         let script = format!(
             "#!/bin/sh\n\
@@ -100,7 +102,12 @@ impl Programs {
              echo 'failing on purpose' >&2\n\
              exit 1\n\
              fi\n\
+             if [ -e {state_dir}/{name}.next ]; then\n\
+             mv {state_dir}/{name}.next {state_dir}/{name}.used\n\
+             bash {state_dir}/{name}.used {real} \"$@\"\n\
+             else\n\
              {real} \"$@\"\n\
+             fi\n\
              code=$?\n\
              [ $code -eq 0 ] && echo done >>{state_dir}/{count_file}\n\
              exit $code\n"

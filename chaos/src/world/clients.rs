@@ -22,8 +22,7 @@ use crate::lab::address;
 pub(super) const SIDE_WRITERS: u32 = 1_000;
 /// How often a side writer writes.
 const SIDE_WRITE_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a side writer waits for an answer. Commits that wait for standbys may be answered late,
-/// and their acknowledgement is needed as evidence.
+/// How long a side writer waits for a session, or for the answer to a query.
 const SIDE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a primary may take to write the latest events to the event log.
 const EVENT_LOG_DELAY: Duration = Duration::from_secs(3);
@@ -59,6 +58,7 @@ impl Servers for Network {
             server,
             port,
             &self.0.cluster.setup().writer,
+            false,
         )
         .await?;
         let writable = session.is_writable().await;
@@ -102,7 +102,7 @@ impl workload::Session for ClientSession {
 }
 
 impl World {
-    fn record_ack(&self, server: NodeId, row: Row, commit: CommitInfo) {
+    pub(super) fn record_ack(&self, server: NodeId, row: Row, commit: CommitInfo) {
         let CommitInfo { timeline, lsn, sync, found: _ } = commit;
         let ack = Ack { at: self.now(), server, timeline, lsn, row, sync };
         let mut evidence = lock(&self.evidence);
@@ -145,14 +145,16 @@ impl World {
             let Some(open) = &session else { continue };
             number += 1;
             let row = Row { client, number };
-            match timeout(SIDE_TIMEOUT, open.write(row)).await {
-                Ok(Ok(commit)) => {
+            // No time limit: a commit that waits for standbys would leave a session behind each
+            // time, and its late acknowledgement is evidence.
+            match open.write(row).await {
+                Ok(commit) => {
                     let timeline = commit.timeline;
                     self.record_ack(server, row, commit);
                     self.note_timeline_start(server, timeline).await;
                 }
-                Ok(Err(WriteError::Refused)) => {}
-                Ok(Err(WriteError::Unknown)) | Err(_) => session = None,
+                Err(WriteError::Refused) => {}
+                Err(WriteError::Unknown) => session = None,
             }
         }
     }
@@ -181,8 +183,7 @@ impl World {
         server: NodeId,
         timeline: Timeline,
     ) -> Option<(Option<SystemId>, Option<Lsn>)> {
-        let (socket, superuser) = (self.cluster.socket(server), &self.cluster.setup().superuser);
-        let session = PostgresSession::at(&socket, superuser, "postgres").await.ok()?;
+        let session = self.superuser_session(server).await.ok()?;
         let query_value = async |question: &str| {
             let rows = session.ask(question).await.ok()?;
             rows.into_iter().flatten().flatten().next()
@@ -196,13 +197,18 @@ impl World {
         Some((system_id.and_then(|system_id| system_id.parse().ok()).map(SystemId), start_lsn))
     }
 
+    /// A session of the superuser in the clients' database, which no run drops.
+    pub(super) async fn superuser_session(
+        &self,
+        server: NodeId,
+    ) -> Result<PostgresSession, String> {
+        let ClusterSetup { writer, superuser, .. } = self.cluster.setup();
+        PostgresSession::at(&self.cluster.socket(server), superuser, &writer.role).await
+    }
+
     /// All rows of a server, with the timeline on which each was written.
     pub(super) async fn rows_of(&self, server: NodeId) -> Result<Vec<(Row, Timeline)>, String> {
-        let reading = async {
-            let socket = self.cluster.socket(server);
-            let ClusterSetup { writer, superuser, .. } = self.cluster.setup();
-            PostgresSession::at(&socket, superuser, &writer.role).await?.rows().await
-        };
+        let reading = async { self.superuser_session(server).await?.rows().await };
         let timed_out = |_| format!("{server} did not return its rows in time");
         timeout(SIDE_TIMEOUT, reading).await.map_err(timed_out)?
     }

@@ -79,6 +79,8 @@ pub(super) struct Evidence {
     pub(super) start_lsns: BTreeMap<(NodeId, Timeline), Lsn>,
     /// The system identifier of the data directory, as its server reports.
     pub(super) system_ids: BTreeMap<(NodeId, Timeline), SystemId>,
+    /// When the last fault ended, if the plan does not say that beforehand.
+    pub(super) faults_over: Option<Duration>,
     /// When the rows were counted. Later acknowledgements are no evidence.
     pub(super) counted_at: Option<Duration>,
     pub(super) frozen: Vec<FrozenHost>,

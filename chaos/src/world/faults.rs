@@ -158,7 +158,7 @@ impl World {
     }
 
     /// Changes the state of a host's disks.
-    fn with_disks(&self, node: NodeId, act: impl FnOnce(&mut Disks) -> io::Result<()>) {
+    pub(super) fn with_disks(&self, node: NodeId, act: impl FnOnce(&mut Disks) -> io::Result<()>) {
         let done = self.with_host(node, |host| Some(host.with_disks(act)));
         if let Some(Err(error)) = done {
             self.laboratory_error(&format!("cannot apply a disk fault to {node}: {error}"));

@@ -252,7 +252,7 @@ impl Host {
     }
 
     /// All processes of the host, and what each one is.
-    fn processes(&self) -> Vec<(i32, Option<Process>)> {
+    pub(super) fn processes(&self) -> Vec<(i32, Option<Process>)> {
         let kind = |pid: &i32| {
             let line = Pid::from_raw(*pid).map(command_line).unwrap_or_default();
             let arguments: Vec<String> = line
@@ -282,7 +282,7 @@ impl Host {
     }
 
     /// PostgreSQL's first process, if it runs.
-    fn postmaster(&self) -> Option<Pid> {
+    pub(super) fn postmaster(&self) -> Option<Pid> {
         let file = self.cluster.data_dir(self.node).join("postmaster.pid");
         let first: i32 = fs::read_to_string(file).ok()?.lines().next()?.parse().ok()?;
         processes_in(self.namespace.inode).contains(&first).then(|| Pid::from_raw(first))?
@@ -290,7 +290,7 @@ impl Host {
 }
 
 /// What a process uses, according to `/proc`.
-fn resource_use_of(pid: i32) -> Option<ResourceUse> {
+pub(super) fn resource_use_of(pid: i32) -> Option<ResourceUse> {
     /// `getconf PAGESIZE` and `getconf CLK_TCK` on all hosts that this runs on.
     const PAGE: u64 = 4_096;
     const TICKS: u64 = 100;

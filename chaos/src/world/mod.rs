@@ -9,6 +9,7 @@
 mod bench;
 mod clients;
 mod evidence;
+mod explore;
 mod faults;
 mod host;
 mod leases;
@@ -46,6 +47,7 @@ use host::Host;
 use monitor::{MonitorState, ReplayTarget};
 
 pub use bench::run_trial;
+pub use explore::explore;
 
 /// The name of the violation when the lab itself did not work.
 const LABORATORY: &str = "laboratory";
@@ -143,7 +145,15 @@ impl World {
         let clients = plan.workload.clients();
         let name = LabName::of_this_process(number);
         let lab = Lab::build(name, clients, LinkKind::of(plan), options.keep)?;
-        let cluster = cluster_under_test::build(&lab.folder(), &options.kind, plan);
+        let owned = Self::without_hosts(plan, lab, &options.kind, registers);
+        for node in plan.cluster.members() {
+            owned.0.add_host(node, false)?;
+        }
+        Ok(owned)
+    }
+
+    fn without_hosts(plan: &Plan, lab: Lab, kind: &ClusterKind, registers: bool) -> OwnedWorld {
+        let cluster = cluster_under_test::build(&lab.folder(), kind, plan);
         let world = Arc::new_cyclic(|weak_self| Self {
             plan: plan.clone(),
             started: Instant::now(),
@@ -164,11 +174,7 @@ impl World {
             registers,
             weak_self: weak_self.clone(),
         });
-        let owned = OwnedWorld(world);
-        for node in plan.cluster.members() {
-            owned.0.add_host(node, false)?;
-        }
-        Ok(owned)
+        OwnedWorld(world)
     }
 
     fn shared(&self) -> Arc<Self> {
@@ -206,11 +212,16 @@ impl World {
         if lock(&self.hosts).contains_key(&node) {
             return Ok(());
         }
+        self.create_host(node, joining, Disks::are_for(&self.plan))?;
+        self.with_host(node, |host| Some(host.start())).unwrap_or(Ok(()))
+    }
+
+    /// Creates a host on which nothing runs yet, and begins to monitor it.
+    fn create_host(&self, node: NodeId, joining: bool, has_disks: bool) -> io::Result<()> {
         self.cluster.prepare_host(node, joining)?;
         let namespace = self.lab.host_namespace(node)?;
-        let disks = Disks::are_for(&self.plan).then(|| self.disks_of(node)).transpose()?;
-        let mut host = Host::new(node, namespace, disks, self.cluster.clone());
-        host.start()?;
+        let disks = has_disks.then(|| self.disks_of(node)).transpose()?;
+        let host = Host::new(node, namespace, disks, self.cluster.clone());
         let namespace = host.namespace.clone();
         lock(&self.hosts).insert(node, host);
         drop(namespace.spawn(self.shared().poll_member(node)));
@@ -284,6 +295,22 @@ impl World {
         // If the lab failed, the measured values say nothing.
         let lab_failed = violations.iter().any(|violation| violation.invariant == LABORATORY);
         let violations = if lab_failed { violations } else { measured.judge(&plan, violations) };
+        Outcome {
+            outages: measured.outages(&self.plan),
+            history: clients
+                .history(|history| evidence.lines(history))
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            orders: lock(&self.order_log).clone(),
+            logs: self.logs(),
+            violations,
+            measured,
+        }
+    }
+
+    /// The members' log files: name and content.
+    fn logs(&self) -> Vec<(String, Vec<u8>)> {
         let logs = self.all_hosts().into_iter().flat_map(|node| {
             let folder = self.cluster.folder(node);
             let files = [
@@ -296,18 +323,7 @@ impl World {
             ];
             files.into_iter().filter_map(|(name, path)| Some((name, std::fs::read(path).ok()?)))
         });
-        Outcome {
-            outages: measured.outages(&self.plan),
-            history: clients
-                .history(|history| evidence.lines(history))
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-            orders: lock(&self.order_log).clone(),
-            logs: logs.collect(),
-            violations,
-            measured,
-        }
+        logs.collect()
     }
 
     fn all_hosts(&self) -> Vec<NodeId> {

@@ -107,24 +107,33 @@ impl World {
 
     /// Asks the primary which standbys stream from it, again and again.
     pub(super) async fn poll_replication(self: Arc<Self>) {
+        let mut kept = None;
         loop {
             sleep(POLL_INTERVAL).await;
+            let last = kept.take();
             let Some(primary) = self.primary().filter(|_| !self.is_monitoring_stopped()) else {
                 continue;
             };
-            let Ok(Ok(positions)) = timeout(ANSWER_TIMEOUT, self.query_replication(primary)).await
-            else {
+            let asking = async {
+                let session = match last {
+                    Some((server, session)) if server == primary => session,
+                    Some(_) | None => self.superuser_session(primary).await?,
+                };
+                Ok::<_, String>((self.query_replication(&session).await?, session))
+            };
+            let Ok(Ok((positions, session))) = timeout(ANSWER_TIMEOUT, asking).await else {
                 continue;
             };
+            kept = Some((primary, session));
             let at = self.now();
             lock(&self.monitor).replication = Some(ReplicationStatus { at, primary, positions });
         }
     }
 
-    async fn query_replication(&self, primary: NodeId) -> Result<ReplayPositions, String> {
-        let socket = self.cluster.socket(primary);
-        let session =
-            PostgresSession::at(&socket, &self.cluster.setup().superuser, "postgres").await?;
+    async fn query_replication(
+        &self,
+        session: &PostgresSession,
+    ) -> Result<ReplayPositions, String> {
         let question = "select pg_current_wal_lsn(), host(client_addr), replay_lsn \
              from (select) as one left join pg_stat_replication \
              on state = 'streaming' and replay_lsn is not null";

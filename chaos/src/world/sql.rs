@@ -2,9 +2,11 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
+use std::time::Duration;
 
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, Timeline};
 use pg_replica_protocol::postgres::SyncStandbys;
+use rustix::net::sockopt;
 use sim::record::facts::{Row, UnacknowledgedRow};
 use tokio::net::{TcpSocket, UnixStream};
 use tokio::task::AbortHandle;
@@ -67,15 +69,20 @@ pub(super) enum WriteError {
 }
 
 impl PostgresSession {
-    /// Connects from one address of the lab to a server at another one.
+    /// Connects from one address of the lab to a server at another one. With `notices_lost_host`,
+    /// the session ends when the server's host has been silent for a few seconds.
     pub(super) async fn over_network(
         from: Ipv4Addr,
         to: Ipv4Addr,
         port: u16,
         who: &Credentials,
+        notices_lost_host: bool,
     ) -> Result<Self, String> {
         let to_text = |error: std::io::Error| error.to_string();
         let socket = TcpSocket::new_v4().map_err(to_text)?;
+        if notices_lost_host {
+            keep_alive(&socket).map_err(|error| error.to_string())?;
+        }
         socket.bind(SocketAddr::from((from, 0))).map_err(to_text)?;
         let stream = socket.connect(SocketAddr::from((to, port))).await.map_err(to_text)?;
         let _ = stream.set_nodelay(true);
@@ -209,6 +216,15 @@ impl PostgresSession {
         });
         rows.collect()
     }
+}
+
+fn keep_alive(socket: &TcpSocket) -> rustix::io::Result<()> {
+    const SECOND: Duration = Duration::from_secs(1);
+    const SILENT_MS_MAX: u32 = 2_000;
+    sockopt::set_socket_keepalive(socket, true)?;
+    sockopt::set_tcp_keepidle(socket, SECOND)?;
+    sockopt::set_tcp_keepintvl(socket, SECOND)?;
+    sockopt::set_tcp_user_timeout(socket, SILENT_MS_MAX)
 }
 
 fn row_in(message: &SimpleQueryMessage) -> Option<&SimpleQueryRow> {

@@ -236,7 +236,8 @@ fn in_order(
     frozen: &[FrozenHost],
     newest: &ControlState,
 ) -> Vec<(Duration, Event)> {
-    let faults_over = *lock(&world.clients_began) + world.plan.duration;
+    let planned = *lock(&world.clients_began) + world.plan.duration;
+    let faults_over = lock(&world.evidence).faults_over.unwrap_or(planned);
     let mut events = vec![(faults_over, Event::FaultsOver)];
     for (elected, rows) in starts {
         // The promotion itself is not observed, but it is before the first commit.

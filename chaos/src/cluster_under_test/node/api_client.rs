@@ -17,12 +17,14 @@ use crate::cluster_under_test::ClusterView;
 
 /// The timeout for a status page.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout for a page that is asked for once, and may need a query.
+pub(super) const PATIENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for an order: a node waits for its outcome for nearly a minute.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A member's view of the cluster, from its status page.
 pub(super) async fn view(node: NodeId) -> Option<ClusterView> {
-    let page: Status = page(node, "/status").await?;
+    let page: Status = page(node, "/status", STATUS_TIMEOUT).await?;
     let primary = page.members.iter().find(|member| member.is_primary);
     let members = page.members.iter();
     Some(ClusterView {
@@ -46,13 +48,17 @@ pub(super) async fn view(node: NodeId) -> Option<ClusterView> {
 
 /// The PostgreSQL parameters in the settings that a member has applied.
 pub(super) async fn parameters(node: NodeId) -> Option<BTreeMap<String, String>> {
-    let page: Value = page(node, "/config").await?;
+    let page: Value = page(node, "/config", STATUS_TIMEOUT).await?;
     serde_json::from_value(page["postgresql"]["parameters"].clone()).ok()
 }
 
-async fn page<T: DeserializeOwned>(node: NodeId, path: &str) -> Option<T> {
+pub(super) async fn page<T: DeserializeOwned>(
+    node: NodeId,
+    path: &str,
+    timeout: Duration,
+) -> Option<T> {
     let request = HttpRequest::get(path);
-    let answer = request.send(&NodeCluster::api(node), None, STATUS_TIMEOUT).await.ok()?;
+    let answer = request.send(&NodeCluster::api(node), None, timeout).await.ok()?;
     serde_json::from_slice(&answer.body).ok()
 }
 
@@ -65,7 +71,7 @@ pub(super) async fn send_order(
     token: &str,
 ) -> Option<OrderOutcome> {
     // A frozen node accepts connections and would cost the whole timeout.
-    page::<Value>(to, "/liveness").await?;
+    page::<Value>(to, "/liveness", STATUS_TIMEOUT).await?;
     let request = order.to_request(began, |node| {
         let (address, postgres) = NodeCluster::listens(node);
         AddMember { address, postgres: Some(postgres), ..AddMember::default() }

@@ -14,10 +14,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use pg_replica_host::OsEntropy;
-use pg_replica_host::postgres::NODE_ROLE;
 use pg_replica_node::env::Entropy;
 use pg_replica_protocol::control::OrderOutcome;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
+use serde_json::Value;
 use sim::env::endpoint::Endpoint;
 use sim::scenario::{Order, Plan, Process};
 
@@ -52,7 +52,8 @@ impl NodeCluster {
             plan: plan.clone(),
             folder: folder.to_owned(),
             writer: Credentials { role: "chaos".into(), password: drawn() },
-            superuser: Credentials { role: NODE_ROLE.into(), password: drawn() },
+            // Not the node's role, so that a run can break the node's login and still look inside.
+            superuser: Credentials { role: "postgres".into(), password: drawn() },
         };
         Self { program: program.to_owned(), log, setup, token: drawn() }
     }
@@ -113,11 +114,13 @@ impl NodeCluster {
                 text,
                 "\n[postgres]\ndata_dir = \"{data}\"\n\
                  secret_file = \"{root}/secret\"\nbin_dir = \"{}\"\n\
-                 hba = [\"host {role} {role} 10.77.0.0/16 trust\", \"local {role} {role} trust\"]\n\
+                 hba = [\"host all {role} 10.77.0.0/16 trust\", \"local {role} {role} trust\", \
+                 \"local all {superuser} trust\", \"local replication {superuser} trust\"]\n\
                  \n[postgres.parameters]\nshared_buffers = \"32MB\"\n\
                  dynamic_shared_memory_type = \"mmap\"\n",
                 bin.folder().display(),
                 data = self.data_dir(node).display(),
+                superuser = self.setup.superuser.role,
             );
         }
         if !joining {
@@ -198,6 +201,19 @@ impl ClusterUnderTest for NodeCluster {
         Box::pin(api_client::view(node))
     }
 
+    fn page<'a>(&'a self, node: NodeId, path: &'a str) -> BoxFuture<'a, Option<Value>> {
+        Box::pin(api_client::page(node, path, api_client::PATIENT_TIMEOUT))
+    }
+
+    fn command_line_variables(&self, members: &[NodeId]) -> Vec<(&'static str, String)> {
+        let addresses: Vec<String> = members.iter().copied().map(Self::api).collect();
+        vec![
+            ("PROGRAM", self.program.display().to_string()),
+            ("PG_REPLICA_API", addresses.join(",")),
+            ("PG_REPLICA_API_TOKEN_FILE", self.setup.folder.join("token").display().to_string()),
+        ]
+    }
+
     fn parameters(&self, node: NodeId) -> BoxFuture<'_, Option<BTreeMap<String, String>>> {
         Box::pin(api_client::parameters(node))
     }
@@ -210,6 +226,10 @@ impl ClusterUnderTest for NodeCluster {
         began: UnixTime,
     ) -> BoxFuture<'a, Option<OrderOutcome>> {
         Box::pin(api_client::send_order(to, id, order, began, &self.token))
+    }
+
+    fn keep_raft_log(&self, node: NodeId) -> io::Result<()> {
+        raft_history::keep_copy(self, node)
     }
 
     fn raft_history(

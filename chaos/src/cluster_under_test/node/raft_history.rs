@@ -2,10 +2,10 @@
 //! say when each entry was applied.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use openraft::EntryPayload;
 use openraft::storage::RaftLogReader;
@@ -21,6 +21,9 @@ use serde_json::Value;
 use super::NodeCluster;
 use crate::cluster_under_test::{AppliedEntry, ClusterUnderTest, RaftHistory};
 
+/// The folder with copies of a store that were taken during the run.
+const COPIES: &str = "raft-logs";
+
 /// The applied entries of all members, in the order of time.
 pub(super) async fn read(
     cluster: &NodeCluster,
@@ -29,6 +32,7 @@ pub(super) async fn read(
     run_start: Duration,
 ) -> Result<RaftHistory, String> {
     let mut history = RaftHistory::default();
+    let earlier = read_copies(cluster).await;
     for node in members {
         let Some(source) = find_store(&cluster.state_dir(node)) else {
             if lost.contains(&node) {
@@ -40,6 +44,12 @@ pub(super) async fn read(
         let log = log.map_err(|error| format!("cannot read the log of {node}: {error}"))?;
         let logged = logged_entries(&log, run_start);
         let StoredLog { commands, voters } = read_store(cluster, node, &source).await?;
+        let first = commands.first().map_or(0, |(index, _)| *index);
+        let compacted = earlier.range(..first).map(|(index, command)| (*index, command.clone()));
+        let commands: Vec<_> = compacted.chain(commands).collect();
+        if let Some((first, _)) = commands.first().filter(|(first, _)| *first > 16) {
+            return Err(format!("the Raft log of {node} begins with entry {first}"));
+        }
         if logged.is_empty() && !commands.is_empty() {
             return Err(format!("the log of {node} has no times at which entries were applied"));
         }
@@ -68,6 +78,29 @@ pub(super) async fn read(
     }
     history.entries.sort_by_key(|entry| (entry.at, entry.index));
     Ok(history)
+}
+
+/// Copies a member's store into the lab's folder, under a name that sorts after the earlier copies.
+pub(super) fn keep_copy(cluster: &NodeCluster, node: NodeId) -> io::Result<()> {
+    let folder = cluster.setup.folder.join(COPIES);
+    fs::create_dir_all(&folder)?;
+    let store = find_store(&cluster.state_dir(node)).ok_or(io::ErrorKind::NotFound)?;
+    let name = format!("{:06}.{node}", fs::read_dir(&folder)?.count());
+    fs::copy(store, folder.join(name)).map(|_| ())
+}
+
+/// The entries in those copies. A copy that was taken in the middle of a write may be unreadable,
+/// and then its neighbours have its entries.
+async fn read_copies(cluster: &NodeCluster) -> BTreeMap<u64, Command> {
+    let copies = fs::read_dir(cluster.setup.folder.join(COPIES)).into_iter().flatten().flatten();
+    let mut commands = BTreeMap::new();
+    for copy in copies.map(|entry| entry.path()).collect::<BTreeSet<_>>() {
+        let Some(node) = copy.extension().and_then(|it| it.to_str()?.parse().ok()) else {
+            continue;
+        };
+        commands.extend(read_store(cluster, node, &copy).await.unwrap_or_default().commands);
+    }
+    commands
 }
 
 /// The Raft log of a member's store, by index.
@@ -122,12 +155,7 @@ async fn read_store(
     let owner = StoreOwner { node, cluster: "chaos".into(), new_store_id: StoreId::default() };
     let opened = Store::open(&disk, owner, Rules::ALL_KEPT).await;
     let (mut store, _) = opened.map_err(|error| unreadable(error.to_string()))?;
-    let stored = read_log(&mut store).await.map_err(|error| unreadable(error.to_string()))?;
-    let first = stored.commands.first().map_or(0, |(index, _)| *index);
-    if first > 16 {
-        return Err(unreadable(format!("its Raft log begins with entry {first}")));
-    }
-    Ok(stored)
+    read_log(&mut store).await.map_err(|error| unreadable(error.to_string()))
 }
 
 async fn read_log(store: &mut Store<OsDisk>) -> std::io::Result<StoredLog> {

@@ -1,0 +1,320 @@
+//! The plan of one run: drawn from a seed, or read from a file.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::Path;
+use std::time::Duration;
+
+use pg_replica_protocol::control::Mode;
+use serde::{Deserialize, Serialize};
+use sim::scenario::{self, BadInput, Plan};
+use sim::streams::{Concern, Stream, Streams};
+
+use super::action::{Action, Catalog, Effect, Place, parse_toml, read_text};
+
+/// A step's `chance` is below this number.
+pub const CHANCES: u64 = 1_000;
+/// The most actions that a seed draws.
+const ACTIONS_MAX: u64 = 3;
+/// How long a long fault lasts.
+const LONG: Duration = Duration::from_secs(15 * 60);
+/// One of so many seeds has a long fault, if those are asked for.
+const LONG_EVERY: u64 = 10;
+
+/// The members of a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Layout {
+    /// Three members with data.
+    #[default]
+    Three,
+    /// Five members with data.
+    Five,
+    /// Two members with data, and a witness.
+    TwoAndWitness,
+}
+
+/// One action, with everything that it leaves open.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Step {
+    /// The action.
+    pub name: String,
+    /// The members that it is done to. `None`: the first place that the action names.
+    pub on: Option<Place>,
+    /// Chooses the standby, and whatever the action's script leaves to chance.
+    #[serde(default)]
+    pub chance: u64,
+}
+
+/// The plan of one run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Exploration {
+    /// The name of its file, or `seed-17`.
+    #[serde(skip)]
+    pub name: String,
+    /// What a clean run shows.
+    pub claim: String,
+    /// The seed that drew it. In such a plan one action may make a later one impossible.
+    pub seed: Option<u64>,
+    /// The members.
+    pub layout: Layout,
+    /// The replication mode.
+    pub mode: Mode,
+    /// The faults of the primary. Each round has the next one, and after the last the first again.
+    pub faults: Vec<String>,
+    /// How often the primary fails. `None`: once for each fault.
+    pub rounds: Option<usize>,
+    /// How long each fault lasts at least. `None`: until its outcome is known.
+    #[serde(default, with = "duration_text", skip_serializing_if = "Option::is_none")]
+    pub lasts: Option<Duration>,
+    /// A shorter limit than that of R1, which holds whatever `status` says.
+    #[serde(default, with = "duration_text", skip_serializing_if = "Option::is_none")]
+    pub writable_within: Option<Duration>,
+    /// What is done before the first fault, in this order.
+    #[serde(default, rename = "action")]
+    pub steps: Vec<Step>,
+}
+
+impl Exploration {
+    /// The plan of a seed. With `long`, the fault of some seeds lasts for a long time.
+    #[must_use]
+    pub fn draw(seed: u64, long: bool, catalog: &Catalog) -> Self {
+        use Layout::{Five, Three, TwoAndWitness};
+        let stream = Streams::new(seed).stream(Concern::Plan);
+        let layout = *stream.pick(&[Three, Three, Three, Five, TwoAndWitness]);
+        let mode = *stream.pick(&[Mode::QuorumSync, Mode::QuorumSync, Mode::Async]);
+        let mut faults: Vec<&String> = catalog.faults.keys().collect();
+        let mut chosen: Vec<(&String, &Action)> = Vec::new();
+        for _ in 0..=stream.below(ACTIONS_MAX) {
+            // Two harmful actions and a fault are more than any of these layouts has to survive.
+            let has_harm = chosen.iter().any(|(_, action)| !action.may.is_empty());
+            let possible = catalog.actions.iter().filter(|(name, action)| {
+                action.fits(layout, mode)
+                    && (action.may.is_empty() || !has_harm)
+                    && faults.iter().any(|fault| goes_with(action, fault))
+                    && chosen.iter().all(|(other, _)| other != name)
+            });
+            let possible: Vec<(&String, &Action)> = possible.collect();
+            if !possible.is_empty() {
+                let (name, action) = *stream.pick(&possible);
+                faults.retain(|fault| goes_with(action, fault));
+                chosen.push((name, action));
+            }
+        }
+        // The harmless ones come first, while every member can still take part.
+        chosen.sort_by_key(|(_, action)| !action.may.is_empty());
+        Self {
+            name: format!("seed-{seed}"),
+            claim: "R1 to R7 hold.".into(),
+            seed: Some(seed),
+            layout,
+            mode,
+            faults: vec![(*stream.pick(&faults)).clone()],
+            steps: chosen.into_iter().map(|(name, it)| Step::draw(name, it, &stream)).collect(),
+            lasts: (long && seed.is_multiple_of(LONG_EVERY)).then_some(LONG),
+            ..Self::default()
+        }
+    }
+
+    /// Reads a file.
+    pub fn read_file(file: &str, catalog: &Catalog) -> Result<Self, BadInput> {
+        Self::read(file, &read_text(file)?, catalog)
+    }
+
+    fn read(file: &str, text: &str, catalog: &Catalog) -> Result<Self, BadInput> {
+        let name = Path::new(file).file_stem().unwrap_or_default().to_string_lossy().into_owned();
+        let plan = Self { name, ..parse_toml(file, text)? };
+        plan.flaw(catalog).map_or(Ok(plan), |flaw| Err(BadInput::about(file, flaw)))
+    }
+
+    fn flaw(&self, catalog: &Catalog) -> Option<String> {
+        if self.faults.is_empty() || self.rounds == Some(0) {
+            return Some("a plan needs at least one fault and one round".into());
+        }
+        if let Some(fault) = self.faults.iter().find(|it| !catalog.faults.contains_key(*it)) {
+            let known: Vec<&str> = catalog.faults.keys().map(String::as_str).collect();
+            return Some(format!("unknown fault `{fault}`; expected one of {}", known.join(", ")));
+        }
+        self.steps.iter().find_map(|Step { name, on, chance }| {
+            let Some(action) = catalog.actions.get(name) else {
+                return Some(format!("unknown action `{name}`; they are in chaos/actions"));
+            };
+            let flaw = if !action.fits(self.layout, self.mode) {
+                "is not possible in this layout and mode"
+            } else if on.is_some_and(|on| !action.places().contains(&on)) {
+                "does not list this place in its `on`"
+            } else if !self.faults.iter().any(|fault| goes_with(action, fault)) {
+                "has no effect with this fault"
+            } else if *chance >= CHANCES {
+                "needs a `chance` from 0 to 999"
+            } else {
+                return None;
+            };
+            Some(format!("the action `{name}` {flaw}"))
+        })
+    }
+
+    /// The plan as a file.
+    #[must_use]
+    pub fn to_toml(&self) -> String {
+        toml::to_string(self).expect("a table of plain values is written")
+    }
+
+    /// The fault of each round.
+    pub fn fault_of_each_round(&self) -> impl Iterator<Item = &String> {
+        self.faults.iter().cycle().take(self.rounds.unwrap_or(self.faults.len()))
+    }
+
+    /// Its actions and its faults.
+    pub fn everything<'a>(&'a self, catalog: &'a Catalog) -> impl Iterator<Item = &'a Action> {
+        let names = self.steps.iter().map(|step| &step.name).chain(&self.faults);
+        names.map(|name| catalog.named(name))
+    }
+
+    /// What may follow from its actions.
+    #[must_use]
+    pub fn effects(&self, catalog: &Catalog) -> BTreeSet<Effect> {
+        self.steps.iter().flat_map(|step| &catalog.named(&step.name).may).copied().collect()
+    }
+
+    /// The same cluster as a plan of the simulator, without events, and with an address for one
+    /// client per server.
+    #[must_use]
+    pub fn cluster(&self) -> Plan {
+        let (nodes, witnesses) = match self.layout {
+            Layout::Three => (3, 0),
+            Layout::Five => (5, 0),
+            Layout::TwoAndWitness => (2, 1),
+        };
+        let text = format!(
+            "claim = \"R1 to R7 hold.\"\nduration = \"1s\"\n\
+             [cluster]\nnodes = {nodes}\nwitnesses = {witnesses}\nmode = \"{}\"\n\
+             [workload]\nwriters = {nodes}\nreaders = 0\nstale = 0\n",
+            self.mode
+        );
+        scenario::read(&self.name, &text).expect("every layout is a valid cluster").plan(0)
+    }
+}
+
+impl fmt::Display for Exploration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let layout = match self.layout {
+            Layout::Three => "three",
+            Layout::Five => "five",
+            Layout::TwoAndWitness => "two and a witness",
+        };
+        write!(f, "{layout}, {}: ", self.mode)?;
+        self.steps.iter().try_for_each(|step| write!(f, "{}, ", step.name))?;
+        write!(f, "then {}", self.faults.join(", "))
+    }
+}
+
+impl Step {
+    fn draw(name: &str, action: &Action, stream: &Stream) -> Self {
+        let on = Some(*stream.pick(action.places()));
+        Self { name: name.to_owned(), on, chance: stream.below(CHANCES) }
+    }
+}
+
+fn goes_with(action: &Action, fault: &String) -> bool {
+    action.faults.is_empty() || action.faults.contains(fault)
+}
+
+/// A duration in a file, such as `"1.5s"` or `"15m"`.
+pub(super) mod duration_text {
+    use std::time::Duration;
+
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+    use sim::scenario::{parse_duration, write_duration};
+
+    #[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
+    pub(in crate::explore) fn serialize<S: Serializer>(
+        span: &Option<Duration>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        span.map(write_duration).serialize(to)
+    }
+
+    pub(in crate::explore) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<Duration>, D::Error> {
+        parse_duration(&String::deserialize(from)?).map(Some).map_err(D::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sim::scenario::files_of;
+
+    use super::*;
+    use crate::explore::action::tests::catalog;
+
+    #[test]
+    fn a_seed_always_draws_the_same_plan_and_its_file_reads_back() {
+        let catalog = catalog();
+        for seed in 1..=300 {
+            let plan = Exploration::draw(seed, true, &catalog);
+            assert_eq!(plan, Exploration::draw(seed, true, &catalog));
+            let file = format!("somewhere/seed-{seed}.toml");
+            assert_eq!(Exploration::read(&file, &plan.to_toml(), &catalog), Ok(plan));
+        }
+    }
+
+    #[test]
+    fn seeds_draw_every_action_fault_layout_and_mode() {
+        let catalog = catalog();
+        let (mut names, mut clusters) = (BTreeSet::new(), BTreeSet::new());
+        for seed in 1..=3_000 {
+            let plan = Exploration::draw(seed, false, &catalog);
+            let harmful = plan.steps.iter().filter(|it| !catalog.named(&it.name).may.is_empty());
+            assert!((1..=3).contains(&plan.steps.len()) && harmful.count() <= 1, "{plan}");
+            clusters.insert((plan.cluster().cluster.nodes, plan.mode.name()));
+            names.extend(plan.steps.into_iter().map(|step| step.name).chain(plan.faults));
+        }
+        assert_eq!(names.len(), catalog.actions.len() + catalog.faults.len());
+        assert_eq!(clusters.len(), 6);
+    }
+
+    #[test]
+    fn long_faults_change_nothing_else_in_a_plan() {
+        let catalog = catalog();
+        let short = Exploration::draw(20, false, &catalog);
+        assert_eq!(short.lasts, None);
+        assert_eq!(
+            Exploration::draw(20, true, &catalog),
+            Exploration { lasts: Some(LONG), ..short }
+        );
+        assert_eq!(Exploration::draw(21, true, &catalog).lasts, None);
+    }
+
+    #[test]
+    fn every_saved_plan_can_be_read() {
+        let catalog = catalog();
+        for file in files_of(&[concat!(env!("CARGO_MANIFEST_DIR"), "/plans")]).unwrap() {
+            Exploration::read_file(&file, &catalog).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_bad_plan_is_refused_in_one_sentence() {
+        let catalog = catalog();
+        let action = |rest: &str| format!("faults = ['host-lost']\n[[action]]\nname = {rest}");
+        for (rest, expected) in [
+            ("faults = []".into(), "at least one fault"),
+            ("faults = ['flood']".into(), "unknown fault `flood`; expected one of"),
+            ("faults = ['host-lost']\nlast = '1s'".into(), "f:5:1: unknown field `last`"),
+            (action("'dance'"), "unknown action `dance`"),
+            (action("'witness-lost'"), "not possible in this layout"),
+            (action("'pause-replay'\non = 'primary'"), "does not list this place"),
+            (action("'pause-replay'\nchance = 1000"), "from 0 to 999"),
+            (action("'shutdown-killed'"), "no effect with this fault"),
+        ] {
+            let text = format!("claim = 'x'\nlayout = 'three'\nmode = 'async'\n{rest}");
+            let said = Exploration::read("f", &text, &catalog).unwrap_err().to_string();
+            assert!(said.contains(expected) && !said.contains('\n'), "{said}");
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! What was observed in a run. The rules judge this record and look at nothing else.
+//!
+//! All times count from the moment at which the lab was built.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use pg_replica_protocol::ids::NodeId;
+use sim::report::Violation;
+
+use super::action::Effect;
+use super::status::Promise;
+
+/// How much longer an outage can look than it was: a client writes every 50 ms, and tries to
+/// connect every 100 ms.
+pub const RESOLUTION: Duration = Duration::from_millis(200);
+
+/// A span of time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Span {
+    /// Its beginning.
+    pub from: Duration,
+    /// Its end.
+    pub to: Duration,
+}
+
+impl Span {
+    /// How long it is.
+    #[must_use]
+    pub fn length(self) -> Duration {
+        self.to.saturating_sub(self.from)
+    }
+
+    /// How much of it these spans cover, which do not overlap each other.
+    #[must_use]
+    pub fn covered_by(self, spans: &[Self]) -> Duration {
+        let common = |it: &Self| Self { from: it.from.max(self.from), to: it.to.min(self.to) };
+        spans.iter().map(|span| common(span).length()).sum()
+    }
+}
+
+/// What the actions did to the cluster before the first fault.
+#[derive(Clone, Debug, Default)]
+pub struct Prelude {
+    /// From the first action to the first fault.
+    pub span: Span,
+    /// Whether a DBA or the platform was among the actors.
+    pub is_privileged: bool,
+    /// Whether `status` said before the actions that writes would go on.
+    pub could_fail_over: bool,
+    /// How many epochs began.
+    pub elections: u64,
+    /// The members whose PostgreSQL ended.
+    pub ended_servers: Vec<NodeId>,
+    /// What `status` said, if the actions alone stopped all writes. Then there is no fault.
+    pub stoppage: Option<Promise>,
+}
+
+/// One fault of the primary.
+#[derive(Clone, Debug, Default)]
+pub struct Round {
+    /// The name of the fault.
+    pub fault: String,
+    /// What `status` said right before it.
+    pub promise: Promise,
+    /// How long R1 allows writes to stop.
+    pub limit: Duration,
+    /// From the beginning of the fault to its end.
+    pub fault_span: Span,
+    /// When the cluster had healed, or was given up.
+    pub ended: Duration,
+}
+
+/// A `check` of an action that did not succeed.
+#[derive(Clone, Debug)]
+pub struct FailedCheck {
+    /// Whether the action's actor has the right to harm the cluster.
+    pub is_privileged: bool,
+    /// The action, and what its script said.
+    pub what: String,
+}
+
+/// What one node uses at one moment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// The moment.
+    pub at: Duration,
+    /// The sessions of all nodes on its PostgreSQL.
+    pub sessions: u64,
+    /// Its open files and sockets.
+    pub open_files: u64,
+    /// The files in its state directory and beside its data directory.
+    pub stored_files: u64,
+    /// Its resident memory.
+    pub memory_bytes: u64,
+    /// The lines in its log, without those of the level `debug`.
+    pub log_lines: u64,
+}
+
+/// Everything that was observed in a run.
+#[derive(Clone, Debug, Default)]
+pub struct Record {
+    /// What may follow from the plan's actions.
+    pub effects: BTreeSet<Effect>,
+    /// Whether an action or a fault can make a base backup necessary.
+    pub may_take_base_backup: bool,
+    /// The plan's own limit for an outage.
+    pub writable_within: Option<Duration>,
+    /// When a client on the network got a commit acknowledged, in order.
+    pub commits: Vec<Duration>,
+    /// When the machine was too busy to let the clients run.
+    pub stalls: Vec<Span>,
+    /// What happened before the first fault.
+    pub prelude: Prelude,
+    /// The faults.
+    pub rounds: Vec<Round>,
+    /// The commands that `status` named, and that were run.
+    pub commands: Vec<String>,
+    /// What was still wrong when the cluster was given up; `None` if it healed.
+    pub unhealed: Option<String>,
+    /// The checks of actions that failed.
+    pub failed_checks: Vec<FailedCheck>,
+    /// What the simulator's oracle found.
+    pub invariants: Vec<Violation>,
+    /// What each node used, in the order of time.
+    pub usage: BTreeMap<NodeId, Vec<Usage>>,
+    /// The rewinds after the cluster was first ready.
+    pub rewinds: u64,
+    /// The base backups after the cluster was first ready.
+    pub base_backups: u64,
+    /// The outages in the history of the healed cluster, or why they could not be read.
+    pub history: Option<Result<Vec<Span>, String>>,
+}
+
+impl Record {
+    /// The parts of `within` between one commit and the next.
+    #[must_use]
+    pub fn gaps(&self, within: Span) -> Vec<Span> {
+        gaps(&self.commits, within)
+    }
+
+    /// The longest time without a commit while this fault lasted.
+    #[must_use]
+    pub fn outage(&self, round: &Round) -> Span {
+        longest_gap(&self.commits, round.fault_span)
+    }
+
+    /// How wrong the length of an outage in this span can be, through no fault of the cluster.
+    #[must_use]
+    pub fn uncertainty(&self, span: Span) -> Duration {
+        RESOLUTION + span.covered_by(&self.stalls)
+    }
+}
+
+/// The longest part of `within` without one of these commits.
+#[must_use]
+pub fn longest_gap(commits: &[Duration], within: Span) -> Span {
+    gaps(commits, within).into_iter().max_by_key(|gap| gap.length()).unwrap_or(within)
+}
+
+fn gaps(commits: &[Duration], within: Span) -> Vec<Span> {
+    let first = commits.partition_point(|at| *at <= within.from);
+    let inside = commits[first..].iter().copied().take_while(|at| *at < within.to);
+    let mut from = within.from;
+    inside
+        .chain([within.to])
+        .map(|to| Span { from: std::mem::replace(&mut from, to), to })
+        .collect()
+}

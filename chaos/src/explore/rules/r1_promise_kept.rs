@@ -1,0 +1,96 @@
+//! **R1 the promise is kept.** If `status` said that writes would go on, they do, within 5 s (plus
+//! `unresponsive_ms` if the primary only hangs). If it said no, it named the cause.
+
+use std::time::Duration;
+
+use super::seconds;
+use crate::explore::action::Effect;
+use crate::explore::record::{Record, Round};
+
+const WRITABLE_WITHIN: Duration = Duration::from_secs(5);
+
+/// How long writes may stop after a fault.
+#[must_use]
+pub fn limit(only_hangs: bool, unresponsive: Duration) -> Duration {
+    if only_hangs { WRITABLE_WITHIN + unresponsive } else { WRITABLE_WITHIN }
+}
+
+pub(super) fn check(record: &Record) -> Option<String> {
+    if record.prelude.stoppage.as_ref().is_some_and(|said| said.complaints.is_empty()) {
+        return Some("the actions stopped all writes, and `status` named no cause".into());
+    }
+    record.rounds.iter().find_map(|round| check_round(record, round))
+}
+
+fn check_round(record: &Record, round: &Round) -> Option<String> {
+    let Round { fault, promise, .. } = round;
+    if !promise.writes_go_on && promise.complaints.is_empty() {
+        return Some(format!("before {fault}, `status` promised no writes and named no cause"));
+    }
+    let is_promised = promise.writes_go_on && !record.effects.contains(&Effect::DelayFailover);
+    let (limit, because) = match record.writable_within {
+        Some(limit) => (limit, "the plan expects"),
+        None if is_promised => (round.limit, "`status` said"),
+        None => return None,
+    };
+    let outage = record.outage(round);
+    let open = if outage.to == round.fault_span.to { ", until the fault was ended" } else { "" };
+    (outage.length() > limit + record.uncertainty(outage)).then(|| {
+        format!(
+            "{because} that writes would go on, but after {fault} no client could write for \
+             {}{open}; the limit is {}",
+            seconds(outage.length()),
+            seconds(limit)
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{broken, run_with_outage, span};
+    use super::*;
+    use crate::explore::status::Promise;
+
+    #[test]
+    fn writes_that_return_late_or_never_break_the_promise() {
+        assert_eq!(check(&run_with_outage(5_000)), None);
+        assert_eq!(broken(&run_with_outage(5_500)), ["R1"]);
+        assert!(check(&run_with_outage(32_000)).unwrap().contains("until the fault was ended"));
+    }
+
+    #[test]
+    fn a_primary_that_only_hangs_gets_more_time() {
+        for (ms, expected) in [(19_000, false), (21_000, true)] {
+            let mut record = run_with_outage(ms);
+            record.rounds[0].limit = limit(true, Duration::from_secs(15));
+            assert_eq!(check(&record).is_some(), expected);
+        }
+    }
+
+    #[test]
+    fn time_in_which_the_machine_stood_still_does_not_count() {
+        let mut record = run_with_outage(6_000);
+        record.stalls = vec![span(20_000, 25_000)];
+        assert!(check(&record).is_some());
+        record.stalls = vec![span(11_000, 12_000)];
+        assert_eq!(check(&record), None);
+    }
+
+    #[test]
+    fn a_no_needs_a_cause_and_does_not_lift_the_limit_of_a_plan() {
+        let mut record = run_with_outage(30_000);
+        record.rounds[0].promise = Promise::default();
+        assert!(check(&record).unwrap().contains("named no cause"));
+        record.rounds[0].promise.complaints.push("n2: replay is paused".into());
+        assert_eq!(check(&record), None);
+        record.writable_within = Some(Duration::from_secs(3));
+        assert!(check(&record).unwrap().contains("the plan expects"));
+    }
+
+    #[test]
+    fn writes_that_stop_without_a_fault_need_a_cause() {
+        let mut record = run_with_outage(1_000);
+        record.prelude.stoppage = Some(Promise::default());
+        assert_eq!(broken(&record), ["R1"]);
+    }
+}

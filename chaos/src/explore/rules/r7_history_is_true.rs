@@ -1,0 +1,82 @@
+//! **R7 the history is true.** `history` reports the outage that the clients saw, within 0.5 s.
+//!
+//! Each round is judged from its fault until the cluster has healed, in both directions: the
+//! history has every outage of the clients, and the clients had every outage of the history.
+
+use std::time::Duration;
+
+use super::seconds;
+use crate::explore::record::{RESOLUTION, Record, Round, Span};
+
+const ERROR_MAX: Duration = Duration::from_millis(500);
+
+pub(super) fn check(record: &Record) -> Option<String> {
+    match record.history.as_ref()? {
+        Ok(reported) => record.rounds.iter().find_map(|it| check_round(record, it, reported)),
+        Err(why) => Some(format!("the healed cluster shows no history: {why}")),
+    }
+}
+
+fn check_round(record: &Record, round: &Round, reported: &[Span]) -> Option<String> {
+    let whole = Span { from: round.fault_span.from, to: round.ended };
+    let gaps = |within| {
+        let all = record.gaps(within).into_iter();
+        all.filter(|gap| gap.length() > RESOLUTION).collect::<Vec<_>>()
+    };
+    let is_off = |span: Span, others: &[Span]| {
+        span.length().saturating_sub(span.covered_by(others)) > ERROR_MAX + record.uncertainty(span)
+    };
+    let fault = &round.fault;
+    if let Some(gap) = gaps(whole).into_iter().find(|gap| is_off(*gap, reported)) {
+        let (length, known) = (seconds(gap.length()), seconds(gap.covered_by(reported)));
+        return Some(format!(
+            "after {fault} no client could write for {length}, and the history has {known} of that"
+        ));
+    }
+    let mut in_round = reported.iter().filter(|it| !whole.covered_by(&[**it]).is_zero());
+    let invented = in_round.find(|outage| is_off(**outage, &gaps(**outage)))?;
+    let seen = gaps(*invented);
+    let (length, real) = (seconds(invented.length()), seconds(invented.covered_by(&seen)));
+    Some(format!(
+        "after {fault} the history has an outage of {length}, and clients saw {real} of that"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{broken, run_with_outage, span};
+    use super::*;
+
+    fn with_history(outages: &[Span]) -> Record {
+        Record { history: Some(Ok(outages.to_vec())), ..run_with_outage(4_000) }
+    }
+
+    #[test]
+    fn an_outage_that_is_too_short_too_long_or_missing_is_wrong() {
+        for outages in [&[span(10_000, 13_000)][..], &[span(10_000, 15_000)], &[]] {
+            assert_eq!(broken(&with_history(outages)), ["R7"], "{outages:?}");
+        }
+    }
+
+    #[test]
+    fn an_outage_may_be_a_little_off_or_come_in_parts() {
+        assert_eq!(check(&with_history(&[span(9_800, 13_600)])), None);
+        assert_eq!(check(&with_history(&[span(10_000, 12_000), span(12_100, 14_000)])), None);
+    }
+
+    #[test]
+    fn an_outage_may_begin_at_the_end_of_the_round_before() {
+        let mut record = with_history(&[span(9_900, 14_000)]);
+        let ended = Duration::from_secs(10);
+        record
+            .rounds
+            .insert(0, Round { fault_span: span(5_000, 6_000), ended, ..Round::default() });
+        assert_eq!(check(&record), None);
+    }
+
+    #[test]
+    fn a_history_that_cannot_be_read_is_wrong() {
+        let record = Record { history: Some(Err("503".into())), ..run_with_outage(1_000) };
+        assert_eq!(broken(&record), ["R7"]);
+    }
+}

@@ -1,0 +1,173 @@
+//! What is measured all the time: when clients can write, when the machine stands still, and what
+//! the nodes use.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use pg_replica_host::guard::command_line;
+use pg_replica_protocol::ids::NodeId;
+use rustix::process::Pid;
+use sim::env::endpoint::Endpoint;
+use sim::record::facts::Row;
+use sim::scenario::Process;
+use sim::streams::lock;
+use tokio::time::{sleep, timeout};
+
+use super::super::World;
+use super::super::host::resource_use_of;
+use super::super::sql::{PostgresSession, WriteError};
+use crate::explore::record::{Span, Usage};
+use crate::lab::address;
+
+/// These two intervals make up `record::RESOLUTION`.
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+const CONNECT_INTERVAL: Duration = Duration::from_millis(50);
+/// After this time the kernel would repeat a lost packet only seconds later.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
+const TICK: Duration = Duration::from_millis(20);
+/// A tick that is this late shows that the machine did not let the clients run.
+const STALL_MIN: Duration = Duration::from_millis(50);
+const USAGE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The measurements so far.
+#[derive(Debug, Default)]
+pub(super) struct Gauges {
+    /// When clients got their commits acknowledged, in order.
+    pub(super) commits: Mutex<Vec<Duration>>,
+    pub(super) stalls: Mutex<Vec<Span>>,
+    pub(super) usage: Mutex<BTreeMap<NodeId, Vec<Usage>>>,
+    /// How often the clients were told to open new sessions.
+    reconnects: AtomicU64,
+}
+
+impl Gauges {
+    /// Starts one client for each server. No client has to search for the primary or to give up on
+    /// a slow one, so an outage that they see is the cluster's.
+    pub(super) fn start(self: &Arc<Self>, world: &Arc<World>) {
+        let namespace = &world.lab.client_namespace;
+        for (client, server) in (0..).zip(world.plan.servers_of_clients()) {
+            drop(namespace.spawn(self.clone().write(world.clone(), client, server)));
+        }
+        drop(namespace.spawn(self.clone().notice_stalls(world.clone())));
+        drop(tokio::spawn(self.clone().sample_usage(world.clone())));
+    }
+
+    /// Lets every client open a new session. A server can serve old sessions and refuse new ones.
+    pub(super) fn reconnect(&self) {
+        self.reconnects.fetch_add(1, Ordering::Relaxed);
+    }
+
+    async fn write(self: Arc<Self>, world: Arc<World>, client: u32, server: NodeId) {
+        let (from, to) = (address(Endpoint::Client(client)), address(Endpoint::Host(server)));
+        let (port, role) = (world.cluster.socket(server).1, &world.cluster.setup().writer);
+        let mut number = 0;
+        loop {
+            sleep(CONNECT_INTERVAL).await;
+            let reconnects = self.reconnects.load(Ordering::Relaxed);
+            let opening = PostgresSession::over_network(from, to, port, role, true);
+            let Ok(Ok(session)) = timeout(CONNECT_TIMEOUT, opening).await else { continue };
+            while reconnects == self.reconnects.load(Ordering::Relaxed) {
+                number += 1;
+                let row = Row { client, number };
+                match session.write(row).await {
+                    Ok(commit) => {
+                        lock(&self.commits).push(world.now());
+                        world.record_ack(server, row, commit);
+                    }
+                    Err(WriteError::Refused) => {}
+                    Err(WriteError::Unknown) => break,
+                }
+                sleep(WRITE_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn notice_stalls(self: Arc<Self>, world: Arc<World>) {
+        loop {
+            let from = world.now() + TICK;
+            sleep(TICK).await;
+            let late = Span { from, to: world.now() };
+            if late.length() >= STALL_MIN {
+                lock(&self.stalls).push(late);
+            }
+        }
+    }
+
+    async fn sample_usage(self: Arc<Self>, world: Arc<World>) {
+        let mut logs: BTreeMap<NodeId, LogLines> = BTreeMap::new();
+        loop {
+            for node in world.all_hosts() {
+                let log_lines = logs.entry(node).or_default().count(&world.cluster.node_log(node));
+                if let Some(usage) = usage_of(&world, node) {
+                    lock(&self.usage).entry(node).or_default().push(Usage { log_lines, ..usage });
+                }
+            }
+            sleep(USAGE_INTERVAL).await;
+        }
+    }
+}
+
+/// What a node uses, without its log; `None` if it does not run.
+fn usage_of(world: &World, node: NodeId) -> Option<Usage> {
+    let processes = world.with_host(node, |host| host.processes());
+    let (own, _) = processes.iter().find(|(_, kind)| *kind == Some(Process::Node))?;
+    let titles = processes.iter().filter_map(|(pid, _)| Pid::from_raw(*pid)).map(command_line);
+    let sessions = titles.filter(|title| is_session_of_a_node(&String::from_utf8_lossy(title)));
+    let (state, data) = (world.cluster.state_dir(node), world.cluster.data_dir(node));
+    let folders = [state.join("home"), state.join("home/aside"), state, data.join("..")];
+    Some(Usage {
+        at: world.now(),
+        sessions: sessions.count() as u64,
+        open_files: entries(Path::new(&format!("/proc/{own}/fd"))),
+        stored_files: folders.iter().map(|folder| entries(folder)).sum(),
+        memory_bytes: resource_use_of(*own)?.resident_bytes,
+        log_lines: 0,
+    })
+}
+
+/// Judges by the title of a process, because a query needs a server that answers. Anybody can name
+/// a node's role, so the session must also come from a member's host.
+fn is_session_of_a_node(title: &str) -> bool {
+    title.starts_with("postgres: ")
+        && (title.contains(" replica_keeper ") || title.contains(" replica_streamer "))
+        && (title.contains("[local]") || title.contains(" 10.77.0."))
+}
+
+fn entries(folder: &Path) -> u64 {
+    fs::read_dir(folder).map_or(0, |entries| entries.count() as u64)
+}
+
+/// Counts the lines of a log that a node would also write at its default level.
+#[derive(Default)]
+struct LogLines {
+    file: Option<BufReader<File>>,
+    count: u64,
+}
+
+impl LogLines {
+    fn count(&mut self, log: &Path) -> u64 {
+        self.file = self.file.take().or_else(|| File::open(log).ok().map(BufReader::new));
+        let lines = self.file.iter_mut().flat_map(|file| file.lines().map_while(Result::ok));
+        self.count += lines.filter(|line| !line.contains("\"DEBUG\"")).count() as u64;
+        self.count
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_sessions_from_members_with_the_roles_of_nodes_count() {
+        let counts = |rest: &str| is_session_of_a_node(&format!("postgres: chaos: {rest}"));
+        assert!(counts("walsender replica_keeper postgres [local] idle"));
+        assert!(counts("walsender replica_streamer 10.77.0.2(4711) streaming 0/3000148"));
+        assert!(!counts("walsender replica_streamer 10.77.2.1(4711) authentication"));
+        assert!(!counts("chaos chaos [local] idle"));
+    }
+}
