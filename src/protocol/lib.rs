@@ -10,6 +10,7 @@
 //!
 //! [`rules`] lists the rules of the protocol that a simulation can break on purpose.
 
+pub mod address;
 pub mod control;
 pub mod ha;
 pub mod ids;

@@ -8,7 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use pg_replica_protocol::control::{MemberKind, is_own_parameter};
 use pg_replica_protocol::ids::NodeId;
 
-use super::address::Address;
+use super::Address;
 use super::entries::Entries;
 use super::error::ConfigError;
 use super::{Config, MemberConfig};

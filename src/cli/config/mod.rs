@@ -8,7 +8,6 @@
 //! The first problem ends the reading, with one sentence that says where the value was set, what is
 //! wrong and what to do.
 
-mod address;
 mod args;
 mod check;
 mod convert;
@@ -29,11 +28,11 @@ use std::path::PathBuf;
 use pg_replica_protocol::control::{MemberKind, Settings};
 use pg_replica_protocol::ids::{NodeId, SystemId};
 
-pub use address::Address;
 pub(crate) use args::{ConfigArgs, FILE_VARIABLE};
 pub use entries::Overrides;
 pub use error::{ConfigError, ConfigSource};
 pub use files::{FILES, LoadedConfig, Secret, load};
+pub use pg_replica_protocol::address::Address;
 pub use read::read;
 pub use template::{TemplateInput, template};
 pub use value::check_cluster_name;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use pg_replica_protocol::control::{MemberKind, Settings, Timing};
 use pg_replica_protocol::ids::{NodeId, SystemId};
 
-use super::address::Address;
+use super::Address;
 use super::entries::{Entries, Overrides};
 use super::error::ConfigError;
 use super::{

@@ -2,7 +2,7 @@
 
 use toml::de::DeValue;
 
-use super::address::Address;
+use super::Address;
 use super::error::quoted;
 use super::keys::{Key, KeyDefault, ValueKind};
 
