@@ -125,6 +125,12 @@ impl CommandId {
     pub fn fresh(wall_ms: u64, random: u64) -> Self {
         Self((wall_ms << Self::RANDOM_BITS) | (random >> (64 - Self::RANDOM_BITS)))
     }
+
+    /// The wall-clock time in this ID, in milliseconds since 1970.
+    #[must_use]
+    pub fn wall_ms(self) -> u64 {
+        self.0 >> Self::RANDOM_BITS
+    }
 }
 
 /// A log sequence number: a byte position in PostgreSQL's write-ahead log (WAL).

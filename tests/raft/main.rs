@@ -15,7 +15,7 @@ fn bootstrap_command() -> Command {
     let member = |id: u64| Member {
         kind: MemberKind::Data,
         address: format!("n{id}"),
-        postgres: format!("p{id}"),
+        postgres: format!("p{id}:5432"),
         store_id: StoreId(id),
         priority: 100,
         no_failover: false,

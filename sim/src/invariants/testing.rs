@@ -75,7 +75,7 @@ pub(super) fn state(version: u64, epoch: u64, primary: Option<u64>) -> ControlSt
     let member = |n: u64| Member {
         kind: MemberKind::Data,
         address: format!("n{n}"),
-        postgres: format!("p{n}"),
+        postgres: format!("p{n}:5432"),
         store_id: StoreId(n),
         priority: 100,
         no_failover: false,

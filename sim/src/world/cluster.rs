@@ -159,7 +159,7 @@ impl World {
         let member = |node: NodeId| InitialMember {
             kind: if cluster.keeps_data(node) { MemberKind::Data } else { MemberKind::Witness },
             address: node.to_string(),
-            postgres: format!("{node}-postgres"),
+            postgres: format!("{node}-postgres:5432"),
             priority: cluster.priorities.get(&node).copied().unwrap_or(1),
             no_failover: cluster.no_failover.contains(&node),
         };

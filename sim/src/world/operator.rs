@@ -332,7 +332,7 @@ impl World {
 
 /// The addresses and the priority of a new member.
 fn new_host(node: NodeId) -> AddMember {
-    let (address, postgres) = (node.to_string(), Some(format!("{node}-postgres")));
+    let (address, postgres) = (node.to_string(), Some(format!("{node}-postgres:5432")));
     AddMember { address, postgres, priority: Some(1), ..AddMember::default() }
 }
 

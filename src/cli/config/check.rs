@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
-use pg_replica_protocol::control::{MemberKind, is_own_parameter};
+use pg_replica_protocol::control::{MemberKind, check_parameter, is_own_parameter};
 use pg_replica_protocol::ids::NodeId;
 
 use super::Address;
@@ -353,17 +353,12 @@ fn superuser(config: &Config) -> Checked {
 }
 
 fn parameters(config: &Config) -> Checked {
-    let postgres = config.postgres.as_ref();
-    if postgres.and_then(|p| p.parameters.get("wal_level")).is_some_and(|w| w == "minimal") {
-        return Err(config.error(
-            "postgres.parameters.wal_level",
-            "standbys cannot replicate with `minimal`; write `replica` or `logical`",
-        ));
+    let mut all = config.postgres.iter().flat_map(|postgres| &postgres.parameters);
+    let refused = all.find_map(|(name, value)| Some((name, check_parameter(name, value).err()?)));
+    let Some((name, why)) = refused else { return Ok(()) };
+    if !is_own_parameter(name) {
+        return Err(config.error(&format!("postgres.parameters.{name}"), why));
     }
-    let mut names = config.postgres.iter().flat_map(|postgres| postgres.parameters.keys());
-    let Some(name) = names.find(|name| is_own_parameter(name)) else {
-        return Ok(());
-    };
     let remedy = match name.as_str() {
         "listen_addresses" => "set `listen` in `[postgres]` instead",
         "port" => "set the port in the `postgres` address of this member instead",

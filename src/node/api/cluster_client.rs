@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::control::{Applied, Command, Order, OrderOutcome, SettingsChange};
 use pg_replica_protocol::ha::OperatorRequest;
-use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId};
+use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId, UnixTime};
 use serde_json::Value;
 
 use crate::env::{Clock, Entropy, Network, NetworkError, Peer};
@@ -372,11 +372,8 @@ where
 
     fn new_order_id(&self) -> CommandId {
         // IDs must grow with time, even if the clock of this host is behind that of another one.
-        let drawn = CommandId::fresh(self.clock.wall_ms(), self.entropy.next_u64());
-        let control = self.board.snapshot().control.clone();
-        let known =
-            control.orders.iter().map(|known| known.id).chain(control.newest_forgotten_order).max();
-        known.map_or(drawn, |known| drawn.max(CommandId(known.0 + 1)))
+        let now = self.board.snapshot().control.latest_time(UnixTime(self.clock.wall_ms()));
+        CommandId::fresh(now.0, self.entropy.next_u64())
     }
 
     fn execute_order(

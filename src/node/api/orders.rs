@@ -5,6 +5,7 @@ use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequest, Path, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::{
     ControlState, Member, MemberChange, MemberKind, MemberTags, NO_SWITCHOVER_SCHEDULED, Order,
 };
@@ -48,9 +49,6 @@ async fn json_object(body: Body) -> Result<Map<String, Value>, ApiError> {
 
 /// Order IDs are below this number, which every JSON parser reads without rounding.
 const ORDER_ID_END: u64 = 1 << 53;
-/// How far in the future the time in a client's order ID may be. IDs have to grow, so an ID from
-/// the future makes the cluster refuse the IDs of all correct clocks until then.
-const ORDER_ID_AHEAD_MAX_MS: u64 = 3_600_000;
 
 /// How an order is sent.
 #[derive(Clone)]
@@ -117,17 +115,9 @@ impl RequestFields {
 
     /// What every order can have: an ID, and whether the client waits for the outcome.
     fn delivery(&mut self, backend: &dyn Backend) -> Result<Delivery, ApiError> {
-        let chosen = self.number("id")?.map(CommandId);
-        let id = chosen.unwrap_or_else(|| backend.new_order_id());
+        let id = self.number("id")?.map_or_else(|| backend.new_order_id(), CommandId);
         if id.0 >= ORDER_ID_END {
             return Err(ApiError::bad_request(format!("id must be below {ORDER_ID_END} (2^53)")));
-        }
-        if chosen > Some(CommandId::fresh(backend.wall_ms() + ORDER_ID_AHEAD_MAX_MS, 0)) {
-            return Err(ApiError::bad_request(format!(
-                "id {} contains a time more than one hour after this node's clock; correct the \
-                 clock of the client or of this host, or leave the id out",
-                id.0
-            )));
         }
         // The SQL functions name the role that calls them.
         let named = self.text("by")?.and_then(|name| clean_name(&name));
@@ -477,13 +467,12 @@ async fn check_address(
 /// An address that the other members can use.
 fn address(fields: &mut RequestFields, key: &str) -> Result<Option<String>, ApiError> {
     let Some(text) = fields.text(key)? else { return Ok(None) };
-    let is_valid = text.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
-    });
-    if is_valid {
-        return Ok(Some(text));
+    match text.parse::<Address>() {
+        Ok(_) => Ok(Some(text)),
+        Err(why) => {
+            Err(ApiError::bad_request(format!("{key} must be HOST:PORT, and {text:?} {why}")))
+        }
     }
-    Err(ApiError::bad_request(format!("{key} must be HOST:PORT, not {text:?}")))
 }
 
 fn node_in_path(name: &str) -> Result<NodeId, ApiError> {

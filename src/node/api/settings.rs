@@ -4,7 +4,7 @@
 //! operator must not believe in a setting that has no effect.
 
 use pg_replica_protocol::control::{
-    Mode, Order, Settings, SettingsChange, Timing, is_own_parameter,
+    Mode, Order, Settings, SettingsChange, Timing, check_parameter,
 };
 use serde_json::{Map, Value, json};
 
@@ -179,14 +179,6 @@ fn parameters(change: &mut SettingsChange, value: &Value) -> Result<(), String> 
         return Err("parameters must be an object of PostgreSQL parameters".into());
     };
     for (key, value) in wanted {
-        let name = !key.is_empty()
-            && key.chars().all(|letter| letter.is_ascii_alphanumeric() || "_.".contains(letter));
-        if !name {
-            return Err(format!("{key:?} is not the name of a PostgreSQL parameter"));
-        }
-        if is_own_parameter(key) {
-            return Err(format!("{key} cannot be changed: pg_replica sets it"));
-        }
         let text = match value {
             Value::Null => None,
             Value::Bool(true) => Some("on".to_owned()),
@@ -197,6 +189,8 @@ fn parameters(change: &mut SettingsChange, value: &Value) -> Result<(), String> 
                 return Err(format!("{key} must be a string, a number, true, false or null"));
             }
         };
+        // The Raft leader would refuse it, too. But before that, PostgreSQL is asked about it here.
+        text.iter().try_for_each(|text| check_parameter(key, text))?;
         change.parameters.insert(key.clone(), text);
     }
     Ok(())

@@ -61,12 +61,12 @@ impl ControlState {
     /// an operator's order is recorded together with the refusal (I10).
     pub fn apply(&mut self, command: &Command, at: UnixTime, rules: Rules) -> Applied {
         let last = self.history.back().map_or(0, |last| last.number);
-        let applied = self.apply_command(command, rules);
+        let applied = self.apply_command(command, at, rules);
         self.set_time_of_entries_after(last, at);
         applied
     }
 
-    fn apply_command(&mut self, command: &Command, rules: Rules) -> Applied {
+    fn apply_command(&mut self, command: &Command, at: UnixTime, rules: Rules) -> Applied {
         let result = match command {
             Command::Bootstrap { cluster, members, settings, adopts } => {
                 self.bootstrap(cluster, members, settings, *adopts)
@@ -94,7 +94,7 @@ impl ControlState {
             }
             Command::WritesResumed { epoch, up_ms } => self.writes_resumed(*epoch, *up_ms),
             Command::Operate { id, order, by } => {
-                return self.operate(*id, order, by.as_deref(), rules);
+                return self.operate(*id, order, by.as_deref(), at, rules);
             }
             Command::EndHandover { id, outcome } => self.end_handover(*id, outcome),
         };

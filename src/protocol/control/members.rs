@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::address::Address;
 use crate::ids::{Epoch, NodeId, StoreId};
 use crate::rules::Rules;
 
@@ -96,6 +97,9 @@ impl ControlState {
         }
         if self.members.contains_key(&node) {
             return Err(format!("{node} is a member already"));
+        }
+        if member.kind == MemberKind::Data {
+            check_postgres_address(node, member)?;
         }
         let mut members = self.members.clone();
         members.insert(node, member.clone());
@@ -212,6 +216,12 @@ impl ControlState {
         let tags = &mut next.tags;
         tags.no_load_balance = change.no_load_balance.unwrap_or(tags.no_load_balance);
         tags.no_sync = change.no_sync.unwrap_or(tags.no_sync);
+        if let Some(address) = &change.address {
+            reachable_address(address)?;
+        }
+        if change.postgres.is_some() {
+            check_postgres_address(node, &next)?;
+        }
         let mut members = self.members.clone();
         members.insert(node, next);
         check_identities(&members)?;
@@ -252,6 +262,28 @@ pub(super) fn check_bootstrap(
         (_, Mode::Async | Mode::QuorumSync) => {}
     }
     check_identities(members)
+}
+
+/// The address becomes part of `primary_conninfo` on the other members, and nothing tries it before
+/// this member is primary.
+fn check_postgres_address(node: NodeId, member: &Member) -> Result<(), Refusal> {
+    let postgres = reachable_address(&member.postgres)?;
+    let is_remote = member.address.parse().is_ok_and(|node: Address| !node.is_loopback());
+    if postgres.is_loopback() && is_remote {
+        return Err(format!(
+            "the other members cannot reach the PostgreSQL of {node} at {postgres}; use an address \
+             of its host"
+        ));
+    }
+    Ok(())
+}
+
+fn reachable_address(text: &str) -> Result<Address, Refusal> {
+    let address: Address = text.parse().map_err(|why| format!("the address {text:?} {why}"))?;
+    if address.is_unspecified() {
+        return Err(format!("nobody can connect to {address}; use an address of the host"));
+    }
+    Ok(address)
 }
 
 /// Refuses two entries that describe the same node or the same PostgreSQL server.

@@ -17,6 +17,7 @@ mod history;
 mod members;
 mod orders;
 mod outage;
+mod parameters;
 mod settings;
 mod snapshot;
 mod state;
@@ -30,7 +31,8 @@ pub use history::{ClusterEvent, HistoryEntry};
 pub use members::{NO_CANDIDATE_LEFT, TOO_FEW_FOR_QUORUM_SYNC};
 pub use orders::NO_SWITCHOVER_SCHEDULED;
 pub use outage::Writes;
-pub use settings::{Mode, OWN_PARAMETERS, Settings, SettingsChange, Timing, is_own_parameter};
+pub use parameters::{OWN_PARAMETERS, check_parameter, is_own_parameter};
+pub use settings::{Mode, Settings, SettingsChange, Timing};
 pub use snapshot::{FORMAT, SnapshotError, decode, encode};
 pub use state::{
     ControlState, ElectedPrimary, Handover, HandoverKind, Member, MemberKind, MemberTags,

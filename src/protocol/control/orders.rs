@@ -4,13 +4,14 @@
 //! pending until another epoch has a promoted primary, or until the Raft leader gives it up because
 //! it takes too long.
 
-use crate::ids::{CommandId, Epoch, NodeId};
+use crate::ids::{CommandId, Epoch, NodeId, UnixTime};
 use crate::rules::Rules;
 
 use super::apply::{Applied, Refusal};
 use super::command::{EndReason, Order};
 use super::history::ClusterEvent;
 use super::members::TOO_FEW_FOR_QUORUM_SYNC;
+use super::parameters::change_parameters;
 use super::settings::{Mode, SettingsChange};
 use super::state::{
     ControlState, Handover, HandoverKind, MemberKind, ORDERS_MAX, OrderOutcome, OrderRecord,
@@ -20,19 +21,40 @@ use super::state::{
 /// Why a cancellation is refused.
 pub const NO_SWITCHOVER_SCHEDULED: &str = "no switchover is scheduled";
 
+/// How many IDs are kept of orders whose outcomes were dropped.
+const FORGOTTEN_ORDERS_MAX: usize = 256;
+/// How far the time in an order's ID may be ahead of the cluster's: one year. A clock that is wrong
+/// by hours or days then keeps nobody from giving orders.
+const ID_AHEAD_MAX_MS: u64 = 365 * 86_400_000;
+
 impl ControlState {
+    /// The later of a clock's time and that of the last entry of the history. It is about right
+    /// even if this clock is far behind.
+    #[must_use]
+    pub fn latest_time(&self, by_clock: UnixTime) -> UnixTime {
+        self.history.back().map_or(by_clock, |last| last.at.max(by_clock))
+    }
+
     /// I10: carries out an order, unless the same order was received before.
     pub(super) fn operate(
         &mut self,
         id: CommandId,
         order: &Order,
         by: Option<&str>,
+        at: UnixTime,
         rules: Rules,
     ) -> Applied {
         if rules.carry_out_orders_once()
-            && let Some(answer) = self.answer_known_order(id, order)
+            && let Some(answer) = self.answer_known_order(id, order, at)
         {
             return answer;
+        }
+        if id.wall_ms().saturating_sub(self.latest_time(at).0) > ID_AHEAD_MAX_MS {
+            return Applied::Refused(format!(
+                "the order ID {} contains a time more than a year after {at}; correct the clock of \
+                 the client, or leave the ID out",
+                id.0
+            ));
         }
         let result = match order {
             Order::Switchover { to } => self.begin_handover(id, HandoverKind::Switchover, *to),
@@ -62,7 +84,7 @@ impl ControlState {
         let record = OrderRecord { id, order: order.clone(), by: by.map(str::to_owned), outcome };
         self.note_order(&record);
         self.version += 1;
-        self.remember_order(record);
+        self.remember_order(record, at);
         match result {
             Ok(_) => Applied::Done,
             Err(why) => Applied::Refused(why),
@@ -70,7 +92,7 @@ impl ControlState {
     }
 
     /// The answer to an order whose ID was used before, or is so old that it may have been used.
-    fn answer_known_order(&self, id: CommandId, order: &Order) -> Option<Applied> {
+    fn answer_known_order(&self, id: CommandId, order: &Order, at: UnixTime) -> Option<Applied> {
         if let Some(known) = self.orders.iter().find(|known| known.id == id) {
             if known.order == *order {
                 return Some(Applied::Repeated(known.outcome.clone()));
@@ -80,7 +102,8 @@ impl ControlState {
                 id.0, known.order
             )));
         }
-        (self.newest_forgotten_order >= Some(id)).then(|| {
+        let is_too_old = self.newest_expired_order_at(at) >= Some(id);
+        (is_too_old || self.forgotten_orders.contains(&id)).then(|| {
             Applied::Repeated(OrderOutcome::Unknown(format!(
                 "order {} is older than all orders that the cluster remembers, and may have been \
                  carried out; check `pg_replica status` and, if it is still needed, repeat it with \
@@ -88,6 +111,12 @@ impl ControlState {
                 id.0
             )))
         })
+    }
+
+    /// An ID from the future says nothing about the age of others. It would make every correct ID
+    /// look too old.
+    fn newest_expired_order_at(&self, at: UnixTime) -> Option<CommandId> {
+        self.newest_expired_order.filter(|id| id.wall_ms() <= at.0)
     }
 
     /// Records a switchover or failover. The Raft leader and the primary then carry it out.
@@ -107,9 +136,6 @@ impl ControlState {
             return Err("the cluster has no primary to switch over from; use a failover".into());
         }
         if let Some(to) = to {
-            if self.elected.primary == Some(to) {
-                return Err(format!("{to} is the primary already"));
-            }
             self.check_candidate(to)?;
         }
         let elected = &self.elected;
@@ -157,6 +183,9 @@ impl ControlState {
     fn check_candidate(&self, node: NodeId) -> Result<(), Refusal> {
         match self.members.get(&node) {
             None => Err(format!("{node} is not a member")),
+            Some(_) if self.elected.primary == Some(node) => {
+                Err(format!("{node} is the primary already"))
+            }
             Some(member) if member.kind == MemberKind::Witness => {
                 Err(format!("{node} is a witness and has no data, so it cannot become primary"))
             }
@@ -268,17 +297,12 @@ impl ControlState {
                 return Err(TOO_FEW_FOR_QUORUM_SYNC.into());
             }
             next.mode = mode;
-            self.quorum_sync_after_copy = false;
         }
         if let Some(bytes) = change.max_lag_bytes {
             next.max_lag_bytes = bytes;
         }
-        for (key, value) in &change.parameters {
-            match value {
-                Some(value) => next.parameters.insert(key.clone(), value.clone()),
-                None => next.parameters.remove(key),
-            };
-        }
+        change_parameters(&mut next.parameters, &change.parameters)?;
+        self.quorum_sync_after_copy &= change.mode.is_none();
         next.version += 1;
         self.settings = next;
         let version = self.settings.version;
@@ -319,14 +343,18 @@ impl ControlState {
 
     /// Keeps the last [`ORDERS_MAX`] orders, and every order that is still pending: if it were
     /// dropped, a repetition would start it again (I10).
-    fn remember_order(&mut self, record: OrderRecord) {
+    fn remember_order(&mut self, record: OrderRecord, now: UnixTime) {
         self.orders.retain(|known| known.id != record.id);
         self.orders.push_back(record);
         while self.orders.len() > ORDERS_MAX
             && let Some(at) = self.orders.iter().position(OrderRecord::has_ended)
             && let Some(oldest) = self.orders.remove(at)
         {
-            self.newest_forgotten_order = self.newest_forgotten_order.max(Some(oldest.id));
+            self.forgotten_orders.push_back(oldest.id);
+        }
+        while self.forgotten_orders.len() > FORGOTTEN_ORDERS_MAX {
+            let expired = self.forgotten_orders.pop_front().filter(|id| id.wall_ms() <= now.0);
+            self.newest_expired_order = self.newest_expired_order_at(now).max(expired);
         }
     }
 }

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::postgres::KEEPALIVE;
 
+use super::parameters::check_parameter;
+
 /// When a commit is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -52,52 +54,11 @@ impl FromStr for Mode {
     }
 }
 
-/// PostgreSQL parameters that the node sets itself, because replication, fencing or failover relies
-/// on them. Operators cannot change them.
-pub const OWN_PARAMETERS: &[&str] = &[
-    "cluster_name",
-    "config_file",
-    "data_directory",
-    "data_sync_retry",
-    "external_pid_file",
-    "fsync",
-    "full_page_writes",
-    "hba_file",
-    "hot_standby",
-    "ident_file",
-    "lc_messages",
-    "listen_addresses",
-    "log_destination",
-    "log_line_prefix",
-    "logging_collector",
-    "port",
-    "primary_conninfo",
-    "primary_slot_name",
-    "recovery_target",
-    "recovery_target_action",
-    "recovery_target_inclusive",
-    "recovery_target_lsn",
-    "recovery_target_name",
-    "recovery_target_time",
-    "recovery_target_timeline",
-    "recovery_target_xid",
-    "restart_after_crash",
-    "restore_command",
-    "synchronous_commit",
-    "synchronous_standby_names",
-    "unix_socket_directories",
-    "wal_log_hints",
-];
-
-/// Whether only the node sets this PostgreSQL parameter. Upper and lower case are the same.
-#[must_use]
-pub fn is_own_parameter(name: &str) -> bool {
-    OWN_PARAMETERS.contains(&name.to_ascii_lowercase().as_str())
-}
-
 /// The longest duration of a setting: one hour. This is more than anybody needs, and small enough
 /// that sums of settings cannot overflow.
 const DURATION_MAX_MS: u64 = 3_600_000;
+/// A promotion takes a few hundred milliseconds on a host that is not busy.
+const PROMOTE_MIN_MS: u64 = 1_000;
 /// The largest difference between clock rates: one fifth, which is far more than any real clock
 /// has.
 const CLOCK_RATE_MAX_PPM: u64 = 200_000;
@@ -259,6 +220,13 @@ impl Timing {
                 self.unresponsive_ms
             ));
         }
+        if self.promote_ms < PROMOTE_MIN_MS {
+            return Err(format!(
+                "promote_ms is {}: it must be at least {PROMOTE_MIN_MS}, or every elected member \
+                 would be given up before its promotion",
+                self.promote_ms
+            ));
+        }
         if self.clock_rate_ppm > CLOCK_RATE_MAX_PPM {
             return Err(format!(
                 "clock_rate_ppm is {}: it must be at most {CLOCK_RATE_MAX_PPM}",
@@ -292,7 +260,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Checks the durations and the longest lease. The error says what they have to be.
+    /// Checks the durations and the parameters. The error says what they have to be.
     pub fn check(&self) -> Result<(), String> {
         self.timing.check()?;
         if self.longest_lease_ms > DURATION_MAX_MS {
@@ -301,7 +269,7 @@ impl Settings {
                 self.longest_lease_ms
             ));
         }
-        Ok(())
+        self.parameters.iter().try_for_each(|(name, value)| check_parameter(name, value))
     }
 }
 

@@ -307,9 +307,11 @@ pub struct ControlState {
     pub scheduled_switchover: Option<ScheduledSwitchover>,
     /// The last orders and their outcomes, oldest first.
     pub orders: VecDeque<OrderRecord>,
-    /// The highest ID of the orders that were dropped from `orders`. IDs grow with time, so an
+    /// The IDs of the orders that were dropped last from `orders`, oldest first (I10).
+    pub forgotten_orders: VecDeque<CommandId>,
+    /// The highest ID that was dropped from `forgotten_orders` as well. IDs grow with time, so an
     /// order with this ID or a lower one may have been carried out already (I10).
-    pub newest_forgotten_order: Option<CommandId>,
+    pub newest_expired_order: Option<CommandId>,
     /// Distinguishes the events of this cluster from those of an earlier one in the same database:
     /// the store ID of a member at the bootstrap.
     pub history_id: u64,

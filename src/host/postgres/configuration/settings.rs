@@ -158,7 +158,7 @@ pub(crate) fn value_in(text: &str, name: &str) -> String {
     });
     let value = value.unwrap_or_default();
     let quoted = value.strip_prefix('\'').and_then(|value| value.strip_suffix('\''));
-    quoted.unwrap_or(value).replace("''", "'")
+    quoted.unwrap_or(value).replace("''", "'").replace("\\\\", "\\")
 }
 
 /// Turns the commit fence off, for repairs. Only the cluster's parameters can do that.
@@ -197,9 +197,14 @@ fn text(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<St
     all.extend(settings.replication(instance));
     let mut text = String::from("# Written by pg_replica, which overwrites changes.\n");
     for (name, value) in all {
-        let _ = writeln!(text, "{name} = '{}'", value.replace('\'', "''"));
+        let _ = writeln!(text, "{name} = {}", quoted(&value));
     }
     Ok(text)
+}
+
+/// A value in the syntax of PostgreSQL's configuration files. No value can end its line.
+fn quoted(value: &str) -> String {
+    format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n"))
 }
 
 fn owned(instance: &PostgresInstance) -> [(&'static str, String); 17] {
@@ -267,8 +272,9 @@ fn remove_managed(instance: &PostgresInstance, names: &BTreeSet<String>) -> io::
 
 /// The text without these parameters; `None` if the text sets none of them.
 fn without_managed(text: &str, names: &BTreeSet<String>) -> Option<String> {
-    let is_managed =
-        |line: &&str| names.contains(line.split('=').next().unwrap_or_default().trim());
+    let is_managed = |line: &&str| {
+        names.contains(&line.split('=').next().unwrap_or_default().trim().to_ascii_lowercase())
+    };
     if !text.lines().any(|line| is_managed(&line)) {
         return None;
     }

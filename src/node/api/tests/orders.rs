@@ -79,18 +79,11 @@ async fn a_failover_from_a_leader_is_a_switchover_as_in_patroni() {
 }
 
 #[tokio::test]
-async fn an_id_from_the_future_is_refused_because_it_would_block_later_orders() {
+async fn a_node_whose_clock_is_behind_passes_an_order_on() {
     let api = TestApi::new(&TestNode::primary(), 1_001);
     *api.backend.wall_ms.lock().unwrap() = Some(0);
-    let body = |id: u64| format!(r#"{{"to": "n2", "id": {id}}}"#);
-    let in_minutes = |minutes: u64| CommandId::fresh(minutes * 60_000, 0).0;
-    for id in [in_minutes(61), (1 << 53) - 1] {
-        let (status, body) = api.post("/switchover", &body(id)).await;
-        assert_eq!(status, StatusCode::BAD_REQUEST);
-        assert!(body["error"].as_str().unwrap().contains("correct the clock"), "{body}");
-    }
-    assert_eq!(api.backend.ordered(), []);
-    assert_eq!(api.post("/switchover", &body(in_minutes(59))).await.0, StatusCode::OK);
+    let body = format!(r#"{{"to": "n2", "id": {}}}"#, CommandId::fresh(1_800_000_000_000, 0).0);
+    assert_eq!(api.post("/switchover", &body).await.0, StatusCode::OK);
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ pub(super) fn member(node: u64) -> Member {
     Member {
         kind: MemberKind::Data,
         address: format!("n{node}"),
-        postgres: format!("pg{node}"),
+        postgres: format!("pg{node}:5432"),
         store_id: StoreId(node),
         priority: 1,
         no_failover: false,

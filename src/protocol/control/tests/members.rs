@@ -121,7 +121,7 @@ fn a_member_needs_a_store_id_and_addresses_of_its_own() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
     let add = |id, node, member| order(id, Order::AddMember { node: NodeId(node), member });
     assert_refused(&mut control, &add(1, 4, without_store_id(4)), "n4 has no store ID");
-    let same_server = Member { postgres: "pg2".into(), ..member(4) };
+    let same_server = Member { postgres: "pg2:5432".into(), ..member(4) };
     assert_refused(&mut control, &add(2, 4, same_server.clone()), "the same PostgreSQL address");
     let same_node = Member { address: "n2".into(), ..member(4) };
     assert_refused(&mut control, &add(3, 4, same_node), "the same node address");

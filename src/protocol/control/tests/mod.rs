@@ -1,5 +1,6 @@
 //! What each command may change, and how it is answered.
 
+mod bad_input;
 mod fixtures;
 mod history;
 mod members;

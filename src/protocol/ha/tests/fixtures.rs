@@ -49,7 +49,7 @@ pub(super) fn bootstrapped(nodes: u64, mode: Mode) -> ControlState {
         let member = Member {
             kind: MemberKind::Data,
             address: format!("n{n}"),
-            postgres: format!("pg{n}"),
+            postgres: format!("pg{n}:5432"),
             store_id: StoreId(n),
             priority: 1,
             no_failover: false,

@@ -1,0 +1,146 @@
+//! Which PostgreSQL parameters the cluster accepts.
+//!
+//! A parameter reaches every member within a second, so a harmful one would stop all of them at
+//! once. What can be judged without a server is judged here, before the control state changes.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use super::apply::Refusal;
+
+/// PostgreSQL parameters that the node sets itself, because replication, fencing or failover relies
+/// on them. Operators cannot change them.
+pub const OWN_PARAMETERS: &[&str] = &[
+    "cluster_name",
+    "config_file",
+    "data_directory",
+    "data_sync_retry",
+    "external_pid_file",
+    "fsync",
+    "full_page_writes",
+    "hba_file",
+    "hot_standby",
+    "ident_file",
+    "lc_messages",
+    "listen_addresses",
+    "log_destination",
+    "log_line_prefix",
+    "logging_collector",
+    "port",
+    "primary_conninfo",
+    "primary_slot_name",
+    "promote_trigger_file",
+    "recovery_target",
+    "recovery_target_action",
+    "recovery_target_inclusive",
+    "recovery_target_lsn",
+    "recovery_target_name",
+    "recovery_target_time",
+    "recovery_target_timeline",
+    "recovery_target_xid",
+    "restart_after_crash",
+    "restore_command",
+    "synchronous_commit",
+    "synchronous_standby_names",
+    "unix_socket_directories",
+    "wal_log_hints",
+];
+
+/// Whether only the node sets this PostgreSQL parameter. Upper and lower case are the same.
+#[must_use]
+pub fn is_own_parameter(name: &str) -> bool {
+    OWN_PARAMETERS.contains(&name.to_ascii_lowercase().as_str())
+}
+
+/// Words that make PostgreSQL read another file, which could set anything.
+const DIRECTIVES: [&str; 3] = ["include", "include_dir", "include_if_exists"];
+/// The only parameter of the extension that is meant for operators.
+const COMMIT_FENCE: &str = "pg_replica.commit_fence";
+
+/// The control state is copied for every change, so the parameters have to stay small.
+const PARAMETERS_MAX: usize = 500;
+/// See [`PARAMETERS_MAX`].
+const TEXT_BYTES_MAX: usize = 8_192;
+
+/// The lowest value of parameters that count what the members themselves use. None is higher than
+/// PostgreSQL's own default.
+const COUNT_MIN: u64 = 10;
+/// See [`COUNT_MIN`].
+const COUNTS: [&str; 3] = ["max_connections", "max_replication_slots", "max_wal_senders"];
+
+/// Durations in milliseconds, and what another value would do.
+const DURATIONS: [(&str, RangeInclusive<u64>, &str); 4] = [
+    ("recovery_min_apply_delay", 0..=0, "must be 0, or every failover would wait for it"),
+    ("wal_receiver_timeout", 1_000..=u64::MAX, "must be 0 or at least 1s, or streams would break"),
+    ("wal_sender_timeout", 1_000..=u64::MAX, "must be 0 or at least 1s, or streams would break"),
+    ("wal_retrieve_retry_interval", 1..=5_000, "must be at most 5s, or failovers would be slow"),
+];
+
+/// Refuses a parameter that could harm the cluster.
+pub fn check_parameter(name: &str, value: &str) -> Result<(), String> {
+    let is_word = |word: &str| {
+        word.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
+            && word.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
+    };
+    let name = name.to_ascii_lowercase();
+    // PostgreSQL's files allow one dot in a name.
+    if !name.splitn(2, '.').all(is_word) || DIRECTIVES.contains(&name.as_str()) {
+        return Err(format!("{name:?} is not the name of a PostgreSQL parameter"));
+    }
+    if is_own_parameter(&name) || (name.starts_with("pg_replica.") && name != COMMIT_FENCE) {
+        return Err(format!("{name} cannot be changed: pg_replica sets it"));
+    }
+    if value.contains(char::is_control) || name.len() + value.len() > TEXT_BYTES_MAX {
+        return Err(format!(
+            "{name} must be one line of at most {TEXT_BYTES_MAX} bytes, without control characters"
+        ));
+    }
+    if name == "wal_level" && value.eq_ignore_ascii_case("minimal") {
+        return Err("standbys cannot replicate with `minimal`; write `replica` or `logical`".into());
+    }
+    if COUNTS.contains(&name.as_str()) && decimal(value).is_none_or(|count| count < COUNT_MIN) {
+        return Err(format!(
+            "{name} must be a whole number of at least {COUNT_MIN}, because the members need some \
+             for replication"
+        ));
+    }
+    let Some((_, range, rule)) = DURATIONS.iter().find(|(known, ..)| *known == name) else {
+        return Ok(());
+    };
+    match milliseconds(value) {
+        Some(ms) if ms == 0 || range.contains(&ms) => Ok(()),
+        Some(_) => Err(format!("{name} {rule}")),
+        None => Err(format!("{name} must be a whole number with a unit, such as 2s or 500ms")),
+    }
+}
+
+/// Sets parameters, and removes those whose value is `None`. Only new values are checked, so
+/// whatever is set can be corrected. Names are kept in lower case: PostgreSQL ignores their case.
+pub(super) fn change_parameters(
+    parameters: &mut BTreeMap<String, String>,
+    changes: &BTreeMap<String, Option<String>>,
+) -> Result<(), Refusal> {
+    for (name, value) in changes {
+        parameters.retain(|known, _| !known.eq_ignore_ascii_case(name));
+        let Some(value) = value else { continue };
+        check_parameter(name, value)?;
+        parameters.insert(name.to_ascii_lowercase(), value.clone());
+        if parameters.len() > PARAMETERS_MAX {
+            return Err(format!("the cluster keeps at most {PARAMETERS_MAX} parameters"));
+        }
+    }
+    Ok(())
+}
+
+/// PostgreSQL would read a number with a leading zero as octal.
+fn decimal(text: &str) -> Option<u64> {
+    let text = text.trim();
+    text.parse().ok().filter(|number: &u64| number.to_string() == text)
+}
+
+fn milliseconds(text: &str) -> Option<u64> {
+    const UNITS: [(&str, u64); 5] =
+        [("ms", 1), ("s", 1_000), ("min", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
+    let with_unit = |(unit, ms): &(&str, u64)| decimal(text.strip_suffix(unit)?)?.checked_mul(*ms);
+    decimal(text).or_else(|| UNITS.iter().find_map(with_unit))
+}
