@@ -92,6 +92,7 @@ pub(crate) fn fault_method(flaw: PostgresFlaw) -> Result<FaultMethod, &'static s
         | PostgresFlaw::StopFails
         | PostgresFlaw::SlowRecovery
         | PostgresFlaw::ObservationFails
+        | PostgresFlaw::FileDamaged
         | PostgresFlaw::WalsenderStuck
         | PostgresFlaw::CheckpointerStuck
         | PostgresFlaw::ReplayStuck

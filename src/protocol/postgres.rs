@@ -353,11 +353,25 @@ pub struct ServerFacts {
     pub replay_paused: bool,
 }
 
+/// Why no server can be started on a data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unusable {
+    /// A rewind has begun with crash recovery, and ended before `pg_rewind` changed anything. The
+    /// recovery has added WAL that no primary wrote, so the rewind has to be repeated.
+    AwaitsRewind,
+    /// A file is damaged, or `pg_rewind` stopped halfway. Only a base backup helps. The history is
+    /// unknown, and the system identifier is zero if that is unknown, too.
+    Damaged(String),
+}
+
 /// The state of the server and its data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Observation {
     /// The system identifier of the database; `None` if the data directory is empty.
     pub system_id: Option<SystemId>,
+    /// Why no server can be started on the directory; `None` if one can, or runs. An unusable
+    /// directory has no `flush_lsn`.
+    pub unusable: Option<Unusable>,
     /// Whether a server was ever started in the directory. If not, it holds only what `initdb`
     /// created, and no user data.
     pub ever_started: bool,
@@ -439,6 +453,7 @@ impl Observation {
     pub fn of_empty_directory() -> Self {
         Self {
             system_id: None,
+            unusable: None,
             ever_started: false,
             process: Process::Down { clean: true },
             side: Side::Standby,
@@ -468,6 +483,33 @@ impl Observation {
             extension: None,
             server: None,
         }
+    }
+
+    /// The observation of a directory that only a base backup repairs.
+    #[must_use]
+    pub fn of_damaged_directory(system_id: SystemId, why: String) -> Self {
+        Self {
+            system_id: Some(system_id),
+            unusable: Some(Unusable::Damaged(why)),
+            ever_started: true,
+            process: Process::Down { clean: false },
+            ..Self::of_empty_directory()
+        }
+    }
+
+    /// What is damaged in the directory; `None` if nothing is.
+    #[must_use]
+    pub fn damage(&self) -> Option<&str> {
+        match &self.unusable {
+            Some(Unusable::Damaged(why)) => Some(why),
+            Some(Unusable::AwaitsRewind) | None => None,
+        }
+    }
+
+    /// Whether the directory has a database on which a server can be started.
+    #[must_use]
+    pub fn is_usable(&self) -> bool {
+        self.system_id.is_some() && self.unusable.is_none()
     }
 
     /// The end of the WAL on this disk; `None` if only a recovery can tell, if a promotion is about

@@ -195,4 +195,6 @@ rules! {
     release_replay_for_receiver: WaitForHeldReplay,
     /// A standby that is starting and waits for WAL of a former primary is restarted.
     restart_standby_of_former_primary: WaitForFormerPrimary,
+    /// A standby that cannot be observed is stopped, so that its files show what is wrong.
+    stop_unobservable_standby: WaitForObservation,
 }

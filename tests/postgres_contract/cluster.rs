@@ -101,6 +101,9 @@ pub(crate) trait TestCluster: Send + Sync {
     /// Replaces the node process. The server keeps running.
     fn restart_node(&mut self, node: u64);
 
+    /// Makes rewinds of `node` to `source` fail after they have begun to copy, or work again.
+    fn break_rewinds(&self, node: u64, source: u64, broken: bool);
+
     /// Makes a server remove all WAL that it need not retain.
     fn recycle_wal(&self, node: u64) -> impl Future<Output = ()> + Send;
 

@@ -9,6 +9,7 @@
 mod checks;
 mod cluster;
 mod commit_fence;
+mod damage;
 mod event_log;
 mod frozen_server;
 mod lifecycle;
@@ -103,6 +104,8 @@ cases! {
     rewind::a_running_rewind_is_not_reported_as_a_server(2),
     rewind::a_rewound_standby_needs_the_wal_that_its_source_wrote_during_the_rewind(2),
     rewind::a_rewound_standby_needs_a_base_backup_if_its_source_is_lost(3),
+    damage::a_rewind_that_stops_halfway_leaves_a_damaged_directory(2),
+    damage::a_standby_knows_the_epoch_of_a_promotion_that_its_node_has_missed(2),
     stale_history::a_standby_with_the_history_of_a_lost_timeline_follows_the_next_primary(4),
     stale_history::a_promotion_does_not_continue_a_timeline_that_the_standby_never_reached(4),
     stale_history::a_start_removes_history_without_wal(3),

@@ -390,6 +390,16 @@ impl TestCluster for RealCluster {
         *server = OsPostgres::new(instance.clone()).unwrap();
     }
 
+    fn break_rewinds(&self, _node: u64, source: u64, broken: bool) {
+        // The source lists this file, and then cannot read it.
+        let file = self.instance(source).data.join("unreadable");
+        if broken {
+            self.write_file(source, &file, b"x");
+        }
+        let mode = if broken { 0 } else { 0o600 };
+        fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
+    }
+
     async fn recycle_wal(&self, node: u64) {
         let client = self.client(node).await.unwrap();
         if self.server(node).observe().await.unwrap().side == Side::Primary {

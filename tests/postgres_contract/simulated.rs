@@ -157,6 +157,10 @@ impl TestCluster for SimulatedCluster {
         // A simulated node process keeps no state about the server.
     }
 
+    fn break_rewinds(&self, node: u64, _source: u64, broken: bool) {
+        self.server(node).server().set_flaw(PostgresFlaw::RewindFails, broken);
+    }
+
     async fn recycle_wal(&self, _node: u64) {
         // A simulated server always retains the WAL that members need.
     }

@@ -74,7 +74,7 @@ pub trait FaultInjector {
     fn jump_clock(&self, node: NodeId, by_ms: i64);
     /// Sets all faults of a disk.
     fn set_disk(&self, node: NodeId, flaws: &DiskFlaws);
-    /// Switches a fault of PostgreSQL on or off. `WalRecycled` happens once and is only switched
+    /// Switches a fault of PostgreSQL on or off. One that happens once is only switched
     /// on. Returns `false` if it had no effect.
     fn set_postgres(&self, node: NodeId, flaw: PostgresFlaw, on: bool) -> bool;
     /// Switches a fault of a node's connections on or off. `HalfOpen` happens once and is only
@@ -338,7 +338,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
             Fault::Postgres { flaw, .. } => {
                 let hit =
                     self.machines.keeps_data(node) && self.machines.set_postgres(node, *flaw, true);
-                if *flaw == PostgresFlaw::WalRecycled {
+                if flaw.happens_once() {
                     return (hit, None);
                 }
                 *self.flaws.entry((node, *flaw)).or_default() += 1;

@@ -78,6 +78,10 @@ pub struct Directory {
     pub standby_signal: bool,
     /// Whether a rewind was interrupted. Only a new base backup repairs such a directory.
     pub broken: bool,
+    /// Whether a rewind has begun with crash recovery and has not ended. It has to be repeated.
+    pub awaits_rewind: bool,
+    /// Whether a file is damaged that the node reads, and a running server does not.
+    pub has_damaged_file: bool,
     /// The upstream in the configuration.
     pub upstream: Option<Upstream>,
     /// Where the next recovery begins: the replay LSN at the end of the last server process.
@@ -110,6 +114,8 @@ impl Directory {
             clean: true,
             standby_signal: false,
             broken: false,
+            awaits_rewind: false,
+            has_damaged_file: false,
             upstream: None,
             replay_lsn: FIRST_LSN,
             min_recovery: None,
@@ -131,6 +137,7 @@ impl Directory {
         let mut copy = self.clone();
         copy.lose_unflushed();
         copy.clean = true;
+        copy.has_damaged_file = false;
         copy.standby_signal = true;
         copy.ever_started = true;
         copy.upstream = None;

@@ -183,6 +183,10 @@ impl Postgres for SimPostgres {
             return Err(PostgresError::Transient("too many clients already".to_owned()));
         }
         let process = core.process(&state);
+        let is_damaged = state.directory.as_ref().is_some_and(|own| own.has_damaged_file);
+        if is_damaged && state.running.is_some() {
+            return Err(PostgresError::Permanent("a file is damaged".to_owned()));
+        }
         Ok(observation_of(&mut state, process))
     }
 
@@ -476,10 +480,15 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
     };
     observation.system_id = Some(directory.system_id);
     observation.ever_started = directory.ever_started;
+    observation.unusable = directory.unusable().filter(|_| state.running.is_none());
+    if observation.damage().is_some() {
+        return observation;
+    }
     observation.side = directory.side();
     observation.history = directory.history().to_vec();
     observation.complete = directory.is_complete();
-    if matches!(process, Process::Down { clean: true }) && observation.side == Side::Primary {
+    let is_shut_down = process == Process::Down { clean: true } && observation.is_usable();
+    if is_shut_down && observation.side == Side::Primary {
         observation.flush_lsn = Some(directory.flush_lsn());
         observation.replay_lsn = observation.flush_lsn;
     }

@@ -173,7 +173,7 @@ impl State {
         let Some(directory) = &self.directory else {
             return permanent("the data directory is empty");
         };
-        if directory.broken {
+        if directory.broken || directory.awaits_rewind {
             return permanent(
                 "a rewind of the data directory was interrupted; take a new base backup",
             );

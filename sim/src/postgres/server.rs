@@ -196,6 +196,9 @@ impl Server {
             PostgresFlaw::PostmasterHang if !on => {
                 state.running.iter_mut().for_each(Running::take_up_backlog)
             }
+            PostgresFlaw::FileDamaged => {
+                state.directory.iter_mut().for_each(|own| own.has_damaged_file |= on);
+            }
             PostgresFlaw::ForeignData => self.0.show_foreign_data(&mut state, on),
             PostgresFlaw::WalRecycled
             | PostgresFlaw::SlowStop
@@ -299,7 +302,11 @@ impl Server {
     pub fn has_usable_directory(&self) -> bool {
         let state = self.0.state();
         let at_work = state.tool.as_ref().is_some_and(|tool| !tool.is_closed());
-        !at_work && state.directory.as_ref().is_some_and(|own| !own.broken && own.is_complete())
+        !at_work
+            && state
+                .directory
+                .as_ref()
+                .is_some_and(|own| own.unusable().is_none() && own.is_complete())
     }
 
     /// How often the running server has read its configuration again.

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use pg_replica_protocol::ids::{Epoch, Lsn, SystemId};
-use pg_replica_protocol::postgres::{PostgresError, RewindReport, SOURCE_TIMEOUT, Side, Upstream};
+use pg_replica_protocol::postgres::{
+    PostgresError, RewindReport, SOURCE_TIMEOUT, Side, Unusable, Upstream,
+};
 use tokio::sync::oneshot;
 
 use super::durable::{Directory, Fork, MovedAside};
@@ -96,6 +98,10 @@ pub(super) async fn rewind(
     tool.wait_for_tool(Duration::from_millis(120), Duration::from_secs(2)).await?;
     let before = tool.copy_source(source, true).await?;
     if !tool.with_directory(|directory| Ok(directory.clean))? {
+        tool.with_directory(|directory| {
+            directory.awaits_rewind = true;
+            Ok(())
+        })?;
         tool.wait_for_tool(Duration::from_millis(250), Duration::from_secs(4)).await?;
         tool.with_directory(|directory| {
             directory.recover();
@@ -221,7 +227,7 @@ impl<'a> Tool<'a> {
         self.core.record_replacement(&mut self.core.state(), diverged);
         self.wait_for_tool(Duration::from_millis(380), Duration::from_secs(4)).await?;
         if self.core.state().flaws.has(PostgresFlaw::RewindFails) {
-            return Err(PostgresError::Permanent("the rewind was interrupted".to_owned()));
+            return Err(PostgresError::Transient("the rewind was interrupted".to_owned()));
         }
         let after = self.copy_source(source, true).await?;
         self.with_directory(|directory| {
@@ -258,6 +264,14 @@ impl Directory {
         if self.standby_signal { Side::Standby } else { Side::Primary }
     }
 
+    /// Why no server can be started here.
+    pub(super) fn unusable(&self) -> Option<Unusable> {
+        if self.broken || self.has_damaged_file {
+            return Some(Unusable::Damaged("the data directory is damaged".to_owned()));
+        }
+        self.awaits_rewind.then_some(Unusable::AwaitsRewind)
+    }
+
     /// Single-user recovery: flushes all WAL; a former primary adds its checkpoint.
     fn recover(&mut self) {
         if !self.standby_signal {
@@ -269,6 +283,7 @@ impl Directory {
 
     fn become_standby_of(&mut self, source: &Self) {
         self.save_histories(source.history());
+        self.awaits_rewind = false;
         self.standby_signal = true;
         self.clean = true;
         self.upstream = None;

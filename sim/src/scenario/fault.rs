@@ -272,6 +272,9 @@ pub enum PostgresFlaw {
     BaseBackupFails,
     /// The WAL that a standby would need is deleted, once.
     WalRecycled,
+    /// A file of the data directory that the node reads is emptied, once. Only a base backup
+    /// repairs it.
+    FileDamaged,
     /// The disk with the WAL is full: the server panics and cannot restart.
     DiskFull,
     /// The disk with the data directory hangs: no write or sync ends. The server answers queries.
@@ -280,6 +283,14 @@ pub enum PostgresFlaw {
     PostmasterHang,
     /// A member without data finds the database of another cluster in its data directory.
     ForeignData,
+}
+
+impl PostgresFlaw {
+    /// Whether it has no end, because it destroys something.
+    #[must_use]
+    pub fn happens_once(self) -> bool {
+        matches!(self, Self::WalRecycled | Self::FileDamaged)
+    }
 }
 
 /// A fault of a node's network connections.
@@ -524,6 +535,7 @@ names!(
     WalsenderStuck = "walsender-stuck", CheckpointerStuck = "checkpointer-stuck",
     ReplayStuck = "replay-stuck", LongTransaction = "long-transaction",
     RewindFails = "rewind-fails", BaseBackupFails = "base-backup-fails",
+    FileDamaged = "file-damaged",
     WalRecycled = "wal-recycled", DiskFull = "postgres-disk-full",
     DiskStall = "postgres-disk-stall", PostmasterHang = "postmaster-hang",
     ForeignData = "foreign-data",

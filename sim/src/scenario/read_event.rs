@@ -94,7 +94,7 @@ pub(super) fn read_event(mut fields: Fields<'_>, known: &mut Known) -> Result<Pl
 
 /// Reads `for`, unless the fault has no duration.
 fn read_lasts(fields: &mut Fields<'_>, kind: &str) -> Result<Option<Duration>, BadInput> {
-    if matches!(kind, "clock-jump" | "half-open" | "order" | "wal-recycled") {
+    if matches!(kind, "clock-jump" | "half-open" | "order" | "wal-recycled" | "file-damaged") {
         return Ok(None);
     }
     let Some(value) = fields.take("for") else { return Ok(None) };

@@ -7,7 +7,7 @@ use pg_replica_protocol::ids::NodeId;
 
 use crate::env::endpoint::Endpoint;
 use crate::record::recording::{FaultEffect, Recording};
-use crate::scenario::{Fault, Plan, PostgresFlaw, Process, SocketFlaw};
+use crate::scenario::{Fault, Plan, Process, SocketFlaw};
 
 /// Up to this number, cut network directions are listed one by one.
 const DIRECTIONS_LISTED_MAX: usize = 6;
@@ -68,7 +68,7 @@ pub(super) fn fault_spans(plan: &Plan, recording: &Recording) -> Vec<FaultSpan> 
 pub(super) fn is_instant(fault: &Fault) -> bool {
     match fault {
         Fault::Order { .. } | Fault::ClockJump { .. } => true,
-        Fault::Postgres { flaw, .. } => *flaw == PostgresFlaw::WalRecycled,
+        Fault::Postgres { flaw, .. } => flaw.happens_once(),
         Fault::Sockets { flaw, .. } => *flaw == SocketFlaw::HalfOpen,
         // The node restarts PostgreSQL.
         Fault::Crash { process, .. } => *process == Process::Postgres,

@@ -341,6 +341,16 @@ impl World {
             })
     }
 
+    /// Whether a standby's data directory can be lost in any mode: all members have theirs, and the
+    /// cluster has a primary.
+    pub(super) fn can_spare_data_directory(&self, node: NodeId) -> bool {
+        let newest = self.oracle.newest();
+        let is_usable =
+            |other| self.member(other).is_some_and(|it| it.server.has_usable_directory());
+        let is_standby = newest.primary_is_promoted() && newest.elected.primary != Some(node);
+        is_standby && newest.data_members().all(is_usable) && self.can_spare(node)
+    }
+
     /// The member whose PostgreSQL accepts writes. If there are several: the one with the highest
     /// epoch.
     pub(super) fn primary(&self) -> Option<NodeId> {

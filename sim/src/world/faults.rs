@@ -290,6 +290,9 @@ impl FaultInjector for World {
     }
 
     fn set_postgres(&self, node: NodeId, flaw: PostgresFlaw, on: bool) -> bool {
+        if flaw == PostgresFlaw::FileDamaged && !self.can_spare_data_directory(node) {
+            return false;
+        }
         self.with_member(node, |member| member.server.set_flaw(flaw, on));
         true
     }

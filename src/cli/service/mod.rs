@@ -114,7 +114,7 @@ pub async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceE
     let backend = Arc::new(backend.with_history_reader(postgres.clone().map(history_reader)));
     let router = api::router(board.clone(), backend.clone(), access(&loaded));
     if let (Some(instance), Some(postgres)) = (&instance, &postgres) {
-        drop(tokio::spawn(shutdown::reload_on_hangup(postgres.clone())));
+        spawn_upkeep(postgres);
         serve_sql_functions(instance, board.clone(), backend.clone())?;
     }
     let tls = loaded.certificates.as_ref().map(Certificates::acceptor_for_any_client);
@@ -222,6 +222,12 @@ fn log_start(config: &Config, installation: Option<&Installation>) {
             api::ASYNC_WITHOUT_FENCE
         );
     }
+}
+
+/// Starts the tasks that look after PostgreSQL beside the node's loop.
+fn spawn_upkeep(postgres: &OsPostgres) {
+    drop(tokio::spawn(shutdown::reload_on_hangup(postgres.clone())));
+    drop(tokio::spawn(postgres.clone().watch_disk_space()));
 }
 
 /// Asks PostgreSQL on this host whether it accepts the new parameters.

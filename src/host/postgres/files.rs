@@ -140,6 +140,19 @@ pub(super) fn transient(error: io::Error) -> PostgresError {
     PostgresError::Transient(error.to_string())
 }
 
+/// A file of the data directory has content that it never should have.
+pub(super) fn damaged(why: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why)
+}
+
+/// Reading a file of the data directory has failed: for good if the file is [`damaged`].
+pub(super) fn unreadable(error: io::Error) -> PostgresError {
+    match error.kind() == io::ErrorKind::InvalidData {
+        true => PostgresError::Permanent(error.to_string()),
+        false => transient(error),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -41,7 +41,6 @@ pub use data_directory::restore::{Purpose, restore};
 pub use files::{remove_file, replace_file, sibling};
 pub use operations::OsPostgres;
 
-use data_directory::initdb::initdb;
 use process::server;
 
 impl Postgres for OsPostgres {
@@ -58,7 +57,7 @@ impl Postgres for OsPostgres {
     }
 
     async fn initdb(&self, epoch: Epoch) -> Result<SystemId, PostgresError> {
-        self.run(initdb(self.instance(), epoch)).await
+        self.create_database(epoch).await
     }
 
     async fn base_backup(&self, sources: &[Upstream]) -> Result<(), PostgresError> {
@@ -70,7 +69,7 @@ impl Postgres for OsPostgres {
     }
 
     async fn start(&self, mode: &StartMode) -> Result<(), PostgresError> {
-        self.run(self.start_server(mode, None)).await
+        self.run(self.start_with_any_parameters(mode)).await
     }
 
     async fn promote(&self, epoch: Epoch) -> Result<TimelineOrigin, PostgresError> {

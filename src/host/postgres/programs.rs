@@ -83,7 +83,9 @@ pub(super) fn error_lines(output: &str) -> String {
 
 /// Whether trying again can help. An error is permanent only if it is known to come again.
 pub(super) fn classify(why: String) -> PostgresError {
-    const PERMANENT: [&str; 9] = [
+    const PERMANENT: [&str; 11] = [
+        "invalid page in block",
+        "WAL contains references to invalid pages",
         "could not find common ancestor",
         "source and target clusters are from different systems",
         "database files are incompatible with server",

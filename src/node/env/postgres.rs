@@ -81,8 +81,8 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// rewind to the wrong point.
     ///
     /// - **When it returns**, the rewound directory is durable.
-    /// - **If cancelled or interrupted**, the directory cannot be used. `start` and `rewind` then
-    ///   fail with [`PostgresError::Permanent`], and only `base_backup` helps.
+    /// - **If it fails or is cancelled**, [`Observation::unusable`] says what is left: the
+    ///   directory as it was, one that needs another `rewind`, or one that needs a `base_backup`.
     /// - **A second call** finds nothing to rewind.
     fn rewind(
         &self,
@@ -95,6 +95,9 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// Before the process exists, the upstream in the configuration is replaced durably with the
     /// given one, or removed. A standby also discards the history of timelines that it has no WAL
     /// of.
+    ///
+    /// If the server does not start with new parameters, it starts with its earlier ones, and the
+    /// next `set_parameters` with the new ones fails.
     ///
     /// - **If cancelled**, the server may be running or not: observe it.
     /// - **A second call fails** while the server runs.

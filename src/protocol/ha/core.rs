@@ -154,7 +154,7 @@ impl Core {
     /// primary can be elected, or a lost contact with the Raft quorum.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        self.agent.problem().or_else(|| self.obstacle()).or_else(|| self.lost_contact())
+        self.agent_problem().or_else(|| self.obstacle()).or_else(|| self.lost_contact())
     }
 
     fn lost_contact(&self) -> Option<String> {

@@ -20,6 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REPORTED_AFTER: Duration = Duration::from_secs(2);
 /// PostgreSQL runs again if the status has said so for this long.
 const SETTLED_AFTER: Duration = Duration::from_secs(1);
+/// A problem that the member reports this long after the request will not go away by itself.
+const PROBLEM_AFTER: Duration = Duration::from_secs(10);
 /// A restart that takes longer than this is reported.
 const RESTART_LIMIT: Duration = Duration::from_mins(2);
 
@@ -108,8 +110,15 @@ async fn wait_until_running(client: &ApiClient, node: &str) -> Result<(), Client
     while OsClock.now().since(begun) < RESTART_LIMIT {
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
         let Ok(status) = client.get::<Status>("/status").await else { continue };
+        // The member may also report a problem that it had before, until the next attempt.
+        let problem = status.member(node).and_then(|member| member.problem.as_ref());
+        if let Some(problem) = problem.filter(|_| OsClock.now().since(begun) > PROBLEM_AFTER) {
+            return Err(ClientError::Refused(format!("{node}: {problem}")));
+        }
         let runs = status.member(node).is_some_and(|member| {
-            matches!(member.state.as_str(), "running" | "streaming") && member.in_progress.is_none()
+            matches!(member.state.as_str(), "running" | "streaming")
+                && member.in_progress.is_none()
+                && problem.is_none()
         });
         // The status can be a moment old, and show PostgreSQL before it was stopped.
         match runs_since {

@@ -225,10 +225,17 @@ impl PostgresInstance {
 
     /// Reads a file that belongs to the server's account. That account may have put a link to a
     /// file of the node in its place, which the node could read as root.
+    ///
+    /// A missing file is empty: the node must be able to detach and promote the server without it.
     pub(crate) fn read_text(&self, file: &Path) -> io::Result<String> {
         // A named pipe would block the node.
         let without_waiting = OFlags::NONBLOCK.bits().cast_signed();
-        let mut opened = OpenOptions::new().read(true).custom_flags(without_waiting).open(file)?;
+        let mut opened =
+            match OpenOptions::new().read(true).custom_flags(without_waiting).open(file) {
+                Ok(opened) => opened,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
+                Err(why) => return Err(io::Error::other(format!("{}: {why}", file.display()))),
+            };
         let found = opened.metadata()?;
         if !found.is_file() {
             return Err(io::Error::other(format!("{} is not a file", file.display())));
@@ -240,9 +247,20 @@ impl PostgresInstance {
                 file.display()
             )));
         }
-        let mut text = String::new();
-        opened.read_to_string(&mut text)?;
-        Ok(text)
+        let mut bytes = Vec::new();
+        opened.read_to_end(&mut bytes)?;
+        // PostgreSQL accepts comments in any encoding.
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// How many bytes the disk with the WAL has left; `u64::MAX` if that is unknown.
+    pub(crate) fn free_wal_bytes(&self) -> u64 {
+        free_bytes(&self.data.join("pg_wal"))
+    }
+
+    /// The same for the disk on which base backups are made.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        free_bytes(self.data.parent().unwrap_or(&self.data))
     }
 
     /// Runs a program of the operating system as the server's account, and waits for it. Used for
@@ -280,4 +298,8 @@ impl PostgresInstance {
         }
         command
     }
+}
+
+fn free_bytes(path: &Path) -> u64 {
+    rustix::fs::statvfs(path).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }

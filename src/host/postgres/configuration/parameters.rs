@@ -2,7 +2,6 @@
 //! PostgreSQL before they are used.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::{fs, io};
 
 use futures_util::future::join_all;
@@ -19,18 +18,30 @@ pub(crate) struct ClusterParameters {
     pub(crate) values: BTreeMap<String, String>,
     /// Those whose new values take effect only after a restart.
     pub(crate) pending_restart: Vec<String>,
+    /// The parameters with which the last start failed, and why, until the node has been told.
+    pub(crate) refused: Option<(BTreeMap<String, String>, String)>,
 }
 
-fn file(instance: &PostgresInstance) -> PathBuf {
-    instance.home.join("parameters.json")
-}
+/// The file with the parameters for the next start.
+const WANTED: &str = "parameters.json";
+/// The file with the parameters that a server last ran with.
+const PROVEN: &str = "parameters.proven.json";
 
-/// The parameters that were saved last, or those of the node's configuration if none ever were.
+/// The parameters that were saved last. If their file is missing or damaged, the proven ones.
 pub(crate) fn load(instance: &PostgresInstance) -> io::Result<BTreeMap<String, String>> {
-    match fs::read(file(instance)) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::other),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(instance.parameters.clone()),
-        Err(error) => Err(error),
+    read(instance, WANTED)?.map_or_else(|| load_proven(instance), Ok)
+}
+
+/// The parameters that a server last ran with, or else those of the node's configuration.
+pub(crate) fn load_proven(instance: &PostgresInstance) -> io::Result<BTreeMap<String, String>> {
+    Ok(read(instance, PROVEN)?.unwrap_or_else(|| instance.parameters.clone()))
+}
+
+fn read(instance: &PostgresInstance, name: &str) -> io::Result<Option<BTreeMap<String, String>>> {
+    match fs::read(instance.home.join(name)) {
+        Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(io::Error::other(format!("cannot read {name}: {error}"))),
     }
 }
 
@@ -38,8 +49,31 @@ pub(crate) fn save(
     instance: &PostgresInstance,
     parameters: &BTreeMap<String, String>,
 ) -> io::Result<()> {
+    write(instance, WANTED, parameters)
+}
+
+/// A server runs with these parameters, except for those in `pending_restart`.
+pub(crate) fn save_proven(
+    instance: &PostgresInstance,
+    parameters: &BTreeMap<String, String>,
+    pending_restart: &[String],
+) -> io::Result<()> {
+    let mut proven = load_proven(instance)?;
+    proven.retain(|name, _| pending_restart.contains(name));
+    proven.extend(parameters.clone().into_iter().filter(|it| !pending_restart.contains(&it.0)));
+    write(instance, PROVEN, &proven)
+}
+
+fn write(
+    instance: &PostgresInstance,
+    name: &str,
+    parameters: &BTreeMap<String, String>,
+) -> io::Result<()> {
+    if read(instance, name).is_ok_and(|present| present.as_ref() == Some(parameters)) {
+        return Ok(());
+    }
     let bytes = serde_json::to_vec_pretty(parameters).map_err(io::Error::other)?;
-    replace_file(&file(instance), &bytes)
+    replace_file(&instance.home.join(name), &bytes)
 }
 
 /// Has PostgreSQL read its configuration with these parameters, without starting a server. That
@@ -52,14 +86,19 @@ pub(crate) async fn check(
     if parameters.is_empty() || !instance.data.join("PG_VERSION").exists() {
         return Ok(());
     }
-    let mut command = instance.command("postgres");
-    command.arg("-D").arg(&instance.data).args(["-C", "cluster_name"]);
+    let command = || {
+        let mut command = instance.command("postgres");
+        command.arg("-D").arg(&instance.data).args(["-C", "cluster_name"]);
+        command
+    };
+    let mut with_parameters = command();
     for (name, value) in parameters {
-        command.args(["-c", &format!("{name}={value}")]);
+        with_parameters.args(["-c", &format!("{name}={value}")]);
     }
-    match run(command).await {
-        Ok(_) => Ok(()),
-        Err(why) => Err(PostgresError::Permanent(why.to_string())),
+    match run(with_parameters).await {
+        // If PostgreSQL fails without them as well, they may be the correction.
+        Err(why) if run(command()).await.is_ok() => Err(PostgresError::Permanent(why.to_string())),
+        Ok(_) | Err(_) => Ok(()),
     }
 }
 

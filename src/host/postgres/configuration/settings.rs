@@ -41,18 +41,20 @@ const EMPTY: [&str; 6] = [
 ];
 
 /// Defaults, which the cluster's parameters override.
-const DEFAULTS: [(&str, &str); 10] = [
+const DEFAULTS: [(&str, &str); 9] = [
     ("recovery_init_sync_method", "syncfs"),
     ("wal_level", "replica"),
     ("max_wal_senders", "50"),
     ("max_replication_slots", "20"),
-    ("wal_keep_size", "1GB"),
     ("max_slot_wal_keep_size", "16GB"),
     ("wal_receiver_status_interval", "1s"),
     ("wal_receiver_timeout", "1s"),
     ("wal_retrieve_retry_interval", "200ms"),
     ("password_encryption", "scram-sha-256"),
 ];
+
+/// The default of `wal_keep_size` is an eighth of the free space, and at most this.
+const WAL_KEEP_MB_MAX: u64 = 1_024;
 
 /// The parameters that change with the server's role in replication.
 const REPLICATION: [&str; 4] =
@@ -178,6 +180,8 @@ fn text(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<St
     // The later ones override the earlier ones.
     let mut all: BTreeMap<&str, String> = BTreeMap::new();
     all.extend(DEFAULTS.map(|(name, value)| (name, value.to_owned())));
+    let keep_mb = WAL_KEEP_MB_MAX.min((instance.free_wal_bytes() / 8) >> 20);
+    all.insert("wal_keep_size", format!("{keep_mb}MB"));
     if is_logical(&cluster) {
         // The primary keeps the catalog rows that the standbys' copies of logical slots need.
         all.insert("hot_standby_feedback", "on".into());
@@ -259,12 +263,7 @@ fn with_include(text: &str) -> Option<String> {
 /// Removes these parameters from `postgresql.auto.conf`.
 fn remove_managed(instance: &PostgresInstance, names: &BTreeSet<String>) -> io::Result<()> {
     let file = instance.data.join("postgresql.auto.conf");
-    let text = match instance.read_text(&file) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error),
-    };
-    match without_managed(&text, names) {
+    match without_managed(&instance.read_text(&file)?, names) {
         Some(text) => replace_file(&file, text.as_bytes()),
         None => Ok(()),
     }

@@ -1,9 +1,9 @@
 //! Replacing the data directory with a copy of another member's (`pg_basebackup`).
 
-use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
 use pg_replica_protocol::postgres::{PostgresError, Upstream};
 use tokio::time::{sleep, timeout};
@@ -23,7 +23,7 @@ use super::copy_progress::CopyProgress;
 use super::tablespaces::{self, CopiedTablespace};
 use super::{
     QUERY_TIMEOUT, SIZE_TIMEOUT, end_leftover_programs, move_into_place, moved_aside,
-    unfinished_rewind_file, unneeded_file,
+    unfinished_rewind, unneeded_file,
 };
 
 /// How long a standby may take to replay what the primary has written.
@@ -45,16 +45,10 @@ pub(crate) async fn base_backup(
     check_version(instance, primary, &client).await?;
     let source = tablespaces::of_source(&client).await.map_err(not_begun)?;
     let copy = sibling(&instance.data, "copy");
-    let (leftover, of_instance) = (copy.clone(), instance.clone());
-    let clear = move || {
-        remove_folder(&leftover)?;
-        tablespaces::remove_leftovers(&of_instance)?;
-        fs::create_dir(&leftover)
-    };
-    // A leftover pg_rewind has the home as its working directory. It would go on writing to the
-    // path of the data directory, where the copy will be.
-    let folders = vec![copy.clone(), instance.home.clone()];
-    end_leftover_programs(folders, clear).await.map_err(transient)?;
+    remove_unfinished_copy(instance)
+        .await
+        .and_then(|()| fs::create_dir(&copy))
+        .map_err(transient)?;
     let tablespaces = tablespaces::plan(instance, source)?;
     // This costs a checkpoint, so everything else that could fail comes before it.
     let source = choose_source(instance, primary, &client, standbys).await;
@@ -74,8 +68,13 @@ pub(crate) async fn base_backup(
         command.args(["--tablespace-mapping", &mapping]);
     }
     let running = RunningBackup(&copy);
-    progress.run(command).await?;
+    let copied = progress.run(command, |_| {}).await;
     drop(running);
+    if let Err(why) = copied {
+        // The disk may be full, and the next attempt far away.
+        drop(remove_unfinished_copy(instance).await);
+        return Err(why);
+    }
     replace_file(&copy.join("standby.signal"), b"").map_err(transient)?;
     sync_file_system(copy.clone()).await.map_err(transient)?;
     for tablespace in tablespaces {
@@ -90,8 +89,20 @@ pub(crate) async fn base_backup(
     tablespaces::keep(instance).map_err(transient)?;
     // These files were about the directory that was replaced.
     remove_file(&unneeded_file(&instance.data)).map_err(transient)?;
-    remove_file(&unfinished_rewind_file(&instance.data)).map_err(transient)?;
+    unfinished_rewind::remove(&instance.data).map_err(transient)?;
     completeness::set_complete(&instance.data).map_err(transient)
+}
+
+async fn remove_unfinished_copy(instance: &PostgresInstance) -> io::Result<()> {
+    let (copy, of_instance) = (sibling(&instance.data, "copy"), instance.clone());
+    // A leftover pg_rewind has the home as its working directory. It would go on writing to the
+    // path of the data directory, where the copy will be.
+    let folders = vec![copy.clone(), instance.home.clone()];
+    let clear = move || {
+        remove_folder(&copy)?;
+        tablespaces::remove_leftovers(&of_instance)
+    };
+    end_leftover_programs(folders, clear).await
 }
 
 /// A standby that can be copied, or else the primary.

@@ -1,11 +1,21 @@
-//! How far `pg_basebackup` or `pg_rewind` is, as they report it themselves.
+//! How far `pg_basebackup`, `pg_rewind` or `initdb` is.
 
+use std::path::Path;
+use std::pin::pin;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use pg_replica_protocol::postgres::{PostgresError, Progress};
 use tokio::process::Command;
+use tokio::time::timeout;
 
+use crate::postgres::files::blocking;
 use crate::postgres::programs::{Printed, run_with};
+
+use super::moved_aside;
+
+/// How often a growing directory is measured.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The progress of the copy that is running, if any.
 #[derive(Debug, Default)]
@@ -20,16 +30,40 @@ impl CopyProgress {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = progress;
     }
 
-    /// Runs one of these programs.
-    pub(super) async fn run(&self, mut command: Command) -> Result<Printed, PostgresError> {
+    /// Runs one of these programs. `reads` gets each line of its standard error.
+    pub(super) async fn run(
+        &self,
+        mut command: Command,
+        mut reads: impl FnMut(&str),
+    ) -> Result<Printed, PostgresError> {
         let _running = Running(self);
         command.arg("--progress");
         let note = |line: &str| {
+            reads(line);
             let progress = parse(line);
             self.set(progress.or_else(|| self.get()));
             progress.is_some()
         };
         run_with(command, note).await
+    }
+
+    /// Does work that reports no progress, such as `initdb`. The size of the directory that it
+    /// fills tells instead.
+    pub(super) async fn watch<T>(&self, folder: &Path, work: impl Future<Output = T>) -> T {
+        let _running = Running(self);
+        let mut work = pin!(work);
+        loop {
+            if let Ok(result) = timeout(MEASURE_INTERVAL, &mut work).await {
+                return result;
+            }
+            let folder = folder.to_owned();
+            let size = blocking(move || moved_aside::size_of(&folder)).await.ok();
+            self.set(size.map(|done_bytes| Progress {
+                done_bytes,
+                total_bytes: None,
+                waits_for_disk: false,
+            }));
+        }
     }
 }
 

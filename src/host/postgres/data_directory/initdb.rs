@@ -11,6 +11,7 @@ use crate::postgres::programs::run;
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 
+use super::copy_progress::CopyProgress;
 use super::roles::create_roles;
 use super::{end_leftover_programs, move_into_place};
 
@@ -18,6 +19,7 @@ use super::{end_leftover_programs, move_into_place};
 pub(crate) async fn initdb(
     instance: &PostgresInstance,
     epoch: Epoch,
+    progress: &CopyProgress,
 ) -> Result<SystemId, PostgresError> {
     if !is_empty(&instance.data).map_err(transient)? {
         let data = instance.data.display();
@@ -40,10 +42,11 @@ pub(crate) async fn initdb(
         .arg(&new)
         .args(["-U", &instance.superuser, "--encoding", "UTF8", "--locale", "C.UTF-8"])
         .args(["--data-checksums", "--auth-local", "peer", "--auth-host", "scram-sha-256"])
-        .arg("--no-instructions")
+        // The file system is synced below, once.
+        .args(["--no-instructions", "--no-sync"])
         // Of two contradicting options, the last one counts.
         .args(&instance.initdb_options);
-    run(command).await?;
+    progress.watch(&new, run(command)).await?;
     create_roles(instance, &new).await?;
     TimelineEpochs::of_new_cluster(epoch).write(&new).map_err(transient)?;
     let new_instance = PostgresInstance { data: new.clone(), ..instance.clone() };

@@ -2,10 +2,11 @@
 //!
 //! `initdb` and base backups work in a new directory beside the present one and take its place when
 //! they are complete, so an interrupted attempt changes nothing. A rewind works in place; if it is
-//! interrupted, only a base backup repairs the directory. What a replaced or rewound directory
-//! alone had is moved aside, never deleted (I7).
+//! interrupted while it copies, only a base backup repairs the directory. What a replaced or
+//! rewound directory alone had is moved aside, never deleted (I7).
 
 pub(super) mod adopt;
+pub(super) mod attempts;
 pub(super) mod base_backup;
 pub(super) mod copy_progress;
 pub(super) mod initdb;
@@ -14,6 +15,7 @@ pub(super) mod restore;
 pub(super) mod rewind;
 mod roles;
 mod tablespaces;
+pub(super) mod unfinished_rewind;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -34,12 +36,6 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time limit for a query that makes the source look at every file.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The file beside the data directory that exists while a rewind is changing it. (`pg_rewind`
-/// removes files from the directory that its source does not have.)
-fn unfinished_rewind_file(data: &Path) -> PathBuf {
-    sibling(data, "unfinished_rewind")
-}
 
 /// The file beside the data directory that exists while the directory contains a database that the
 /// cluster does not need. The next base backup replaces it.
@@ -113,11 +109,16 @@ fn has_tables(data: &Path) -> io::Result<bool> {
 /// backup repairs it. That is not so for programs of another version: a base backup would have the
 /// same version as the directory.
 pub(super) fn check_startable(instance: &PostgresInstance) -> Result<(), PostgresError> {
-    let data = instance.data.display();
-    if unfinished_rewind_file(&instance.data).exists() {
-        let why = format!("{data} is damaged by an interrupted rewind: it needs a new base backup");
-        return Err(PostgresError::Permanent(why));
+    if unfinished_rewind::read(&instance.data).is_some() {
+        let data = instance.data.display();
+        return Err(PostgresError::Permanent(format!("the rewind of {data} has not ended")));
     }
+    check_version(instance)
+}
+
+/// Fails unless the installed programs can work on the data directory.
+pub(super) fn check_version(instance: &PostgresInstance) -> Result<(), PostgresError> {
+    let data = instance.data.display();
     let version = match major_version_of(&instance.data) {
         Ok(version) => version,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {

@@ -23,7 +23,7 @@ use crate::postgres::wal::timeline_epochs::{self, TimelineEpochs};
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 
 use super::adopt::check_stopped;
-use super::{check_startable, unfinished_rewind_file};
+use super::{check_startable, unfinished_rewind};
 
 /// Where `pg_replica restore` and backup tools write the settings of a recovery.
 const SETTINGS_FILE: &str = "postgresql.auto.conf";
@@ -91,7 +91,7 @@ pub async fn restore(
     let arguments = arguments(instance, purpose, wanted)?;
     let cannot_prepare = |why: io::Error| format!("cannot prepare {data}: {why}");
     // These are about the directory that the backup has replaced.
-    remove_file(&unfinished_rewind_file(&instance.data)).map_err(cannot_prepare)?;
+    unfinished_rewind::remove(&instance.data).map_err(cannot_prepare)?;
     completeness::set_complete(&instance.data).map_err(cannot_prepare)?;
     check_startable(instance).map_err(|why| why.to_string())?;
     instance.prepare().map_err(cannot_prepare)?;
@@ -145,7 +145,7 @@ pub async fn restore(
 fn add_epochs(instance: &PostgresInstance) -> io::Result<()> {
     let mut epochs = TimelineEpochs::read(&instance.data)?;
     let newest = newest_with_wal(&instance.data);
-    epochs.add_archived(&TimelineHistory::read(&instance.data, newest)?);
+    epochs.add_by_number(&TimelineHistory::read(&instance.data, newest)?);
     epochs.write(&instance.data)
 }
 

@@ -15,14 +15,18 @@ use crate::postgres::files::{
 };
 use crate::postgres::process::postmaster::is_running;
 use crate::postgres::process::session::{Session, connect_to};
+use crate::postgres::programs::run;
 use crate::postgres::replication::upstream::UpstreamQueries;
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal, wal_files};
 use crate::postgres::wal::waldump::WalReader;
 use crate::postgres::wal::{archive, completeness, parse_lsn};
 
+use super::attempts::Attempts;
 use super::copy_progress::CopyProgress;
-use super::{QUERY_TIMEOUT, end_leftover_programs, moved_aside, unfinished_rewind_file};
+use super::{
+    QUERY_TIMEOUT, check_startable, end_leftover_programs, moved_aside, unfinished_rewind,
+};
 
 /// Rewinds the directory of a stopped server to the point where its history and the source's
 /// diverged. `seen` is what was observed before.
@@ -32,6 +36,7 @@ pub(crate) async fn rewind(
     seen: &Observation,
     queries: &UpstreamQueries,
     progress: &CopyProgress,
+    attempts: &Attempts,
 ) -> Result<RewindReport, PostgresError> {
     let ended = end_leftover_programs(vec![instance.home.clone()], || Ok(())).await;
     ended.map_err(transient)?;
@@ -44,31 +49,89 @@ pub(crate) async fn rewind(
         let why = format!("cannot rewind to {}: it is in recovery", source.node);
         return Err(PostgresError::Transient(why));
     };
-    let end = save_own_wal(instance, &history, seen.flush_lsn).await?;
-    make_room(&connect_to(instance, &source.address).await?, source).await?;
-    let unfinished = unfinished_rewind_file(&instance.data);
+    let control = ControlFile::read(instance).await?;
+    let (fork, end) = find_fork(instance, &control, &history, seen.flush_lsn).await?;
     let signal = instance.data.join("standby.signal");
-    replace_file(&unfinished, b"").map_err(transient)?;
+    let Some(fork) = fork else {
+        // Crash recovery would add a checkpoint, and only that would make the directory diverge.
+        check_startable(instance)?;
+        replace_file(&signal, b"").map_err(transient)?;
+        return Ok(RewindReport { diverged_from: end, diverged_to: end });
+    };
+    make_room(&connect_to(instance, &source.address).await?, source).await?;
+    // Repeated attempts must not fill the disk with copies of the same WAL.
+    if !attempts.has_saved_wal(fork, end) {
+        save_own_wal(instance, &control, fork, end).await?;
+        attempts.note_saved_wal(fork, end);
+    }
+    let rewound = async {
+        recover(instance, &control).await?;
+        run_pg_rewind(instance, source, progress).await
+    };
+    let printed = attempts.count_rewind(rewound.await)?;
     completeness::set_rewound(&instance.data).map_err(transient)?;
-    // pg_rewind recovers a crashed primary first, but refuses a crashed standby.
-    remove_file(&signal).map_err(transient)?;
+    // It may begin after the point where the histories diverged.
+    let archive_slot = instance.data.join("pg_replslot").join(archive::SLOT);
+    remove_folder(&archive_slot).map_err(transient)?;
+    replace_file(&signal, b"").map_err(transient)?;
+    unfinished_rewind::remove(&instance.data).map_err(transient)?;
+    let diverged_at = printed.lines().find_map(|line| {
+        line.split_once("servers diverged at WAL location")?.1.split_whitespace().next()
+    });
+    let diverged_from = diverged_at.and_then(parse_lsn).unwrap_or(end);
+    Ok(RewindReport { diverged_from, diverged_to: end.max(diverged_from) })
+}
+
+/// Gives the directory a shutdown checkpoint on its newest timeline, by crash recovery.
+///
+/// `pg_rewind` needs a clean shutdown. Before PostgreSQL 16 it also takes the timeline of the last
+/// checkpoint for the newest one, and then looks for WAL in the wrong files. A standby has no such
+/// checkpoint if its primary ended within seconds after the promotion.
+async fn recover(instance: &PostgresInstance, control: &ControlFile) -> Result<(), PostgresError> {
+    if control.clean && control.checkpoint_timeline == control.timeline {
+        return Ok(());
+    }
+    unfinished_rewind::set_recovered(&instance.data).map_err(transient)?;
+    // Single-user mode refuses a standby.
+    remove_file(&instance.data.join("standby.signal")).map_err(transient)?;
+    let mut command = instance.command("postgres");
+    command.args(["--single", "-D"]).arg(&instance.data).arg("template1");
+    run(command).await.map(drop)
+}
+
+/// Returns what `pg_rewind` has printed.
+async fn run_pg_rewind(
+    instance: &PostgresInstance,
+    source: &Upstream,
+    progress: &CopyProgress,
+) -> Result<String, PostgresError> {
+    /// It prints this when it has read both directories, before it changes the first file.
+    const BEGINS_TO_COPY: &str = "need to copy";
+    let of_account = instance.clone();
+    // A read-only file would stop it halfway. A file of another user may not, so that is no error.
+    let make_writable = move || {
+        let data = of_account.data.as_os_str();
+        of_account.run_as_account("chmod", &[OsStr::new("-R"), OsStr::new("u+w"), data])
+    };
+    drop(blocking(make_writable).await);
+    let was_recovered = unfinished_rewind::read(&instance.data).is_some();
+    unfinished_rewind::set_changing(&instance.data).map_err(transient)?;
     let mut command = instance.command("pg_rewind");
     // If the node is killed, the next one finds the program by its working directory. That must not
     // be the data directory: pg_rewind runs `postgres -V`, which would look like a server there.
     command.current_dir(&instance.home);
     let source_server = format!("{} dbname=postgres", conninfo(instance, &source.address));
     command.arg("-D").arg(&instance.data).args(["--source-server", &source_server]);
-    let printed = progress.run(command).await?.stderr;
-    // It may begin after the point where the histories diverged.
-    let archive_slot = instance.data.join("pg_replslot").join(archive::SLOT);
-    remove_folder(&archive_slot).map_err(transient)?;
-    remove_file(&unfinished).map_err(transient)?;
-    replace_file(&signal, b"").map_err(transient)?;
-    let diverged_at = printed.lines().find_map(|line| {
-        line.split_once("servers diverged at WAL location")?.1.split_whitespace().next()
-    });
-    let diverged_from = diverged_at.and_then(parse_lsn).unwrap_or(end);
-    Ok(RewindReport { diverged_from, diverged_to: end.max(diverged_from) })
+    let mut has_begun = false;
+    let result = progress.run(command, |line| has_begun |= line.contains(BEGINS_TO_COPY)).await;
+    if result.is_err() && !has_begun {
+        let unchanged = match was_recovered {
+            true => unfinished_rewind::set_recovered(&instance.data),
+            false => unfinished_rewind::remove(&instance.data),
+        };
+        unchanged.map_err(transient)?;
+    }
+    Ok(result?.stderr)
 }
 
 /// `pg_rewind` needs ordinary connections to the source. If clients have taken all of them, those
@@ -92,14 +155,14 @@ async fn make_room(client: &Session, source: &Upstream) -> Result<(), PostgresEr
     Ok(())
 }
 
-/// I7: copies the WAL that only this directory has, before the rewind removes it. Returns where the
-/// directory's WAL ends; `known_end` is that, if it was observed.
-async fn save_own_wal(
+/// Returns where the WAL begins that only this directory has, if it has any, and where its WAL
+/// ends. `known_end` is that, if it was observed.
+async fn find_fork(
     instance: &PostgresInstance,
+    control: &ControlFile,
     source: &TimelineHistory,
     known_end: Option<Lsn>,
-) -> Result<Lsn, PostgresError> {
-    let control = ControlFile::read(instance).await?;
+) -> Result<(Option<Lsn>, Lsn), PostgresError> {
     let timeline = newest_with_wal(&instance.data).max(control.timeline);
     let history = TimelineHistory::read(&instance.data, timeline).map_err(transient)?;
     let end = match known_end {
@@ -112,9 +175,19 @@ async fn save_own_wal(
             end.unwrap_or(Lsn(u64::MAX))
         }
     };
-    let Some(fork) = history.fork_with(source).filter(|fork| *fork < end) else { return Ok(end) };
-    let (node, instance) = (instance.node, instance.clone());
-    let save = move || save_wal(&instance, control.segment_bytes, fork, end);
+    let end = end.max(control.min_recovery_point.1);
+    Ok((history.fork_with(source).filter(|fork| *fork < end), end))
+}
+
+/// I7: copies the WAL that only this directory has, before the rewind removes it.
+async fn save_own_wal(
+    instance: &PostgresInstance,
+    control: &ControlFile,
+    fork: Lsn,
+    end: Lsn,
+) -> Result<(), PostgresError> {
+    let (node, instance, segment_bytes) = (instance.node, instance.clone(), control.segment_bytes);
+    let save = move || save_wal(&instance, segment_bytes, fork, end);
     let saved = blocking(save).await.map_err(|error| {
         PostgresError::Transient(format!("cannot save the WAL that only this member has: {error}"))
     })?;
@@ -123,7 +196,7 @@ async fn save_own_wal(
          deletes it",
         saved.display()
     );
-    Ok(end)
+    Ok(())
 }
 
 /// Copies the WAL files with the WAL between these LSNs. An incomplete copy is deleted, so that

@@ -1,12 +1,15 @@
 //! What the data directory shows about a server that cannot be queried.
 
 use pg_replica_protocol::ids::Lsn;
-use pg_replica_protocol::postgres::{Observation, PostgresError, Process, Side, TimelineOrigin};
+use pg_replica_protocol::postgres::{
+    Observation, PostgresError, Process, Side, TimelineOrigin, Unusable,
+};
 
 use crate::postgres::configuration::hba::accepts_clients;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::settings::ServerSettings;
-use crate::postgres::files::transient;
+use crate::postgres::data_directory::unfinished_rewind;
+use crate::postgres::files::unreadable;
 use crate::postgres::wal::completeness::{self, Missing};
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
@@ -14,24 +17,46 @@ use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 use crate::postgres::wal::waldump::WalReader;
 
 /// `process` is what is known about the server's process. For `Down`, the control file tells
-/// whether it was shut down cleanly.
+/// whether it was shut down cleanly. Damage is an error only while a server runs, of which the node
+/// then cannot tell whether it writes.
 pub(super) async fn from_files(
+    instance: &PostgresInstance,
+    process: Process,
+) -> Result<Observation, PostgresError> {
+    if !matches!(process, Process::Down { .. }) {
+        return read_files(instance, process).await;
+    }
+    let unusable = unfinished_rewind::read(&instance.data);
+    let seen = match &unusable {
+        Some(Unusable::Damaged(why)) => Err(PostgresError::Permanent(why.clone())),
+        Some(Unusable::AwaitsRewind) | None => read_files(instance, process).await,
+    };
+    match seen {
+        Ok(seen) if unusable.is_some() => {
+            Ok(Observation { unusable, flush_lsn: None, replay_lsn: None, ..seen })
+        }
+        Err(PostgresError::Permanent(why)) => {
+            let system_id = ControlFile::read(instance).await.map(|control| control.system_id);
+            Ok(Observation::of_damaged_directory(system_id.unwrap_or_default(), why))
+        }
+        Ok(_) | Err(_) => seen,
+    }
+}
+
+async fn read_files(
     instance: &PostgresInstance,
     process: Process,
 ) -> Result<Observation, PostgresError> {
     let control = ControlFile::read(instance).await?;
     let is_down = matches!(process, Process::Down { .. });
     let has_signal = instance.data.join("standby.signal").exists();
-    let mut epochs = TimelineEpochs::read(&instance.data).map_err(transient)?;
     let timeline = control.timeline.max(newest_with_wal(&instance.data));
-    if !has_signal && epochs.note_promotion(timeline) {
-        epochs.write(&instance.data).map_err(transient)?;
-    }
+    let history = TimelineHistory::read(&instance.data, timeline).map_err(unreadable)?;
+    let epochs = TimelineEpochs::observe(&instance.data, &history).map_err(unreadable)?;
     // A promotion removes standby.signal early and updates the control file last. If it was
     // interrupted in between, a start without the signal would continue the old timeline as a
     // primary. Such a directory is a standby's, and has to be promoted again.
     let is_standby = has_signal || epochs.has_requested_promotion() || control.timeline < timeline;
-    let history = TimelineHistory::read(&instance.data, timeline).map_err(transient)?;
     let flush_lsn = if is_down && control.clean && !control.in_recovery {
         // The checkpoint of a shutdown is the last record of a primary's WAL.
         let wal = WalReader::new(instance, control.segment_bytes);

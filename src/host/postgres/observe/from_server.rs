@@ -242,14 +242,11 @@ pub(super) fn interpret(
             state.timeline.max(received).max(newest_with_wal(&instance.data))
         }
     };
-    let mut epochs = TimelineEpochs::read(&instance.data)?;
-    if side == Side::Primary && epochs.note_promotion(timeline) {
-        epochs.write(&instance.data)?;
-    }
+    let history = TimelineHistory::read(&instance.data, timeline)?;
+    let origins = TimelineEpochs::observe(&instance.data, &history)?.origins(&history);
     // A server that answers queries is consistent.
     let end_at_primary = state.receiver.as_ref().and_then(|receiver| receiver.end_at_primary());
     let missing = completeness::note_consistent(&instance.data, flush_lsn, end_at_primary)?;
-    let origins = epochs.origins(&TimelineHistory::read(&instance.data, timeline)?);
     Ok(Observation {
         system_id: Some(state.system_id),
         ever_started: true,

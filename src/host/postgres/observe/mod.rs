@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 
 use super::configuration::instance::PostgresInstance;
 use super::data_directory::is_unneeded;
-use super::files::transient;
+use super::files::{transient, unreadable};
 use super::process::postmaster::{Postmaster, Status, may_serve_clients, postmaster};
 use super::process::server_end::ServerEnd;
 use super::process::session::{Session, SessionError};
@@ -92,11 +92,7 @@ impl Observer {
             Ok(state) => {
                 let at_end = self.idle_replay.is_complete(instance, &state, has_polled).await;
                 let seen = from_server::interpret(instance, &state, upstream, at_end, settled);
-                let mut seen = seen.map_err(|error| {
-                    let why =
-                        format!("cannot interpret the state that PostgreSQL reports: {error}");
-                    PostgresError::Transient(why)
-                })?;
+                let mut seen = seen.map_err(unreadable)?;
                 seen.stream_refusal = upstream
                     .log_from
                     .and_then(|from| self.refusals.last(instance, from, state.is_streaming()));

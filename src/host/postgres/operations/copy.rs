@@ -1,21 +1,33 @@
-//! Replacing the data directory by a base backup, and rewinding it.
+//! Creating the data directory, replacing it by a base backup, and rewinding it.
 
+use pg_replica_protocol::ids::{Epoch, SystemId};
 use pg_replica_protocol::postgres::{PostgresError, RewindReport, Upstream};
 
 use crate::postgres::configuration::settings;
 use crate::postgres::data_directory::base_backup::base_backup;
-use crate::postgres::data_directory::check_startable;
+use crate::postgres::data_directory::check_version;
+use crate::postgres::data_directory::initdb::initdb;
 use crate::postgres::data_directory::rewind::rewind;
 use crate::postgres::files::transient;
 
 use super::{OsPostgres, lock};
 
 impl OsPostgres {
+    pub(in crate::postgres) async fn create_database(
+        &self,
+        epoch: Epoch,
+    ) -> Result<SystemId, PostgresError> {
+        self.run(initdb(self.instance(), epoch, &self.0.copy_progress)).await
+    }
+
     pub(in crate::postgres) async fn copy_from(
         &self,
         sources: &[Upstream],
     ) -> Result<(), PostgresError> {
-        self.run(base_backup(self.instance(), sources, &self.0.copy_progress)).await
+        self.0.attempts.check_space(self.instance())?;
+        let result = self.run(base_backup(self.instance(), sources, &self.0.copy_progress)).await;
+        self.0.attempts.note_base_backup(self.instance(), &result);
+        result
     }
 
     pub(in crate::postgres) async fn rewind_to(
@@ -25,10 +37,11 @@ impl OsPostgres {
         let seen = self.observation().await?;
         let (queries, progress) = (&self.0.upstream_queries, &self.0.copy_progress);
         let work = async {
-            check_startable(self.instance())?;
-            // `pg_rewind` may start PostgreSQL, which must not load an extension that was removed.
+            check_version(self.instance())?;
+            seen.damage().map_or(Ok(()), |why| Err(PostgresError::Permanent(why.into())))?;
+            // The rewind may start PostgreSQL, which must not load an extension that was removed.
             settings::write(self.instance(), &lock(&self.0.settings)).map_err(transient)?;
-            rewind(self.instance(), source, &seen, queries, progress).await
+            rewind(self.instance(), source, &seen, queries, progress, &self.0.attempts).await
         };
         self.run(work).await
     }

@@ -7,6 +7,7 @@ mod checkpoint;
 mod clients;
 mod copy;
 mod copy_user_slots;
+mod disk_space;
 mod follow;
 mod maintenance;
 mod operation_lock;
@@ -38,6 +39,7 @@ use crate::guard::kill_postgres;
 use super::configuration::instance::PostgresInstance;
 use super::configuration::parameters::{self, ClusterParameters};
 use super::configuration::settings::{self, ServerSettings};
+use super::data_directory::attempts::Attempts;
 use super::data_directory::copy_progress::CopyProgress;
 use super::data_directory::moved_aside::MovedAside;
 use super::files::{blocking, transient};
@@ -77,6 +79,7 @@ struct State {
     checkpoint: Mutex<Option<AbortOnDropHandle<Result<(), SessionError>>>>,
     copy_progress: CopyProgress,
     disk_check: DiskCheck,
+    attempts: Attempts,
     moved_aside: MovedAside,
     /// What the primary had yet to archive when it was last maintained.
     archive: Mutex<Option<ArchiveState>>,
@@ -102,7 +105,7 @@ impl OsPostgres {
         Ok(Self(Arc::new(State {
             lease_file,
             settings: Mutex::new(ServerSettings::read(&instance)),
-            parameters: Mutex::new(ClusterParameters { values, pending_restart: Vec::new() }),
+            parameters: Mutex::new(ClusterParameters { values, ..ClusterParameters::default() }),
             instance,
             observer: Observer::default(),
             operations: OperationLock::default(),
@@ -114,6 +117,7 @@ impl OsPostgres {
             checkpoint: Mutex::default(),
             copy_progress: CopyProgress::default(),
             disk_check: DiskCheck::default(),
+            attempts: Attempts::default(),
             moved_aside: MovedAside::default(),
             archive: Mutex::default(),
             active_slots: Mutex::default(),
@@ -201,7 +205,7 @@ impl OsPostgres {
     pub(super) async fn observation(&self) -> Result<Observation, PostgresError> {
         let upstream = lock(&self.0.upstream).clone();
         let seen = self.0.observer.observe(self.instance(), &upstream).await?;
-        let ClusterParameters { values, pending_restart } = lock(&self.0.parameters).clone();
+        let ClusterParameters { values, pending_restart, .. } = lock(&self.0.parameters).clone();
         let checkpointing = self.is_checkpointing();
         let is_busy = checkpointing
             || seen.promoting.is_some()

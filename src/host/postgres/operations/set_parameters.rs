@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use pg_replica_protocol::postgres::PostgresError;
+use pg_replica_protocol::postgres::{PostgresError, StartMode};
 
 use crate::postgres::configuration::parameters::{self, ClusterParameters, LIBRARIES};
 use crate::postgres::files::transient;
 use crate::postgres::process::postmaster::postmaster;
+use crate::postgres::process::server::ENDED_DURING_START;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, connect, literal};
 
 use super::{OsPostgres, lock};
@@ -17,16 +18,48 @@ impl OsPostgres {
         values: &BTreeMap<String, String>,
     ) -> Result<(), PostgresError> {
         let instance = self.instance();
+        // It is told once. A second call comes from an operator, who may have repaired the host.
+        let refused = lock(&self.0.parameters).refused.take();
+        if let Some((_, why)) = refused.filter(|(refused, _)| refused == values) {
+            return Err(PostgresError::Permanent(why));
+        }
         parameters::check(instance, values).await?;
+        parameters::check_libraries(instance, values).await.map_err(PostgresError::Permanent)?;
         parameters::save(instance, values).map_err(transient)?;
         let reload_id = self.change_settings(|_| {})?;
         let mut pending_restart = Vec::new();
         if postmaster(&instance.data).is_some() && !self.is_stuck_in_startup() {
             self.reloaded(reload_id).await?;
             pending_restart = self.query_pending_restart().await?;
+            parameters::save_proven(instance, values, &pending_restart).map_err(transient)?;
         }
         let values = values.clone();
-        *lock(&self.0.parameters) = ClusterParameters { values, pending_restart };
+        *lock(&self.0.parameters) = ClusterParameters { values, pending_restart, refused: None };
+        Ok(())
+    }
+
+    /// Starts the server. If it does not start with new parameters, for example because this host
+    /// has too little memory for them, it starts with those that it last ran with.
+    pub(in crate::postgres) async fn start_with_any_parameters(
+        &self,
+        mode: &StartMode,
+    ) -> Result<(), PostgresError> {
+        let instance = self.instance();
+        let wanted = lock(&self.0.parameters).values.clone();
+        // A cancelled start may have left the proven ones there.
+        parameters::save(instance, &wanted).map_err(transient)?;
+        let Err(why) = self.start_server(mode, None).await else {
+            return parameters::save_proven(instance, &wanted, &[]).map_err(transient);
+        };
+        let proven = parameters::load_proven(instance).map_err(transient)?;
+        if proven == wanted || !why.to_string().contains(ENDED_DURING_START) {
+            return Err(why);
+        }
+        parameters::save(instance, &proven).map_err(transient)?;
+        self.start_server(mode, None).await?;
+        let mut present = lock(&self.0.parameters);
+        present.values = proven;
+        present.refused = Some((wanted, why.to_string()));
         Ok(())
     }
 

@@ -23,6 +23,9 @@ use super::{POLL_INTERVAL, lease_file, server_log};
 /// A consistent standby that accepts no sessions for so long is stuck in its startup.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 
+/// How the error begins if the server itself refuses to run.
+pub(crate) const ENDED_DURING_START: &str = "PostgreSQL ended during its start";
+
 /// Starts the server and waits until it accepts sessions. `overrides` are parameters that take
 /// precedence over the configuration files. The commit fence, if it is installed, reads
 /// `lease_file`.
@@ -100,7 +103,7 @@ async fn wait_until_ready(
         let ended = server.0.as_mut().and_then(|child| child.try_wait().ok().flatten());
         if let Some(status) = ended {
             let why = error_lines(&server_log::read_since(&log, log_from));
-            return Err(classify(format!("PostgreSQL ended during its start ({status}): {why}")));
+            return Err(classify(format!("{ENDED_DURING_START} ({status}): {why}")));
         }
         if postmaster(&instance.data).is_some_and(|server| server.status == Status::Ready) {
             break;

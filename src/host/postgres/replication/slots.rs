@@ -70,6 +70,12 @@ pub(crate) fn active(slots: &Slots) -> BTreeSet<NodeId> {
     slots.iter().filter(|(_, slot)| slot.active).map(|(node, _)| *node).collect()
 }
 
+/// How many bytes of WAL before `end` are kept for each member that does not stream from here.
+pub(crate) fn kept_for_absent(slots: &Slots, end: Lsn) -> Vec<(NodeId, u64)> {
+    let absent = slots.iter().filter(|(_, slot)| !slot.active);
+    absent.filter_map(|(node, slot)| Some((*node, end.ahead_of(slot.restart_lsn?)))).collect()
+}
+
 /// The last restart point of this host's standby.
 pub(crate) async fn restart_point(client: &Session) -> Result<Lsn, SessionError> {
     const REDO: &str = "select redo_lsn::text from pg_control_checkpoint()";

@@ -1,14 +1,19 @@
 //! The control file of a data directory, as `pg_controldata` prints it.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 
 use pg_replica_protocol::ids::{Lsn, SystemId, Timeline};
 use pg_replica_protocol::postgres::PostgresError;
 
+use crate::postgres::configuration::installation::major_version_of;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::programs::run;
 
 use super::parse_lsn;
+
+/// The size of the file, in every version.
+const FILE_BYTES: u64 = 8_192;
 
 /// The fields that the node needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +28,8 @@ pub(crate) struct ControlFile {
     /// The newest timeline in the file: that of the last checkpoint, or that of the minimum
     /// recovery point.
     pub(crate) timeline: Timeline,
+    /// The timeline of the last checkpoint.
+    pub(crate) checkpoint_timeline: Timeline,
     /// Recovery has to replay WAL up to this point before the directory is consistent.
     pub(crate) min_recovery_point: (Timeline, Lsn),
     /// Where the record of the last checkpoint begins.
@@ -47,7 +54,22 @@ impl ControlFile {
     pub(crate) async fn read(instance: &PostgresInstance) -> Result<Self, PostgresError> {
         let mut command = instance.command("pg_controldata");
         command.arg("-D").arg(&instance.data);
-        Self::parse(&run(command).await?.stdout).map_err(PostgresError::Transient)
+        let printed = run(command).await;
+        let has_wrong_checksum = printed.as_ref().is_ok_and(|printed| {
+            [&printed.stdout, &printed.stderr].iter().any(|it| it.contains("CRC checksum does not"))
+        });
+        let file = instance.data.join("global/pg_control");
+        let is_lost = || {
+            let size = file.metadata().map(|file| file.len());
+            size.map_or_else(|error| error.kind() == ErrorKind::NotFound, |size| size < FILE_BYTES)
+        };
+        // The file of another version has a wrong checksum, too.
+        let is_own_version =
+            || major_version_of(&instance.data).is_ok_and(|it| it == instance.installation.major());
+        if (has_wrong_checksum || (printed.is_err() && is_lost())) && is_own_version() {
+            return Err(PostgresError::Permanent(format!("{} is damaged", file.display())));
+        }
+        Self::parse(&printed?.stdout).map_err(PostgresError::Transient)
     }
 
     fn parse(text: &str) -> Result<Self, String> {
@@ -75,12 +97,14 @@ impl ControlFile {
         };
         let state = field("Database cluster state")?;
         let min_recovery_timeline = timeline("Min recovery ending loc's timeline")?;
+        let checkpoint_timeline = timeline("Latest checkpoint's TimeLineID")?;
         Ok(Self {
+            checkpoint_timeline,
             system_id: SystemId(number("Database system identifier")?),
             clean: matches!(state, "shut down" | "shut down in recovery"),
             crashed: matches!(state, "in production" | "in crash recovery"),
             in_recovery: matches!(state, "shut down in recovery" | "in archive recovery"),
-            timeline: timeline("Latest checkpoint's TimeLineID")?.max(min_recovery_timeline),
+            timeline: checkpoint_timeline.max(min_recovery_timeline),
             min_recovery_point: (min_recovery_timeline, lsn("Minimum recovery ending location")?),
             checkpoint: lsn("Latest checkpoint location")?,
             segment_bytes: number("Bytes per WAL segment")?,

@@ -2,19 +2,20 @@
 //!
 //! PostgreSQL only numbers timelines, so two primaries that were promoted independently may both
 //! have created timeline 2. The epoch tells them apart. This file is in the data directory, so base
-//! backups and rewinds copy it; a standby copies the entries of its upstream before it starts to
-//! stream. A promotion is written down before PostgreSQL is asked for it, and its new timeline is
-//! added by whichever node process sees it first. So no crash leaves a timeline without its epoch.
+//! backups and rewinds copy it. The epoch of a timeline that a standby gets by streaming follows
+//! from its number, so the node need not have seen that promotion. A promotion is written down
+//! before PostgreSQL is asked for it, and its new timeline is added by whichever node process sees
+//! it first. So no crash leaves a timeline without its epoch.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
 use pg_replica_protocol::ids::{Epoch, Lsn, Timeline};
-use pg_replica_protocol::postgres::{TimelineOrigin, timeline_of_promotion};
+use pg_replica_protocol::postgres::TimelineOrigin;
 use serde::{Deserialize, Serialize};
 
-use crate::postgres::files::replace_file;
+use crate::postgres::files::{damaged, replace_file};
 
 use super::timeline_history::TimelineHistory;
 
@@ -59,13 +60,30 @@ impl TimelineEpochs {
 
     pub(crate) fn parse(bytes: &[u8]) -> io::Result<Self> {
         let epochs: Self = serde_json::from_slice(bytes)
-            .map_err(|error| io::Error::other(format!("{FILE} is damaged: {error}")))?;
+            .map_err(|error| damaged(format!("{FILE} is damaged: {error}")))?;
         if epochs.format > FORMAT {
             return Err(io::Error::other(format!(
                 "{FILE} has format {}, and this version of pg_replica reads up to {FORMAT}: run \
                  the newer version that wrote it",
                 epochs.format
             )));
+        }
+        Ok(epochs)
+    }
+
+    /// Reads the file of a directory with this history, and adds the timelines that are new. Call
+    /// it after the history was read: a promotion removes `standby.signal` before it writes that.
+    pub(crate) fn observe(data: &Path, history: &TimelineHistory) -> io::Result<Self> {
+        let before = Self::read(data)?;
+        let mut epochs = before.clone();
+        if data.join("standby.signal").exists() {
+            epochs.add_by_number(history);
+        } else if !epochs.note_promotion(history.timeline) && epochs.has_any() {
+            // Somebody has promoted this server by hand. The number of its timeline says nothing.
+            epochs.epochs.entry(history.timeline).or_default();
+        }
+        if epochs != before {
+            epochs.write(data)?;
         }
         Ok(epochs)
     }
@@ -94,7 +112,7 @@ impl TimelineEpochs {
 
     /// Adds the timeline of the requested promotion if `current`, the timeline that the directory
     /// is on, is a new one. Returns whether anything changed.
-    pub(crate) fn note_promotion(&mut self, current: Timeline) -> bool {
+    fn note_promotion(&mut self, current: Timeline) -> bool {
         let Some((epoch, from)) = self.requested_promotion else { return false };
         if current == from {
             return false;
@@ -104,18 +122,15 @@ impl TimelineEpochs {
         true
     }
 
-    /// Adds the epochs of timelines that came from the WAL archive, which has no epochs. They
-    /// follow from the numbers. See [`pg_replica_protocol::postgres::timeline_of_promotion`].
-    pub(crate) fn add_archived(&mut self, history: &TimelineHistory) {
-        let known =
-            self.origins(history).into_iter().filter(|it| self.epochs.contains_key(&it.timeline));
-        let Timeline(before_cluster) =
-            timeline_of_promotion(&known.collect::<Vec<_>>(), Epoch::default());
-        let newest = self.epochs.last_key_value().map_or(Timeline(0), |(timeline, _)| *timeline);
+    /// Adds the epochs of timelines that came from an upstream or from the WAL archive. They follow
+    /// from the numbers. See [`pg_replica_protocol::postgres::timeline_of_promotion`].
+    pub(crate) fn add_by_number(&mut self, history: &TimelineHistory) {
+        let first = self.epochs.iter().find(|(_, epoch)| **epoch != Epoch::default());
+        let Some((&first, &Epoch(epoch))) = first else { return };
+        let before_cluster = u64::from(first.0).saturating_sub(epoch);
         let all = history.switches.iter().map(|switch| switch.timeline).chain([history.timeline]);
-        for timeline in all.filter(|timeline| *timeline > newest) {
-            let epoch = Epoch(u64::from(timeline.0.saturating_sub(before_cluster)));
-            self.epochs.insert(timeline, epoch);
+        for timeline in all.filter(|timeline| *timeline > first) {
+            self.epochs.entry(timeline).or_insert(Epoch(u64::from(timeline.0) - before_cluster));
         }
     }
 
@@ -188,7 +203,7 @@ mod tests {
         // The cluster began with an existing database on timeline 7.
         let mut epochs = TimelineEpochs::unknown();
         epochs.epochs.insert(Timeline(9), Epoch(2));
-        epochs.add_archived(&history);
+        epochs.add_by_number(&history);
         let expected = [(9, 2), (10, 3), (12, 5)].map(|(it, epoch)| (Timeline(it), Epoch(epoch)));
         assert_eq!(epochs.epochs, BTreeMap::from(expected));
     }

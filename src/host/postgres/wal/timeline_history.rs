@@ -6,12 +6,15 @@
 //! it: a history file that contains only a comment.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use pg_replica_protocol::ids::{Lsn, Timeline};
 
-use crate::postgres::files::{remove_file, replace_file, replace_file_unsynced, sync_folder};
+use crate::postgres::files::{
+    damaged, remove_file, replace_file, replace_file_unsynced, sync_folder,
+};
 
 /// The content of a history file that only takes up a timeline number.
 const PLACEHOLDER: &str = "# This timeline is not in the history of its cluster.\n";
@@ -39,11 +42,12 @@ impl TimelineHistory {
         }
         let file = history_file(data, timeline);
         let text = fs::read_to_string(&file).map_err(|error| {
-            io::Error::other(format!("cannot read {}: {error}", file.display()))
+            let why = format!("cannot read {}: {error}", file.display());
+            let is_lost = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData);
+            if is_lost { damaged(why) } else { io::Error::other(why) }
         })?;
-        Self::parse(timeline, &text).ok_or_else(|| {
-            io::Error::other(format!("{} is not a valid timeline history", file.display()))
-        })
+        Self::parse(timeline, &text)
+            .ok_or_else(|| damaged(format!("{} is not a valid timeline history", file.display())))
     }
 
     /// Parses the text of a history file.

@@ -160,11 +160,11 @@ fn a_members_addresses_and_tags_are_changed_together_or_not_at_all() {
         priority: Some(7),
         ..MemberChange::default()
     };
-    assert_done(&mut control, &change(3, 2, tagged("a", true)));
+    assert_done(&mut control, &change(3, 2, tagged("a:7400", true)));
     assert_eq!(control.members[&NodeId(2)].priority, 7);
     let before = control.members.clone();
-    assert_refused(&mut control, &change(4, 3, tagged("b", true)), "too few other members");
-    assert_refused(&mut control, &change(5, 9, tagged("c", false)), "n9 is not a member");
+    assert_refused(&mut control, &change(4, 3, tagged("b:7400", true)), "too few other members");
+    assert_refused(&mut control, &change(5, 9, tagged("c:7400", false)), "n9 is not a member");
     assert_refused(&mut control, &change(6, 2, MemberChange::default()), "changes nothing");
     assert_eq!(control.members, before);
 }

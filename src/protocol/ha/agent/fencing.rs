@@ -5,7 +5,7 @@
 //! it can no longer be observed. The guard enforces the same deadline if the node itself fails.
 
 use crate::control::ControlState;
-use crate::ids::{Epoch, Moment, NodeId};
+use crate::ids::{Epoch, Moment, NodeId, SystemId};
 use crate::postgres::{StartMode, StopMode};
 use crate::rules::Rules;
 
@@ -65,6 +65,10 @@ pub(in crate::ha) fn must_fence(
 /// that a failed first start left behind is its own, too, and may be replaced.
 pub(super) fn is_of_other_cluster(agent: &Agent, control: &ControlState) -> bool {
     let Some(seen) = agent.postgres.last() else { return false };
+    if seen.damage().is_some() {
+        let known = seen.system_id.filter(|id| *id != SystemId::default());
+        return known.zip(control.system_id).is_some_and(|(own, of_cluster)| own != of_cluster);
+    }
     let (Some(system_id), Some(epoch)) = (seen.system_id, agent.newest_epoch()) else {
         return false;
     };

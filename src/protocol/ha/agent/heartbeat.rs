@@ -27,7 +27,8 @@ impl Core {
         } else {
             Ask::Nothing
         };
-        let report = Box::new(self.agent.report(self.me, &self.control, self.now));
+        let mut report = Box::new(self.agent.report(self.me, &self.control, self.now));
+        report.problem = self.agent_problem();
         let heartbeat = |to, promise| {
             let report = report.clone();
             Action::SendHeartbeat { to, promise, sent: self.now, report, ask }

@@ -6,6 +6,7 @@
 //! takes observations of PostgreSQL, [`operations`] starts operations and handles their outcomes,
 //! [`heartbeat`] renews the lease, [`checks`] tries what clients and a failover need, and
 //! [`rejoin`] compares the data directory with the cluster's timeline history.
+//! [`waits`] takes the next step when a wait does not end.
 
 mod checks;
 mod data_directory;
@@ -20,6 +21,7 @@ mod postgres_view;
 mod reconcile;
 mod rejoin;
 mod timeouts;
+mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -43,6 +45,7 @@ pub(super) use fencing::must_fence;
 use instructions::{ConfiguredUpstream, Instructions};
 use leader_contact::LeaderContact;
 use postgres_view::PostgresView;
+use waits::Waits;
 
 /// How many crashes within [`CRASH_WINDOW`] are answered by restarting PostgreSQL on this host.
 const CRASHES_MAX: usize = 3;
@@ -74,6 +77,8 @@ pub(super) struct Agent {
     pub(super) running: Option<RunningOperation>,
     /// When to try again what has failed.
     pub(super) retry: Retry,
+    /// For how long this standby has waited, and what was tried.
+    waits: Waits,
     /// The contact with the Raft leader.
     pub(super) leader: LeaderContact,
     /// The next heartbeat is sent after the observation in progress.
@@ -148,6 +153,7 @@ impl Agent {
             instructions: Instructions::unknown(),
             running: None,
             retry: Retry::default(),
+            waits: Waits::default(),
             leader: LeaderContact::default(),
             awaits_observation: false,
             lease: None,
@@ -195,6 +201,7 @@ impl Agent {
         self.down_since = None;
         self.last_served = None;
         self.directory.forget_refusal();
+        self.waits = Waits::default();
     }
 
     /// Takes an observation in.
@@ -234,12 +241,6 @@ impl Agent {
             stopping || self.operation() == Some(&Operation::Stop(StopMode::Fast));
     }
 
-    /// Why this member cannot do what the control state requires.
-    pub(super) fn problem(&self) -> Option<String> {
-        let rejected = self.rejected_parameters.as_ref().map(|(_, why)| why.clone());
-        self.problem.clone().or(rejected)
-    }
-
     /// Whether PostgreSQL may receive WAL, now or after its next attempt to connect.
     fn may_receive(&self, seen: &Observation, rules: Rules) -> bool {
         let configured = match self.instructions.upstream {
@@ -265,17 +266,19 @@ impl Agent {
         Some(Activity { what, for_ms, progress })
     }
 
-    /// What this member reports to the Raft leader.
+    /// What this member reports to the Raft leader, except for its problem.
     pub(super) fn report(&self, me: NodeId, control: &ControlState, now: Moment) -> Report {
         let seen = self.postgres.last();
-        let position = seen.and_then(Observation::position);
+        // An old observation proves no WAL position, and not that the upstream is alive. A member
+        // without a position is never elected.
+        let trusted = self.postgres.trusted(now);
+        let position = trusted.and_then(Observation::position);
         let detached = self.detached.filter(|detached| detached.epoch == control.elected.epoch);
+        let detached = detached.filter(|_| trusted.is_some());
         // The observed standbys are in force, and no others can replace them by themselves.
         let sync = self.postgres.current().map(|seen| &seen.sync);
         let sync = sync.filter(|sync| self.instructions.sync_standbys.as_ref() == Some(sync));
-        // An old observation does not prove that the upstream is alive.
-        let receiver = seen.filter(|_| self.postgres.why_unobservable(now).is_none());
-        let receiver = receiver.and_then(|seen| seen.receiver).map(|receiver| ReceiverReport {
+        let receiver = trusted.and_then(|seen| seen.receiver).map(|receiver| ReceiverReport {
             upstream: receiver.upstream,
             epoch: receiver.epoch,
             silent_ms: u64::try_from(receiver.silent_for.as_millis()).unwrap_or(u64::MAX),
@@ -289,7 +292,7 @@ impl Agent {
             side: seen.map_or(Side::Standby, |seen| seen.side),
             origin: seen.and_then(|seen| seen.history.last().copied()),
             position: detached.map_or(position, |detached| detached.position),
-            replay_lsn: seen.and_then(Observation::replay_position),
+            replay_lsn: trusted.and_then(Observation::replay_position),
             replay_hold: seen.and_then(|seen| seen.replay_hold),
             waits_for_wal_disk: seen.is_some_and(|seen| seen.waits_for_wal_disk),
             user_slots: seen.map(|seen| seen.user_slots.clone()).unwrap_or_default(),
@@ -303,7 +306,7 @@ impl Agent {
             leased: self.lease.is_some_and(|lease| {
                 lease.covers(control.elected.epoch, now, &control.settings.timing)
             }),
-            problem: self.problem(),
+            problem: None,
             pending_restart: seen.map_or_else(Vec::new, |seen| seen.pending_restart.clone()),
             leaving: false,
             activity: self.activity(now),

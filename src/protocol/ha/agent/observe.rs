@@ -43,6 +43,8 @@ impl Core {
         let Some((_, requested)) = requested else { return };
         let was_closed =
             self.agent.postgres.last().is_some() && !self.agent.postgres.serves_clients();
+        self.agent.waits.sees_damage =
+            matches!(&outcome, Outcome::Failed(why) if !why.is_transient());
         match outcome {
             Outcome::Done(observation) => self.on_observation(*observation, requested, actions),
             Outcome::Failed(why) => self.on_failed_observation(&why.to_string(), actions),
@@ -60,17 +62,15 @@ impl Core {
     }
 
     fn on_failed_observation(&mut self, why: &str, actions: &mut Vec<Action>) {
-        self.agent.problem = Some(self.note_failed_observation(why, actions));
+        self.note_failed_observation(why, actions);
         self.timers.set_no_later(Timer::AgentReview, self.now + RETRY_MIN);
     }
 
-    /// Returns the sentence about the failure, and logs it if it is new.
-    fn note_failed_observation(&mut self, why: &str, actions: &mut Vec<Action>) -> String {
-        let sentence = format!("cannot observe PostgreSQL: {why}");
+    /// Logs the failure if it is new.
+    fn note_failed_observation(&mut self, why: &str, actions: &mut Vec<Action>) {
         if self.agent.postgres.note_failure(why, self.now) {
-            actions.push(Action::Log(sentence.clone()));
+            actions.push(Action::Log(format!("cannot observe PostgreSQL: {why}")));
         }
-        sentence
     }
 
     fn on_observation(
@@ -128,18 +128,22 @@ impl Core {
         let postgres = &self.agent.postgres;
         let seen = if keeps_rules { postgres.current() } else { postgres.last() };
         let Some(seen) = seen else { return };
-        if is_copying && seen.system_id.is_some() {
+        if is_copying && seen.is_usable() {
             return;
         }
         if seen.may_write() || (keeps_rules && self.agent.may_receive(seen, self.rules)) {
             return;
         }
         let position = seen.position();
-        if seen.system_id.is_some() && position.is_none() {
+        // I3: an unmanaged directory has lost the epochs of its timelines. It would rank last, and
+        // so look as if every other member had all of its commits.
+        let has_lost_epochs = self.agent.is_unmanaged() && self.control.has_had_primary();
+        let counts = seen.is_usable() && !has_lost_epochs;
+        if counts && position.is_none() {
             // Only crash recovery can tell where the WAL of this database ends.
             return;
         }
-        let position = position.filter(|_| seen.system_id.is_some());
+        let position = position.filter(|_| counts);
         if self.agent.detached.is_some() && position.is_none() {
             return;
         }

@@ -25,6 +25,7 @@ impl Core {
     /// that PostgreSQL needs.
     pub(in crate::ha) fn review_agent(&mut self, actions: &mut Vec<Action>) {
         self.note_availability();
+        self.note_stall();
         let fence = must_fence(&self.agent, self.me, &self.control, self.now, self.rules);
         let why_stop = fence
             .map(|why| format!("fencing PostgreSQL: {why}"))
@@ -48,18 +49,7 @@ impl Core {
         if !self.is_stop_planned() {
             self.agent.checkpoint_since = None;
         }
-        let may_restart = self.agent.retry.may_restart(self.now);
-        let Some(seen) = self.agent.postgres.current() else { return };
-        let situation = Situation {
-            me: self.me,
-            now: self.now,
-            control: &self.control,
-            agent: &self.agent,
-            seen,
-            may_restart,
-            rules: self.rules,
-        };
-        let next = situation.next_step();
+        let Some(next) = self.next_step(actions) else { return };
         let asks_for_version = next == NextStep::ConfirmControlState;
         let asked = std::mem::replace(&mut self.agent.leader.asks_for_version, asks_for_version);
         match next {
@@ -74,6 +64,26 @@ impl Core {
             NextStep::ConfirmControlState if asked => {}
             NextStep::ConfirmControlState => self.send_heartbeat(actions),
         }
+    }
+
+    /// `None` until an observation shows the effect of the last operation.
+    fn next_step(&mut self, actions: &mut Vec<Action>) -> Option<NextStep> {
+        if self.agent.postgres.why_unobservable(self.now).is_some() {
+            return self.step_unobserved(actions);
+        }
+        let may_restart = self.agent.retry.may_restart(self.now);
+        let situation = Situation {
+            me: self.me,
+            now: self.now,
+            control: &self.control,
+            agent: &self.agent,
+            seen: self.agent.postgres.current()?,
+            may_restart,
+            rules: self.rules,
+        };
+        let next = situation.next_step();
+        let waits = matches!(next, NextStep::Nothing | NextStep::Observe { .. });
+        Some(waits.then(|| self.step_if_stalled(actions)).flatten().unwrap_or(next))
     }
 
     /// Whether PostgreSQL is to be shut down by a switchover or an operator's request.
@@ -96,7 +106,12 @@ impl Core {
                 let limit = Duration::from_millis(self.control.settings.timing.stop_ms);
                 self.timers.set_no_later(Timer::AgentReview, self.now + limit);
             }
-            Operation::Stop(StopMode::Immediate) => self.agent.note_interrupted_shutdown(),
+            Operation::Stop(StopMode::Immediate) => {
+                if self.agent.operation() == Some(&Operation::Initdb) {
+                    self.agent.refused_promotion = Some((epoch, "initdb made no progress".into()));
+                }
+                self.agent.note_interrupted_shutdown();
+            }
             Operation::BaseBackup(_) => self.announce_replacement(true, actions),
             Operation::Rewind(_) => self.announce_replacement(false, actions),
             Operation::Initdb
@@ -155,6 +170,7 @@ impl Core {
             Operation::BaseBackup(_) => {
                 agent.directory.shutdown_interrupted = false;
                 agent.directory.needs_base_backup = false;
+                agent.waits.note_copy();
                 agent.directory.note_replaced();
                 agent.operator_requests.remove(&OperatorRequest::Reinitialise);
             }
@@ -219,7 +235,12 @@ impl Core {
         }
         let is_permanent = !why.is_transient();
         if let (true, Operation::SetParameters(parameters)) = (is_permanent, operation) {
-            let why = format!("PostgreSQL refused the cluster's parameters: {why}");
+            let why = format!(
+                "PostgreSQL refused the cluster's parameters, and keeps its earlier ones: {why}; \
+                 correct them with `pg_replica config set`, or repair this host and run \
+                 `pg_replica reload {}`",
+                self.me
+            );
             agent.operator_requests.remove(&OperatorRequest::Reload);
             agent.rejected_parameters = Some((parameters.clone(), why));
         }
@@ -229,7 +250,7 @@ impl Core {
         let is_standby =
             matches!(operation, Operation::Rewind(_) | Operation::Start(StartMode::Standby { .. }));
         if is_permanent && is_standby {
-            // For example, an interrupted rewind leaves a directory that cannot be used any more.
+            // For example, WAL is gone that the directory needs to become consistent.
             agent.directory.needs_base_backup = true;
         }
         let retry_ms = agent.retry.at.since(self.now).as_millis();

@@ -3,8 +3,10 @@
 //! A request is only accepted or refused here. `reconcile` carries it out later, because fencing,
 //! elections and promotions come first.
 
-use crate::postgres::Process;
+use crate::postgres::{Observation, Process};
 
+use super::fencing::is_of_other_cluster;
+use crate::ha::action::Operation;
 use crate::ha::core::Core;
 use crate::ha::event::OperatorRequest;
 
@@ -15,8 +17,19 @@ impl Core {
         request: OperatorRequest,
     ) -> Result<String, String> {
         let answer = self.check_request(request)?;
-        self.agent.operator_requests.insert(request);
+        self.agent.retry.at = self.now;
+        // A server that is down is started in any case, and must not be stopped again afterwards.
+        if request != OperatorRequest::Restart || !self.has_nothing_to_restart() {
+            self.agent.operator_requests.insert(request);
+        }
         Ok(answer)
+    }
+
+    fn has_nothing_to_restart(&self) -> bool {
+        let postgres = &self.agent.postgres;
+        let is_down = |seen: &Observation| matches!(seen.process, Process::Down { .. });
+        let is_down = postgres.is_stopped || postgres.trusted(self.now).is_some_and(is_down);
+        is_down && !matches!(self.agent.operation(), Some(Operation::Start(_)))
     }
 
     fn check_request(&self, request: OperatorRequest) -> Result<String, String> {
@@ -24,7 +37,6 @@ impl Core {
         if !self.control.keeps_data(me) {
             return Err(format!("{me} is a witness and has no PostgreSQL"));
         }
-        let is_up = self.agent.postgres.last().is_some_and(|seen| seen.process == Process::Up);
         let primary = self.control.elected.primary;
         let aside = self.agent.postgres.last().map_or(0, |seen| seen.moved_aside_bytes);
         match request {
@@ -34,8 +46,12 @@ impl Core {
             OperatorRequest::Purge => {
                 Ok(format!("{me} deletes what was moved aside ({} MB)", aside.div_ceil(1 << 20)))
             }
-            OperatorRequest::Restart | OperatorRequest::Reload if !is_up => {
-                Err(format!("PostgreSQL on {me} is not running"))
+            _ if is_of_other_cluster(&self.agent, &self.control) => Err(format!(
+                "the data directory of {me} belongs to another cluster, so the node does not touch \
+                 it; move it away"
+            )),
+            OperatorRequest::Restart if self.has_nothing_to_restart() => {
+                Ok(format!("PostgreSQL on {me} is not running; {me} starts it as soon as it can"))
             }
             OperatorRequest::Restart => Ok(format!("{me} restarts its PostgreSQL")),
             OperatorRequest::Reload => Ok(format!("{me} reloads PostgreSQL's configuration")),

@@ -55,6 +55,16 @@ impl PostgresView {
         self.last.as_ref().map(|(observation, _)| observation)
     }
 
+    /// The last observation, unless later ones have failed for longer than a moment.
+    pub(super) fn trusted(&self, now: Moment) -> Option<&Observation> {
+        self.last().filter(|_| self.why_unobservable(now).is_none())
+    }
+
+    /// For how long every observation has failed.
+    pub(super) fn failing_for(&self, now: Moment) -> Duration {
+        self.failing.as_ref().map_or(Duration::ZERO, |failing| now.since(failing.since))
+    }
+
     /// The last observation, unless an operation may have changed PostgreSQL since.
     pub(super) fn current(&self) -> Option<&Observation> {
         let (observation, requested) = self.last.as_ref()?;

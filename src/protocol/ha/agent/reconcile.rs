@@ -10,7 +10,9 @@ use crate::control::{
     Command, ControlState, EndReason, Handover, HandoverKind, MemberKind, OrderOutcome,
 };
 use crate::ids::{CommandId, Epoch, Moment, NodeId};
-use crate::postgres::{Observation, Process, Side, StartMode, StopMode, SyncStandbys, Upstream};
+use crate::postgres::{
+    Observation, Process, Side, StartMode, StopMode, SyncStandbys, Unusable, Upstream,
+};
 use crate::rules::Rules;
 
 use super::Agent;
@@ -113,11 +115,15 @@ impl Situation<'_> {
 
     /// The cluster's parameters, and a reload or restart that an operator has requested.
     fn maintenance(&self) -> Option<NextStep> {
-        let is_ours =
-            self.seen.system_id.is_some() && self.seen.system_id == self.control.system_id;
-        let is_able = matches!(self.seen.process, Process::Up | Process::Down { .. });
-        if !is_ours || !is_able {
+        if !self.seen.is_usable() || self.seen.system_id != self.control.system_id {
             return None;
+        }
+        match self.seen.process {
+            Process::Up | Process::Down { .. } => {}
+            Process::Starting if self.is_requested(OperatorRequest::Restart) => {
+                return Some(NextStep::stop(StopMode::Fast));
+            }
+            Process::Starting | Process::Stopping | Process::Hung => return None,
         }
         if !self.rules.apply_cluster_parameters() {
             return None;
@@ -194,11 +200,16 @@ impl Situation<'_> {
             return self.detach_if_attached();
         }
         if self.seen.system_id.is_none() {
-            return if self.control.system_id.is_some() {
-                self.step_down(epoch, "its data directory is empty")
-            } else {
-                NextStep::Run(Operation::Initdb)
+            return match &self.agent.refused_promotion {
+                Some((refused, why)) if *refused == epoch => self.step_down(epoch, why),
+                _ if self.control.system_id.is_some() => {
+                    self.step_down(epoch, "its data directory is empty")
+                }
+                _ => NextStep::Run(Operation::Initdb),
             };
+        }
+        if !self.seen.is_usable() {
+            return self.step_down(epoch, self.seen.damage().unwrap_or("it has to be rewound"));
         }
         if self.has_other_system_id() {
             return self.step_down(epoch, "its data directory belongs to another cluster");
@@ -373,6 +384,7 @@ impl Situation<'_> {
         // cannot be compared, so it is replaced. Directories of other clusters were refused before,
         // so another system identifier can only come from a failed first start.
         let needs_base_backup = self.has_other_system_id()
+            || self.seen.damage().is_some()
             || self.agent.directory.needs_base_backup
             || self.is_requested(OperatorRequest::Reinitialise)
             || self.agent.is_unmanaged();
@@ -397,7 +409,10 @@ impl Situation<'_> {
                 // The last planned stop took too long and was interrupted. A start would tell where
                 // the WAL ends, but a rewind then needs another clean stop, which may hang, too.
                 // `pg_rewind` itself begins with crash recovery.
-                Process::Down { .. } if self.agent.directory.shutdown_interrupted => {
+                Process::Down { .. }
+                    if self.agent.directory.shutdown_interrupted
+                        || self.seen.unusable == Some(Unusable::AwaitsRewind) =>
+                {
                     self.replace_directory(Operation::Rewind(upstream))
                 }
                 Process::Down { .. } => self.start_standby(upstream),
@@ -430,10 +445,7 @@ impl Situation<'_> {
     }
 
     fn base_backup(&self, primary: Upstream) -> Operation {
-        let standbys = self.control.joined_candidates();
-        let standbys = standbys.filter(|node| *node != self.me && *node != primary.node);
-        let sources = standbys.filter_map(|node| self.upstream(node, primary.epoch));
-        Operation::BaseBackup(sources.chain([primary.clone()]).collect())
+        base_backup(self.control, self.me, primary)
     }
 
     /// How the data directory relates to the cluster's timeline history. If the end of its WAL is
@@ -507,6 +519,10 @@ impl Situation<'_> {
     }
 
     fn detach_or_recover(&self) -> NextStep {
+        if let Some(why) = self.seen.damage() {
+            let next = "this member takes a base backup as soon as another one is primary";
+            return NextStep::NeedsOperator(format!("{why}; {next}"));
+        }
         let is_down = matches!(self.seen.process, Process::Down { .. });
         if is_down && self.needs_crash_recovery() {
             return NextStep::start_detached();
@@ -531,16 +547,25 @@ impl Situation<'_> {
     /// promotion it may be the database that the cluster takes over.
     fn needs_crash_recovery(&self) -> bool {
         let will_be_kept = !self.agent.is_unmanaged() || !self.control.has_had_primary();
-        will_be_kept
-            && self.seen.system_id.is_some()
-            && self.seen.flush_lsn.is_none()
-            && self.seen.complete
+        will_be_kept && self.seen.is_usable() && self.seen.flush_lsn.is_none() && self.seen.complete
     }
 
     /// I7: the control state tells which WAL exists only in this directory. This member's copy of
     /// the state may be outdated: the primary that it names may have another history by now. So a
     /// leader with a quorum confirms it first.
     fn replace_directory(&self, operation: Operation) -> NextStep {
+        let is_futile = matches!(operation, Operation::BaseBackup(_))
+            && self.agent.waits.has_copied_enough()
+            && !self.is_requested(OperatorRequest::Reinitialise);
+        if is_futile {
+            let why = self.seen.damage().or(self.agent.directory.refusal.as_deref());
+            return NextStep::NeedsOperator(format!(
+                "base backups did not make this member stream ({}), and more of them would fill \
+                 the disk; remove the cause, and run `pg_replica reinit {}`",
+                why.unwrap_or("the node's log says why"),
+                self.me
+            ));
+        }
         let is_current = self.agent.leader.is_current(self.control, self.now);
         if !is_current && self.rules.replace_only_on_current_state() {
             return NextStep::ConfirmControlState;
@@ -596,11 +621,21 @@ impl Situation<'_> {
     }
 
     fn upstream(&self, node: NodeId, epoch: Epoch) -> Option<Upstream> {
-        let address = self.control.members.get(&node)?.postgres.clone();
         let uses_old_epoch = !self.rules.attach_under_current_epoch() && epoch > Epoch(1);
         let epoch = if uses_old_epoch { Epoch(epoch.0 - 1) } else { epoch };
-        Some(Upstream { node, address, epoch })
+        upstream(self.control, node, epoch)
     }
+}
+
+pub(super) fn upstream(control: &ControlState, node: NodeId, epoch: Epoch) -> Option<Upstream> {
+    Some(Upstream { node, address: control.members.get(&node)?.postgres.clone(), epoch })
+}
+
+/// A base backup of one of the other standbys, or of the primary.
+pub(super) fn base_backup(control: &ControlState, me: NodeId, primary: Upstream) -> Operation {
+    let standbys = control.joined_candidates().filter(|node| *node != me && *node != primary.node);
+    let sources = standbys.filter_map(|node| upstream(control, node, primary.epoch));
+    Operation::BaseBackup(sources.chain([primary.clone()]).collect())
 }
 
 /// The switchover that is to end this epoch.

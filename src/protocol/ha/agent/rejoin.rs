@@ -7,7 +7,7 @@
 //! (docs/postgres.md), so they are not used where that would mislead them.
 
 use crate::control::ControlState;
-use crate::ids::Lsn;
+use crate::ids::{Lsn, SystemId};
 use crate::postgres::{Observation, TimelineOrigin};
 
 use crate::ha::action::{Action, Divergence};
@@ -80,7 +80,13 @@ impl Core {
     /// I7: announces which WAL is about to be moved aside. The node may crash during the operation,
     /// so it says this first.
     pub(super) fn announce_replacement(&self, is_base_backup: bool, actions: &mut Vec<Action>) {
-        let Some(seen) = self.agent.postgres.last() else { return };
+        let unknown = "PostgreSQL cannot be observed";
+        let unknown = Observation::of_damaged_directory(SystemId::default(), unknown.into());
+        let seen = self.agent.postgres.trusted(self.now).unwrap_or(&unknown);
+        if let Some(why) = seen.damage() {
+            let next = "taking a base backup; the old data directory is moved aside";
+            actions.push(Action::Log(format!("{why}: {next}")));
+        }
         if let Some(newest) = seen.history.last().filter(|_| is_base_backup) {
             let refusal = self.agent.directory.refusal.as_ref();
             let why = refusal.map(|refusal| format!(" because the primary says: {refusal}"));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::control::{Command, ControlState, EndReason, Mode, Timing};
 use crate::ids::Moment;
-use crate::postgres::{Process, StartMode, StopMode};
+use crate::postgres::{Observation, Process, StartMode, StopMode};
 
 use super::{Agent, RunningOperation};
 use crate::ha::action::Operation;
@@ -88,7 +88,10 @@ impl Core {
                 limit.as_secs()
             ));
         }
-        let has_data = self.agent.postgres.last().is_none_or(|seen| seen.system_id.is_some());
+        if self.is_overruled(operation) {
+            return Some(format!("{operation} is interrupted by an operator's request"));
+        }
+        let has_data = self.agent.postgres.last().is_none_or(Observation::is_usable);
         match operation {
             // An interrupted base backup leaves the old data directory as it was. Without one, this
             // member has no position to report, and the copy may go on if its source does.

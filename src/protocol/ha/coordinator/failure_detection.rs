@@ -15,9 +15,16 @@ use crate::ids::{Epoch, Moment, NodeId};
 use crate::rules::Rules;
 
 use super::{Coordinator, LastReport};
+use crate::ha::report::Report;
 
-/// The first primary has at least this long to create the database and to start it.
+/// The first primary has at least this long to begin `initdb`, and again to start the database.
 const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(20);
+
+/// Whether the elected primary runs `initdb`, which has not failed yet. That may take any time:
+/// its own node watches the progress, and steps down if there is none.
+pub(super) fn is_creating_database(report: &Report) -> bool {
+    !report.has_data() && report.activity.is_some() && report.problem.is_none()
+}
 
 impl Coordinator {
     /// Why the current epoch must end, if it must.

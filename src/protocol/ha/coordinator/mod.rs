@@ -257,6 +257,9 @@ impl Coordinator {
             if report.process == Process::Up {
                 current.user_slots.clone_from(&report.user_slots);
             }
+            if failure_detection::is_creating_database(&report) {
+                current.replayed.1 = now;
+            }
             let progress = |report: &Report| report.activity.as_ref().and_then(|it| it.progress);
             if progress(&report).is_some()
                 && last.is_none_or(|last| progress(&last.report) != progress(&report))

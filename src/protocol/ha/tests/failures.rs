@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::agent::{
-    arm_as_asked, finish, hears_leader, leased_primary, leased_primary_in, renew_lease,
+    arm_as_asked, finish, finish_as, hears_leader, leased_primary, leased_primary_in, renew_lease,
     second_elected,
 };
 use super::fixtures::*;
@@ -311,10 +311,13 @@ fn silence_of_the_upstream_needs_no_base_backup() {
     bench.sees(10, standby(100));
     finish(&mut bench, 12);
     bench.actions.clear();
-    for ms in (300..60_000).step_by(300) {
+    for ms in (300..600_000).step_by(300) {
         bench.sees(ms, standby(100));
+        if bench.core.agent.running.is_some() {
+            finish_as(&mut bench, ms, fails());
+        }
     }
-    assert_eq!(bench.operations(), []);
+    assert!(bench.operations().iter().all(|it| matches!(it, Operation::Follow(_))));
 }
 
 fn stream_refusal() -> Observation {
@@ -569,9 +572,9 @@ fn a_leader_without_a_majority_says_so() {
     let report = Box::new(of_second);
     let request = RequestId(1);
     bench.step(4_900, Event::Heartbeat { request, report, ask: Ask::Nothing });
-    bench.step(5_000, Event::Wake);
+    bench.sees(5_000, streaming_from(1, 1, 100));
     assert_eq!(bench.core.problem(), None);
-    bench.step(9_000, Event::Wake);
+    bench.sees(9_000, streaming_from(1, 1, 100));
     let said = bench.core.problem().expect("a problem");
     assert!(said.contains("1 of 3 voters"), "{said}");
 }

@@ -12,3 +12,4 @@ mod raft_members;
 mod service;
 mod sync_standbys;
 mod upstream;
+mod waits;

@@ -71,7 +71,7 @@ fn a_leader_that_will_lose_its_vote_is_replaced_first() {
     let mut control = with_primary(3, Mode::Async);
     let member = control.members[&NodeId(3)].clone();
     let orders = [4, 5].map(|n| {
-        let (address, postgres) = (format!("n{n}"), format!("pg{n}"));
+        let (address, postgres) = (format!("n{n}"), format!("pg{n}:5432"));
         let member = Member { address, postgres, store_id: StoreId(n), ..member.clone() };
         Order::AddMember { node: NodeId(n), member }
     });
@@ -96,7 +96,7 @@ fn a_removed_leader_is_replaced_at_once() {
     let mut control = with_primary(3, Mode::Async);
     let member = control.members[&NodeId(3)].clone();
     for (id, n) in [(1, 4), (2, 5)] {
-        let (address, postgres) = (format!("n{n}"), format!("pg{n}"));
+        let (address, postgres) = (format!("n{n}"), format!("pg{n}:5432"));
         let member = Member { address, postgres, store_id: StoreId(n), ..member.clone() };
         let order = Order::AddMember { node: NodeId(n), member };
         do_it(&mut control, &Command::Operate { id: CommandId(id), order, by: None });

@@ -185,8 +185,12 @@ fn writes_go_on_while_a_dead_member_is_replaced() {
     }
     assert_eq!(control.sync.configs[0].standbys, [NodeId(2)].into());
     let member = control.members[&NodeId(2)].clone();
-    let member =
-        Member { address: "n4".into(), postgres: "pg4".into(), store_id: StoreId(4), ..member };
+    let member = Member {
+        address: "n4".into(),
+        postgres: "pg4:5432".into(),
+        store_id: StoreId(4),
+        ..member
+    };
     let admit = Order::AddMember { node: NodeId(4), member };
     do_it(&mut control, &Command::Operate { id: CommandId(1), order: admit, by: None });
     // The new member has no data yet. Until it has, one standby confirms commits alone.

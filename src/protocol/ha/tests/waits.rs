@@ -1,0 +1,179 @@
+//! What follows when a wait does not end.
+
+use super::agent::{finish, finish_as};
+use super::fixtures::*;
+use crate::control::{Command, EndReason, FencingProof, Mode};
+use crate::ha::coordinator::Coordinator;
+use crate::ha::{Activity, Event, Operation, OperatorRequest, Report, RequestId};
+use crate::ids::{Epoch, NodeId, Term};
+use crate::postgres::{Observation, Outcome, PostgresError, Process, StartMode, StopMode};
+use crate::rules::Rules;
+
+const KILL: Operation = Operation::Stop(StopMode::Immediate);
+
+/// n2, which was told to follow n1.
+fn following() -> Bench {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    bench.sees(10, standby(100));
+    finish(&mut bench, 12);
+    bench.sees(20, streaming_from(1, 1, 100));
+    bench.actions.clear();
+    bench
+}
+
+/// Every observation fails during this time.
+fn fail_observations(bench: &mut Bench, ms: std::ops::Range<u64>) {
+    for ms in ms.step_by(200) {
+        bench.step(ms, Event::Wake);
+        if let Some((id, _)) = bench.core.agent.postgres.requested {
+            let outcome = Outcome::Failed(PostgresError::Transient("no".into()));
+            bench.step(ms, Event::Observed { id, outcome });
+        }
+    }
+}
+
+fn request(bench: &mut Bench, ms: u64, operator_request: OperatorRequest) {
+    bench.step(ms, Event::OperatorRequest { request: RequestId(ms), operator_request });
+}
+
+fn damaged() -> Observation {
+    Observation::of_damaged_directory(SYSTEM, "a file is damaged".into())
+}
+
+#[track_caller]
+fn assert_problem(bench: &Bench, parts: [&str; 2]) {
+    let problem = bench.core.problem().unwrap_or_default();
+    assert!(parts.iter().all(|part| problem.contains(part)), "{problem:?}");
+}
+
+#[test]
+fn a_standby_that_cannot_be_observed_is_stopped_once_and_the_operator_is_told() {
+    let mut bench = following();
+    fail_observations(&mut bench, 200..40_000);
+    assert_eq!(bench.operations(), [], "it may still confirm commits");
+    assert_problem(&bench, ["cannot observe PostgreSQL: no", "`pg_replica reinit n2`"]);
+    fail_observations(&mut bench, 40_000..46_000);
+    finish(&mut bench, 46_000);
+    fail_observations(&mut bench, 46_200..600_000);
+    assert_eq!(bench.operations(), [KILL]);
+}
+
+#[test]
+fn an_operators_requests_work_without_an_observation() {
+    let mut bench = following();
+    fail_observations(&mut bench, 200..2_000);
+    request(&mut bench, 2_000, OperatorRequest::Restart);
+    finish(&mut bench, 2_010);
+    request(&mut bench, 2_020, OperatorRequest::Reinitialise);
+    bench.confirmed(2_030);
+    assert!(matches!(bench.operations()[..], [KILL, Operation::BaseBackup(_)]));
+}
+
+#[test]
+fn an_operators_request_interrupts_a_start_that_does_not_end() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    bench.sees(10, Observation { process: Process::Down { clean: true }, ..standby(100) });
+    bench.step(61_000, Event::Wake);
+    assert_problem(&bench, ["no progress", "`pg_replica reinit n2`"]);
+    request(&mut bench, 61_010, OperatorRequest::Reinitialise);
+    assert!(matches!(bench.operations()[..], [Operation::Start(_), KILL]));
+}
+
+#[test]
+fn a_member_that_cannot_be_observed_or_is_damaged_reports_no_position() {
+    let report =
+        |bench: &Bench, ms| bench.core.agent.report(NodeId(2), bench.core.control(), at(ms));
+    let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
+    bench.sees(10, standby(100));
+    finish(&mut bench, 12);
+    bench.sees(20, standby(100));
+    assert_eq!(report(&bench, 20).position, Some(position(1, 100)));
+    fail_observations(&mut bench, 200..1_600);
+    assert_eq!((report(&bench, 1_600).position, report(&bench, 1_600).detached), (None, None));
+
+    let down = Observation { process: Process::Down { clean: true }, ..standby(100) };
+    for seen in [damaged(), Observation { history: vec![origin(1, 0, 0)], ..down }] {
+        let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
+        bench.sees(10, seen);
+        assert_eq!(
+            (report(&bench, 10).position, report(&bench, 10).detached),
+            (None, Some(Epoch(1)))
+        );
+        assert_eq!(bench.operations(), []);
+    }
+}
+
+#[test]
+fn base_backups_that_do_not_help_end_until_an_operator_asks_for_one() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    for ms in (1_000..20_000).step_by(1_000) {
+        bench.sees(ms, damaged()).confirmed(ms + 1);
+        if bench.core.agent.running.is_some() {
+            finish(&mut bench, ms + 2);
+        }
+    }
+    assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_), Operation::BaseBackup(_)]));
+    assert_problem(&bench, ["a file is damaged", "`pg_replica reinit n2`"]);
+    request(&mut bench, 19_100, OperatorRequest::Reinitialise);
+    assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
+}
+
+#[test]
+fn a_standby_that_does_not_stream_is_connected_again_and_then_restarted() {
+    let mut bench = following();
+    for ms in (200..46_000).step_by(200) {
+        bench.sees(ms, standby(100));
+        if matches!(bench.core.agent.operation(), Some(Operation::Follow(_))) {
+            finish(&mut bench, ms);
+        }
+        if ms == 20_000 {
+            assert_problem(&bench, ["does not stream from n1", "`pg_replica reinit n2`"]);
+        }
+    }
+    assert!(matches!(
+        bench.operations()[..],
+        [Operation::Follow(_), Operation::Stop(StopMode::Fast)]
+    ));
+}
+
+#[test]
+fn a_standby_that_replays_its_backlog_is_left_alone() {
+    let mut bench = following();
+    for ms in (200..100_000).step_by(200) {
+        bench.sees(ms, standby(ms));
+    }
+    assert_eq!((bench.operations(), bench.core.agent_problem()), (vec![], None));
+}
+
+#[test]
+fn a_start_that_keeps_failing_names_the_cause_and_the_command() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    for ms in [1_000, 2_000, 3_000] {
+        bench.sees(ms, Observation { process: Process::Down { clean: true }, ..standby(100) });
+        assert_eq!(bench.operations(), [Operation::Start(StartMode::Standby { upstream: None })]);
+        finish_as(&mut bench, ms, Outcome::Failed(PostgresError::Transient("port in use".into())));
+    }
+    assert_problem(&bench, ["port in use", "`pg_replica reinit n2`"]);
+}
+
+#[test]
+fn the_first_primary_is_not_given_up_while_initdb_runs() {
+    let mut control = bootstrapped(3, Mode::Async);
+    let (sync, proof) = (sync_standbys(&control, 1, &[]), FencingProof::LeaseExpired);
+    let (after, primary, reports) = (Epoch(0), NodeId(1), [].into());
+    do_it(&mut control, &Command::Elect { after, primary, sync, sync_version: 0, reports, proof });
+    let decide = |problem: Option<&str>| {
+        let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+        let activity = Some(Activity { what: "initdb".into(), for_ms: 90_000, progress: None });
+        let problem = problem.map(str::to_owned);
+        let empty = |node| Report { system_id: None, replay_lsn: None, ..detached(node, 0) };
+        for report in [Report { activity, problem, leased: true, ..empty(1) }, empty(2)] {
+            coordinator.on_report(report, &control, at(90_000), Rules::ALL_KEPT);
+        }
+        let command =
+            coordinator.decide(at(90_000), &control, Rules::ALL_KEPT).map(|it| it.command);
+        matches!(command, Some(Command::EndEpoch { why: EndReason::NotPromoted, .. }))
+    };
+    assert!(!decide(None));
+    assert!(decide(Some("initdb failed")));
+}
