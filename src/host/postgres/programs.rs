@@ -1,17 +1,23 @@
 //! Running PostgreSQL's programs (`initdb`, `pg_rewind`, `pg_waldump`, …) and judging their errors.
 
 use std::io;
-use std::process::Stdio;
+use std::pin::pin;
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
 
-use futures_util::future::try_join;
+use futures_util::future::{Either, select, try_join};
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
 
 use crate::priority::make_program_usual;
 
 /// How many lines of a program's output an error message repeats.
 const ERROR_LINES_MAX: usize = 3;
+
+/// How long the output of a program that has failed is read. All of it is in the pipe by then.
+const OUTPUT_LIMIT: Duration = Duration::from_secs(1);
 
 /// What a program printed before it ended with success.
 pub(super) struct Printed {
@@ -37,28 +43,25 @@ pub(super) async fn run_with(
         let mut child = command.spawn()?;
         make_program_usual(child.id());
         let (mut out, err) = (child.stdout.take(), child.stderr.take());
+        let (mut stdout, mut stderr) = (Vec::new(), String::new());
         let read_out = async {
-            let mut bytes = Vec::new();
-            if let Some(out) = &mut out {
-                out.read_to_end(&mut bytes).await?;
-            }
-            Ok::<_, io::Error>(bytes)
+            let Some(out) = &mut out else { return Ok(()) };
+            out.read_to_end(&mut stdout).await.map(drop)
         };
         let read_err = async {
-            let mut text = String::new();
-            let Some(err) = err else { return Ok(text) };
+            let Some(err) = err else { return Ok(()) };
             let mut lines = BufReader::new(err).split(b'\n');
             while let Some(line) = lines.next_segment().await? {
                 let line = String::from_utf8_lossy(&line);
                 if !takes(&line) {
-                    text.push_str(&line);
-                    text.push('\n');
+                    stderr.push_str(&line);
+                    stderr.push('\n');
                 }
             }
-            Ok(text)
+            Ok::<_, io::Error>(())
         };
-        let (stdout, stderr) = try_join(read_out, read_err).await?;
-        Ok::<_, io::Error>((child.wait().await?, stdout, stderr))
+        let status = wait_and_read(&mut child, try_join(read_out, read_err)).await?;
+        Ok::<_, io::Error>((status, stdout, stderr))
     };
     let (status, stdout, stderr) = running
         .await
@@ -67,6 +70,27 @@ pub(super) async fn run_with(
         return Ok(Printed { stdout: String::from_utf8_lossy(&stdout).into_owned(), stderr });
     }
     Err(classify(format!("{name} failed ({status}): {}", error_lines(&stderr))))
+}
+
+/// Waits for the end of the program and of its output. A program that was killed may leave a child
+/// behind that keeps the output open for ever, as `pg_basebackup` does.
+async fn wait_and_read<T>(
+    child: &mut Child,
+    reading: impl Future<Output = io::Result<T>>,
+) -> io::Result<ExitStatus> {
+    let mut reading = pin!(reading);
+    let ended = match select(&mut reading, pin!(child.wait())).await {
+        Either::Left((read, _)) => read.map(|_| None)?,
+        Either::Right((status, _)) => Some(status?),
+    };
+    match ended {
+        None => child.wait().await,
+        Some(status) if status.success() => reading.await.map(|_| status),
+        Some(status) => {
+            drop(timeout(OUTPUT_LIMIT, reading).await);
+            Ok(status)
+        }
+    }
 }
 
 /// The last lines that report errors, without the program's progress messages. If no line does, the
@@ -106,6 +130,15 @@ pub(super) fn classify(why: String) -> PostgresError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_killed_program_has_failed_although_its_child_keeps_the_output_open() {
+        let mut command = Command::new("sh");
+        // The child ends when nobody reads its output any more.
+        command.args(["-c", "echo oops >&2; while echo; do sleep 0.1; done & kill -9 $$"]);
+        let ended = timeout(Duration::from_secs(20), run(command)).await.expect("it has ended");
+        assert!(ended.is_err_and(|why| why.to_string().contains("oops")));
+    }
 
     #[test]
     fn an_error_message_repeats_a_programs_errors_without_its_progress() {
