@@ -22,6 +22,10 @@ impl Core {
         if request != OperatorRequest::Restart || !self.has_nothing_to_restart() {
             self.agent.operator_requests.insert(request);
         }
+        // A base backup that hangs begins again. One that makes progress is what was asked for.
+        if request == OperatorRequest::Reinitialise && self.stalled_operation().is_some() {
+            self.agent.operator_requests.insert(OperatorRequest::Restart);
+        }
         Ok(answer)
     }
 

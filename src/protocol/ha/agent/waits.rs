@@ -210,7 +210,7 @@ impl Core {
         what.or_else(|| agent.rejected_parameters.as_ref().map(|(_, why)| why.clone()))
     }
 
-    fn stalled_operation(&self) -> Option<String> {
+    pub(super) fn stalled_operation(&self) -> Option<String> {
         let running = self.agent.running.as_ref()?;
         let last_progress = running.since.max(self.agent.postgres.progressed_at);
         let is_stalled = self.now.since(last_progress) > TELL_AFTER;
@@ -231,8 +231,9 @@ impl Core {
         let is_requested = |request| self.agent.operator_requests.contains(&request);
         let starts_standby = matches!(operation, Operation::Start(StartMode::Standby { .. }));
         let is_pointless = starts_standby || matches!(operation, Operation::Rewind(_));
+        let begins_again = starts_standby || matches!(operation, Operation::BaseBackup(_));
         (is_pointless && is_requested(OperatorRequest::Reinitialise) && self.should_stream())
-            || (starts_standby && is_requested(OperatorRequest::Restart))
+            || (begins_again && is_requested(OperatorRequest::Restart))
     }
 }
 

@@ -80,6 +80,18 @@ fn an_operators_request_interrupts_a_start_that_does_not_end() {
 }
 
 #[test]
+fn reinit_interrupts_a_base_backup_only_if_that_hangs() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::Async));
+    bench.sees(10, damaged()).confirmed(12);
+    request(&mut bench, 30_000, OperatorRequest::Reinitialise);
+    assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
+    request(&mut bench, 70_000, OperatorRequest::Reinitialise);
+    finish(&mut bench, 70_010);
+    bench.sees(70_020, damaged()).confirmed(70_030);
+    assert!(matches!(bench.operations()[..], [KILL, Operation::BaseBackup(_)]));
+}
+
+#[test]
 fn a_member_that_cannot_be_observed_or_is_damaged_reports_no_position() {
     let report =
         |bench: &Bench, ms| bench.core.agent.report(NodeId(2), bench.core.control(), at(ms));
