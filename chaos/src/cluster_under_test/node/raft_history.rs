@@ -24,6 +24,9 @@ use crate::cluster_under_test::{AppliedEntry, ClusterUnderTest, RaftHistory};
 /// The folder with copies of a store that were taken during the run.
 const COPIES: &str = "raft-logs";
 
+/// A command, and the time that its entry has. The result of a command can depend on that time.
+type TimedCommand = (Command, UnixTime);
+
 /// The applied entries of all members, in the order of time.
 pub(super) async fn read(
     cluster: &NodeCluster,
@@ -58,8 +61,8 @@ pub(super) async fn read(
         }
         history.violations.extend(multiple_voter_changes(node, &voters));
         let mut state = ControlState::default();
-        for (index, command) in commands {
-            let applied = state.apply(&command, UnixTime::default(), Rules::ALL_KEPT);
+        for (index, (command, proposed_at)) in commands {
+            let applied = state.apply(&command, proposed_at, Rules::ALL_KEPT);
             // An entry that was committed, but not applied here before the end, had no effect here.
             let Some((at, message)) = logged.get(&index) else { continue };
             let contradicting_log =
@@ -91,7 +94,7 @@ pub(super) fn keep_copy(cluster: &NodeCluster, node: NodeId) -> io::Result<()> {
 
 /// The entries in those copies. A copy that was taken in the middle of a write may be unreadable,
 /// and then its neighbours have its entries.
-async fn read_copies(cluster: &NodeCluster) -> BTreeMap<u64, Command> {
+async fn read_copies(cluster: &NodeCluster) -> BTreeMap<u64, TimedCommand> {
     let copies = fs::read_dir(cluster.setup.folder.join(COPIES)).into_iter().flatten().flatten();
     let mut commands = BTreeMap::new();
     for copy in copies.map(|entry| entry.path()).collect::<BTreeSet<_>>() {
@@ -106,7 +109,7 @@ async fn read_copies(cluster: &NodeCluster) -> BTreeMap<u64, Command> {
 /// The Raft log of a member's store, by index.
 #[derive(Default)]
 struct StoredLog {
-    commands: Vec<(u64, Command)>,
+    commands: Vec<(u64, TimedCommand)>,
     /// The voters, from this entry on.
     voters: Vec<(u64, BTreeSet<u64>)>,
 }
@@ -115,7 +118,7 @@ struct StoredLog {
 fn missing_in_store(
     node: NodeId,
     logged: &BTreeMap<u64, (Duration, String)>,
-    commands: &[(u64, Command)],
+    commands: &[(u64, TimedCommand)],
 ) -> Option<(&'static str, String)> {
     let stored: BTreeSet<u64> = commands.iter().map(|(index, _)| *index).collect();
     let mut missing = logged
@@ -164,7 +167,7 @@ async fn read_log(store: &mut Store<OsDisk>) -> std::io::Result<StoredLog> {
     for entry in entries {
         let index = entry.log_id.index;
         match entry.payload {
-            EntryPayload::Normal(entry) => stored.commands.push((index, entry.command)),
+            EntryPayload::Normal(entry) => stored.commands.push((index, (entry.command, entry.at))),
             EntryPayload::Membership(members) => {
                 stored.voters.push((index, members.voter_ids().collect()));
             }
