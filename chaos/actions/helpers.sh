@@ -146,16 +146,26 @@ stays_healthy() {
 # In the background: keeps so many connections to a port of the member open. Each sends a text with the escapes of
 # printf, and then nothing. A connection that the member closes is opened again after a second.
 connections() {
-    local count
-    for ((count = 0; count < $1; count++)); do
-        (
-            trap '' PIPE
-            while :; do
-                { printf '%b' "${3:-}" >&3 && while read -r -d '' -u 3 _; do :; done; } 3<>"/dev/tcp/$ADDRESS/$2" || true
-                sleep 1
+    (
+        set +e
+        trap '' PIPE
+        open=()
+        while :; do
+            for ((slot = 0; slot < $1; slot++)); do
+                socket=${open[slot]:-}
+                if [[ -n $socket ]]; then
+                    read -r -t 0 -u "$socket" || continue
+                    read -r -t 0.005 -N 1000000 -u "$socket" _
+                    # A status above 128 is a timeout, so the connection is still open.
+                    (($? == 1)) || continue
+                    exec {socket}>&-
+                fi
+                open[slot]=
+                exec {socket}<>"/dev/tcp/$ADDRESS/$2" && open[slot]=$socket && printf '%b' "${3:-}" >&"$socket"
             done
-        ) 2>/dev/null &
-    done
+            sleep 1
+        done
+    ) 2>/dev/null &
 }
 
 # Prints, for `connections`, the first message of a PostgreSQL login with these names and values.

@@ -80,6 +80,8 @@ pub enum Effect {
     FailOver,
     /// A member needs a base backup (R6).
     TakeBaseBackup,
+    /// Events are missing in the event log (R3).
+    LoseHistory,
     /// A second fault strikes during the failover, which `status` could not know (R1).
     DelayFailover,
     /// The primary runs but cannot serve, which takes `unresponsive_ms` to tell (R1).
@@ -142,6 +144,8 @@ pub struct Action {
     pub brief: bool,
     /// Has to succeed right before the fault.
     pub check: Option<String>,
+    /// Has to succeed at the end of the fault.
+    pub check_in_fault: Option<String>,
     /// Undoes it. It is repeated until it succeeds. `None`: the cluster has to live with it.
     pub undo: Option<String>,
     /// Has to succeed, after some attempts, once the cluster has healed.
@@ -296,8 +300,9 @@ pub(super) mod tests {
     fn every_script_is_valid_bash() {
         let catalog = catalog();
         for (name, it) in catalog.actions.iter().chain(&catalog.faults) {
-            let scripts = [&it.before_start, &it.run, &it.check, &it.undo, &it.check_at_end];
-            for script in scripts.into_iter().flatten() {
+            let checks = [&it.check, &it.check_in_fault, &it.check_at_end];
+            for script in [&it.before_start, &it.run, &it.undo].into_iter().chain(checks).flatten()
+            {
                 let output = Command::new("bash").args(["-n", "-c", script]).output().unwrap();
                 let said = String::from_utf8_lossy(&output.stderr);
                 assert!(output.status.success() && said.is_empty(), "{name}: {said}");

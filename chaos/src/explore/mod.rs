@@ -102,7 +102,7 @@ impl Ending {
         let trouble = observed.trouble.clone();
         match trouble.or_else(|| rules::spoilt_by_busy_machine(&observed.record)) {
             // No trouble of the lab excuses two primaries or a lost row.
-            Some(why) if observed.record.invariants.is_empty() => Self::Broken(why),
+            Some(why) if broken.iter().all(|it| it.rule != "R3") => Self::Broken(why),
             Some(_) | None if broken.is_empty() => Self::Clean,
             Some(_) | None => Self::Failed(broken),
         }

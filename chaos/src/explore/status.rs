@@ -20,15 +20,6 @@ impl Promise {
     #[must_use]
     pub fn of(status: &Value) -> Self {
         let complaints = complaints(status);
-        let fallback = complaints.is_empty()
-            && !(status["mode"] == "quorum-sync" && status.to_string().contains("witness"));
-        if status.get("failover").is_none() {
-            let mut complaints = complaints;
-            if !fallback {
-                complaints.push("fallback".into());
-            }
-            return Self { writes_go_on: fallback, complaints };
-        }
         Self { writes_go_on: status["failover"]["writes_go_on"] == true, complaints }
     }
 

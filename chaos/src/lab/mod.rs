@@ -120,7 +120,7 @@ pub struct Lab {
     /// Removes the lab if this program ends without doing it.
     _reaper: Reaper,
     /// Shows that this program runs, and not another one with the same process ID.
-    alive_lock: File,
+    alive_locks: Vec<File>,
     kept: bool,
 }
 
@@ -136,7 +136,14 @@ impl Lab {
             [Endpoint::Operator].into_iter().chain((0..clients).map(Endpoint::Client)).collect();
         let addresses: Vec<Ipv4Addr> = places.into_iter().map(address).collect();
         let client_namespace = switch.connect(&name.namespace(CLIENTS), CLIENTS, &addresses)?;
-        Ok(Self { switch, client_namespace, name, _reaper: reaper, alive_lock: alive, kept: keep })
+        Ok(Self {
+            switch,
+            client_namespace,
+            name,
+            _reaper: reaper,
+            alive_locks: vec![alive],
+            kept: keep,
+        })
     }
 
     /// Puts the lab's folder, which is still empty, into memory. Then a sync in one lab does not
@@ -144,7 +151,8 @@ impl Lab {
     pub fn move_into_memory(&mut self) -> io::Result<()> {
         let folder = self.folder().display().to_string();
         run("mount", &["-t", "tmpfs", "-o", "mode=711", "lab", &folder])?;
-        self.alive_lock = cleanup::lock_alive_file(&self.name)?;
+        // The mount hides the first file, but another program may have opened it already.
+        self.alive_locks.push(cleanup::lock_alive_file(&self.name)?);
         Ok(())
     }
 

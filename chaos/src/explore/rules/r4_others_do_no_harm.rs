@@ -8,8 +8,9 @@ use super::seconds;
 use crate::explore::action::Effect;
 use crate::explore::record::{Prelude, Record, Span};
 
-/// A machine that stands still for this long can cost a healthy primary its lease.
+/// A machine that stands still for this long within one lease can cost a healthy primary its lease.
 const STALL_MAX: Duration = Duration::from_millis(300);
+const LEASE: Duration = Duration::from_secs(2);
 
 pub(super) fn check(record: &Record) -> Option<String> {
     let failed = record.failed_checks.iter().find(|failed| !failed.is_privileged);
@@ -20,8 +21,13 @@ pub(super) fn check(record: &Record) -> Option<String> {
 /// Why a kill or a failover in this run cannot be blamed on its actions.
 #[must_use]
 pub fn spoilt_by_busy_machine(record: &Record) -> Option<String> {
-    let before_fault = |stall: &Span| record.prelude.span.covered_by(&[*stall]);
-    let longest = record.stalls.iter().map(before_fault).max().filter(|it| *it > STALL_MAX)?;
+    let before_fault = record.stalls.iter().filter(|stall| {
+        let Span { from, to } = record.prelude.span;
+        stall.to > from && stall.from < to
+    });
+    let in_a_lease =
+        |it: &Span| Span { from: it.from, to: it.from + LEASE }.covered_by(&record.stalls);
+    let longest = before_fault.map(in_a_lease).max().filter(|it| *it > STALL_MAX)?;
     Some(format!("{}, but the machine stood still for {}", harm(record)?, seconds(longest)))
 }
 

@@ -153,9 +153,14 @@ impl LogLines {
     fn count(&mut self, log: &Path) -> u64 {
         self.file = self.file.take().or_else(|| File::open(log).ok().map(BufReader::new));
         let lines = self.file.iter_mut().flat_map(|file| file.lines().map_while(Result::ok));
-        self.count += lines.filter(|line| !line.contains("\"DEBUG\"")).count() as u64;
+        self.count += lines.filter(|line| is_logged_by_default(line)).count() as u64;
         self.count
     }
+}
+
+/// At the level `debug`, the Raft library adds lines of higher levels, too. They name no node.
+fn is_logged_by_default(line: &str) -> bool {
+    line.contains("\"ERROR\"") || (line.contains("\"node\":") && !line.contains("\"DEBUG\""))
 }
 
 #[cfg(test)]

@@ -228,6 +228,8 @@ impl<'a> Explorer<'a> {
                 break;
             }
         }
+        let failed = self.failed_checks(|action| action.check_in_fault.as_ref()).await;
+        self.record.failed_checks.extend(failed);
         let fault_span = Span { from, to: self.world.now() };
         let outage = longest_gap(&lock(&self.gauges.commits), fault_span);
         self.note(format!("no commit from {:.3?} to {:.3?}", outage.from, outage.to));
@@ -338,7 +340,7 @@ impl<'a> Explorer<'a> {
     }
 
     fn unresponsive(&self) -> Duration {
-        Duration::from_secs(15)
+        Duration::from_millis(self.world.plan.cluster.timing.unresponsive_ms)
     }
 
     fn postmasters(&self) -> Vec<(NodeId, Pid)> {
