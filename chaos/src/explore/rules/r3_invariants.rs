@@ -4,12 +4,15 @@
 use crate::explore::action::Effect;
 use crate::explore::record::Record;
 
+/// What a superuser can do against an invariant, by the limits in `docs/safety.md`.
+const EXCUSES: [(Effect, &str); 2] = [(Effect::SkipStandbys, "I3"), (Effect::LoseHistory, "I11")];
+
 pub(super) fn check(record: &Record) -> Option<String> {
-    let may_lose_history = record.effects.contains(&Effect::LoseHistory);
-    let mut found = record.invariants.iter();
-    found
-        .find(|found| !(may_lose_history && found.invariant == "I11"))
-        .map(|found| format!("{}: {}", found.invariant, found.what))
+    let is_excused = |invariant: &str| {
+        EXCUSES.iter().any(|(effect, of)| *of == invariant && record.effects.contains(effect))
+    };
+    let found = record.invariants.iter().find(|found| !is_excused(&found.invariant))?;
+    Some(format!("{}: {}", found.invariant, found.what))
 }
 
 #[cfg(test)]
