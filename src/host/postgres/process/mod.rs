@@ -12,7 +12,6 @@ pub(super) mod server_end;
 pub(super) mod server_log;
 pub(super) mod session;
 pub(super) mod stuck_startup;
-mod walsender_stream;
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! The node's own connections to PostgreSQL. Every query has a time limit, and no client can use up
-//! the slots for these connections (see [`super::walsender_stream`]).
+//! the slots for these connections (see [`walsender_stream`]).
 
 use std::future::Future;
 use std::io;
@@ -25,7 +25,9 @@ use crate::postgres::configuration::conninfo::host_and_port;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::{NODE_ROLE, REPLICATION_ROLE};
 
-use super::walsender_stream::{WalsenderStream, WalsenderTls};
+mod walsender_stream;
+
+use walsender_stream::{WalsenderStream, WalsenderTls};
 
 /// The time limit for this host's server.
 pub(crate) const LOCAL_TIMEOUT: Duration = OBSERVE_TIMEOUT;
