@@ -1,18 +1,29 @@
 //! Kills all processes of a PostgreSQL server, or of a tool that fills a data directory.
 //!
-//! Every process of a server has its data directory as working directory, so the processes are
-//! found by that, whatever their parent is. The postmaster is first stopped with SIGSTOP, so that
-//! it cannot start new processes. Then its children are killed, and the postmaster last.
+//! There are two independent ways to find them, so that no single fault leaves a server running:
+//!
+//! - **By parentage** ([`KnownServer`]). It reads nothing about other processes of the host,
+//!   and works even if the data directory was renamed or deleted.
+//! - **By a search** of `/proc`. Every process of a server has its data directory as working
+//!   directory, so this also finds those whose postmaster has ended.
+//!
+//! The postmaster is first stopped with SIGSTOP, so that it cannot start new processes. Then its
+//! children are killed, and the postmaster last.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, geteuid, kill_process};
+use rustix::process::{
+    Pid, PidfdFlags, Signal, geteuid, kill_process, pidfd_open, pidfd_send_signal,
+};
 use rustix::thread::{CapabilitySet, capabilities};
 
 /// The names of a server's processes.
@@ -31,6 +42,50 @@ struct FoundProcess {
     parent: i32,
 }
 
+/// A postmaster. Its pidfd never refers to another process, even if that gets the same ID.
+#[derive(Debug)]
+pub(super) struct KnownServer {
+    pid: Pid,
+    pidfd: OwnedFd,
+}
+
+impl KnownServer {
+    /// The postmaster that runs on this data directory, according to `postmaster.pid`.
+    pub(super) fn of(data: &Path) -> Option<Self> {
+        let text = fs::read_to_string(data.join("postmaster.pid")).ok()?;
+        let pid = Pid::from_raw(text.lines().next()?.parse().ok().filter(|it| *it > 0)?)?;
+        let pidfd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
+        is_server_process(pid, data).then_some(Self { pid, pidfd })
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        let mut pidfd = [PollFd::new(&self.pidfd, PollFlags::IN)];
+        poll(&mut pidfd, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+    }
+
+    /// Sends SIGKILL to the postmaster and its children, and returns their process IDs.
+    fn kill(&self) -> BTreeSet<i32> {
+        // A stopped postmaster does not wait for its children, so their IDs cannot be used again.
+        if self.has_ended() || pidfd_send_signal(&self.pidfd, Signal::STOP).is_err() {
+            return BTreeSet::new();
+        }
+        let children = children(self.pid).unwrap_or_default();
+        for child in &children {
+            // An error means that the process has already exited.
+            let _ = kill_process(*child, Signal::KILL);
+        }
+        let _ = pidfd_send_signal(&self.pidfd, Signal::KILL);
+        children.iter().chain([&self.pid]).map(|pid| pid.as_raw_nonzero().get()).collect()
+    }
+}
+
+/// The children of a process that has one thread.
+pub fn children(parent: Pid) -> io::Result<Vec<Pid>> {
+    let parent = parent.as_raw_nonzero();
+    let list = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
+    Ok(list.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)).collect())
+}
+
 /// Kills every PostgreSQL process of the data directory `data`, and returns their number. When it
 /// returns, none is left.
 ///
@@ -38,18 +93,24 @@ struct FoundProcess {
 /// commit while it waits. An error while reading `/proc` does not count as "no process": on a host
 /// without free memory or file descriptors, a running server could be overlooked.
 pub fn kill_postgres(data: &Path) -> usize {
-    kill_all(data, SERVER_PROGRAMS)
+    kill_known_postgres(data, None)
+}
+
+/// Does the same, and begins with a server that was found earlier.
+pub(super) fn kill_known_postgres(data: &Path, known: Option<&KnownServer>) -> usize {
+    let mut ended = known.map(KnownServer::kill).unwrap_or_default();
+    ended.extend(KnownServer::of(data).iter().flat_map(KnownServer::kill));
+    kill_all(data, SERVER_PROGRAMS, ended)
 }
 
 /// Kills every `pg_basebackup`, `pg_rewind` and `initdb` that works in `folder`, in the same way.
 /// Such a tool can survive the node that started it. It would continue to write to its paths,
 /// whatever directory is there by then.
 pub fn kill_copy_tools(folder: &Path) -> usize {
-    kill_all(folder, COPY_PROGRAMS)
+    kill_all(folder, COPY_PROGRAMS, BTreeSet::new())
 }
 
-fn kill_all(folder: &Path, names: &[&str]) -> usize {
-    let mut ended = std::collections::BTreeSet::new();
+fn kill_all(folder: &Path, names: &[&str], mut ended: BTreeSet<i32>) -> usize {
     loop {
         let Ok(found) = find_processes(folder, names) else {
             thread::sleep(SCAN_INTERVAL);
@@ -69,7 +130,7 @@ fn kill_all(folder: &Path, names: &[&str]) -> usize {
         let doomed = if children.is_empty() { parents } else { children };
         for process in doomed {
             let _ = kill_process(process.pid, Signal::KILL);
-            ended.insert(process.pid.as_raw_nonzero());
+            ended.insert(process.pid.as_raw_nonzero().get());
         }
         thread::sleep(SCAN_INTERVAL);
     }
@@ -105,8 +166,8 @@ pub fn command_line(process: Pid) -> Vec<u8> {
 #[must_use]
 pub fn is_server_process(pid: Pid, data: &Path) -> bool {
     let process = Path::new("/proc").join(pid.as_raw_nonzero().to_string());
-    fs::canonicalize(data)
-        .is_ok_and(|data| runs_in(&process, &data, SERVER_PROGRAMS).unwrap_or_default())
+    let is_in = |folder: &Path| runs_in(&process, folder, SERVER_PROGRAMS).unwrap_or_default();
+    is_in(data) || fs::canonicalize(data).is_ok_and(|data| is_in(&data))
 }
 
 /// Searches all processes. `folder` must not contain symbolic links.
@@ -129,25 +190,45 @@ fn scan_proc(folder: &Path, names: &[&str]) -> io::Result<Vec<FoundProcess>> {
 /// Whether a process has one of these names and works in `folder`. The name alone is not enough,
 /// and neither is the directory, which may be that of an operator's shell.
 ///
+/// Other users choose the names of their processes, and in a namespace also their paths. So their
+/// processes never count, and nothing about them can make this fail.
+///
 /// Root without CAP_SYS_PTRACE cannot see where a process works. If that process has the same owner
 /// as `folder`, it could be the server, so this returns an error.
 fn runs_in(process: &Path, folder: &Path, names: &[&str]) -> io::Result<bool> {
-    if !has_name(process, names)? {
+    let Some(name) = read_about(process, "comm")? else { return Ok(false) };
+    if !names.contains(&name.trim_end()) {
         return Ok(false);
     }
-    let works_in = fs::read_link(process.join("cwd"));
-    let hidden = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
-    if works_in.as_ref().is_err_and(hidden)
-        && geteuid().is_root()
-        && owner_of(process)? == owner_of(folder)?
-    {
-        return works_in.map(|_| false);
+    let (user, owner) =
+        (user_of(process)?, ignore_exited(fs::metadata(folder))?.map(|it| it.uid()));
+    if user != owner && user != Some(geteuid().as_raw()) {
+        return Ok(false);
     }
-    Ok(ignore_exited(works_in)?.is_some_and(|cwd| cwd == folder))
+    match fs::read_link(process.join("cwd")) {
+        Err(hidden)
+            if hidden.kind() == io::ErrorKind::PermissionDenied
+                && geteuid().is_root()
+                && user == owner =>
+        {
+            Err(hidden)
+        }
+        Err(error) if error.raw_os_error() == Some(Errno::NAMETOOLONG.raw_os_error()) => Ok(false),
+        works_in => Ok(ignore_exited(works_in)?.is_some_and(|cwd| cwd == folder)),
+    }
 }
 
-fn owner_of(what: &Path) -> io::Result<Option<u32>> {
-    Ok(ignore_exited(fs::metadata(what))?.map(|it| it.uid()))
+/// The real user ID of a process.
+fn user_of(process: &Path) -> io::Result<Option<u32>> {
+    let status = read_about(process, "status")?.unwrap_or_default();
+    let ids = status.lines().find_map(|line| line.strip_prefix("Uid:"));
+    Ok(ids.and_then(|ids| ids.split_whitespace().next()?.parse().ok()))
+}
+
+/// A file about a process; `None` if that has exited. The name of a process can have any bytes.
+fn read_about(process: &Path, file: &str) -> io::Result<Option<String>> {
+    let bytes = ignore_exited(fs::read(process.join(file)))?;
+    Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 /// Fails if this process cannot see where the server's processes work. Root needs CAP_SYS_PTRACE
@@ -165,13 +246,8 @@ pub fn check_process_visibility() -> io::Result<()> {
     ))
 }
 
-fn has_name(process: &Path, names: &[&str]) -> io::Result<bool> {
-    let name = ignore_exited(fs::read_to_string(process.join("comm")))?;
-    Ok(name.is_some_and(|name| names.contains(&name.trim_end())))
-}
-
 fn parent_of(process: &Path) -> io::Result<Option<i32>> {
-    let stat = ignore_exited(fs::read_to_string(process.join("stat")))?;
+    let stat = read_about(process, "stat")?;
     // The process name in parentheses can contain anything. The numbers start after the last `)`.
     let after_name = stat.as_deref().and_then(|stat| stat.rsplit_once(')'));
     Ok(after_name.and_then(|(_, after)| after.split_whitespace().nth(1)?.parse().ok()))
@@ -200,7 +276,7 @@ mod tests {
     fn sleeper(folder: &Path, name: &str) -> Child {
         let program = folder.join(name);
         if !program.exists() {
-            fs::copy("/bin/sleep", &program).unwrap();
+            std::os::unix::fs::symlink("/bin/sleep", &program).unwrap();
         }
         Command::new(&program).arg0(name).arg("600").current_dir(folder).spawn().unwrap()
     }
@@ -217,6 +293,75 @@ mod tests {
         // No process can work in a folder that does not exist, but one may in an unreadable folder.
         assert!(find_processes(Path::new("/no/such/folder"), SERVER_PROGRAMS).unwrap().is_empty());
         assert!(find_processes(Path::new("/proc/version/data"), SERVER_PROGRAMS).is_err());
+    }
+
+    /// Runs `case` in a new folder, and ends the processes that it returns.
+    fn in_folder(name: &str, case: impl FnOnce(&Path) -> (Vec<Child>, bool)) -> bool {
+        let folder = std::env::temp_dir().join(format!("guard-{name}-{}", std::process::id()));
+        fs::create_dir_all(&folder).unwrap();
+        let (started, holds) = case(&folder);
+        for mut process in started {
+            process.kill().unwrap();
+            process.wait().unwrap();
+        }
+        fs::remove_dir_all(&folder).unwrap();
+        holds
+    }
+
+    /// A new process gets its name only when it executes its program.
+    fn wait_for_name(process: &Child, begin: &[u8]) {
+        while !fs::read(format!("/proc/{}/comm", process.id())).unwrap().starts_with(begin) {
+            thread::sleep(SCAN_INTERVAL);
+        }
+    }
+
+    /// Runs `program` under another name.
+    fn linked(folder: &Path, name: &str, program: &str) -> Command {
+        std::os::unix::fs::symlink(program, folder.join(name)).unwrap();
+        let mut command = Command::new(folder.join(name));
+        command.current_dir(folder);
+        command
+    }
+
+    /// The kernel keeps 15 bytes of a name, which is the middle of a letter here.
+    #[test]
+    fn a_process_whose_name_is_not_utf_8_does_not_stop_the_search() {
+        assert!(in_folder("name", |folder| {
+            let other = linked(folder, "резервная-копия", "/bin/sleep").arg("600").spawn().unwrap();
+            wait_for_name(&other, "резерв".as_bytes());
+            (vec![other], server_processes(folder).is_ok_and(|found| found.is_empty()))
+        }));
+    }
+
+    #[test]
+    fn a_process_of_another_user_does_not_count_as_the_server() {
+        if !geteuid().is_root() {
+            return;
+        }
+        assert!(in_folder("user", |folder| {
+            let mut imitation = linked(folder, "postgres", "/bin/sleep");
+            let imitation = imitation.arg("600").uid(65_534).spawn().unwrap();
+            wait_for_name(&imitation, b"postgres");
+            (vec![imitation], server_processes(folder).unwrap().is_empty())
+        }));
+    }
+
+    #[test]
+    fn a_known_server_is_killed_although_the_search_cannot_find_it() {
+        assert!(in_folder("known", |folder| {
+            let data = folder.join("data");
+            fs::create_dir(&data).unwrap();
+            let mut server = linked(&data, "postgres", "/bin/sh");
+            let mut server = server.args(["-c", "sleep 60 & wait"]).spawn().unwrap();
+            while children(Pid::from_child(&server)).unwrap().is_empty() {
+                thread::sleep(SCAN_INTERVAL);
+            }
+            fs::write(data.join("postmaster.pid"), format!("{}\n", server.id())).unwrap();
+            let known = KnownServer::of(&data);
+            fs::rename(&data, folder.join("renamed")).unwrap();
+            let killed = kill_known_postgres(&data, known.as_ref());
+            (Vec::new(), killed == 2 && !server.wait().unwrap().success())
+        }));
     }
 
     #[test]

@@ -25,8 +25,8 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 pub use kill::{
-    check_process_visibility, command_line, is_server_process, kill_copy_tools, kill_postgres,
-    server_processes,
+    check_process_visibility, children, command_line, is_server_process, kill_copy_tools,
+    kill_postgres, server_processes,
 };
 pub use process::{GuardPlan, serve};
 use protocol::{GuardReply, GuardRequest};

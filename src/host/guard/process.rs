@@ -20,7 +20,7 @@ use rustix::time::{
 };
 
 use super::super::clock::boottime;
-use super::kill::kill_postgres;
+use super::kill::{KnownServer, kill_known_postgres};
 use super::protocol::{GuardReply, GuardRequest};
 
 /// How many connections it accepts. Usually there is one, or two while a node is being replaced.
@@ -72,6 +72,8 @@ struct GuardProcess {
     listener: UnixListener,
     clients: Vec<GuardClient>,
     armed: Option<GuardDeadline>,
+    /// The server that was found while the guard was armed.
+    server: Option<KnownServer>,
     shutdown_requested: bool,
     unused_since: Duration,
     watchdog: Option<fs::File>,
@@ -107,6 +109,7 @@ pub fn serve(plan: GuardPlan) -> io::Result<()> {
         listener,
         clients: Vec::new(),
         armed: None,
+        server: None,
         shutdown_requested: false,
         unused_since,
         watchdog,
@@ -163,6 +166,7 @@ impl GuardProcess {
             // Read requests first: a new deadline may have arrived before the old one passed.
             self.serve_clients();
             self.kill_if_due();
+            self.find_server();
             if self.should_exit() {
                 return Ok(());
             }
@@ -231,7 +235,7 @@ impl GuardProcess {
             GuardRequest::Query => self.armed.map_or(GuardReply::NoDeadline, GuardReply::Deadline),
             GuardRequest::Shutdown => {
                 // Kill it even if the node says that PostgreSQL has ended.
-                kill_postgres(&self.plan.data);
+                self.kill_postgres();
                 self.armed = None;
                 self.shutdown_requested = true;
                 GuardReply::Done
@@ -239,11 +243,22 @@ impl GuardProcess {
         }
     }
 
+    /// Finds the server while all is well, so that killing it later needs no file and no search.
+    fn find_server(&mut self) {
+        if self.armed.is_some() && self.server.as_ref().is_none_or(KnownServer::has_ended) {
+            self.server = KnownServer::of(&self.plan.data);
+        }
+    }
+
+    fn kill_postgres(&self) -> usize {
+        kill_known_postgres(&self.plan.data, self.server.as_ref())
+    }
+
     fn kill_if_due(&mut self) {
         let now = boottime();
         if let Some(armed) = self.armed.filter(|armed| armed.deadline <= now) {
             self.armed = None;
-            let ended = kill_postgres(&self.plan.data);
+            let ended = self.kill_postgres();
             let (epoch, data) = (armed.epoch, self.plan.data.display());
             log(&format!(
                 "the lease of {epoch} has expired: killed {ended} PostgreSQL processes in {data}"
@@ -268,7 +283,7 @@ impl GuardProcess {
         }
         let unused = now.saturating_sub(self.unused_since);
         if self.plan.with_node && unused > POLL_INTERVAL * 2 {
-            kill_postgres(&self.plan.data);
+            self.kill_postgres();
             self.close_watchdog();
             return true;
         }
