@@ -1,9 +1,9 @@
 //! A limit on open connections that idle clients cannot use up.
 //!
 //! A new connection is *unidentified* until its client has sent something meaningful: a member its
-//! handshake, an HTTP client a request. If all slots are taken, a new connection replaces the
-//! oldest unidentified one. Clients that connect and send nothing can therefore never keep out a
-//! member or a load balancer.
+//! handshake, an HTTP client a request that changes something. If all slots are taken, a new
+//! connection replaces the oldest unidentified one. Clients that send nothing, or only read, can
+//! therefore never keep out a member or a load balancer.
 
 use std::collections::BTreeMap;
 use std::future::{Future, pending};

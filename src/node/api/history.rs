@@ -8,7 +8,7 @@ use axum::response::Response;
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::Moment;
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 
 use super::Shared;
 use super::cluster_client::Backend;
@@ -21,10 +21,23 @@ const LIMIT_MAX: u32 = 10_000;
 /// How long the last answer is used again.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
+/// So many requests may wait for PostgreSQL. Each keeps a connection of the HTTP server open, and
+/// the health checks need those too.
+const WAITING_MAX: usize = 16;
+
 /// Keeps the last answer of PostgreSQL. Everybody may read the history, and each query needs one of
 /// the few connections that PostgreSQL keeps for the node. So there is one query at a time.
-#[derive(Debug, Default)]
-pub(super) struct HistoryCache(Mutex<Option<CachedHistory>>);
+#[derive(Debug)]
+pub(super) struct HistoryCache {
+    last: Mutex<Option<CachedHistory>>,
+    waiting: Semaphore,
+}
+
+impl Default for HistoryCache {
+    fn default() -> Self {
+        Self { last: Mutex::default(), waiting: Semaphore::new(WAITING_MAX) }
+    }
+}
 
 #[derive(Debug)]
 struct CachedHistory {
@@ -35,7 +48,10 @@ struct CachedHistory {
 
 impl HistoryCache {
     async fn get(&self, backend: &dyn Backend, limit: u32) -> Result<Value, String> {
-        let mut cached = self.0.lock().await;
+        let busy =
+            |_| format!("{WAITING_MAX} requests for the history are waiting; try again later");
+        let _place = self.waiting.try_acquire().map_err(busy)?;
+        let mut cached = self.last.lock().await;
         if let Some(last) = &*cached
             && last.limit == limit
             && backend.now().since(last.asked_at) < MAX_AGE

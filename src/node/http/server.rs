@@ -26,7 +26,7 @@ use super::super::sockets::{Socket, Sockets, with_timeout};
 use super::timer::Timer;
 
 /// The limit on open connections: enough for several load balancers, dashboards and people.
-const CONNECTIONS_MAX: usize = 256;
+pub(super) const CONNECTIONS_MAX: usize = 256;
 /// How long a client may take to send the header of its request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the handling of a request may take. Longer than the API waits for the result of an
@@ -124,7 +124,11 @@ async fn serve_http<Rt: AsyncRuntime>(
 ) -> io::Result<()> {
     let service = TowerToHyperService::new(router);
     let service_with_caller = service_fn(move |mut request: axum::http::Request<Incoming>| {
-        slot.mark_identified();
+        // Everybody may read, and a reader can be slow on purpose. So if all slots are taken, the
+        // oldest reader makes room: a health check is answered long before it is the oldest.
+        if !request.method().is_safe() {
+            slot.mark_identified();
+        }
         request.extensions_mut().insert(caller.clone());
         let answer = service.call(request);
         async move {
@@ -135,7 +139,7 @@ async fn serve_http<Rt: AsyncRuntime>(
         }
     });
     http1::Builder::new()
-        // A slot that has served a request cannot be evicted, so the connection has to end after
+        // A slot that has served an order cannot be evicted, so the connection has to end after
         // it.
         .keep_alive(false)
         .timer(Timer::<Rt>::default())
