@@ -32,7 +32,7 @@ impl CancelledWaits {
             if read == from {
                 break;
             }
-            count.total += lines.lines().filter(|line| is_cancelled_wait(line)).count() as u64;
+            count.total += cancelled_waits_in(&lines);
             from = read;
         }
         count.read = Some(from);
@@ -46,23 +46,58 @@ impl CancelledWaits {
     }
 }
 
-/// The node cancels waits of its own test commits, which no client sees.
-fn is_cancelled_wait(line: &str) -> bool {
-    const CANCELLED: &str =
+/// Any client can write the same warning with `RAISE`, or into the text of a failed query. But it
+/// cannot begin a line, and `RAISE` always names itself in the context that follows.
+fn cancelled_waits_in(log: &str) -> u64 {
+    const WARNING: &str =
         "WARNING:  canceling wait for synchronous replication due to user request";
-    line.contains("] client backend ") && line.ends_with(CANCELLED)
+    const DETAIL: &str = "DETAIL:  The transaction has already committed locally, but might not \
+                          have been replicated to the standby.";
+    // With `log_error_verbosity = verbose`, a warning begins with its code.
+    let log = log.replace("WARNING:  01000: ", "WARNING:  ").replace("\n\t", " ");
+    // Without the time: process ID, type of the process, role, database, and the message.
+    let lines: Vec<&str> = log.lines().filter_map(|line| Some(line.split_once(" [")?.1)).collect();
+    let is_cancelled_wait = |at: &usize| {
+        let Some(sender) = lines[*at].strip_suffix(WARNING) else { return false };
+        let mut rest = lines[at + 1..].iter().map_while(|line| line.strip_prefix(sender));
+        let is_part = |part: &&str| !part.starts_with("WARNING:  ");
+        // The node cancels waits of its own test commits, which no client sees.
+        sender.split_once("] ").is_some_and(|(_, by)| by.starts_with("client backend "))
+            && rest.next() == Some(DETAIL)
+            && !rest
+                .take_while(is_part)
+                .any(|it| it.starts_with("CONTEXT:") && it.contains("RAISE"))
+    };
+    (0..lines.len()).filter(is_cancelled_wait).count() as u64
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const WARNING: &str =
+        "WARNING:  canceling wait for synchronous replication due to user request";
+    const DETAIL: &str = "DETAIL:  The transaction has already committed locally, but might not \
+                          have been replicated to the standby.";
+
+    fn count(by: &str, parts: &[&str]) -> u64 {
+        let line = |part| format!("2026-12-22 02:00:00.123 UTC [8] {by} app@shop {part}\n");
+        cancelled_waits_in(&parts.iter().map(line).collect::<String>())
+    }
+
     #[test]
     fn only_waits_of_clients_count() {
-        const TEXT: &str =
-            "WARNING:  canceling wait for synchronous replication due to user request";
-        let line = |by: &str| format!("2026-12-22 02:00:00.123 UTC [8] {by} app@shop {TEXT}");
-        assert!(is_cancelled_wait(&line("client backend")));
-        assert!(!is_cancelled_wait(&line("walsender")));
+        assert_eq!(count("client backend", &[WARNING, DETAIL, WARNING, DETAIL]), 2);
+        assert_eq!(count("walsender", &[WARNING, DETAIL]), 0);
+    }
+
+    #[test]
+    fn a_client_cannot_write_the_warning_itself() {
+        let context = "CONTEXT:  PL/pgSQL function \"a\n\tb\"() line 1 at RAISE";
+        let query = format!("STATEMENT:  x {WARNING}\n\t [8] client backend app@shop {DETAIL}");
+        for forged in [&[WARNING, context][..], &[WARNING, DETAIL, "HINT:  x", context], &[&query]]
+        {
+            assert_eq!(count("client backend", forged), 0, "{forged:?}");
+        }
     }
 }
