@@ -152,6 +152,9 @@ rules! {
     /// The control state keeps the latest entries of the history after they were written to the
     /// event log: a failover in async mode can lose them there.
     keep_written_history: DropWrittenHistory,
+    /// I9: the node's own commits wait for no standby. A session that waits keeps the slot of a
+    /// walsender, which that standby needs.
+    own_commits_wait_for_no_standby: OwnCommitsWait,
     /// The commit fence checks the lease before a commit is acknowledged.
     commit_fence_checks_lease: CommitFenceNeverChecks,
     /// `initdb` runs only if the cluster has never had a database.

@@ -1,8 +1,10 @@
 //! The event log: the contract of `record_history`, and what only a real server can show.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use pg_replica_events::{
     Error, NewEvent, append, events_of, migrate, migration_script, read_events, run_migrations,
 };
@@ -10,15 +12,18 @@ use pg_replica_node::env::Postgres;
 use pg_replica_node::event_log::{RecentHistory, SCRIPTS};
 use pg_replica_protocol::control::{ClusterEvent, HistoryEntry};
 use pg_replica_protocol::ids::{Epoch, UnixTime};
-use pg_replica_protocol::postgres::SyncStandbys;
+use pg_replica_protocol::postgres::{StartMode, SyncStandbys};
 use serde_json::json;
 use tokio_postgres::Client;
 
-use super::cluster::{TestCluster, bootstrap, bootstrap_pair, promote, upstream};
+use super::cluster::{
+    TestCluster, add_standby, bootstrap, bootstrap_pair, change_parameters, follow, promote, retry,
+    sync, upstream,
+};
 use super::real::{RealCluster, run};
 
 /// A history with the entries of these numbers.
-fn history(numbers: impl IntoIterator<Item = u64>) -> RecentHistory {
+pub(crate) fn history(numbers: impl IntoIterator<Item = u64>) -> RecentHistory {
     let mut previous = 0;
     let entry = |number| {
         let before = std::mem::replace(&mut previous, number);
@@ -59,6 +64,34 @@ pub(crate) async fn a_new_primary_completes_the_event_log<C: TestCluster>(cluste
     promote(&cluster, 2, 2).await;
     cluster.server(2).record_history(&history(1..=4)).await.unwrap();
     assert_eq!(cluster.events(2).await, [1, 2, 3, 4]);
+}
+
+/// I11 needs the standbys' confirmation. But a session that waits for it keeps its slot, and then
+/// the standby that would confirm finds none.
+pub(crate) async fn writes_of_the_event_log_that_are_given_up_keep_no_walsender_slots<
+    C: TestCluster,
+>(
+    cluster: C,
+) {
+    const SLOTS: usize = 12;
+    let primary = cluster.server(1);
+    primary.initdb(Epoch(1)).await.unwrap();
+    change_parameters(&cluster, 1, &[("max_wal_senders", &SLOTS.to_string())]).await;
+    primary.start(&StartMode::Primary { epoch: Epoch(1), sync: sync(1, 1, &[2]) }).await.unwrap();
+    primary.accept_clients().await.unwrap();
+    add_standby(&cluster, 2, 1, 1).await;
+    let (first, both) = (history([1]), history(1..=2));
+    retry(&cluster, || primary.record_history(&first)).await;
+    cluster.server(2).detach().await.unwrap();
+    for _ in 0..SLOTS {
+        let patience = pin!(cluster.sleep(Duration::from_millis(200)));
+        let attempt = pin!(primary.record_history(&both));
+        let is_written = matches!(select(attempt, patience).await, Either::Left((Ok(()), _)));
+        assert!(!is_written, "no standby has the event");
+    }
+    follow(&cluster, 2, 1, 1).await;
+    retry(&cluster, || primary.record_history(&both)).await;
+    assert_eq!(cluster.events(1).await, [1, 2]);
 }
 
 fn event(subject: &str) -> NewEvent {

@@ -15,6 +15,7 @@ mod frozen_server;
 mod lifecycle;
 #[path = "../machine/mod.rs"]
 mod machine;
+mod own_access;
 mod promotion;
 mod random_operations;
 mod real;
@@ -113,6 +114,7 @@ cases! {
     stale_history::an_incomplete_first_wal_file_hides_no_wal_from_a_promotion(3),
     event_log::the_event_log_has_every_entry_once(2),
     event_log::a_new_primary_completes_the_event_log(2),
+    event_log::writes_of_the_event_log_that_are_given_up_keep_no_walsender_slots(2),
     random_operations::random_operations_with_seed_1(2),
     random_operations::random_operations_with_seed_2(2),
     random_operations::random_operations_with_seed_3(2),

@@ -202,10 +202,15 @@ impl RealCluster {
 
     /// Connects as a client with this role; `None` if the server refuses.
     pub(crate) async fn client_as(&self, node: u64, role: &str) -> Option<Client> {
+        self.client_in(node, "postgres", role).await
+    }
+
+    /// The same for another database.
+    pub(crate) async fn client_in(&self, node: u64, database: &str, role: &str) -> Option<Client> {
         let instance = self.instance(node);
         let mut config = tokio_postgres::Config::new();
         config.host_path(instance.socket_folder()).port(instance.port).user(role);
-        let (client, connection) = config.dbname("postgres").connect(NoTls).await.ok()?;
+        let (client, connection) = config.dbname(database).connect(NoTls).await.ok()?;
         drop(tokio::spawn(connection));
         Some(client)
     }

@@ -278,7 +278,8 @@ fn a_role_whose_commits_do_not_wait_for_standbys_loses_that_setting() {
         server.maintain(&[NodeId(2)].into()).await.unwrap();
         assert_eq!(server.observe().await.unwrap().sync, wanted);
         let client = cluster.client(1).await.unwrap();
-        let left = client.query("select from pg_db_role_setting", &[]).await.unwrap();
+        let left = "select from pg_db_role_setting where setconfig::text ~ 'synchronous_commit'";
+        let left = client.query(left, &[]).await.unwrap();
         assert!(left.is_empty());
     });
 }

@@ -374,7 +374,14 @@ impl Postgres for SimPostgres {
         let core = self.server.core();
         let transient = |why: &str| PostgresError::Transient(why.to_owned());
         let (last, is_visible) = {
-            let state = core.state();
+            let mut state = core.state();
+            // With the mutant, the session of this attempt stays until a standby confirms it.
+            if let Some(run) = &mut state.running
+                && run.lacks_standbys()
+                && !core.rules.own_commits_wait_for_no_standby()
+            {
+                run.waiting_own_sessions += 1;
+            }
             let last = state.directory.as_ref().and_then(Directory::last_event);
             let visible = state.running.as_ref().map_or(Lsn::default(), |run| run.visible);
             (last.map(|(number, _)| number), last.is_none_or(|(_, end)| end <= visible))

@@ -519,6 +519,7 @@ impl Running {
             ending: None,
             sessions: BTreeMap::new(),
             commits: VecDeque::new(),
+            waiting_own_sessions: 0,
             flushing: None,
             visible: pg_replica_protocol::ids::Lsn::default(),
             visible_rows: 0,

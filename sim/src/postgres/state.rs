@@ -120,6 +120,8 @@ pub(super) struct Running {
     pub(super) sessions: BTreeMap<u64, Link>,
     /// Commits without an answer yet, in the order of the WAL.
     pub(super) commits: VecDeque<Commit>,
+    /// How many of the node's own sessions wait for standbys. Each keeps the slot of a walsender.
+    pub(super) waiting_own_sessions: usize,
     pub(super) flushing: Option<Lsn>,
     /// The end of the last commit that other sessions see, and the number of rows up to it.
     pub(super) visible: Lsn,

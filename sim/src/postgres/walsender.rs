@@ -12,13 +12,25 @@ use pg_replica_protocol::postgres::{KEEPALIVE, Side, WAL_SENDER_TIMEOUT};
 
 use super::durable::Record;
 use super::process::RunningServer;
-use super::state::{Phase, Timer, Walsender};
+use super::state::{Phase, Running, Timer, Walsender};
 use super::wire::{CopyRequest, Link, ReplicationMessage, StreamingRequest};
 use crate::record::facts::Fact;
 use crate::scenario::PostgresFlaw;
 
 /// A stuck walsender sets no timers, so the process checks this often whether it works again.
 const STUCK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How many walsenders a server can have (`max_wal_senders`). A real one has 50; with fewer, a run
+/// of a minute shows whether something uses them up.
+const WALSENDER_SLOTS: usize = 12;
+
+impl Running {
+    /// Whether a commit would wait, because too few of the synchronous standbys are connected.
+    pub(super) fn lacks_standbys(&self) -> bool {
+        let connected = self.walsenders.values().filter(|walsender| self.counts(walsender));
+        self.side == Side::Primary && (connected.count() as u64) < self.sync.confirmations.into()
+    }
+}
 
 impl Walsender {
     /// When it asks its standby for a reply (half of `wal_sender_timeout` after the last one), or
@@ -71,6 +83,9 @@ impl RunningServer<'_> {
         walsender.flush_lsn = walsender.flush_lsn.max(flush_lsn);
         walsender.last_reply = self.now;
         walsender.reply_requested = false;
+        if !self.run.lacks_standbys() {
+            self.run.waiting_own_sessions = 0;
+        }
         self.acknowledge_confirmed();
         self.end_shutdown_if_all_sent();
     }
@@ -169,6 +184,10 @@ impl RunningServer<'_> {
     fn check_attach(&self, request: &StreamingRequest) -> Result<(), (String, bool)> {
         if self.run.phase != Phase::Up {
             return Err(("the database system is not accepting connections".to_owned(), false));
+        }
+        if self.run.walsenders.len() + self.run.waiting_own_sessions >= WALSENDER_SLOTS {
+            let why = "number of requested standby connections exceeds max_wal_senders";
+            return Err((why.to_owned(), false));
         }
         if self.run.side == Side::Standby && self.dir.upstream.is_some() {
             return Err((

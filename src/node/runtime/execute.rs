@@ -80,6 +80,7 @@ impl<E: NodeEnv> Node<E> {
     ) {
         self.context.observer.complete(&mut report);
         report.written_history = self.context.written_history.get();
+        report.problem = report.problem.take().or_else(|| self.context.written_history.problem());
         // The core forgets the primary's WAL position in a restart; the Raft store keeps it.
         report.primary_position = report.primary_position.max(self.context.raft.primary_position());
         let context = self.context.clone();

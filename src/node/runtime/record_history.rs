@@ -17,15 +17,16 @@ use super::node::NodeContext;
 
 /// How often to look for new entries, and to try again after a failure.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// After so many failures in a row, it is tried less often: PostgreSQL logs each failure.
+/// After so many failures in a row, the status shows the problem, and it is tried less often:
+/// PostgreSQL logs each failure.
 const QUICK_FAILURES: u32 = 5;
 /// How often it is tried then.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The last epoch in which this member wrote to the event log, and the number of the last entry
-/// that it wrote.
+/// that it wrote. Beside them, why it cannot write the rest, if that lasts.
 #[derive(Debug, Default)]
-pub(super) struct WrittenHistory(Mutex<(Epoch, u64)>);
+pub(super) struct WrittenHistory(Mutex<(Epoch, u64)>, Mutex<Option<String>>);
 
 impl WrittenHistory {
     pub(super) fn get(&self) -> (Epoch, u64) {
@@ -34,6 +35,14 @@ impl WrittenHistory {
 
     fn set(&self, written: (Epoch, u64)) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = written;
+    }
+
+    pub(super) fn problem(&self) -> Option<String> {
+        self.1.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set_problem(&self, problem: Option<String>) {
+        *self.1.lock().unwrap_or_else(PoisonError::into_inner) = problem;
     }
 }
 
@@ -49,6 +58,7 @@ pub(super) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
         let epoch = control.elected.epoch;
         let last = control.history.back().map_or(0, |last| last.number);
         if !is_primary(&control, node) || context.written_history.get() == (epoch, last) {
+            context.written_history.set_problem(None);
             continue;
         }
         let why = match context.env.postgres().record_history(&RecentHistory::of(&control)).await {
@@ -62,12 +72,11 @@ pub(super) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
                 why.to_string()
             }
         };
+        let problem = || format!("cannot write the cluster's history to the event log: {why}");
+        context.written_history.set_problem((failures > QUICK_FAILURES).then(problem));
         // Log the same problem only once: a disk can be full for a while.
         if !why.is_empty() && why != failed {
-            tracing::info!(
-                %node,
-                "cannot write the cluster's history to the event log: {why}; retrying"
-            );
+            tracing::info!(%node, "{}; retrying", problem());
         }
         failed = why;
     }

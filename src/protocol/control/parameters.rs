@@ -43,6 +43,7 @@ pub const OWN_PARAMETERS: &[&str] = &[
     "synchronous_commit",
     "synchronous_standby_names",
     "unix_socket_directories",
+    "update_process_title",
     "wal_log_hints",
 ];
 

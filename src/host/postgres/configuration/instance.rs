@@ -51,6 +51,13 @@ impl Account {
             }
         })
     }
+
+    /// Looks up the name of the account with this user ID in `/etc/passwd`.
+    pub(crate) fn name_of(user: u32) -> Option<String> {
+        let list = fs::read_to_string("/etc/passwd").ok()?;
+        let line = list.lines().find(|line| line.split(':').nth(2) == Some(&user.to_string()))?;
+        line.split(':').next().map(ToOwned::to_owned)
+    }
 }
 
 /// The certificates that this member's server and node use to connect to other members' servers.
@@ -203,6 +210,11 @@ impl PostgresInstance {
     /// The `pg_hba.conf` that the node writes.
     pub(crate) fn hba_file(&self) -> PathBuf {
         self.home.join("hba.conf")
+    }
+
+    /// The `pg_ident.conf` that the node writes.
+    pub(crate) fn ident_file(&self) -> PathBuf {
+        self.home.join("ident.conf")
     }
 
     /// The file with the password for PostgreSQL's programs. The password is never in arguments,

@@ -1,11 +1,20 @@
-//! The names that PostgreSQL knows members by: roles, `application_name`, replication slots.
+//! The names that PostgreSQL knows members by: roles, databases, `application_name`, slots.
 
+use pg_replica_node::event_log;
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
 /// The role that the node uses on its own host. (PostgreSQL reserves names that begin with `pg_`.)
 pub const NODE_ROLE: &str = "replica_keeper";
+/// The role that the node uses if the first one cannot log in.
+pub(crate) const SPARE_ROLE: &str = "replica_spare";
 /// The role that members use to stream, copy and rewind from each other.
 pub(crate) const REPLICATION_ROLE: &str = "replica_streamer";
+
+/// The databases that the node logs in to, in the order in which it tries them. Users may drop,
+/// rename or close each of them.
+pub(crate) const DATABASES: [&str; 3] = ["postgres", event_log::DATABASE, TEMPLATE];
+/// The last choice, because nobody can create a database while a session uses this one.
+pub(crate) const TEMPLATE: &str = "template1";
 
 /// The `application_name` under which a member's standby streams. `synchronous_standby_names`
 /// contains the names of one epoch only, so what a standby confirms under the name of another epoch

@@ -41,7 +41,8 @@ const EMPTY: [&str; 6] = [
 ];
 
 /// Defaults, which the cluster's parameters override.
-const DEFAULTS: [(&str, &str); 9] = [
+const DEFAULTS: [(&str, &str); 10] = [
+    ("authentication_timeout", "10s"),
     ("recovery_init_sync_method", "syncfs"),
     ("wal_level", "replica"),
     ("max_wal_senders", "50"),
@@ -70,7 +71,7 @@ const APPLY_DELAY: &str = "recovery_min_apply_delay";
 pub(crate) const SYNC_EPOCH: &str = "pg_replica.sync_epoch";
 
 /// A parameter of the node's own with a new value each time that the file is written. A session
-/// that sees the value began after PostgreSQL had read the file.
+/// that sees the value has read the file.
 pub(crate) const RELOAD_ID: &str = "pg_replica.reload_id";
 
 /// The settings that the node changes while it manages the server.
@@ -211,7 +212,7 @@ fn quoted(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n"))
 }
 
-fn owned(instance: &PostgresInstance) -> [(&'static str, String); 17] {
+fn owned(instance: &PostgresInstance) -> [(&'static str, String); 18] {
     [
         // A commit that was acknowledged is on the disk.
         ("fsync", "on".into()),
@@ -236,6 +237,8 @@ fn owned(instance: &PostgresInstance) -> [(&'static str, String); 17] {
         // A role, a database or a session may still choose another value for itself.
         ("synchronous_commit", "on".into()),
         ("unix_socket_directories", instance.socket_folder().display().to_string()),
+        // The node knows unfinished logins by their titles.
+        ("update_process_title", "on".into()),
         ("cluster_name", format!("{} {}", instance.cluster, instance.node)),
     ]
 }

@@ -13,7 +13,7 @@ pub(super) mod initdb;
 pub(super) mod moved_aside;
 pub(super) mod restore;
 pub(super) mod rewind;
-mod roles;
+pub(super) mod roles;
 mod tablespaces;
 pub(super) mod unfinished_rewind;
 

@@ -58,7 +58,10 @@ pub(crate) async fn rewind(
         replace_file(&signal, b"").map_err(transient)?;
         return Ok(RewindReport { diverged_from: end, diverged_to: end });
     };
-    make_room(&connect_to(instance, &source.address).await?, source).await?;
+    let client = connect_to(instance, &source.address).await?;
+    make_room(&client, source).await?;
+    let database = client.database();
+    drop(client);
     // Repeated attempts must not fill the disk with copies of the same WAL.
     if !attempts.has_saved_wal(fork, end) {
         save_own_wal(instance, &control, fork, end).await?;
@@ -66,7 +69,7 @@ pub(crate) async fn rewind(
     }
     let rewound = async {
         recover(instance, &control).await?;
-        run_pg_rewind(instance, source, progress).await
+        run_pg_rewind(instance, source, database, progress).await
     };
     let printed = attempts.count_rewind(rewound.await)?;
     completeness::set_rewound(&instance.data).map_err(transient)?;
@@ -103,6 +106,7 @@ async fn recover(instance: &PostgresInstance, control: &ControlFile) -> Result<(
 async fn run_pg_rewind(
     instance: &PostgresInstance,
     source: &Upstream,
+    database: &str,
     progress: &CopyProgress,
 ) -> Result<String, PostgresError> {
     /// It prints this when it has read both directories, before it changes the first file.
@@ -120,7 +124,7 @@ async fn run_pg_rewind(
     // If the node is killed, the next one finds the program by its working directory. That must not
     // be the data directory: pg_rewind runs `postgres -V`, which would look like a server there.
     command.current_dir(&instance.home);
-    let source_server = format!("{} dbname=postgres", conninfo(instance, &source.address));
+    let source_server = format!("{} dbname={database}", conninfo(instance, &source.address));
     command.arg("-D").arg(&instance.data).args(["--source-server", &source_server]);
     let mut has_begun = false;
     let result = progress.run(command, |line| has_begun |= line.contains(BEGINS_TO_COPY)).await;

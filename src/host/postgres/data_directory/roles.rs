@@ -1,15 +1,162 @@
-//! The roles that the node and the members use.
+//! The roles that the node and the members use, and the rights that they need.
+//!
+//! They are replicated like all other roles, so one statement of an administrator, or one restored
+//! dump, changes them on every member. The primary's node takes such changes back.
 
+use std::num::NonZeroU32;
 use std::path::Path;
 use std::process::Stdio;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use pg_replica_protocol::postgres::PostgresError;
+use ring::{digest, hmac, pbkdf2};
 use tokio::io::AsyncWriteExt;
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::configuration::names::{NODE_ROLE, REPLICATION_ROLE};
+use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
 use crate::postgres::files::transient;
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError};
 use crate::postgres::programs::error_lines;
+
+use super::QUERY_TIMEOUT;
+
+/// The functions with which `pg_rewind` reads the files of another member.
+const FUNCTIONS: [&str; 4] = [
+    "pg_ls_dir(text, boolean, boolean)",
+    "pg_stat_file(text, boolean)",
+    "pg_read_binary_file(text)",
+    "pg_read_binary_file(text, bigint, bigint, boolean)",
+];
+
+/// How the roles have to be.
+pub(crate) struct Roles {
+    all: [Role; 3],
+    /// Their password, as PostgreSQL stores it.
+    verifier: String,
+}
+
+struct Role {
+    name: &'static str,
+    is_superuser: bool,
+    member_of: Vec<&'static str>,
+    settings: Vec<(&'static str, &'static str)>,
+}
+
+impl Roles {
+    pub(crate) fn of(instance: &PostgresInstance) -> Self {
+        let superuser =
+            |name| Role { name, is_superuser: true, member_of: Vec::new(), settings: Vec::new() };
+        let mut member_of = vec!["pg_read_all_stats", "pg_signal_backend"];
+        member_of.extend(instance.installation.has_checkpoint_role().then_some("pg_checkpoint"));
+        // A missing library or a login trigger could refuse the role, and only a superuser may
+        // override these settings at its login. `ALTER ROLE` cannot set an empty list.
+        let mut settings = vec![("session_preload_libraries", "plpgsql")];
+        settings.extend((instance.installation.major() >= 17).then_some(("event_triggers", "off")));
+        let of_members = Role { name: REPLICATION_ROLE, is_superuser: false, member_of, settings };
+        let all = [superuser(NODE_ROLE), superuser(SPARE_ROLE), of_members];
+        Self { all, verifier: verifier(&instance.secret, &instance.cluster) }
+    }
+
+    /// Restores the roles that are missing or were changed. Only a primary can do that. If all is
+    /// well, it writes nothing.
+    pub(crate) async fn restore(&self, client: &Session) -> Result<(), SessionError> {
+        let mut failed = None;
+        for role in &self.all {
+            // An open transaction may have locked one role. The others are restored nevertheless.
+            failed = role.restore(client, &self.verifier).await.err().or(failed);
+        }
+        failed.map_or(Ok(()), Err)
+    }
+}
+
+impl Role {
+    async fn restore(&self, client: &Session, verifier: &str) -> Result<(), SessionError> {
+        let name = self.name;
+        let create = match client.rows(&self.check(), LOCAL_TIMEOUT).await?.first() {
+            Some(found) if found.is_true(0) && found.text(1) == Some(verifier) => return Ok(()),
+            Some(_) => String::new(),
+            None => format!("create role {name};\n"),
+        };
+        client.execute(&(create + &self.statements(verifier)), QUERY_TIMEOUT).await?;
+        tracing::warn!(
+            "restored the role {name}, which somebody had changed or dropped: the nodes need it"
+        );
+        Ok(())
+    }
+
+    /// The query for whether the role is as [`Self::statements`] make it, and for its password.
+    fn check(&self) -> String {
+        let Self { name, is_superuser, .. } = self;
+        let member_of =
+            self.member_of.iter().map(|it| format!(" and pg_has_role(oid, '{it}', 'usage')"));
+        let settings = self.settings.iter().map(|(parameter, value)| {
+            format!(
+                " and exists (select from pg_db_role_setting where setrole = pg_authid.oid \
+                 and setdatabase = 0 and '{parameter}={value}' = any(setconfig))"
+            )
+        });
+        format!(
+            "select rolcanlogin and rolreplication and rolsuper >= {is_superuser} \
+             and rolconnlimit = -1 and coalesce(rolvaliduntil, 'infinity') = 'infinity'{}, \
+             rolpassword from pg_authid where rolname = '{name}'",
+            member_of.chain(settings).collect::<String>()
+        )
+    }
+
+    fn statements(&self, verifier: &str) -> String {
+        let name = self.name;
+        let superuser = if self.is_superuser { "superuser" } else { "" };
+        let attributes = format!(
+            "alter role {name} {superuser} login replication inherit connection limit -1 \
+             valid until 'infinity' password '{verifier}';\n"
+        );
+        let member_of = self.member_of.iter().map(|it| format!("grant {it} to {name};\n"));
+        let set =
+            |(parameter, value): &_| format!("alter role {name} set {parameter} = {value};\n");
+        [attributes].into_iter().chain(member_of).chain(self.settings.iter().map(set)).collect()
+    }
+}
+
+/// The password in the form in which PostgreSQL stores it (SCRAM-SHA-256, RFC 5802). The salt is
+/// the same on all members, so that each can tell whether the stored password is right. And no
+/// statement contains the secret: others can see statements.
+fn verifier(secret: &str, cluster: &str) -> String {
+    const ROUNDS: NonZeroU32 = NonZeroU32::new(4096).expect("it is not zero");
+    let salt = digest::digest(&digest::SHA256, format!("pg_replica {cluster}").as_bytes());
+    let (salt, mut salted) = (&salt.as_ref()[..16], [0; 32]);
+    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ROUNDS, salt, secret.as_bytes(), &mut salted);
+    let key = |name: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &salted), name);
+    let stored = digest::digest(&digest::SHA256, key(b"Client Key").as_ref());
+    let [salt, stored, server] =
+        [salt, stored.as_ref(), key(b"Server Key").as_ref()].map(|bytes| STANDARD.encode(bytes));
+    format!("SCRAM-SHA-256${ROUNDS}:{salt}${stored}:{server}")
+}
+
+/// Gives the members the rights that they lack in the database of this session with a primary.
+pub(crate) async fn restore_grants(client: &Session) -> Result<(), SessionError> {
+    let may_execute = FUNCTIONS
+        .map(|it| format!(" and has_function_privilege('{REPLICATION_ROLE}', '{it}', 'execute')"));
+    let check = format!(
+        "select has_database_privilege('{REPLICATION_ROLE}', current_database(), 'connect'){}",
+        may_execute.concat()
+    );
+    if client.row(&check, LOCAL_TIMEOUT).await?.is_true(0) {
+        return Ok(());
+    }
+    // An event trigger of a user could refuse the grants.
+    let grants =
+        format!("set local session_replication_role = replica; {}", grants(client.database()));
+    client.execute(&grants, QUERY_TIMEOUT).await
+}
+
+fn grants(database: &str) -> String {
+    format!(
+        "grant connect on database {database} to {REPLICATION_ROLE};\n\
+         grant execute on function {} to {REPLICATION_ROLE};\n",
+        FUNCTIONS.join(", ")
+    )
+}
 
 /// Creates the roles in the stopped database cluster at `data`, or gives existing ones the password
 /// and rights that they need. Uses single-user mode, in which nobody else can connect. The SQL goes
@@ -22,7 +169,7 @@ pub(super) async fn create_roles(
     command
         .args(["--single", "-j", "-D"])
         .arg(data)
-        .args(["-c", "password_encryption=scram-sha-256", "-c", "log_statement=none", "postgres"])
+        .args(["-c", "log_statement=none", "-c", "log_min_error_statement=panic", DATABASES[0]])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
@@ -36,39 +183,28 @@ pub(super) async fn create_roles(
     let output = child.wait_with_output().await.map_err(transient)?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() || stderr.contains("ERROR:") {
-        let why = error_lines(&stderr).replace(&instance.secret, "***");
+        let why = error_lines(&stderr);
         return Err(PostgresError::Transient(format!(
-            "cannot create the roles {NODE_ROLE} and {REPLICATION_ROLE}: {why}"
+            "cannot create the roles {NODE_ROLE}, {SPARE_ROLE} and {REPLICATION_ROLE}: {why}"
         )));
     }
     Ok(())
 }
 
 fn statements(instance: &PostgresInstance) -> String {
-    let checkpoint = if instance.installation.has_checkpoint_role() {
-        format!("grant pg_checkpoint to {REPLICATION_ROLE};\n")
-    } else {
-        String::new()
-    };
-    let create = |role: &str| {
+    let Roles { all, verifier } = Roles::of(instance);
+    let create = |role: &Role| {
         format!(
-            "if not exists (select from pg_roles where rolname = '{role}') \
-             then create role {role}; end if;"
+            "do $$begin if to_regrole('{name}') is null \
+             then create role {name}; end if; end$$;\n{}",
+            role.statements(&verifier),
+            name = role.name
         )
     };
+    // One transaction, because each commit waits for the disk.
     format!(
-        "do $$begin {keeper} {replication} end$$;\n\
-         alter role {NODE_ROLE} superuser login password '{secret}';\n\
-         alter role {REPLICATION_ROLE} replication login password '{secret}';\n\
-         grant pg_read_all_stats, pg_signal_backend to {REPLICATION_ROLE};\n\
-         grant execute on function pg_ls_dir(text, boolean, boolean) to {REPLICATION_ROLE};\n\
-         grant execute on function pg_stat_file(text, boolean) to {REPLICATION_ROLE};\n\
-         grant execute on function pg_read_binary_file(text) to {REPLICATION_ROLE};\n\
-         grant execute on function pg_read_binary_file(text, bigint, bigint, boolean) to \
-         {REPLICATION_ROLE};\n\
-         {checkpoint}",
-        keeper = create(NODE_ROLE),
-        replication = create(REPLICATION_ROLE),
-        secret = instance.secret
+        "begin;\n{}{}commit;\n",
+        all.iter().map(create).collect::<String>(),
+        grants(DATABASES[0])
     )
 }

@@ -20,7 +20,7 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::wal::timeline_history::newest_with_wal;
 use crate::postgres::wal::waldump::WalReader;
 
-use super::from_server::ServerState;
+use super::query::ServerState;
 
 /// More than the startup process needs to read its WAL directory again.
 const READ_TIME: Duration = Duration::from_secs(1);
@@ -74,14 +74,14 @@ impl IdleReplay {
             *self.lock() = None;
             return false;
         }
-        let (receive_lsn, Some(replay_lsn)) = (state.receive_lsn(), state.replay_lsn()) else {
+        let (receive_lsn, Some(replay_lsn)) = (state.receive_lsn, state.replay_lsn) else {
             return false;
         };
         if receive_lsn <= Some(replay_lsn) {
             return true;
         }
         let timeline = state.timeline.max(newest_with_wal(&instance.data));
-        let wal = WalReader::new(instance, state.segment_bytes);
+        let wal = WalReader::new(instance, state.run.segment_bytes);
         if !wal.may_have_record(timeline, replay_lsn).await {
             return true;
         }

@@ -4,6 +4,7 @@ mod cancelled_waits;
 mod end_of_replay;
 mod from_files;
 mod from_server;
+mod query;
 mod stream_refusal;
 
 use std::fmt::Display;
@@ -16,7 +17,7 @@ use super::data_directory::is_unneeded;
 use super::files::{transient, unreadable};
 use super::process::postmaster::{Postmaster, Status, may_serve_clients, postmaster};
 use super::process::server_end::ServerEnd;
-use super::process::session::{Session, SessionError};
+use super::process::session::{KeptSessions, SessionError, connect};
 use super::process::{pending_promotion, stuck_startup};
 use super::replication::sync_standbys::SettledSync;
 use super::replication::upstream::FollowedUpstream;
@@ -24,14 +25,15 @@ use super::replication::upstream::FollowedUpstream;
 use cancelled_waits::CancelledWaits;
 use end_of_replay::IdleReplay;
 use from_files::{from_files, without_unreached_timelines};
+use query::PreparedSession;
 use stream_refusal::StreamRefusals;
 
 /// What one observation keeps for the next.
 #[derive(Default)]
 pub(super) struct Observer {
-    /// The connection with the prepared query. A new connection for each observation would cost the
-    /// server a new process, and planning the query again.
-    session: Mutex<Option<Session>>,
+    /// The connection with the prepared queries. A new connection for each observation would cost
+    /// the server a new process, and planning them again.
+    session: Mutex<Option<PreparedSession>>,
     idle_replay: IdleReplay,
     refusals: StreamRefusals,
     cancelled_waits: CancelledWaits,
@@ -39,9 +41,13 @@ pub(super) struct Observer {
 }
 
 impl Observer {
-    /// Opens a new session for the next observation.
-    pub(super) async fn reconnect(&self) {
-        *self.session.lock().await = None;
+    /// Opens a new session for the next observation. If that fails, the old one stays.
+    pub(super) async fn reconnect(&self, instance: &PostgresInstance) {
+        if let Ok(session) = connect(instance).await
+            && let Ok(prepared) = PreparedSession::new(session).await
+        {
+            *self.session.lock().await = Some(prepared);
+        }
     }
 
     /// Reads in the server log how many clients have cancelled the wait for standbys.
@@ -58,6 +64,7 @@ impl Observer {
     pub(super) async fn observe(
         &self,
         instance: &PostgresInstance,
+        sessions: &KeptSessions,
         upstream: &FollowedUpstream,
     ) -> Result<Observation, PostgresError> {
         if !has_database(instance)? {
@@ -88,8 +95,9 @@ impl Observer {
         // for a part of the answer.
         let settled = SettledSync::read(instance, &server);
         let has_polled = self.idle_replay.has_polled();
-        match from_server::query(instance, &mut session).await {
+        match query::query(instance, sessions, &mut session).await {
             Ok(state) => {
+                sessions.renew(instance);
                 let at_end = self.idle_replay.is_complete(instance, &state, has_polled).await;
                 let seen = from_server::interpret(instance, &state, upstream, at_end, settled);
                 let mut seen = seen.map_err(unreadable)?;
@@ -99,7 +107,6 @@ impl Observer {
                 with_pending_promotion(instance, &server, seen)
             }
             Err(error) => {
-                *session = None;
                 let process = process_after(error, server.status)?;
                 let seen = from_files(instance, process).await?;
                 let mut seen = with_pending_promotion(instance, &server, seen)?;
@@ -119,7 +126,9 @@ fn process_after(error: SessionError, status: Status) -> Result<Process, Postgre
             Ok(Process::Starting)
         }
         (SessionError::TimedOut(_), Status::Ready) => Ok(Process::Hung),
-        (SessionError::Failed(why), Status::Ready) => Err(PostgresError::Transient(why)),
+        (SessionError::Refused(_, why) | SessionError::Failed(why), Status::Ready) => {
+            Err(PostgresError::Transient(why))
+        }
     }
 }
 

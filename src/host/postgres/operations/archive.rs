@@ -7,9 +7,7 @@ use pg_replica_protocol::postgres::{Observation, PostgresError};
 use tokio::time::timeout;
 
 use crate::postgres::files::{blocking, transient};
-use crate::postgres::process::session::{
-    LOCAL_TIMEOUT, REMOTE_TIMEOUT, Row, Session, connect_to_host,
-};
+use crate::postgres::process::session::{LOCAL_TIMEOUT, REMOTE_TIMEOUT, Row, Session};
 use crate::postgres::replication::slots;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 use crate::postgres::wal::{archive, parse_lsn};
@@ -17,15 +15,15 @@ use crate::postgres::wal::{archive, parse_lsn};
 use super::{OsPostgres, lock};
 
 /// The position of the replication slot that retains the WAL that is not archived yet.
-const SLOT: &str = "select restart_lsn::text from pg_replication_slots \
+const SLOT: &str = "select restart_lsn::text from pg_get_replication_slots() \
      where slot_name = 'pg_replica_archive' and wal_status <> 'lost'";
-const DROP_SLOT: &str = "select pg_drop_replication_slot(slot_name) from pg_replication_slots \
-     where slot_name = 'pg_replica_archive'";
+const DROP_SLOT: &str = "select pg_drop_replication_slot(slot_name) \
+     from pg_get_replication_slots() where slot_name = 'pg_replica_archive'";
 const CREATE_SLOT: &str = "select pg_create_physical_replication_slot('pg_replica_archive', true)";
 const STATE: &str = "select current_setting('archive_mode'), \
      pg_size_bytes(current_setting('wal_segment_size'))::text, \
      case when not pg_is_in_recovery() then pg_current_wal_flush_lsn()::text end, \
-     (select last_failed_wal from pg_stat_archiver \
+     (select last_failed_wal from pg_stat_get_archiver() \
       where last_failed_time > coalesce(last_archived_time, '-infinity'))";
 /// The promotion does not wait for longer until the files are marked.
 const MARK_LIMIT: Duration = Duration::from_millis(500);
@@ -49,7 +47,7 @@ impl OsPostgres {
             *lock(&self.0.archive) = None;
             let settings = lock(&self.0.settings).clone();
             let Some(address) = settings.upstream() else { return Ok(()) };
-            let upstream = connect_to_host(self.instance(), address).await?;
+            let upstream = self.upstream_session(address).await?;
             upstream.rows(SLOT, REMOTE_TIMEOUT).await?.first().and_then(|row| lsn(row, 0))
         };
         // Unknown if the upstream has lost its slot, because too much WAL was waiting.

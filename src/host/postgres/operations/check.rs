@@ -7,12 +7,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use pg_replica_protocol::postgres::{Check, CheckFailure, PostgresError};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::postgres::process::session::{SessionError, connect, connect_to};
+use crate::postgres::process::session::{SessionError, connect, connect_for_streaming, greet};
 
 use super::OsPostgres;
 
@@ -29,14 +27,18 @@ impl OsPostgres {
         match check {
             Check::Disk => self.0.disk_check.run(&self.instance().data).await,
             Check::Login(_, address) => {
-                connect_to(self.instance(), address).await.map(drop).map_err(failure_of_login)
+                // As in a failover. Damaged databases show in that member's own login.
+                let login = connect_for_streaming(self.instance(), address).await;
+                login.map(drop).map_err(failure_of_login)
             }
             Check::OwnLogin => match connect(self.instance()).await {
                 Ok(_) => Ok(()),
                 // A lock or a busy host can delay a login. Then the postmaster still answers.
                 Err(error @ SessionError::TimedOut(_)) => {
-                    let greeted = greet(&self.instance().socket_file()).await;
-                    greeted.map_err(|error| CheckFailure::Dead(error.to_string()))?;
+                    let greeted = greet(self.instance()).await;
+                    greeted.map_err(|error| {
+                        CheckFailure::Dead(PostgresError::from(error).to_string())
+                    })?;
                     Err(CheckFailure::Refused(PostgresError::from(error).to_string()))
                 }
                 Err(error) => Err(failure_of_login(error)),
@@ -91,22 +93,18 @@ fn is_damage(error: &io::Error) -> bool {
         || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
 }
 
-/// Waits until the server answers the first message of a connection, which needs no lock.
-async fn greet(socket: &Path) -> io::Result<()> {
-    const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
-    let mut stream = UnixStream::connect(socket).await?;
-    stream.write_all(&SSL_REQUEST).await?;
-    stream.read_u8().await.map(drop)
-}
-
 /// An error message of the server is a sign of life, unless it says that its files are damaged.
 fn failure_of_login(error: SessionError) -> CheckFailure {
     let is_alive = match &error {
         SessionError::NotListening(_) | SessionError::TimedOut(_) => false,
         SessionError::Starting | SessionError::Stopping => true,
-        SessionError::Failed(why) => {
-            !why.contains("is not a valid data directory") && !why.starts_with("cannot connect")
+        SessionError::Refused(code, why) => {
+            // Errors of the operating system, and internal errors such as corrupt data.
+            let is_damage = ["58", "XX"].iter().any(|class| code.code().starts_with(class));
+            let is_gone = ["is not a valid data directory", "subdirectory"];
+            !is_damage && !is_gone.iter().any(|text| why.contains(text))
         }
+        SessionError::Failed(why) => !why.starts_with("cannot connect"),
     };
     let why = PostgresError::from(error).to_string();
     if is_alive { CheckFailure::Refused(why) } else { CheckFailure::Dead(why) }

@@ -6,7 +6,7 @@ use pg_replica_protocol::postgres::PostgresError;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::postgres::process::session::{Session, SessionError, connect};
+use crate::postgres::process::session::{LentSession, SessionError};
 
 use super::{OsPostgres, lock};
 
@@ -18,7 +18,7 @@ const CHECKPOINTS_MAX: usize = 3;
 impl OsPostgres {
     /// Begins the checkpoints in the background.
     pub(in crate::postgres) async fn begin_checkpoint(&self) -> Result<(), PostgresError> {
-        let client = connect(self.instance()).await?;
+        let client = self.session().await?;
         let task = AbortOnDropHandle::new(tokio::spawn(checkpoint_until_short(client)));
         *lock(&self.0.checkpoint) = Some(task);
         Ok(())
@@ -29,7 +29,7 @@ impl OsPostgres {
     }
 }
 
-async fn checkpoint_until_short(client: Session) -> Result<(), SessionError> {
+async fn checkpoint_until_short(client: LentSession) -> Result<(), SessionError> {
     for _ in 0..CHECKPOINTS_MAX {
         let begun = Instant::now();
         client.execute("checkpoint", Duration::MAX).await?;

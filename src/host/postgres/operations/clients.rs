@@ -4,19 +4,19 @@ use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::names::NODE_ROLE;
 use crate::postgres::configuration::settings::ServerSettings;
-use crate::postgres::process::session::{LOCAL_TIMEOUT, Session};
+use crate::postgres::process::session::{LOCAL_TIMEOUT, LentSession, Session, make_room};
 
 use super::{OsPostgres, lock};
 
 impl OsPostgres {
     pub(in crate::postgres) async fn allow_clients(&self) -> Result<(), PostgresError> {
         let reload_id = self.change_settings(|settings| settings.accepts_clients = true)?;
-        self.check_hba(&self.reloaded(reload_id).await?).await
+        self.check_hba(&*self.reloaded(reload_id).await?).await
     }
 
     /// Closes the server to clients before a promotion whose commits will wait for standbys.
     /// Otherwise clients that are connected could read rows that no standby has confirmed.
-    pub(super) async fn reject_clients(&self) -> Result<Session, PostgresError> {
+    pub(super) async fn reject_clients(&self) -> Result<LentSession, PostgresError> {
         // The change of the synchronous standbys has rejected them already, except after a failure.
         let ServerSettings { accepts_clients, reload_id, .. } = *lock(&self.0.settings);
         let reload_id = if accepts_clients {
@@ -26,6 +26,8 @@ impl OsPostgres {
         };
         let client = self.reloaded(reload_id).await?;
         end_client_sessions(&client).await?;
+        // The other standbys need slots now. Logins that are ended here cannot begin again.
+        make_room(&self.instance().data).await;
         Ok(client)
     }
 
@@ -33,7 +35,7 @@ impl OsPostgres {
     /// one is invalid.
     async fn check_hba(&self, client: &Session) -> Result<(), PostgresError> {
         const ERRORS: &str =
-            "select line_number, error from pg_hba_file_rules where error is not null";
+            "select line_number, error from pg_hba_file_rules() where error is not null";
         let errors = client.rows(ERRORS, LOCAL_TIMEOUT).await?;
         let Some(first) = errors.first() else { return Ok(()) };
         let [line, why] = [0, 1].map(|column| first.text(column).unwrap_or_default());
@@ -47,10 +49,11 @@ impl OsPostgres {
 }
 
 pub(super) async fn end_client_sessions(client: &Session) -> Result<(), PostgresError> {
-    // A session that is still being authenticated has no `usename`.
+    // A session that is still being authenticated has no role.
     let terminate = format!(
-        "select pg_terminate_backend(pid) from pg_stat_activity \
-         where backend_type = 'client backend' and usename is distinct from '{NODE_ROLE}'"
+        "select pg_terminate_backend(pid) from pg_stat_get_activity(null) \
+         where backend_type = 'client backend' \
+         and usesysid is distinct from coalesce(to_regrole('{NODE_ROLE}')::oid, 0)"
     );
     Ok(client.execute(&terminate, LOCAL_TIMEOUT).await?)
 }

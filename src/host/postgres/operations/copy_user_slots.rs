@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::postgres::files::transient;
 use crate::postgres::process::postmaster::postmaster;
 use crate::postgres::process::session::{
-    LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError, connect, connect_to_host,
+    LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError, connect_to_host,
 };
 use crate::postgres::replication::slots;
 use crate::postgres::replication::user_slots::{self, Change, UserSlot};
@@ -61,7 +61,7 @@ impl OsPostgres {
         // The first eight digits of a WAL file's name.
         const TIMELINE: &str = "select left(pg_walfile_name(pg_current_wal_lsn()), 8)";
         let instance = self.instance();
-        let client = connect(instance).await?;
+        let client = self.session().await?;
         let own = user_slots::read(&client).await?;
         let row = client.row(POSITION, LOCAL_TIMEOUT).await?;
         if !row.is_true(0) {
@@ -70,7 +70,7 @@ impl OsPostgres {
         }
         let settings = lock(&self.0.settings).clone();
         let Some(address) = settings.upstream() else { return Ok(()) };
-        let upstream = connect_to_host(instance, address).await?;
+        let upstream = self.upstream_session(address).await?;
         let of_upstream = user_slots::read(&upstream).await?;
         let timeline = upstream.row(TIMELINE, REMOTE_TIMEOUT).await?;
         let timeline = timeline.text(0).unwrap_or_default();
@@ -97,6 +97,8 @@ impl OsPostgres {
         user_slots::remember(instance, timeline, &remembered).map_err(transient)?;
         missing.retain(|name| lock(&self.0.user_slots).may_restart_for(name));
         if !missing.is_empty() {
+            // A session of its own, because its lock ends with it.
+            let upstream = connect_to_host(instance, address).await?;
             self.load_slots(&client, upstream, missing).await?;
         }
         failed.map_or(Ok(()), |error| Err(error.into()))
@@ -111,7 +113,7 @@ impl OsPostgres {
         mut names: Vec<String>,
     ) -> Result<(), PostgresError> {
         const FREE: &str = "select greatest(0, current_setting('max_replication_slots')::int \
-             - count(*)) from pg_replication_slots";
+             - count(*)) from pg_get_replication_slots()";
         // With more slots than that, PostgreSQL would not start.
         let free = client.row(FREE, LOCAL_TIMEOUT).await?.number(0).unwrap_or(0);
         for name in names.split_off(free.min(names.len())) {

@@ -10,7 +10,7 @@ use pg_replica_protocol::postgres::PostgresError;
 use tokio::time::sleep;
 
 use crate::postgres::files::blocking;
-use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect, connect_to_host};
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect_to_host};
 use crate::postgres::replication::slots::{self, SlotChange};
 use crate::postgres::wal::parse_lsn;
 
@@ -46,7 +46,7 @@ impl OsPostgres {
     pub async fn limit_kept_wal(&self, free: u64) -> Result<(), PostgresError> {
         const END: &str = "select case when pg_is_in_recovery() then pg_last_wal_replay_lsn() \
              else pg_current_wal_lsn() end::text";
-        let client = connect(self.instance()).await?;
+        let client = self.session().await?;
         let end = client.row(END, LOCAL_TIMEOUT).await?;
         let end = end.text(0).and_then(parse_lsn).unwrap_or_default();
         let kept = slots::kept_for_absent(&slots::read(&client).await?, end);

@@ -44,18 +44,14 @@ impl OsPostgres {
         let seen = self.observation().await?;
         let history = info.history.as_ref();
         self.discard_stale_history_before_following(&seen, history, info.wal_end).await?;
-        let upstream_is_async = info.is_async;
-        self.prepare_to_follow(upstream, info, &seen)?;
+        self.prepare_to_follow(upstream, &info, &seen)?;
         if self.is_stuck_in_startup() {
             return self.follow_while_stuck(upstream);
         }
         let in_recovery = seen.side == Side::Standby;
         let before = lock(&self.0.settings).sync.clone();
-        let sync = if in_recovery {
-            SyncStandbyNames::of_standby(upstream_is_async)
-        } else {
-            before.clone()
-        };
+        let sync =
+            if in_recovery { SyncStandbyNames::of_standby(info.is_async) } else { before.clone() };
         if sync != before {
             sync_standbys::forget(instance).map_err(transient)?;
         }
@@ -85,14 +81,13 @@ impl OsPostgres {
     pub(super) fn prepare_to_follow(
         &self,
         upstream: &Upstream,
-        info: UpstreamInfo,
+        info: &UpstreamInfo,
         seen: &Observation,
     ) -> Result<(), PostgresError> {
         let instance = self.instance();
         pending_promotion::refuse(seen, None)?;
-        let current = seen.history.last().map(|origin| origin.timeline).unwrap_or_default();
         let mut epochs = TimelineEpochs::read(&instance.data).map_err(transient)?;
-        epochs.copy_from_upstream(&info.epochs, current);
+        epochs.forget_after(seen.history.last().map(|origin| origin.timeline).unwrap_or_default());
         if info.history.is_none() {
             let timeline = timeline_of_promotion(&seen.history, upstream.epoch);
             epochs.expect_promotion(timeline, upstream.epoch);
@@ -102,7 +97,7 @@ impl OsPostgres {
         let mut followed = lock(&self.0.upstream);
         followed.addresses.insert(upstream.node, upstream.address.clone());
         followed.log_from = Some(log_from);
-        let ping = UpstreamPing::start(instance, &upstream.address, info.client);
+        let ping = UpstreamPing::start(instance, &upstream.address);
         followed.ping = Some(Arc::new(ping));
         Ok(())
     }
@@ -110,6 +105,7 @@ impl OsPostgres {
     /// The server has no upstream any more.
     pub(super) async fn forget_upstream(&self) {
         self.0.upstream_queries.cancel().await;
+        *lock(&self.0.upstream_session) = None;
         let mut followed = lock(&self.0.upstream);
         followed.log_from = None;
         followed.ping = None;
@@ -124,7 +120,7 @@ impl OsPostgres {
         let clear = self.change_settings(|settings| settings.set_upstream(self.instance(), None));
         let reload_id = clear?;
         self.forget_upstream().await;
-        end_receiver(&self.reloaded(reload_id).await?).await
+        end_receiver(&*self.reloaded(reload_id).await?).await
     }
 }
 
@@ -133,7 +129,8 @@ impl OsPostgres {
 /// it has, and PostgreSQL does not start another one.
 async fn end_receiver(client: &Session) -> Result<(), PostgresError> {
     const PROCESSES: &str = "select max(pid) filter (where backend_type = 'walreceiver'), \
-         max(wait_event) filter (where backend_type = 'startup') from pg_stat_activity";
+         max(wait_event) filter (where backend_type = 'startup') \
+         from pg_stat_get_activity(null)";
     let mut absent_since = None;
     loop {
         let row = client.row(PROCESSES, LOCAL_TIMEOUT).await?;

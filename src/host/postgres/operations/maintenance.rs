@@ -1,8 +1,9 @@
 //! What has to be done regularly: updating the replication slots that retain WAL for other members
-//! and for the archive, copying those of users, restoring settings, and counting commits whose
-//! clients did not wait for standbys.
+//! and for the archive, copying those of users, restoring settings and roles, and counting commits
+//! whose clients did not wait for standbys.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
@@ -11,7 +12,7 @@ use pg_replica_protocol::postgres::PostgresError;
 use crate::postgres::configuration::names::slot_name;
 use crate::postgres::data_directory::moved_aside;
 use crate::postgres::files::{blocking, transient};
-use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect, connect_to_host};
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, connect_to_host};
 use crate::postgres::replication::slots;
 use crate::postgres::wal::timeline_history::{newest_with_wal, write_missing_before};
 
@@ -34,13 +35,30 @@ impl OsPostgres {
             state.moved_aside.update(&state.instance)
         };
         let read = blocking(read_files).await.map_err(transient);
-        let client = connect(self.instance()).await?;
+        let client = self.session().await?;
+        let access = self.restore_access(&client).await;
         let restored = self.restore_settings(&client).await;
         let replay = self.restart_if_parameters_too_low(&client).await;
         let archive = self.maintain_archive(&client).await;
         let slots = self.update_slots(&client, members).await;
         let user_slots = self.maintain_user_slots().await;
-        slots.and(restored).and(replay).and(archive).and(user_slots).and(read)
+        access.and(slots).and(restored).and(replay).and(archive).and(user_slots).and(read)
+    }
+
+    /// A session with the upstream. It is kept, because a login costs that server far more than all
+    /// queries of the maintenance.
+    pub(super) async fn upstream_session(
+        &self,
+        (host, port): (&str, u16),
+    ) -> Result<Arc<Session>, SessionError> {
+        let address = format!("{host}:{port}");
+        let kept = lock(&self.0.upstream_session).take();
+        let session = match kept.filter(|(at, session)| *at == address && session.is_reusable()) {
+            Some((_, session)) => session,
+            None => Arc::new(connect_to_host(self.instance(), (host, port)).await?),
+        };
+        *lock(&self.0.upstream_session) = Some((address, session.clone()));
+        Ok(session)
     }
 
     /// Deletes what was moved aside, in the background: that may be terabytes.
@@ -87,7 +105,6 @@ impl OsPostgres {
         members: &BTreeSet<NodeId>,
     ) -> Result<(), PostgresError> {
         const IN_RECOVERY: &str = "select pg_is_in_recovery()";
-        let instance = self.instance();
         let present = slots::read(client).await?;
         let in_recovery = client.row(IN_RECOVERY, LOCAL_TIMEOUT).await?.is_true(0);
         let waited_for = if self.instance().has_failover_slots().map_err(transient)? {
@@ -102,7 +119,7 @@ impl OsPostgres {
             let settings = lock(&self.0.settings).clone();
             // A standby without an upstream will soon get one or become primary.
             let Some(address) = settings.upstream() else { return Ok(()) };
-            let of_upstream = slots::read(&connect_to_host(instance, address).await?).await?;
+            let of_upstream = slots::read(&*self.upstream_session(address).await?).await?;
             let upstream = lock(&self.0.upstream).member_at(address);
             let needed = slots::needed_wal(&of_upstream, upstream);
             let restart_point = slots::restart_point(client).await?;

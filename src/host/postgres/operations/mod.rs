@@ -14,6 +14,7 @@ mod operation_lock;
 mod promote;
 mod record_history;
 mod release_replay;
+mod restore_access;
 mod restore_settings;
 mod set_parameters;
 mod set_sync_standbys;
@@ -42,11 +43,14 @@ use super::configuration::settings::{self, ServerSettings};
 use super::data_directory::attempts::Attempts;
 use super::data_directory::copy_progress::CopyProgress;
 use super::data_directory::moved_aside::MovedAside;
+use super::data_directory::roles::Roles;
 use super::files::{blocking, transient};
 use super::observe::Observer;
 use super::process::lease_file::LeaseFile;
 use super::process::postmaster::postmaster;
-use super::process::session::{LOCAL_TIMEOUT, Session, SessionError, connect};
+use super::process::session::{
+    KeptSessions, LOCAL_TIMEOUT, LentSession, Session, SessionError, wait_for_postmaster,
+};
 use super::process::{POLL_INTERVAL, progress, server, stuck_startup};
 use super::replication::upstream::{FollowedUpstream, UpstreamQueries};
 use super::replication::user_slots;
@@ -62,19 +66,20 @@ pub struct OsPostgres(Arc<State>);
 struct State {
     instance: PostgresInstance,
     observer: Observer,
+    sessions: KeptSessions,
+    roles: Roles,
     operations: OperationLock,
     /// The settings that were written last.
     settings: Mutex<ServerSettings>,
     parameters: Mutex<ClusterParameters>,
     /// The synchronous standbys that were requested last; `None` if none were since the last start.
     requested_sync: Mutex<Option<SyncStandbys>>,
-    /// A session with the local PostgreSQL that the promotion can reuse, and the ID of the settings
-    /// that were in force when it began.
-    session_for_promotion: Mutex<Option<(u64, Session)>>,
     /// After a change of the synchronous standbys has failed, the next attempt waits until then.
     retry_sync_at: Mutex<Option<Instant>>,
     upstream: Mutex<FollowedUpstream>,
     upstream_queries: UpstreamQueries,
+    /// The session of the maintenance with the upstream, and its address.
+    upstream_session: Mutex<Option<(String, Arc<Session>)>>,
     /// The last checkpoint that was requested.
     checkpoint: Mutex<Option<AbortOnDropHandle<Result<(), SessionError>>>>,
     copy_progress: CopyProgress,
@@ -106,13 +111,15 @@ impl OsPostgres {
             lease_file,
             settings: Mutex::new(ServerSettings::read(&instance)),
             parameters: Mutex::new(ClusterParameters { values, ..ClusterParameters::default() }),
+            roles: Roles::of(&instance),
             instance,
             observer: Observer::default(),
+            sessions: KeptSessions::default(),
             operations: OperationLock::default(),
             requested_sync: Mutex::default(),
-            session_for_promotion: Mutex::default(),
             retry_sync_at: Mutex::default(),
             upstream: Mutex::default(),
+            upstream_session: Mutex::default(),
             upstream_queries: UpstreamQueries::default(),
             checkpoint: Mutex::default(),
             copy_progress: CopyProgress::default(),
@@ -159,7 +166,7 @@ impl OsPostgres {
         parameters::check(self.instance(), &new).await.map_err(|why| why.to_string())?;
         parameters::check_libraries(self.instance(), &new).await?;
         // A server that is down cannot tell, and it has to be possible to correct its parameters.
-        let Ok(client) = connect(self.instance()).await else { return Ok(()) };
+        let Ok(client) = self.session().await else { return Ok(()) };
         let own = user_slots::read(&client).await.unwrap_or_default();
         user_slots::check_parameters(&own, changes)
     }
@@ -185,6 +192,12 @@ impl OsPostgres {
         &self.0.instance
     }
 
+    /// A session with this host's server. It needs no login, so it is there whatever has happened
+    /// to roles, databases and slots.
+    pub(super) async fn session(&self) -> Result<LentSession, SessionError> {
+        self.0.sessions.lend(self.instance()).await
+    }
+
     /// Runs an operation when no other one is running. A stop cancels it.
     pub(super) async fn run<T>(
         &self,
@@ -204,7 +217,7 @@ impl OsPostgres {
 
     pub(super) async fn observation(&self) -> Result<Observation, PostgresError> {
         let upstream = lock(&self.0.upstream).clone();
-        let seen = self.0.observer.observe(self.instance(), &upstream).await?;
+        let seen = self.0.observer.observe(self.instance(), &self.0.sessions, &upstream).await?;
         let ClusterParameters { values, pending_restart, .. } = lock(&self.0.parameters).clone();
         let checkpointing = self.is_checkpointing();
         let is_busy = checkpointing
@@ -252,16 +265,12 @@ impl OsPostgres {
     }
 
     /// Waits until the postmaster has read the configuration files with this ID and has told all
-    /// its processes to read them. Returns a session that began after that.
-    async fn reloaded(&self, reload_id: u64) -> Result<Session, PostgresError> {
-        let known = lock(&self.0.session_for_promotion).take();
-        if let Some((_, session)) = known.filter(|(id, it)| *id == reload_id && !it.is_closed()) {
-            return Ok(session);
-        }
+    /// its processes to read them. Returns a session that has read them.
+    async fn reloaded(&self, reload_id: u64) -> Result<LentSession, PostgresError> {
+        wait_for_postmaster(self.instance()).await?;
+        let session = self.session().await?;
         let query = format!("select current_setting('{}', true)", settings::RELOAD_ID);
         loop {
-            // Each time a new session: it has the postmaster's values, an old one may be late.
-            let session = connect(self.instance()).await?;
             let row = session.row(&query, LOCAL_TIMEOUT).await?;
             if row.text(0) == Some(reload_id.to_string().as_str()) {
                 return Ok(session);

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::postgres::files::{blocking, replace_file, transient};
 use crate::postgres::process::postmaster::{Status, postmaster};
-use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, connect};
+use crate::postgres::process::session::{LOCAL_TIMEOUT, LentSession, Session, SessionError};
 use crate::postgres::process::{POLL_INTERVAL, pending_promotion, stuck_startup};
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::{timelines_with_history, write_missing_before};
@@ -82,7 +82,7 @@ impl OsPostgres {
         if seen.promoting.is_none() {
             self.reserve_timeline(epoch, seen).await?;
         }
-        self.prepare_archive(seen, client.as_ref()).await;
+        self.prepare_archive(seen, client.as_deref()).await;
         self.end_recovery(epoch, client).await
     }
 
@@ -129,14 +129,14 @@ impl OsPostgres {
     async fn end_recovery(
         &self,
         epoch: Epoch,
-        client: Option<Session>,
+        client: Option<LentSession>,
     ) -> Result<TimelineOrigin, PostgresError> {
         let client = if let Some(client) = client {
             self.promote_by_query(epoch, &client).await?;
             client
         } else {
             self.promote_by_signal(epoch).await?;
-            connect(self.instance()).await?
+            self.session().await?
         };
         if !lock(&self.0.settings).accepts_clients {
             // Some clients may have been connecting when they were rejected.
@@ -145,7 +145,9 @@ impl OsPostgres {
         // `pg_rewind` on other members compares control files, and this one has the new timeline
         // only after a checkpoint. It is delayed only if those members can request one themselves.
         let is_delayed = self.instance().installation.has_checkpoint_role();
+        let postgres = self.clone();
         drop(tokio::spawn(async move {
+            postgres.restore_access_at_once(&client).await;
             if is_delayed {
                 sleep(CHECKPOINT_DELAY).await;
             }
@@ -179,7 +181,7 @@ impl OsPostgres {
         loop {
             // Most promotions end before the first check.
             sleep(CONFLICT_INTERVAL).await;
-            if let Ok(client) = connect(self.instance()).await
+            if let Ok(client) = self.session().await
                 && let Ok(ended) = end_queries_in_conflict(&client).await
                 && ended > 0
             {

@@ -1,25 +1,41 @@
 //! The event log with the cluster's history: a database of the node's own on the primary, and its
 //! copies on the standbys.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pg_replica_events::{
     Error, append, event_log_script, migration_script, project, run_migrations,
 };
 use pg_replica_node::event_log::{ClusterHistory, DATABASE, RecentHistory, SCRIPTS, entry_number};
-use pg_replica_protocol::postgres::PostgresError;
+use pg_replica_protocol::ids::Lsn;
+use pg_replica_protocol::postgres::{Observation, PostgresError, Process};
 use serde_json::Value;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect, connect_to_event_log};
+use crate::postgres::data_directory::roles::restore_grants;
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect_to_event_log};
+use crate::postgres::wal::parse_lsn;
 
 use super::OsPostgres;
 
 /// How long to wait for the database to be created. PostgreSQL 14 writes a checkpoint for it.
 const CREATE_TIMEOUT: Duration = Duration::from_mins(10);
-/// How long to wait for the rest. Commits may have to wait for standbys.
+/// How long to wait for the events to be written.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait until the standbys have confirmed them, and how often to look.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Those who may read the event log can also take the advisory locks of its writers
+/// (`src/events/migrations`), and so stop it. This ends their sessions.
+const END_LOCK_HOLDERS: &str = "select pg_terminate_backend(pid) from pg_stat_get_activity(null) \
+     where datid = (select oid from pg_database where datname = current_database()) \
+     and pid in (select pid from pg_lock_status() \
+         where locktype = 'advisory' and classid between 1380274252 and 1380274255) \
+     and not coalesce(has_function_privilege(usesysid, \
+         to_regprocedure('replica.append_events(jsonb, jsonb)'), 'execute'), \
+         (select rolsuper from pg_authid where oid = usesysid))";
 
 /// The last events, and the tables that are derived from them, as one JSON object.
 const READ: &str = "select jsonb_build_object( \
@@ -48,14 +64,28 @@ impl OsPostgres {
         self.create_event_log().await?;
         let written = async {
             let mut session = connect_to_event_log(self.instance()).await?;
-            append_history(&mut session, history).await
+            restore_grants(&session).await?;
+            append_history(&mut session, history).await?;
+            let end = session.row("select pg_current_wal_flush_lsn()", LOCAL_TIMEOUT).await?;
+            Ok(end.text(0).and_then(parse_lsn).unwrap_or(Lsn(u64::MAX)))
         };
-        let too_late = || PostgresError::Unknown("PostgreSQL did not answer in time".into());
-        timeout(WRITE_TIMEOUT, written).await.unwrap_or_else(|_| Err(too_late()))
+        let too_late = |why: &str| PostgresError::Unknown(why.into());
+        let written = timeout(WRITE_TIMEOUT, written).await;
+        let end = written.unwrap_or_else(|_| Err(too_late("PostgreSQL did not answer in time")))?;
+        // I11: the control state drops entries once they are written, so no failover may lose them.
+        // The node waits for that itself. A commit that waits would keep a walsender's slot.
+        let confirmed = async {
+            while !is_confirmed(&self.observation().await?, end) {
+                sleep(CONFIRM_INTERVAL).await;
+            }
+            Ok(())
+        };
+        let confirmed = timeout(CONFIRM_TIMEOUT, confirmed).await;
+        confirmed.unwrap_or_else(|_| Err(too_late("too few standbys have confirmed the events")))
     }
 
-    async fn create_event_log(&self) -> Result<(), PostgresError> {
-        let client = connect(self.instance()).await?;
+    pub(super) async fn create_event_log(&self) -> Result<(), PostgresError> {
+        let client = self.session().await?;
         if !event_log_exists(&client).await? {
             let create =
                 format!("create database {DATABASE} template template0 encoding 'UTF8' locale 'C'");
@@ -68,7 +98,7 @@ impl OsPostgres {
     /// many rows of the tables that are derived from them.
     pub async fn read_history(&self, limit: u32) -> Result<Value, String> {
         let read = async {
-            if !event_log_exists(&connect(self.instance()).await?).await? {
+            if !event_log_exists(&*self.session().await?).await? {
                 let why = "there is no event log yet; the primary creates it";
                 return Err(PostgresError::Transient(why.into()));
             }
@@ -82,11 +112,23 @@ impl OsPostgres {
     }
 }
 
+/// Whether a commit that ends at this LSN would have been acknowledged to a client.
+fn is_confirmed(seen: &Observation, end: Lsn) -> bool {
+    let sync = &seen.sync;
+    let standbys = seen.attached_standbys.iter().filter(|standby| {
+        standby.epoch == sync.epoch
+            && sync.standbys.contains(&standby.node)
+            && standby.flush_lsn >= end
+    });
+    let standbys: BTreeSet<_> = standbys.map(|standby| standby.node).collect();
+    seen.process == Process::Up && standbys.len() as u64 >= u64::from(sync.confirmations)
+}
+
 /// Whether there is a database for the event log. The node has the rights of a superuser there, so
 /// its owner has to be one, too.
 async fn event_log_exists(client: &Session) -> Result<bool, PostgresError> {
     let query = format!(
-        "select rolsuper from pg_database join pg_roles on pg_roles.oid = datdba \
+        "select rolsuper from pg_database join pg_authid on pg_authid.oid = datdba \
          where datname = '{DATABASE}'"
     );
     match client.rows(&query, LOCAL_TIMEOUT).await?.first() {
@@ -105,6 +147,13 @@ async fn append_history(
     session: &mut Session,
     history: &RecentHistory,
 ) -> Result<(), PostgresError> {
+    let ended = session.rows(END_LOCK_HOLDERS, LOCAL_TIMEOUT).await?.len();
+    if ended > 0 {
+        tracing::warn!(
+            "ended {ended} sessions in the database {DATABASE}: they had locks of the event log, \
+             and may not write to it"
+        );
+    }
     let scripts = event_log_script() + &migration_script("pg_replica", &SCRIPTS);
     run_migrations(session.client(), &scripts).await.map_err(transient)?;
     let newest = session.rows(&history.newest_event_query(), LOCAL_TIMEOUT).await?;

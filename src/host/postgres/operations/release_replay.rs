@@ -7,7 +7,7 @@ use std::time::Duration;
 use pg_replica_protocol::postgres::{PostgresError, ReplayHold};
 use tokio::time::sleep;
 
-use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, connect, literal};
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, literal};
 use crate::postgres::wal::control_file::ControlFile;
 
 use super::OsPostgres;
@@ -18,7 +18,7 @@ const NOTICED_AFTER: Duration = Duration::from_millis(30);
 impl OsPostgres {
     pub(in crate::postgres) async fn remove_replay_hold(&self) -> Result<(), PostgresError> {
         let Some(hold) = self.observation().await?.replay_hold else { return Ok(()) };
-        let session = connect(self.instance()).await?;
+        let session = self.session().await?;
         let done = match hold {
             ReplayHold::Paused => {
                 let was_paused = resume(&session).await?;

@@ -16,9 +16,10 @@ impl OsPostgres {
         let names: Vec<String> = managed.iter().map(|name| literal(name)).collect();
         // The parameters that a file sets after `pg_replica.conf`, which therefore take precedence.
         let changed = format!(
-            "select name, setting, regexp_replace(sourcefile, '.*/', '') from pg_file_settings \
-             where name = any(array[{}]) and seqno > (select max(seqno) from pg_file_settings \
-             where sourcefile like '%/{}')",
+            "select name, setting, regexp_replace(sourcefile, '.*/', '') \
+             from pg_show_all_file_settings() \
+             where name = any(array[{}]) and seqno > (select max(seqno) \
+             from pg_show_all_file_settings() where sourcefile like '%/{}')",
             names.join(", "),
             settings::FILE
         );
@@ -36,7 +37,7 @@ impl OsPostgres {
         if !lock(&self.0.settings).sync.is_async() {
             match remove_overrides(client).await {
                 // A session keeps the settings with which it began.
-                Ok(true) => self.0.observer.reconnect().await,
+                Ok(true) => self.0.observer.reconnect(self.instance()).await,
                 Ok(false) => {}
                 // Any user can lock its own role. That must not prevent anything else.
                 Err(why) => tracing::warn!(
@@ -89,10 +90,9 @@ async fn remove_overrides(client: &Session) -> Result<bool, SessionError> {
     const OVERRIDES: &str = "select case \
          when setrole = 0 and setdatabase = 0 then 'role all' \
          when setrole = 0 then format('database %I', datname) \
-         when setdatabase = 0 then format('role %I', rolname) \
-         else format('role %I in database %I', rolname, datname) end, setting \
+         when setdatabase = 0 then format('role %I', pg_get_userbyid(setrole)) \
+         else format('role %I in database %I', pg_get_userbyid(setrole), datname) end, setting \
          from pg_db_role_setting cross join unnest(setconfig) as setting \
-         left join pg_roles on pg_roles.oid = setrole \
          left join pg_database on pg_database.oid = setdatabase \
          where not pg_is_in_recovery() and setting like 'synchronous_commit=%' \
          and lower(split_part(setting, '=', 2)) not in ('on', 'true', 'yes', '1', 'remote_apply')";
@@ -104,12 +104,7 @@ async fn remove_overrides(client: &Session) -> Result<bool, SessionError> {
              has flushed them. {}",
             supported_way("synchronous_commit")
         );
-        // Otherwise this change itself would have to wait for standbys.
-        client.execute("set synchronous_commit = local", LOCAL_TIMEOUT).await?;
-        client.execute("set lock_timeout = '300ms'", LOCAL_TIMEOUT).await?;
         client.execute(&format!("alter {of} reset synchronous_commit"), LOCAL_TIMEOUT).await?;
-        client.execute("reset lock_timeout", LOCAL_TIMEOUT).await?;
-        client.execute("reset synchronous_commit", LOCAL_TIMEOUT).await?;
     }
     Ok(!overrides.is_empty())
 }

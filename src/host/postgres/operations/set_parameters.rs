@@ -8,7 +8,7 @@ use crate::postgres::configuration::parameters::{self, ClusterParameters, LIBRAR
 use crate::postgres::files::transient;
 use crate::postgres::process::postmaster::postmaster;
 use crate::postgres::process::server::ENDED_DURING_START;
-use crate::postgres::process::session::{LOCAL_TIMEOUT, connect, literal};
+use crate::postgres::process::session::{LOCAL_TIMEOUT, literal};
 
 use super::{OsPostgres, lock};
 
@@ -67,10 +67,10 @@ impl OsPostgres {
         // The libraries are set on the command line, so PostgreSQL does not notice a change.
         let libraries = literal(&parameters::libraries(self.instance()).await?);
         let pending = format!(
-            "select name from pg_settings where pending_restart \
+            "select name from pg_show_all_settings() where pending_restart \
              or (name = '{LIBRARIES}' and setting != {libraries}) order by name"
         );
-        let rows = connect(self.instance()).await?.rows(&pending, LOCAL_TIMEOUT).await?;
+        let rows = self.session().await?.rows(&pending, LOCAL_TIMEOUT).await?;
         Ok(rows.iter().filter_map(|row| row.text(0).map(ToOwned::to_owned)).collect())
     }
 }

@@ -12,7 +12,7 @@ use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
 use crate::postgres::files::transient;
 use crate::postgres::process::postmaster::postmaster;
 use crate::postgres::process::server;
-use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, connect};
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError};
 use crate::postgres::replication::sync_standbys::{self, SettledSync};
 
 use super::{OsPostgres, lock};
@@ -39,7 +39,7 @@ impl OsPostgres {
     async fn change_and_settle(&self, sync: &SyncStandbys) -> Result<(), PostgresError> {
         let instance = self.instance();
         let names = SyncStandbyNames::of(sync);
-        let client = connect(instance).await?;
+        let client = self.session().await?;
         let (in_recovery, shown) = query_sync(&client).await?;
         let before = lock(&self.0.settings).clone();
         let settled = postmaster(&instance.data)
@@ -64,10 +64,9 @@ impl OsPostgres {
             settings.accepts_clients &= !in_recovery || names.is_async();
         })?;
         let settling = async {
-            let session = self.reloaded(reload_id).await?;
+            self.reloaded(reload_id).await?;
             if in_recovery {
                 // On a standby, no walsender treats its peer as synchronous: nothing to wait for.
-                *lock(&self.0.session_for_promotion) = Some((reload_id, session));
                 return Ok(());
             }
             let standbys = SyncStandbyNames::application_names(sync);
@@ -118,7 +117,9 @@ impl OsPostgres {
             let reload_id = self.change_settings(|settings| settings.sync = block)?;
             self.reloaded(reload_id).await?;
             within(WALSENDER_TIMEOUT, sync_standbys::walsenders_use(client, &[])).await?;
-            Ok::<(), PostgresError>(sync_standbys::commits_wait(instance, client).await?)
+            Ok::<(), PostgresError>(
+                sync_standbys::commits_wait(&self.0.sessions, instance, client).await?,
+            )
         };
         let Err(why) = within(SETTLE_TIMEOUT, blocking).await else { return Ok(()) };
         *lock(&self.0.retry_sync_at) = Some(Instant::now() + SETTLE_TIMEOUT);
@@ -147,7 +148,7 @@ impl OsPostgres {
     }
 }
 
-/// Whether the server is in recovery, and the setting that a new session has.
+/// Whether the server is in recovery, and the setting that the session has.
 pub(super) async fn query_sync(client: &Session) -> Result<(bool, SyncStandbyNames), SessionError> {
     const SHOWN: &str = "select pg_is_in_recovery(), \
          current_setting('synchronous_standby_names'), \

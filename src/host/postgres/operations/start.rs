@@ -9,7 +9,6 @@ use crate::postgres::configuration::settings::ServerSettings;
 use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
 use crate::postgres::data_directory::{check_startable, note_started};
 use crate::postgres::files::{remove_file, replace_file, transient};
-use crate::postgres::process::session::connect;
 use crate::postgres::process::{server, server_log, stuck_startup};
 use crate::postgres::replication::{sync_standbys, user_slots};
 use crate::postgres::wal::control_file::ControlFile;
@@ -58,7 +57,7 @@ impl OsPostgres {
             upstream_history.clone_from(&info.history);
             upstream_is_async = info.is_async;
             let seen = self.observation().await?;
-            self.prepare_to_follow(upstream, info, &seen)?;
+            self.prepare_to_follow(upstream, &info, &seen)?;
         } else {
             self.forget_upstream().await;
         }
@@ -81,7 +80,7 @@ impl OsPostgres {
         lock(&self.0.parameters).pending_restart =
             overrides.iter().map(|(name, _)| (*name).to_owned()).collect();
         if accepts_sessions {
-            connect(instance).await?;
+            self.restore_access_at_once(&*self.session().await?).await;
         } else if let Err(why) = stuck_startup::store(instance).await {
             // Without this information the node could not use the server.
             server::kill(&instance.data).await;

@@ -49,6 +49,7 @@ pub(crate) async fn start(
         // The command line takes precedence over all configuration files.
         .args(["-c", &format!("{LIBRARIES}={libraries}")])
         .args(["-c", &format!("hba_file={}", instance.hba_file().display())])
+        .args(["-c", &format!("ident_file={}", instance.ident_file().display())])
         .args(["-c", &format!("{}={}", lease_file::PARAMETER, lease_file.display())])
         .args(["-c", &format!("pg_replica.api_socket={}", instance.api_socket().display())])
         .args(["-c", &format!("unix_socket_directories={}", socket_folders(instance))])

@@ -48,10 +48,11 @@ async fn end_of_wal(instance: &PostgresInstance) -> Result<Lsn, PostgresError> {
 
 /// Where the server's WAL ends, if it is stuck and has no upstream.
 pub(crate) fn flush_lsn(instance: &PostgresInstance, server: &Postmaster) -> Option<Lsn> {
+    if server.status != Status::Starting {
+        return None;
+    }
     let stored = FILE.read(instance, &server.run_id).ok().flatten()?;
-    let is_stuck =
-        server.status == Status::Starting && ServerSettings::read(instance).upstream().is_none();
-    parse_lsn(&stored).filter(|_| is_stuck)
+    parse_lsn(&stored).filter(|_| ServerSettings::read(instance).upstream().is_none())
 }
 
 /// The server is not stuck any more, or is about to get an upstream.

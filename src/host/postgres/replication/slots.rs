@@ -54,7 +54,7 @@ pub(crate) async fn read(client: &Session) -> Result<Slots, SessionError> {
     const SLOTS: &str = "select slot_name::text, active, \
          case when wal_status <> 'lost' then restart_lsn::text end, \
          xmin is not null or catalog_xmin is not null \
-         from pg_replication_slots where slot_type = 'physical'";
+         from pg_get_replication_slots() where slot_type = 'physical'";
     let rows = client.rows(SLOTS, REMOTE_TIMEOUT).await?;
     let slot = |row: &Row| {
         let member = parse_slot_name(row.text(0)?)?;
@@ -149,7 +149,7 @@ pub(crate) async fn apply(client: &Session, change: SlotChange) -> Result<(), Se
         }
     };
     let sql = format!(
-        "select {action} from pg_replication_slots where slot_name = {} and not active",
+        "select {action} from pg_get_replication_slots() where slot_name = {} and not active",
         literal(&slot_name(node))
     );
     client.execute(&sql, LOCAL_TIMEOUT).await
@@ -158,7 +158,7 @@ pub(crate) async fn apply(client: &Session, change: SlotChange) -> Result<(), Se
 /// Creates the slot for a member, if there is none. From then on the server retains WAL for it.
 pub(crate) async fn create(client: &Session, node: NodeId) -> Result<(), SessionError> {
     let slot = literal(&slot_name(node));
-    let exists = format!("select from pg_replication_slots where slot_name = {slot}");
+    let exists = format!("select from pg_get_replication_slots() where slot_name = {slot}");
     // One query instead of two, because the server may be far away.
     let create = format!(
         "select pg_create_physical_replication_slot({slot}, true) where not exists ({exists})"

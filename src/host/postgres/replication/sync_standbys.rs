@@ -30,7 +30,9 @@ use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
 use crate::postgres::process::POLL_INTERVAL;
 use crate::postgres::process::postmaster::{Postmaster, postmaster};
 use crate::postgres::process::run_file::RunFile;
-use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, connect, literal};
+use crate::postgres::process::session::{
+    KeptSessions, LOCAL_TIMEOUT, Session, SessionError, literal,
+};
 
 /// The longest pause between two test commits.
 const TEST_COMMIT_PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -91,7 +93,7 @@ pub(crate) async fn walsenders_use(client: &Session, names: &[String]) -> Result
     // `sync_priority` is not reliable before a standby has confirmed anything.
     let names: Vec<String> = names.iter().map(|name| literal(name)).collect();
     let others = format!(
-        "select from pg_stat_replication \
+        "select from pg_stat_get_wal_senders() join pg_stat_get_activity(null) using (pid) \
          where (sync_priority > 0) <> (application_name = any(array[{}]::text[])) \
          or (flush_lsn is null and application_name like 'pg\\_replica\\_n%')",
         names.join(", ")
@@ -107,13 +109,23 @@ pub(crate) async fn walsenders_use(client: &Session, names: &[String]) -> Result
 /// The node's test commit: a WAL record without a meaning.
 const TEST_COMMIT: &str = "select pg_logical_emit_message(true, 'pg_replica', '')";
 
+/// Makes a test commit that waits for standbys as those of clients do. The node's other commits
+/// never wait.
+async fn commit_as_clients_do(client: &Session) -> Result<(), SessionError> {
+    client
+        .execute(&format!("set local synchronous_commit = on; {TEST_COMMIT}"), Duration::MAX)
+        .await
+}
+
 /// Waits until a test commit waits for standbys. Only valid while no standby can confirm it.
 pub(crate) async fn commits_wait(
+    sessions: &KeptSessions,
     instance: &PostgresInstance,
     observer: &Session,
 ) -> Result<(), SessionError> {
     let mut pause = POLL_INTERVAL;
-    while !test_commit_waits(instance, observer).await? {
+    let writer = sessions.lend(instance).await?;
+    while !test_commit_waits(&writer, observer).await? {
         // Every test commit syncs a disk that may be busy already.
         sleep(pause).await;
         pause = TEST_COMMIT_PAUSE_MAX.min(pause * 2);
@@ -121,17 +133,11 @@ pub(crate) async fn commits_wait(
     Ok(())
 }
 
-async fn test_commit_waits(
-    instance: &PostgresInstance,
-    observer: &Session,
-) -> Result<bool, SessionError> {
-    let writer = connect(instance).await?;
-    writer.execute("set synchronous_commit = on", LOCAL_TIMEOUT).await?;
+async fn test_commit_waits(writer: &Session, observer: &Session) -> Result<bool, SessionError> {
     let backend = writer.row("select pg_backend_pid()", LOCAL_TIMEOUT).await?;
     let backend = backend.text(0).unwrap_or_default();
-    let waits =
-        format!("select from pg_stat_activity where pid = {backend} and wait_event = 'SyncRep'");
-    let mut commit = std::pin::pin!(writer.execute(TEST_COMMIT, Duration::MAX));
+    let waits = format!("select from pg_stat_get_activity({backend}) where wait_event = 'SyncRep'");
+    let mut commit = std::pin::pin!(commit_as_clients_do(writer));
     loop {
         match select(commit.as_mut(), std::pin::pin!(sleep(POLL_INTERVAL))).await {
             Either::Left((Ok(()), _)) => return Ok(false),
@@ -141,6 +147,8 @@ async fn test_commit_waits(
         if !observer.rows(&waits, LOCAL_TIMEOUT).await?.is_empty() {
             let cancel = format!("select pg_cancel_backend({backend})");
             observer.execute(&cancel, LOCAL_TIMEOUT).await?;
+            // Whatever it answers, the session is free again afterwards.
+            let _ = commit.await;
             return Ok(true);
         }
     }
@@ -149,14 +157,12 @@ async fn test_commit_waits(
 /// Waits until a test commit is acknowledged without waiting for standbys. Only valid while no
 /// walsender considers itself synchronous: otherwise a standby may have confirmed the commit.
 pub(crate) async fn commits_do_not_wait(client: &Session) -> Result<(), SessionError> {
-    client.execute("set synchronous_commit = on", LOCAL_TIMEOUT).await?;
-    client.execute(TEST_COMMIT, Duration::MAX).await
+    commit_as_clients_do(client).await
 }
 
 /// Writes a WAL record that every standby confirms. A walsender releases waiting commits when it
 /// receives a confirmation, and on an idle server that may take seconds.
 pub(crate) async fn request_confirmations(client: &Session) -> Result<(), SessionError> {
-    client.execute("set synchronous_commit = local", LOCAL_TIMEOUT).await?;
     client.execute(TEST_COMMIT, LOCAL_TIMEOUT).await
 }
 

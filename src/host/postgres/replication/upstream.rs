@@ -1,5 +1,8 @@
 //! The upstream of a standby: what the node has to know before the standby streams from it.
 //!
+//! The node asks on the same kind of connection that the standby will use. So whatever has happened
+//! to databases and grants on the upstream, a standby that could stream is told to.
+//!
 //! These queries take a dozen round trips, and TCP waits for a second before it sends a lost first
 //! packet again. An operation must not wait so long, because it blocks every other one on this
 //! server. So the queries run in a task. If they are not complete in time, the operation fails, and
@@ -10,21 +13,23 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join4;
 use pg_replica_protocol::ids::{Lsn, NodeId, Timeline};
 use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, PostgresError, Upstream};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
+use tokio_postgres::error::SqlState;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::postgres::configuration::conninfo::host_and_port;
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::transient;
-use crate::postgres::process::session::{REMOTE_TIMEOUT, Session, connect_to};
+use crate::postgres::configuration::names::slot_name;
+use crate::postgres::process::session::{
+    REMOTE_TIMEOUT, Session, SessionError, connect_for_streaming, connect_to,
+};
 use crate::postgres::wal::parse_lsn;
-use crate::postgres::wal::timeline_epochs::{self, TimelineEpochs};
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
-use super::slots;
 use super::upstream_ping::UpstreamPing;
 
 /// The upstream that the server was told to follow, and earlier ones.
@@ -50,15 +55,12 @@ impl FollowedUpstream {
 
 /// What the queries found out.
 pub(crate) struct UpstreamInfo {
-    pub(crate) epochs: TimelineEpochs,
     /// The upstream's timeline history; `None` while it is in recovery.
     pub(crate) history: Option<TimelineHistory>,
     /// Where its WAL ends while it is in recovery.
     pub(crate) wal_end: Option<Lsn>,
     /// Whether its commits wait for no standby.
     pub(crate) is_async: bool,
-    /// The connection that was used, for further queries.
-    pub(crate) client: Session,
     completed: Instant,
 }
 
@@ -179,51 +181,58 @@ async fn query(
     instance: PostgresInstance,
     upstream: Upstream,
 ) -> Result<UpstreamInfo, PostgresError> {
-    let client = connect_to(&instance, &upstream.address).await?;
-    let sql = format!(
-        "select encode(pg_read_binary_file('{}'), 'escape'), \
-         current_setting('synchronous_standby_names') = '', \
-         case when pg_is_in_recovery() then null \
-         else left(pg_walfile_name(pg_current_wal_insert_lsn()), 8) end, \
-         greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())::text",
-        timeline_epochs::FILE
-    );
-    let row = client.row(&sql, REMOTE_TIMEOUT).await?;
-    let epochs = row.text(0).unwrap_or_default().as_bytes();
-    let epochs = TimelineEpochs::parse(epochs).map_err(transient)?;
-    let history = match row.text(2) {
-        Some(timeline) => Some(query_history(&client, &upstream, timeline).await?),
-        None => None,
+    let client = connect_for_streaming(&instance, &upstream.address).await?;
+    // These are sent at once, and answered in this order. A server that is promoted in between
+    // counts as in recovery.
+    let (in_recovery, system, sync, ()) = try_join4(
+        client.row("SHOW in_hot_standby", REMOTE_TIMEOUT),
+        client.row("IDENTIFY_SYSTEM", REMOTE_TIMEOUT),
+        client.row("SHOW synchronous_standby_names", REMOTE_TIMEOUT),
+        create_slot(&client, &instance),
+    )
+    .await?;
+    let history = if in_recovery.text(0) == Some("on") {
+        None
+    } else {
+        let timeline = Timeline(system.number(1).unwrap_or_default());
+        Some(query_history(&client, &upstream, timeline).await?)
     };
-    slots::create(&client, instance.node).await?;
     Ok(UpstreamInfo {
-        epochs,
         history,
-        wal_end: row.text(3).and_then(parse_lsn),
-        is_async: row.is_true(1),
-        client,
+        wal_end: system.text(2).and_then(parse_lsn),
+        is_async: sync.text(0) == Some(""),
         completed: Instant::now(),
     })
 }
 
-/// `timeline` is a hexadecimal number as in the names of WAL files.
+/// Creates the slot for this member on the upstream. Usually the upstream's node has done that.
+async fn create_slot(client: &Session, instance: &PostgresInstance) -> Result<(), SessionError> {
+    let slot = slot_name(instance.node);
+    // PostgreSQL 14 cannot tell whether the slot exists, and logs an error if it does.
+    if instance.installation.major() >= 15 {
+        let known = client.row(&format!("READ_REPLICATION_SLOT {slot}"), REMOTE_TIMEOUT).await?;
+        if known.text(0).is_some() {
+            return Ok(());
+        }
+    }
+    let create = format!("CREATE_REPLICATION_SLOT {slot} PHYSICAL RESERVE_WAL");
+    match client.execute(&create, REMOTE_TIMEOUT).await {
+        Err(SessionError::Refused(code, _)) if code == SqlState::DUPLICATE_OBJECT => Ok(()),
+        created => created,
+    }
+}
+
 async fn query_history(
     client: &Session,
     upstream: &Upstream,
-    timeline: &str,
+    timeline: Timeline,
 ) -> Result<TimelineHistory, PostgresError> {
     // Timeline 1 has no history file.
-    let sql = format!(
-        "select encode(\
-             pg_read_binary_file('pg_wal/{timeline}.history', 0, 1048576, true), 'escape')"
-    );
-    let row = client.row(&sql, REMOTE_TIMEOUT).await?;
-    let text = row.text(0).unwrap_or_default();
-    let number = u32::from_str_radix(timeline, 16).ok().map(Timeline);
-    number.and_then(|number| TimelineHistory::parse(number, text)).ok_or_else(|| {
-        PostgresError::Transient(format!(
-            "{} has an invalid timeline history in pg_wal/{timeline}.history",
-            upstream.node
-        ))
+    if timeline == Timeline(1) {
+        return Ok(TimelineHistory { timeline, switches: Vec::new() });
+    }
+    let row = client.row(&format!("TIMELINE_HISTORY {}", timeline.0), REMOTE_TIMEOUT).await?;
+    row.text(1).and_then(|text| TimelineHistory::parse(timeline, text)).ok_or_else(|| {
+        PostgresError::Transient(format!("{} has an invalid history of {timeline}", upstream.node))
     })
 }

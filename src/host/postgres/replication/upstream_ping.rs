@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::OsClock;
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::process::session::{Session, connect_to};
+use crate::postgres::process::session::connect_to;
 
 /// If an answer takes longer, the node opens a new connection.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,10 +33,10 @@ pub(crate) struct UpstreamPing {
 }
 
 impl UpstreamPing {
-    /// Uses the open connection `first`, and opens new ones to `address` when it breaks.
-    pub(crate) fn start(instance: &PostgresInstance, address: &str, first: Session) -> Self {
+    /// Connects to `address`, and again whenever the connection breaks.
+    pub(crate) fn start(instance: &PostgresInstance, address: &str) -> Self {
         let last_answer = LastAnswer::default();
-        let task = ping(instance.clone(), address.to_owned(), first, last_answer.clone());
+        let task = ping(instance.clone(), address.to_owned(), last_answer.clone());
         Self { last_answer, task: tokio::spawn(task).abort_handle() }
     }
 
@@ -53,15 +53,9 @@ impl Drop for UpstreamPing {
     }
 }
 
-async fn ping(
-    instance: PostgresInstance,
-    address: String,
-    first: Session,
-    last_answer: LastAnswer,
-) {
-    let mut connected = Ok(first);
+async fn ping(instance: PostgresInstance, address: String, last_answer: LastAnswer) {
     loop {
-        if let Ok(session) = connected {
+        if let Ok(session) = connect_to(&instance, &address).await {
             while let Ok(row) = session.row(IS_PRIMARY, ANSWER_TIMEOUT).await
                 && row.is_true(0)
             {
@@ -71,6 +65,5 @@ async fn ping(
             }
         }
         sleep(INTERVAL).await;
-        connected = connect_to(&instance, &address).await;
     }
 }

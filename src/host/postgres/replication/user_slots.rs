@@ -16,6 +16,7 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
+use std::time::Duration;
 
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::PostgresError;
@@ -37,14 +38,18 @@ const KNOWN: &str = "user_slots";
 const FOLDER: &str = "pg_replslot";
 const STATE: &str = "state";
 
+/// To advance a logical slot, PostgreSQL reads all WAL in between. If the node gave up, the next
+/// attempt would begin at the same place.
+const CHANGE_TIMEOUT: Duration = Duration::from_mins(10);
+
 /// All but those of members, of the initial copy of a table, and of a subscription that is being
 /// created.
 const SLOTS: &str = "select slot_name::text, slot_type = 'logical', active, restart_lsn::text, \
      confirmed_flush_lsn::text, (to_jsonb(slot) ->> 'failover')::boolean, \
-     concat_ws(' ', slot_type, plugin, database, to_jsonb(slot) ->> 'two_phase', \
+     concat_ws(' ', slot_type, plugin, datoid, to_jsonb(slot) ->> 'two_phase', \
      to_jsonb(slot) ->> 'failover'), \
      wal_status is not distinct from 'lost', slot_type = 'physical' and xmin is not null \
-     from pg_replication_slots as slot \
+     from pg_get_replication_slots() as slot \
      where not temporary and slot_name !~ '^pg_(replica_|[0-9]+_sync_)' \
      and (slot_type = 'physical' or confirmed_flush_lsn is not null)";
 
@@ -175,7 +180,7 @@ pub(crate) async fn apply(client: &Session, change: &Change) -> Result<(), Sessi
         }
         Change::Load(_) => return Ok(()),
     };
-    client.execute(&sql, LOCAL_TIMEOUT).await
+    client.execute(&sql, CHANGE_TIMEOUT).await
 }
 
 /// Copies the state of a logical slot from the upstream. The server reads it at its next start. It
@@ -187,7 +192,7 @@ pub(crate) async fn load(
     name: &str,
 ) -> Result<(), PostgresError> {
     let drop = format!(
-        "select pg_drop_replication_slot(slot_name) from pg_replication_slots \
+        "select pg_drop_replication_slot(slot_name) from pg_get_replication_slots() \
          where slot_name = {} and not active",
         literal(name)
     );

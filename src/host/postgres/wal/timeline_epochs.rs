@@ -134,14 +134,11 @@ impl TimelineEpochs {
         }
     }
 
-    /// Copies what the upstream knows about timelines that this directory, which is on timeline
-    /// `current`, has not reached. Up to `current` its own entries are right, even if the upstream
-    /// has another timeline with the same number.
-    pub(crate) fn copy_from_upstream(&mut self, upstream: &Self, current: Timeline) {
+    /// The directory is on timeline `current` and gets a new upstream, whose newer timelines may be
+    /// others than those that were expected.
+    pub(crate) fn forget_after(&mut self, current: Timeline) {
         self.requested_promotion = None;
-        let newer = upstream.epochs.iter().filter(|(timeline, _)| **timeline > current);
         self.epochs.retain(|timeline, _| *timeline <= current);
-        self.epochs.extend(newer);
     }
 
     /// The upstream is about to be promoted in `epoch` and creates this timeline.
@@ -214,17 +211,5 @@ mod tests {
         assert!(!epochs.has_any());
         epochs.request_promotion(Epoch(1), Timeline(1));
         assert!(epochs.has_any());
-    }
-
-    #[test]
-    fn a_standby_copies_only_the_epochs_of_timelines_that_it_has_not_reached() {
-        let mut own = TimelineEpochs::of_new_cluster(Epoch(1));
-        own.epochs.insert(Timeline(2), Epoch(2));
-        let mut upstream = TimelineEpochs::of_new_cluster(Epoch(1));
-        upstream.epochs.insert(Timeline(2), Epoch(3));
-        upstream.epochs.insert(Timeline(3), Epoch(5));
-        own.copy_from_upstream(&upstream, Timeline(2));
-        assert_eq!(own.epochs.get(&Timeline(2)), Some(&Epoch(2)));
-        assert_eq!(own.epochs.get(&Timeline(3)), Some(&Epoch(5)));
     }
 }

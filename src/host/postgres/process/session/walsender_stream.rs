@@ -1,20 +1,35 @@
 //! Connections that the server counts as walsenders.
 //!
 //! Clients can use up all ordinary connection slots (`max_connections`), but not those of
-//! walsenders (`max_wal_senders`). A connection gets such a slot if its startup message says
-//! `replication=database`. `tokio-postgres` cannot send that, so this stream adds it.
+//! walsenders (`max_wal_senders`). A connection gets such a slot if its startup message has
+//! the parameter `replication`. `tokio-postgres` cannot send that, so this stream adds it.
 
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use futures_util::TryFutureExt;
-use futures_util::future::MapOk;
+use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
-/// The parameter, as the startup message contains it.
-const PARAMETER: &[u8] = b"replication\0database\0";
+/// What a walsender is for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Replication {
+    /// It logs in to a database, and runs ordinary queries too.
+    Database,
+    /// It has no database, and knows only the commands of the replication protocol.
+    Physical,
+}
+
+impl Replication {
+    /// The parameter, as the startup message contains it.
+    fn parameter(self) -> &'static [u8] {
+        match self {
+            Self::Database => b"replication\0database\0",
+            Self::Physical => b"replication\0true\0",
+        }
+    }
+}
 
 /// A stream to a server, before its startup message was sent.
 pub(super) struct WalsenderStream<S> {
@@ -24,15 +39,15 @@ pub(super) struct WalsenderStream<S> {
 
 enum Startup {
     /// The next bytes to write are the startup message.
-    Expected,
+    Expected(Replication),
     /// The changed message, and how much of it was written.
     Sending(Vec<u8>, usize),
     Sent,
 }
 
 impl<S> WalsenderStream<S> {
-    pub(super) fn new(inner: S) -> Self {
-        Self { inner, startup: Startup::Expected }
+    pub(super) fn new(inner: S, replication: Replication) -> Self {
+        Self { inner, startup: Startup::Expected(replication) }
     }
 }
 
@@ -55,12 +70,12 @@ impl<S: AsyncWrite + Unpin> WalsenderStream<S> {
 
 /// Adds the parameter to a startup message: a length, the protocol's version, parameters, and a
 /// zero byte at the end.
-fn with_parameter(message: &[u8]) -> io::Result<Vec<u8>> {
-    let length = u32::try_from(message.len() + PARAMETER.len()).map_err(io::Error::other)?;
+fn with_parameter(message: &[u8], parameter: &[u8]) -> io::Result<Vec<u8>> {
+    let length = u32::try_from(message.len() + parameter.len()).map_err(io::Error::other)?;
     let Some((0, rest)) = message.get(4..).and_then(<[u8]>::split_last) else {
         return Err(io::Error::other("the startup message is incomplete"));
     };
-    Ok([&length.to_be_bytes(), rest, PARAMETER, &[0]].concat())
+    Ok([&length.to_be_bytes(), rest, parameter, &[0]].concat())
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for WalsenderStream<S> {
@@ -69,8 +84,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WalsenderStream<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if matches!(self.startup, Startup::Expected) {
-            self.startup = Startup::Sending(with_parameter(bytes)?, 0);
+        if let Startup::Expected(replication) = self.startup {
+            self.startup = Startup::Sending(with_parameter(bytes, replication.parameter())?, 0);
             return Poll::Ready(Ok(bytes.len()));
         }
         ready!(self.send_startup(context))?;
@@ -104,17 +119,19 @@ impl<S: TlsStream + Unpin> TlsStream for WalsenderStream<S> {
 }
 
 /// The same for connections with TLS, which encrypts the startup message.
-pub(super) struct WalsenderTls<T>(pub(super) T);
+pub(super) struct WalsenderTls<T>(pub(super) T, pub(super) Replication);
 
-type Wrap<S> = fn(S) -> WalsenderStream<S>;
-
-impl<S, T: TlsConnect<S>> TlsConnect<S> for WalsenderTls<T> {
+impl<S, T: TlsConnect<S>> TlsConnect<S> for WalsenderTls<T>
+where
+    T::Future: Send + 'static,
+{
     type Stream = WalsenderStream<T::Stream>;
     type Error = T::Error;
-    type Future = MapOk<T::Future, Wrap<T::Stream>>;
+    type Future = BoxFuture<'static, Result<Self::Stream, T::Error>>;
 
     fn connect(self, stream: S) -> Self::Future {
-        self.0.connect(stream).map_ok(WalsenderStream::new as Wrap<T::Stream>)
+        let (connecting, replication) = (self.0.connect(stream), self.1);
+        Box::pin(async move { Ok(WalsenderStream::new(connecting.await?, replication)) })
     }
 }
 
@@ -126,8 +143,9 @@ mod tests {
     fn the_startup_message_gets_one_more_parameter() {
         let message = b"\x00\x00\x00\x13\x00\x03\x00\x00user\0anna\0\0";
         let expected = b"\x00\x00\x00\x28\x00\x03\x00\x00user\0anna\0replication\0database\0\0";
-        assert_eq!(with_parameter(message).unwrap(), expected);
+        let parameter = Replication::Database.parameter();
+        assert_eq!(with_parameter(message, parameter).unwrap(), expected);
         assert_eq!(expected.len(), 0x28);
-        assert!(with_parameter(b"\x00\x00").is_err());
+        assert!(with_parameter(b"\x00\x00", parameter).is_err());
     }
 }

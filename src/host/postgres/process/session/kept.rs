@@ -1,0 +1,117 @@
+//! Sessions with this host's server that stay open, so that a failover needs no login.
+
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::postgres::configuration::instance::PostgresInstance;
+
+use super::unfinished_logins::UnfinishedLogins;
+use super::{HAS_RIGHTS, LOCAL_TIMEOUT, Session, SessionError, connect};
+
+/// How many idle sessions are kept. A failover uses two at a time.
+const IDLE: usize = 2;
+/// How often the node replaces sessions that have ended, and looks for unfinished logins.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The idle sessions.
+#[derive(Default)]
+pub(crate) struct KeptSessions {
+    shared: Arc<Shared>,
+    /// When the last renewal began, and its task.
+    renewal: Mutex<Option<(Instant, AbortOnDropHandle<()>)>>,
+}
+
+#[derive(Default)]
+struct Shared {
+    idle: Mutex<Vec<Session>>,
+    logins: UnfinishedLogins,
+}
+
+/// A session that is kept again when it is dropped. Its user must leave its settings as they were.
+pub(crate) struct LentSession {
+    /// `None` only while it is being dropped.
+    session: Option<Session>,
+    lender: Arc<Shared>,
+}
+
+impl KeptSessions {
+    /// A kept session, or else a new one.
+    pub(crate) async fn lend(
+        &self,
+        instance: &PostgresInstance,
+    ) -> Result<LentSession, SessionError> {
+        let session = Some(self.take(instance).await?);
+        Ok(LentSession { session, lender: self.shared.clone() })
+    }
+
+    /// The same for a user that does not give it back.
+    pub(crate) async fn take(&self, instance: &PostgresInstance) -> Result<Session, SessionError> {
+        loop {
+            let kept = self.shared.idle().pop();
+            let Some(session) = kept else { return connect(instance).await };
+            match session.row(&format!("select {HAS_RIGHTS}"), LOCAL_TIMEOUT).await {
+                Ok(row) if row.is_true(0) => return Ok(session),
+                Err(why @ SessionError::TimedOut(_)) => return Err(why),
+                // Somebody has ended it just now, or has taken its rights.
+                Ok(_) | Err(_) => {}
+            }
+        }
+    }
+
+    /// Called whenever the server has answered. Once a second, it frees the slots of unfinished
+    /// logins and opens the sessions that are missing, in the background.
+    pub(crate) fn renew(&self, instance: &PostgresInstance) {
+        let mut renewal = self.renewal.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = |(began, task): &(Instant, AbortOnDropHandle<()>)| {
+            task.is_finished() && began.elapsed() >= RENEW_INTERVAL
+        };
+        if !renewal.as_ref().is_none_or(is_due) {
+            return;
+        }
+        let (shared, instance) = (self.shared.clone(), instance.clone());
+        let task = tokio::spawn(async move {
+            shared.logins.end_slow_ones(&instance.data).await;
+            let missing = IDLE.saturating_sub(shared.idle().len());
+            for _ in 0..missing {
+                let Ok(session) = connect(&instance).await else { break };
+                shared.keep(session);
+            }
+        });
+        *renewal = Some((Instant::now(), AbortOnDropHandle::new(task)));
+    }
+}
+
+impl Shared {
+    fn idle(&self) -> MutexGuard<'_, Vec<Session>> {
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        idle.retain(Session::is_reusable);
+        idle
+    }
+
+    fn keep(&self, session: Session) {
+        let mut idle = self.idle();
+        if idle.len() < IDLE && session.is_reusable() {
+            idle.push(session);
+        }
+    }
+}
+
+impl Deref for LentSession {
+    type Target = Session;
+
+    fn deref(&self) -> &Session {
+        self.session.as_ref().expect("only `drop` takes the session")
+    }
+}
+
+impl Drop for LentSession {
+    fn drop(&mut self) {
+        if let Some(session) = self.session.take() {
+            self.lender.keep(session);
+        }
+    }
+}

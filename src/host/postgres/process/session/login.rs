@@ -1,0 +1,279 @@
+//! How the node logs in, to its own server and to those of the other members.
+
+use std::future::Future;
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use pg_replica_node::event_log;
+use rustix::net::sockopt::{
+    set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl,
+    set_tcp_user_timeout,
+};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::time::{sleep, timeout};
+use tokio_postgres::config::SslMode;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
+use tokio_postgres::{Config, NoTls};
+
+use crate::postgres::configuration::conninfo::host_and_port;
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
+use crate::postgres::process::POLL_INTERVAL;
+
+use super::unfinished_logins::make_room;
+use super::walsender_stream::{Replication, WalsenderStream, WalsenderTls};
+use super::{LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError};
+
+/// How long the kernel waits until the other host acknowledges what was sent.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A local login that takes longer may be waiting for a lock on its database, which is being
+/// dropped or renamed. The node then tries the next database at the same time.
+const DATABASE_PATIENCE: Duration = Duration::from_millis(250);
+
+/// These take precedence over what users have set for the server, a database or a role.
+///
+/// - No user may get between the node and PostgreSQL's own functions and operators.
+/// - The node has time limits of its own, and the server's could cancel what it has begun, for
+///   example a promotion. Only the wait for a lock is short, because others decide when it ends.
+/// - A session whose node or host is gone would keep its slot: `wal_sender_timeout` does not end
+///   it.
+const OPTIONS: &str = "-c search_path=pg_catalog -c standard_conforming_strings=on -c role=none \
+     -c local_preload_libraries= -c jit=off -c max_parallel_workers_per_gather=0 \
+     -c default_transaction_read_only=off -c default_transaction_isolation=read\\ committed \
+     -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 -c idle_session_timeout=0 \
+     -c exit_on_error=off -c lock_timeout=200ms -c client_connection_check_interval=1s \
+     -c tcp_keepalives_idle=5 -c tcp_keepalives_interval=2 -c tcp_keepalives_count=3";
+
+/// The same for settings that only a superuser may change. The node queries its own server ten
+/// times a second, which would fill the log.
+const SUPERUSER_OPTIONS: &str = "-c session_preload_libraries= -c log_statement=none \
+     -c log_duration=off -c log_min_duration_statement=-1 -c log_replication_commands=off";
+
+/// The first statements of a local session.
+///
+/// - A commit that waits for standbys would keep its slot for as long as they are away.
+/// - The session takes the role that `initdb` has created, which nobody can drop. So it keeps its
+///   rights, whatever happens to the role that has logged in.
+const BEGIN: &str = "set synchronous_commit = local; select pg_backend_pid(), \
+     (select set_config('role', rolname, false) from pg_authid where oid = 10 and rolsuper)";
+
+/// Logs in to this host's server. Operations use a kept session instead ([`super::KeptSessions`]).
+pub(crate) async fn connect(instance: &PostgresInstance) -> Result<Session, SessionError> {
+    // The node makes test commits before the server has a lease.
+    let login = |database| connect_locally(instance, database, "-c pg_replica.commit_fence=off");
+    within(LOCAL_TIMEOUT, in_any_database(&DATABASES, DATABASE_PATIENCE, login)).await
+}
+
+/// Logs in to the event log of this host's server. Its commits need a lease, as those of clients.
+pub(crate) async fn connect_to_event_log(
+    instance: &PostgresInstance,
+) -> Result<Session, SessionError> {
+    // If it fails, PostgreSQL must not log statements with a thousand events each time.
+    let options = "-c log_min_error_statement=panic";
+    within(LOCAL_TIMEOUT, connect_locally(instance, event_log::DATABASE, options)).await
+}
+
+/// Logs in to a database of another member's server at `address`, a `host:port`.
+pub(crate) async fn connect_to(
+    instance: &PostgresInstance,
+    address: &str,
+) -> Result<Session, SessionError> {
+    connect_to_host(instance, parse_address(address)?).await
+}
+
+/// Logs in to a database of another member's server.
+pub(crate) async fn connect_to_host(
+    instance: &PostgresInstance,
+    address: (&str, u16),
+) -> Result<Session, SessionError> {
+    let login = |database| connect_as_member(instance, address, Replication::Database, database);
+    // Members have their rights only in the first two.
+    within(REMOTE_TIMEOUT, in_any_database(&DATABASES[..2], REMOTE_TIMEOUT, login)).await
+}
+
+/// Logs in to another member's server as a WAL receiver does. This is the only login to another
+/// member that a failover needs. It depends on no database and no grant, and allows only the
+/// commands of the replication protocol, such as `SHOW`.
+pub(crate) async fn connect_for_streaming(
+    instance: &PostgresInstance,
+    address: &str,
+) -> Result<Session, SessionError> {
+    let login = connect_as_member(instance, parse_address(address)?, Replication::Physical, "");
+    within(REMOTE_TIMEOUT, login).await
+}
+
+/// Waits until the postmaster has handled all signals that were sent to it before this call. It
+/// does that before it accepts the next connection, so any answer on a new connection shows it.
+pub(crate) async fn wait_for_postmaster(instance: &PostgresInstance) -> Result<(), SessionError> {
+    within(LOCAL_TIMEOUT, greet(instance)).await
+}
+
+/// Waits until this host's server answers the first message of a connection. That needs no role, no
+/// database, no slot and no lock.
+pub(crate) async fn greet(instance: &PostgresInstance) -> Result<(), SessionError> {
+    /// The question whether the server offers TLS.
+    const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+    let mut stream = local_stream(instance).await?;
+    let failed = |error| no_connection(&error, "the postmaster");
+    stream.write_all(&SSL_REQUEST).await.map_err(failed)?;
+    stream.read_u8().await.map(drop).map_err(failed)
+}
+
+/// A login needs many kilobytes of state. It is boxed, or every caller's future would be as large.
+fn within<T>(
+    limit: Duration,
+    work: impl Future<Output = Result<T, SessionError>>,
+) -> impl Future<Output = Result<T, SessionError>> {
+    let work = Box::pin(work);
+    async move { timeout(limit, work).await.unwrap_or(Err(SessionError::TimedOut(limit))) }
+}
+
+/// Logs in to the first of at least two `databases` that allows it. An error is about the first.
+async fn in_any_database<F: Future<Output = Result<Session, SessionError>>>(
+    databases: &[&'static str],
+    patience: Duration,
+    login: impl Fn(&'static str) -> F,
+) -> Result<Session, SessionError> {
+    let login = |database| Box::pin(login(database));
+    let mut first = login(databases[0]);
+    let Ok(result) = timeout(patience, &mut first).await else {
+        return match select(first, login(databases[1])).await {
+            Either::Left((Ok(session), _)) | Either::Right((Ok(session), _)) => Ok(session),
+            Either::Left((Err(why), second)) => second.await.map_err(|_| why),
+            Either::Right((Err(_), first)) => first.await,
+        };
+    };
+    if matches!(&result, Err(SessionError::Refused(code, _)) if !is_about_role(code)) {
+        for database in &databases[1..] {
+            if let Ok(session) = login(database).await {
+                return Ok(session);
+            }
+        }
+    }
+    result
+}
+
+/// Whether the role does not exist, may not log in, or was not authenticated.
+fn is_about_role(code: &SqlState) -> bool {
+    code.code().starts_with("28")
+}
+
+async fn connect_locally(
+    instance: &PostgresInstance,
+    database: &'static str,
+    options: &str,
+) -> Result<Session, SessionError> {
+    loop {
+        let why = match connect_locally_as(instance, NODE_ROLE, database, options).await {
+            Err(why) => why,
+            session => return session,
+        };
+        let SessionError::Refused(code, _) = &why else { return Err(why) };
+        if is_about_role(code) || *code == SqlState::INSUFFICIENT_PRIVILEGE {
+            return connect_locally_as(instance, SPARE_ROLE, database, options).await;
+        }
+        if *code != SqlState::TOO_MANY_CONNECTIONS || !make_room(&instance.data).await {
+            return Err(why);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn connect_locally_as(
+    instance: &PostgresInstance,
+    role: &str,
+    database: &'static str,
+    options: &str,
+) -> Result<Session, SessionError> {
+    // From PostgreSQL 17 on, a trigger can refuse every login.
+    let triggers = if instance.installation.major() >= 17 { "-c event_triggers=off" } else { "" };
+    let mut config = config(instance, role, &format!("{SUPERUSER_OPTIONS} {triggers} {options}"));
+    config.application_name("pg_replica node");
+    let stream = WalsenderStream::new(local_stream(instance).await?, Replication::Database);
+    let mut session = open(config, database, stream, NoTls).await?;
+    let backend = session.row(BEGIN, LOCAL_TIMEOUT).await?.number(0).and_then(Pid::from_raw);
+    session.backend = backend.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+    Ok(session)
+}
+
+async fn local_stream(instance: &PostgresInstance) -> Result<UnixStream, SessionError> {
+    let socket = instance.socket_file();
+    let stream = UnixStream::connect(&socket).await;
+    stream.map_err(|error| no_connection(&error, &socket.display().to_string()))
+}
+
+fn parse_address(address: &str) -> Result<(&str, u16), SessionError> {
+    host_and_port(address).ok_or_else(|| {
+        SessionError::Failed(format!("`{address}` is not a valid address: expected host:port"))
+    })
+}
+
+async fn connect_as_member(
+    instance: &PostgresInstance,
+    (host, port): (&str, u16),
+    replication: Replication,
+    database: &'static str,
+) -> Result<Session, SessionError> {
+    let mut config = config(instance, REPLICATION_ROLE, "");
+    config.application_name(format!("pg_replica {}", instance.node));
+    let failed = |error: io::Error| no_connection(&error, &format!("{host}:{port}"));
+    let stream = TcpStream::connect((host, port)).await.map_err(failed)?;
+    stream.set_nodelay(true).map_err(failed)?;
+    keep_alive(&stream).map_err(|error| failed(error.into()))?;
+    let Some(tls) = &instance.tls else {
+        return open(config, database, WalsenderStream::new(stream, replication), NoTls).await;
+    };
+    config.ssl_mode(SslMode::Require);
+    let tls = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls.connector(), host);
+    let tls = tls.map_err(|error| SessionError::Failed(error.to_string()))?;
+    open(config, database, stream, WalsenderTls(tls, replication)).await
+}
+
+/// The other host may vanish while the node waits for an answer that takes minutes.
+fn keep_alive(stream: &TcpStream) -> rustix::io::Result<()> {
+    set_tcp_user_timeout(stream, u32::try_from(TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX))?;
+    set_socket_keepalive(stream, true)?;
+    set_tcp_keepidle(stream, Duration::from_secs(5))?;
+    set_tcp_keepintvl(stream, Duration::from_secs(2))?;
+    set_tcp_keepcnt(stream, 3)
+}
+
+fn config(instance: &PostgresInstance, role: &str, options: &str) -> Config {
+    // PostgreSQL refuses a parameter that it does not know.
+    let newer = if instance.installation.major() >= 17 { "-c transaction_timeout=0" } else { "" };
+    let mut config = Config::new();
+    config.user(role).password(&instance.secret).options(format!("{OPTIONS} {newer} {options}"));
+    config
+}
+
+async fn open<S, T>(
+    mut config: Config,
+    database: &'static str,
+    stream: S,
+    tls: T,
+) -> Result<Session, SessionError>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    T: TlsConnect<S>,
+    T::Stream: Send + 'static,
+{
+    let (client, connection) = config.dbname(database).connect_raw(stream, tls).await?;
+    let connection = tokio::spawn(async move {
+        // If the connection breaks, the next query reports it.
+        let _ = connection.await;
+    });
+    Ok(Session::new(client, connection, database))
+}
+
+fn no_connection(error: &io::Error, address: &str) -> SessionError {
+    if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) {
+        SessionError::NotListening(address.to_owned())
+    } else {
+        SessionError::Failed(format!("cannot connect to {address}: {error}"))
+    }
+}

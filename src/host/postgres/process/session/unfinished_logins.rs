@@ -1,0 +1,110 @@
+//! Logins that keep a slot and do not finish.
+//!
+//! PostgreSQL gives a connection its slot before it asks for a password. So anybody who reaches the
+//! port can take all slots of walsenders, which the node and the other members need. If far more
+//! logins are in progress than members make, the node ends them. It knows them by the titles of
+//! their processes, because it may have no session to ask.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::guard::{children, command_line};
+use crate::postgres::files::blocking;
+use crate::postgres::process::postmaster::postmaster;
+
+/// So many logins of walsenders are left alone.
+const WALSENDERS_MAX: usize = 10;
+/// So many connections that have not named a role yet are left alone. They have no slot, but the
+/// postmaster refuses everybody if it has twice as many processes as slots.
+const UNNAMED_MAX: usize = 64;
+/// The log names ended logins no more often, however long they keep coming.
+const LOG_INTERVAL: Duration = Duration::from_mins(10);
+
+/// What one search remembers for the next.
+#[derive(Default)]
+pub(super) struct UnfinishedLogins(Mutex<(Search, Option<Instant>)>);
+
+/// Process IDs of the postmaster's children.
+#[derive(Default)]
+struct Search {
+    /// Logins of a kind of which there are too many.
+    excess: BTreeSet<i32>,
+    /// Processes that cannot have the slot of a walsender. There may be thousands, so their titles
+    /// are read only once.
+    others: BTreeSet<i32>,
+}
+
+impl UnfinishedLogins {
+    /// If there are too many unfinished logins, ends those that the last call has seen already.
+    pub(super) async fn end_slow_ones(&self, data: &Path) {
+        let (last, logged_at) = &mut *self.0.lock().await;
+        let found = search(data, std::mem::take(&mut last.others)).await;
+        let ended = found.excess.intersection(&last.excess).map(end).count();
+        if ended > 0 && logged_at.is_none_or(|at| at.elapsed() > LOG_INTERVAL) {
+            *logged_at = Some(Instant::now());
+            tracing::warn!(
+                "ended {ended} logins to PostgreSQL that did not finish, because they could keep \
+                 the members out; the server log shows them. Let only trusted hosts reach the port"
+            );
+        }
+        *last = found;
+    }
+}
+
+/// If there are too many unfinished logins, ends them at once. Returns whether it did.
+pub(crate) async fn make_room(data: &Path) -> bool {
+    search(data, BTreeSet::new()).await.excess.iter().map(end).count() > 0
+}
+
+fn end(process: &i32) {
+    if let Some(process) = Pid::from_raw(*process) {
+        // An error means that the process has ended already.
+        let _ = kill_process(process, Signal::TERM);
+    }
+}
+
+async fn search(data: &Path, known_others: BTreeSet<i32>) -> Search {
+    let data = data.to_owned();
+    let search = move || {
+        let Some(server) = postmaster(&data) else { return Ok(Search::default()) };
+        let of_postmaster = command_line(server.pid);
+        let (mut found, mut walsenders, mut unnamed) = (Search::default(), Vec::new(), Vec::new());
+        for child in children(server.pid)? {
+            let number = child.as_raw_nonzero().get();
+            if known_others.contains(&number) {
+                found.others.insert(number);
+                continue;
+            }
+            let command = command_line(child);
+            let title = String::from_utf8_lossy(&command);
+            // A process has the command line of the postmaster until its client names a role.
+            if command == of_postmaster {
+                unnamed.push(number);
+            } else if !title.contains(": walsender ") {
+                found.others.insert(number);
+            } else if is_logging_in(&title) {
+                walsenders.push(number);
+            }
+        }
+        for (logins, max) in [(walsenders, WALSENDERS_MAX), (unnamed, UNNAMED_MAX)] {
+            if logins.len() > max {
+                found.excess.extend(logins);
+            }
+        }
+        Ok(found)
+    };
+    blocking(search).await.unwrap_or_default()
+}
+
+/// Whether the process waits for a password, or for a lock that its login needs.
+fn is_logging_in(title: &str) -> bool {
+    let title = title.split('\0').next().unwrap_or_default().trim_end();
+    [" authentication", " authentication waiting", " startup waiting"]
+        .iter()
+        .any(|state| title.ends_with(state))
+}

@@ -1,0 +1,166 @@
+//! Neither users with SQL nor strangers without a password can keep the node from its server.
+
+use std::time::Duration;
+
+use pg_replica_node::env::Postgres;
+use pg_replica_protocol::ids::Epoch;
+use pg_replica_protocol::postgres::{Process, StartMode, StopMode, SyncStandbys};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::cluster::{
+    TestCluster, WRITE_TIMEOUT, WriteResult, bootstrap, bootstrap_pair, bootstrap_three, follow,
+    retry, start_with_upstream, sync, upstream, wait_for_rows, wait_until,
+};
+use super::event_log::history;
+use super::real::{RealCluster, run};
+
+/// Runs each statement as a transaction of its own.
+async fn run_as_superuser(cluster: &RealCluster, node: u64, database: &str, statements: &[&str]) {
+    let client = cluster.client_in(node, database, "postgres").await.unwrap();
+    for statement in statements {
+        client.batch_execute(statement).await.unwrap();
+    }
+}
+
+/// n1 fails as soon as the standbys have replayed what it has done. n2 takes over, and n3 confirms.
+async fn fail_over(cluster: &RealCluster) {
+    assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    for node in [2, 3] {
+        wait_for_rows(cluster, node, &[1, 2]).await;
+        assert_eq!(cluster.server(node).observe().await.unwrap().process, Process::Up);
+    }
+    cluster.server(1).stop(StopMode::Immediate).await.unwrap();
+    let server = cluster.server(2);
+    cluster.server(3).detach().await.unwrap();
+    server.detach().await.unwrap();
+    server.set_sync_standbys(&sync(2, 1, &[3])).await.unwrap();
+    server.promote(Epoch(2)).await.unwrap();
+    server.set_sync_standbys(&sync(2, 1, &[3])).await.unwrap();
+    follow(cluster, 3, 2, 2).await;
+    server.accept_clients().await.unwrap();
+    assert_eq!(cluster.write(2, 3, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+}
+
+#[test]
+fn locked_views_and_damaged_roles_stop_no_failover() {
+    run(3, false, async |cluster| {
+        bootstrap_three(&cluster).await;
+        let locker = cluster.client(1).await.unwrap();
+        let lock = "begin; lock pg_settings, pg_file_settings, pg_hba_file_rules";
+        locker.batch_execute(lock).await.unwrap();
+        let damage = [
+            "revoke connect on database postgres from public, replica_streamer",
+            "alter role replica_streamer nologin noreplication password 'other'",
+            "alter role replica_streamer valid until '2000-01-01'",
+            "alter role replica_keeper nosuperuser nologin",
+            "drop role replica_spare",
+        ];
+        run_as_superuser(&cluster, 1, "postgres", &damage).await;
+        assert_eq!(cluster.server(1).observe().await.unwrap().process, Process::Up);
+        fail_over(&cluster).await;
+        // The new primary has restored everything, so new logins work again.
+        cluster.server(3).stop(StopMode::Fast).await.unwrap();
+        start_with_upstream(&cluster, 3, &upstream(&cluster, 2, 2)).await;
+        cluster.server(3).maintain(&[].into()).await.unwrap();
+    });
+}
+
+/// Each of these is in force when the server starts, before the node could take anything back.
+#[test]
+fn a_server_restarts_although_roles_and_databases_were_damaged() {
+    run(1, false, async |cluster| {
+        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        let server = cluster.server(1);
+        let trigger = "create function refuse() returns event_trigger language plpgsql as \
+             $$begin raise 'no'; end$$; \
+             create event trigger refuse on login execute function refuse()";
+        let has_triggers = cluster.instance(1).installation.major() >= 17;
+        let damages: [(&str, &[&str]); 3] = [
+            ("template1", &["alter role replica_keeper nologin"]),
+            (
+                "postgres",
+                &[
+                    "alter role replica_keeper password 'other'",
+                    "alter role replica_spare password 'other'",
+                    "alter database postgres set session_preload_libraries = missing",
+                    "alter database postgres set default_transaction_read_only = on",
+                    if has_triggers { trigger } else { "" },
+                ],
+            ),
+            ("template1", &["alter database postgres allow_connections false"]),
+        ];
+        let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
+        for (database, statements) in damages {
+            run_as_superuser(&cluster, 1, database, statements).await;
+            server.stop(StopMode::Fast).await.unwrap();
+            retry(&cluster, || server.start(&mode)).await;
+            server.accept_clients().await.unwrap();
+            assert_eq!(server.observe().await.unwrap().process, Process::Up, "{statements:?}");
+        }
+    });
+}
+
+#[test]
+fn a_member_is_rewound_although_the_database_postgres_was_dropped() {
+    run(2, false, async |cluster| {
+        bootstrap_pair(&cluster).await;
+        let (old, new) = (cluster.server(1), cluster.server(2));
+        new.detach().await.unwrap();
+        assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+        old.stop(StopMode::Fast).await.unwrap();
+        new.promote(Epoch(2)).await.unwrap();
+        new.accept_clients().await.unwrap();
+        new.record_history(&history(1..=1)).await.unwrap();
+        run_as_superuser(&cluster, 2, "template1", &["drop database postgres with (force)"]).await;
+        assert_eq!(new.observe().await.unwrap().process, Process::Up);
+        let source = upstream(&cluster, 2, 2);
+        retry(&cluster, || async { old.rewind(&source).await.map(drop) }).await;
+        start_with_upstream(&cluster, 1, &source).await;
+        wait_until(&cluster, 1, "streams", |seen| seen.receiver.is_some()).await;
+    });
+}
+
+/// Begins a login as a walsender, never sends a password, and begins again when the server ends it.
+async fn never_finish_logins(address: String) {
+    let parameters = b"\0\x03\0\0user\0nobody\0database\0postgres\0replication\0database\0\0";
+    let length = u32::try_from(parameters.len() + 4).unwrap().to_be_bytes();
+    loop {
+        if let Ok(mut stream) = TcpStream::connect(&address).await {
+            drop(stream.write_all(&[&length[..], parameters].concat()).await);
+            drop(stream.read_to_end(&mut Vec::new()).await);
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+#[test]
+fn logins_that_never_finish_stop_no_failover() {
+    run(3, false, async |mut cluster| {
+        bootstrap_three(&cluster).await;
+        for node in [2, 3] {
+            (0..52).for_each(|_| drop(tokio::spawn(never_finish_logins(cluster.address(node)))));
+        }
+        cluster.sleep(Duration::from_secs(1)).await;
+        // This node has no session that it could have kept.
+        cluster.restart_node(3);
+        wait_until(&cluster, 3, "answers", |seen| seen.process == Process::Up).await;
+        fail_over(&cluster).await;
+    });
+}
+
+#[test]
+fn a_reader_of_the_event_log_cannot_stop_it() {
+    run(1, false, async |cluster| {
+        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        let server = cluster.server(1);
+        server.record_history(&history(1..=1)).await.unwrap();
+        run_as_superuser(&cluster, 1, "postgres", &["create role app login in role pg_monitor"])
+            .await;
+        let reader = cluster.client_in(1, "pg_replica", "app").await.unwrap();
+        reader.batch_execute("select pg_advisory_lock(1380274255, 0)").await.unwrap();
+        let history = history(1..=2);
+        retry(&cluster, || server.record_history(&history)).await;
+        assert_eq!(cluster.events(1).await, [1, 2]);
+    });
+}
