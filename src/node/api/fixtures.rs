@@ -168,6 +168,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         waits_for_wal_disk: false,
         user_slots: seen.user_slots.clone(),
         failed_checks: Vec::new(),
+        down_ms: 0,
         cancelled_waits: 0,
         moved_aside_bytes: 0,
         archive: None,

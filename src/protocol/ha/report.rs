@@ -109,6 +109,9 @@ pub struct Report {
     pub sync: SyncStandbys,
     /// Whether clients can connect.
     pub accepts_clients: bool,
+    /// How long ago this primary was last seen to accept clients, in milliseconds; zero if it never
+    /// was in this epoch.
+    pub down_ms: u64,
     /// Whether it has a lease of the current epoch.
     pub leased: bool,
     /// Why it cannot do what the control state requires.

@@ -106,16 +106,18 @@ impl Core {
         [Check::Disk, Check::OwnLogin].into_iter().chain(logins).collect()
     }
 
-    /// A server that answers the node's old session and takes no new one is restarted. An election
-    /// cannot wait for that. A primary waits twice as long, because a failover is better.
+    /// A server that answers the node's old session and takes no new one is restarted: at once if
+    /// a step of a failover has failed. A primary waits twice as long, because a failover is
+    /// better.
     pub(super) fn why_restart_without_logins(&self) -> Option<String> {
         let state = self.agent.checks.0.get(&Check::OwnLogin)?;
         let Some(CheckFailure::Dead(why)) = &state.failure else { return None };
         let unresponsive = Duration::from_millis(self.control.settings.timing.unresponsive_ms);
-        let limit = match self.control.elected.primary {
-            Some(_) if self.is_elected() => unresponsive * 2,
-            Some(_) => unresponsive,
-            None => Duration::ZERO,
+        let blocks_failover = !self.control.primary_is_promoted() && self.agent.retry.failures > 0;
+        let limit = match (blocks_failover, self.is_elected()) {
+            (true, _) => Duration::ZERO,
+            (false, true) => unresponsive * 2,
+            (false, false) => unresponsive,
         };
         let is_up = self.agent.postgres.last().is_some_and(|seen| seen.process == Process::Up);
         let is_stopping = matches!(self.agent.operation(), Some(Operation::Stop(_)));

@@ -303,6 +303,7 @@ impl Agent {
             attached_standbys: seen.map(|o| o.attached_standbys.clone()).unwrap_or_default(),
             sync: sync.cloned().unwrap_or_default(),
             accepts_clients: seen.is_some_and(|seen| seen.accepts_clients),
+            down_ms: self.down_ms(now),
             leased: self.lease.is_some_and(|lease| {
                 lease.covers(control.elected.epoch, now, &control.settings.timing)
             }),

@@ -75,6 +75,8 @@ struct CurrentEpoch {
     since: Moment,
     /// No standby has received anything from this epoch's primary yet.
     is_unheard: bool,
+    /// When a standby last heard the primary's PostgreSQL.
+    received_at: Moment,
     /// The newest WAL position that the primary has reported.
     primary_position: Option<WalPosition>,
     /// How far the elected primary has replayed its WAL, and when it last reported more than
@@ -98,6 +100,7 @@ impl CurrentEpoch {
             epoch,
             since,
             is_unheard,
+            received_at: since,
             primary_position: None,
             replayed: (None, since),
             service: Service::new(since),
@@ -278,7 +281,10 @@ impl Coordinator {
             Some(last) if streams(&last.report) => Some(epoch),
             last => last.and_then(|last| last.lost_stream),
         };
-        self.last_reports.insert(report.node, LastReport { report, at: now, lost_stream });
+        let last = LastReport { report, at: now, lost_stream };
+        let heard_at = last.stream_heard_at().filter(|_| streams(&last.report));
+        current.received_at = current.received_at.max(heard_at.unwrap_or_default());
+        self.last_reports.insert(last.report.node, last);
     }
 
     /// Notes whether Raft can connect to the primary's node. Returns whether it cannot since just
@@ -329,9 +335,7 @@ impl Coordinator {
             return self.elect(now, control, rules);
         };
         if let Some(why) = self.why_end_epoch(now, control, primary, rules) {
-            let no_lease = self.current.no_lease_since.filter(|_| why == EndReason::CannotRenew);
-            let silence = now.since(no_lease.unwrap_or_else(|| self.last_heard(primary)));
-            let down_ms = millis(silence.max(self.current.service.closed_for(now, control)));
+            let down_ms = millis(self.down_for(now, control, primary, &why));
             let epoch = control.elected.epoch;
             return Some(Command::EndEpoch { epoch, why, down_ms }.into());
         }
@@ -347,6 +351,22 @@ impl Coordinator {
             .or_else(|| current.sync.next_step(now, control, report, rules))
             .or_else(|| current.service.next_record(now, control));
         command.or_else(|| self.note_primary_position(control)).map(Decision::from)
+    }
+
+    /// For how long clients have been unable to commit when the epoch ends for this reason.
+    fn down_for(
+        &self,
+        now: Moment,
+        control: &ControlState,
+        primary: NodeId,
+        why: &EndReason,
+    ) -> Duration {
+        // Without its node, PostgreSQL serves on until the lease ends.
+        let heard = self.last_heard(primary);
+        let lease_end = heard + Duration::from_millis(control.lease_ms());
+        let served = self.current.received_at.clamp(heard, lease_end);
+        let no_lease = self.current.no_lease_since.filter(|_| *why == EndReason::CannotRenew);
+        now.since(no_lease.unwrap_or(served)).max(self.current.service.closed_for(now, control))
     }
 
     fn elect(&mut self, now: Moment, control: &ControlState, rules: Rules) -> Option<Decision> {

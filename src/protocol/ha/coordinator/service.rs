@@ -93,7 +93,10 @@ impl Service {
         }
         let stalled = waits.filter(|_| now.since(self.unblocked_at) >= STALL_MIN);
         if let Some(why) = closed.or(stalled) {
-            let since = if stalled.is_some() { self.unblocked_at } else { now };
+            // A server that hangs is noticed only a second later.
+            let stopped =
+                if runs { now } else { now.before(Duration::from_millis(report.down_ms)) };
+            let since = if stalled.is_some() { self.unblocked_at } else { stopped };
             self.open_since = None;
             self.outage.get_or_insert(Outage { since, why }).why = why;
         } else if self.open_since.is_none() {

@@ -172,6 +172,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         waits_for_wal_disk: false,
         user_slots: BTreeSet::new(),
         failed_checks: Vec::new(),
+        down_ms: 0,
         cancelled_waits: 0,
         moved_aside_bytes: 0,
         archive: None,

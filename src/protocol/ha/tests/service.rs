@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, Mode};
 use crate::ha::coordinator::Coordinator;
-use crate::ha::{FailedCheck, Forecast, Report, Takeover};
+use crate::ha::{FailedCheck, Forecast, ReceiverReport, Report, Takeover};
 use crate::ids::{Epoch, Lsn, NodeId, Term};
 use crate::postgres::{AttachedStandby, Check, CheckFailure, Process, Side};
 use crate::rules::Rules;
@@ -191,4 +191,21 @@ fn the_forecast_names_what_a_rehearsal_has_found() {
     let hangs = |ms| move |all: &mut Vec<Report>| all[1].failed_checks.push(dead(Check::Disk, ms));
     assert!(obstacles(5, Mode::QuorumSync, hangs(4_000)).starts_with("n2: it cannot write"));
     assert_eq!(obstacles(5, Mode::QuorumSync, hangs(15_000)), "", "the election leaves it out");
+}
+
+#[test]
+fn an_outage_begins_when_postgres_stops_serving_and_not_when_its_node_falls_silent() {
+    let mut control = with_primary(3, Mode::QuorumSync);
+    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
+    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    let mut reports = healthy(3);
+    coordinator.on_report(reports.remove(0), &control, at(1_000), Rules::ALL_KEPT);
+    for mut report in reports {
+        report.receiver =
+            Some(ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms: 700 });
+        coordinator.on_report(report, &control, at(3_500), Rules::ALL_KEPT);
+    }
+    let decision = coordinator.decide(at(3_500), &control, Rules::ALL_KEPT).expect("a decision");
+    let ended = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 700 };
+    assert_eq!(decision.command, ended);
 }
