@@ -110,6 +110,16 @@ impl World {
         self.kill(node, Process::Host)
     }
 
+    /// Ends a run. All hosts are disconnected at one instant, or the last ones to die could decide
+    /// something after the rows and the events were counted.
+    pub(super) fn kill_all_hosts(&self) {
+        let hosts = self.all_hosts();
+        lock(&self.network).silent.extend(&hosts);
+        for node in hosts {
+            self.kill_host(node);
+        }
+    }
+
     pub(super) fn kill(&self, node: NodeId, process: Process) -> bool {
         let has_stalled_disk =
             self.with_host(node, |host| Some(host.has_stalled_disk())).unwrap_or_default();

@@ -272,9 +272,7 @@ impl World {
         let counts = self.program_counts();
         measured.rewinds = counts.rewinds - counts_at_start.rewinds;
         measured.base_backups = counts.base_backups - counts_at_start.base_backups;
-        for node in self.all_hosts() {
-            self.kill_host(node);
-        }
+        self.kill_all_hosts();
         Ok(self.finish(&clients, measured, last).await)
     }
 

@@ -58,7 +58,8 @@ impl Explorer<'_> {
     /// was one.
     async fn obey(&mut self, promise: &Promise) -> bool {
         let known = &self.record.commands;
-        let new = promise.commands().into_iter().find(|command| !known.contains(command));
+        let is_new = |command: &String| !known.contains(command) && !self.advice.contains(command);
+        let new = promise.commands().into_iter().find(is_new);
         let Some(command) = new.filter(|_| known.len() < COMMANDS_MAX) else { return false };
         self.note(format!("running `{command}`; status: {}", promise.complaints.join("; ")));
         let context = Context { actor: Actor::Dba, node: self.servers()[0], chance: 0 };

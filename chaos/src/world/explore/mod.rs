@@ -63,6 +63,8 @@ struct Explorer<'a> {
     done: Vec<Done<'a>>,
     impossible: Vec<String>,
     scripts_run: Cell<u64>,
+    /// The commands that `status` named for the healthy cluster. They are advice, and heal nothing.
+    advice: Vec<String>,
 }
 
 /// Runs a plan with this program of a node. `number` distinguishes the runs of this process.
@@ -103,8 +105,8 @@ impl<'a> Explorer<'a> {
         };
         record.prelude.is_privileged =
             plan.steps.iter().any(|step| catalog.named(&step.name).actor.is_privileged());
-        let (gauges, done, impossible, scripts_run) = Default::default();
-        Self { world, plan, catalog, gauges, record, done, impossible, scripts_run }
+        let (gauges, done, impossible, scripts_run, advice) = Default::default();
+        Self { world, plan, catalog, gauges, record, done, impossible, scripts_run, advice }
     }
 
     /// An error is trouble of the lab or of a script, and no violation.
@@ -153,7 +155,10 @@ impl<'a> Explorer<'a> {
             }
         }
         self.world.all_hosts().into_iter().for_each(|node| self.world.start_host(node));
-        if let Err(why) = self.world.wait_until_ready().await {
+        // Twice the time of a scenario, because an action may slow the start down.
+        if self.world.wait_until_ready().await.is_err()
+            && let Err(why) = self.world.wait_until_ready().await
+        {
             let why = format!("the new cluster did not become ready: {why}");
             self.record.unhealed = Some(why.clone());
             return if is_hindered { Ok(false) } else { Err(why) };
@@ -164,7 +169,9 @@ impl<'a> Explorer<'a> {
         let limit = self.world.now() + FIRST_PROMISE;
         while !self.record.prelude.could_fail_over && self.world.now() < limit {
             sleep(POLL_INTERVAL).await;
-            self.record.prelude.could_fail_over = Promise::of(&self.status().await).writes_go_on;
+            let promise = Promise::of(&self.status().await);
+            self.record.prelude.could_fail_over = promise.writes_go_on;
+            self.advice = promise.commands();
         }
         Ok(true)
     }
@@ -251,7 +258,7 @@ impl<'a> Explorer<'a> {
         if has_healed {
             self.record.history = Some(self.reported_outages().await);
         }
-        world.all_hosts().into_iter().for_each(|node| _ = world.kill_host(node));
+        world.kill_all_hosts();
         let no_clients = Workload::new(world.streams.clone());
         let mut found = verdict::judge(&world, &no_clients, &mut Measured::default(), last).await;
         found.extend(lock(&world.evidence).violations.iter().cloned());
