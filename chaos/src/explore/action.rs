@@ -88,6 +88,8 @@ pub enum Effect {
     DelayFailover,
     /// The primary runs but cannot serve, which takes `unresponsive_ms` to tell (R1).
     Hang,
+    /// Open sessions go on, so only some clients have an outage (R7).
+    SpareOpenSessions,
 }
 
 /// What the lab does to a host, because a script cannot do it, or not safely.

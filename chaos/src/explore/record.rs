@@ -65,6 +65,8 @@ pub struct Round {
     pub promise: Promise,
     /// How long R1 allows writes to stop.
     pub limit: Duration,
+    /// Whether only new sessions fail under this fault.
+    pub spares_open_sessions: bool,
     /// From the beginning of the fault to its end.
     pub fault_span: Span,
     /// When the cluster had healed, or was given up.
@@ -108,6 +110,8 @@ pub struct Record {
     pub writable_within: Option<Duration>,
     /// When a client on the network got a commit acknowledged, in order.
     pub commits: Vec<Duration>,
+    /// The same with the side writers, which keep their sessions for as long as they can.
+    pub all_commits: Vec<Duration>,
     /// When the machine was too busy to let the clients run.
     pub stalls: Vec<Span>,
     /// What happened before the first fault.
@@ -133,12 +137,6 @@ pub struct Record {
 }
 
 impl Record {
-    /// The parts of `within` between one commit and the next.
-    #[must_use]
-    pub fn gaps(&self, within: Span) -> Vec<Span> {
-        gaps(&self.commits, within)
-    }
-
     /// The longest time without a commit while this fault lasted.
     #[must_use]
     pub fn outage(&self, round: &Round) -> Span {
@@ -158,7 +156,9 @@ pub fn longest_gap(commits: &[Duration], within: Span) -> Span {
     gaps(commits, within).into_iter().max_by_key(|gap| gap.length()).unwrap_or(within)
 }
 
-fn gaps(commits: &[Duration], within: Span) -> Vec<Span> {
+/// The parts of `within` between one of these commits and the next.
+#[must_use]
+pub fn gaps(commits: &[Duration], within: Span) -> Vec<Span> {
     let first = commits.partition_point(|at| *at <= within.from);
     let inside = commits[first..].iter().copied().take_while(|at| *at < within.to);
     let mut from = within.from;

@@ -78,6 +78,7 @@ mod testing {
                 fault: "host-lost".into(),
                 promise: Promise { writes_go_on: true, complaints: Vec::new() },
                 limit: limit(false, Duration::from_secs(15)),
+                spares_open_sessions: false,
                 fault_span: span(10_000, 40_000),
                 ended: Duration::from_secs(45),
             }],

@@ -1,12 +1,13 @@
 //! **R7 the history is true.** `history` reports the outage that the clients saw, within 0.5 s.
 //!
 //! Each round is judged from its fault until the cluster has healed, in both directions: the
-//! history has every outage of the clients, and the clients had every outage of the history.
+//! history has every outage of the clients, and the clients had every outage of the history. While
+//! open sessions commit and new ones fail, the history may side with either.
 
 use std::time::Duration;
 
 use super::seconds;
-use crate::explore::record::{RESOLUTION, Record, Round, Span};
+use crate::explore::record::{self, RESOLUTION, Record, Round, Span};
 
 const ERROR_MAX: Duration = Duration::from_millis(500);
 
@@ -19,15 +20,17 @@ pub(super) fn check(record: &Record) -> Option<String> {
 
 fn check_round(record: &Record, round: &Round, reported: &[Span]) -> Option<String> {
     let whole = Span { from: round.fault_span.from, to: round.ended };
-    let gaps = |within| {
-        let all = record.gaps(within).into_iter();
+    let gaps_in = |commits: &[Duration], within| {
+        let all = record::gaps(commits, within).into_iter();
         all.filter(|gap| gap.length() > RESOLUTION).collect::<Vec<_>>()
     };
+    let gaps = |within| gaps_in(&record.commits, within);
+    let luckiest = if round.spares_open_sessions { &record.all_commits } else { &record.commits };
     let is_off = |span: Span, others: &[Span]| {
         span.length().saturating_sub(span.covered_by(others)) > ERROR_MAX + record.uncertainty(span)
     };
     let fault = &round.fault;
-    if let Some(gap) = gaps(whole).into_iter().find(|gap| is_off(*gap, reported)) {
+    if let Some(gap) = gaps_in(luckiest, whole).into_iter().find(|gap| is_off(*gap, reported)) {
         let (length, known) = (seconds(gap.length()), seconds(gap.covered_by(reported)));
         return Some(format!(
             "after {fault} no client could write for {length}, and the history has {known} of that"
@@ -72,6 +75,19 @@ mod tests {
             .rounds
             .insert(0, Round { fault_span: span(5_000, 6_000), ended, ..Round::default() });
         assert_eq!(check(&record), None);
+    }
+
+    #[test]
+    fn the_history_may_leave_out_the_time_in_which_open_sessions_went_on() {
+        let mut record = with_history(&[span(13_000, 14_000)]);
+        record.all_commits = record.commits.clone();
+        record.rounds[0].spares_open_sessions = true;
+        assert!(check(&record).is_some());
+        record.all_commits.extend((10_000..13_000).step_by(100).map(Duration::from_millis));
+        record.all_commits.sort();
+        assert_eq!(check(&record), None);
+        record.rounds[0].spares_open_sessions = false;
+        assert!(check(&record).is_some());
     }
 
     #[test]

@@ -213,7 +213,9 @@ impl<'a> Explorer<'a> {
 
     /// One fault, until the cluster has healed. The last round undoes the actions, too.
     async fn run_round(&mut self, fault: &str, is_last: bool) -> Result<(), String> {
-        let only_hangs = self.catalog.named(fault).may.contains(&Effect::Hang);
+        let may = &self.catalog.named(fault).may;
+        let only_hangs = may.contains(&Effect::Hang);
+        let spares_open_sessions = may.contains(&Effect::SpareOpenSessions);
         let limit = rules::limit(only_hangs, self.unresponsive());
         let (promise, primary) = (self.promise().await, self.world.primary());
         let first = if is_last { 0 } else { self.done.len() };
@@ -242,7 +244,14 @@ impl<'a> Explorer<'a> {
         self.note(format!("no commit from {:.3?} to {:.3?}", outage.from, outage.to));
         self.record.unhealed = self.heal(first).await;
         let (fault, ended) = (fault.to_owned(), self.world.now());
-        self.record.rounds.push(Round { fault, promise, limit, fault_span, ended });
+        self.record.rounds.push(Round {
+            fault,
+            promise,
+            limit,
+            spares_open_sessions,
+            fault_span,
+            ended,
+        });
         Ok(())
     }
 
@@ -269,8 +278,10 @@ impl<'a> Explorer<'a> {
         let Gauges { commits, stalls, usage, .. } = &*self.gauges;
         let (commits, stalls) = (lock(commits).clone(), lock(stalls).clone());
         let usage = lock(usage).clone();
+        let mut all_commits: Vec<_> = lock(&world.evidence).acks.iter().map(|it| it.at).collect();
+        all_commits.sort();
         Observed {
-            record: Record { commits, stalls, usage, invariants, ..self.record },
+            record: Record { commits, all_commits, stalls, usage, invariants, ..self.record },
             trouble: trouble.or(of_lab.into_iter().next().map(|found| found.what)),
             impossible: self.impossible,
             logs,
