@@ -262,7 +262,7 @@ mod tests {
         let command = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Operator, down_ms: 0 };
         let logged = |index, message: &str| (index, (Duration::ZERO, message.to_owned()));
         let log = [logged(3, BY_SNAPSHOT), logged(4, "a"), logged(5, "b")].into();
-        let both = [(4, command.clone()), (5, command.clone())];
+        let both = [4, 5].map(|index| (index, (command.clone(), UnixTime::default())));
         assert_eq!(missing_in_store(NodeId(1), &log, &both), None);
         let (invariant, what) = missing_in_store(NodeId(1), &log, &both[..1]).unwrap();
         assert_eq!(invariant, "I8");
