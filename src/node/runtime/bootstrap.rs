@@ -19,7 +19,7 @@ use crate::env::{Network, Peer};
 
 use super::NodeEnv;
 use super::node::{NodeContext, NodeInput};
-use super::raft::RaftNode;
+use super::raft::{Proposal, RaftNode};
 use super::wire::{Request, Response};
 
 /// How long to wait for a member's answer.
@@ -129,10 +129,10 @@ async fn start_raft<E: NodeEnv>(context: &NodeContext<E>, replies: &BTreeMap<Nod
     }
 }
 
-/// Proposes the first command of a new cluster. The first Raft leader calls this.
-pub(super) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) {
+/// Proposes the first command of a new cluster. Returns `false` if it has to be proposed again.
+pub(super) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> bool {
     if !context.raft.control().cluster.is_empty() {
-        return;
+        return true;
     }
     let nodes = context.raft.nodes();
     let members = context.config.initial_members.iter().map(|(node, initial)| {
@@ -155,5 +155,5 @@ pub(super) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) {
         adopts: context.config.adopts,
     };
     // If another leader has already done it, the command is refused, which is fine.
-    let _ = context.raft.propose(command).await;
+    matches!(context.raft.propose(command).await, Proposal::Applied(_))
 }

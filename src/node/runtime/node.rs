@@ -338,12 +338,12 @@ async fn watch_raft<E: NodeEnv>(context: Arc<NodeContext<E>>) {
 /// then may it decide anything.
 async fn await_readiness<E: NodeEnv>(context: Arc<NodeContext<E>>, term: Term) {
     loop {
-        if let Some(confirmed) = context.raft.confirm().await {
-            if confirmed == term {
-                bootstrap::propose_bootstrap(&context).await;
-                context.send_event(Event::Control(context.raft.control())).await;
-                context.send_event(Event::LeadershipReady { term }).await;
-            }
+        // A new cluster's first command can fail like any other, and nothing happens without it.
+        if context.raft.confirm().await == Some(term)
+            && bootstrap::propose_bootstrap(&context).await
+        {
+            context.send_event(Event::Control(context.raft.control())).await;
+            context.send_event(Event::LeadershipReady { term }).await;
             return;
         }
         let view = context.raft.view();
