@@ -101,10 +101,15 @@ impl MemberFacts<'_> {
         let connected = report.attached_standbys.iter();
         let connected = connected.filter(|it| is_synchronous(self.control, it.node)).count();
         if connected < needed {
+            // A standby whose node runs returns by itself, or has a problem of its own.
+            let advice = if self.takeover.standbys_alive() < needed {
+                ". Start another member. If you cannot, `pg_replica config set mode=async` lets \
+                 clients write, at the risk of losing commits"
+            } else {
+                ""
+            };
             explained.waiting_for.push(format!(
-                "synchronous standbys: commits need {needed}, and {connected} are connected. If \
-                 they cannot return, `pg_replica config set mode=async` lets clients write, at the \
-                 risk of losing commits"
+                "synchronous standbys: commits need {needed}, and have {connected}{advice}"
             ));
         } else if !report.accepts_clients {
             explained.waiting_for.push(

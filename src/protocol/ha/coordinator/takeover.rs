@@ -100,10 +100,12 @@ impl<'a> Takeover<'a> {
             return Some("no standby is ready to become primary".into());
         };
         if ready.len() <= confirmations {
+            // A standby that is not ready has its own cause, and that usually ends by itself.
+            let lacks_members = self.standbys().count() <= confirmations;
+            let advice = if lacks_members { "; add a member that holds data" } else { "" };
             return Some(format!(
                 "quorum-sync mode needs {} standbys, one to promote and {confirmations} to confirm \
-                 its commits, and has {}; start or add another member, or accept the risk of \
-                 losing commits with `pg_replica config set mode=async`",
+                 its commits, and has {}{advice}",
                 confirmations + 1,
                 ready.len()
             ));
@@ -149,6 +151,12 @@ impl<'a> Takeover<'a> {
     pub fn missing_slots(&self, report: &'a Report) -> impl Iterator<Item = &'a String> + use<'a> {
         let primary = self.control.elected.primary.and_then(|node| self.alive.get(&node).copied());
         primary.into_iter().flat_map(|primary| primary.user_slots.difference(&report.user_slots))
+    }
+
+    /// How many members that could confirm commits have a node that answers.
+    #[must_use]
+    pub fn standbys_alive(&self) -> usize {
+        self.standbys().filter(|node| self.alive.contains_key(node)).count()
     }
 
     /// Why this member's PostgreSQL runs and cannot serve clients, if that is so.
