@@ -245,6 +245,13 @@ impl Observer for StatusBoard {
     fn complete(&self, report: &mut Report) {
         report.leaving = self.is_leaving.load(Ordering::Relaxed);
         report.api.clone_from(&self.api_address);
+        // The core does not know every problem, for example that the event log cannot be written.
+        let snapshot = &mut self.lock().snapshot;
+        if let Some((own, at)) = snapshot.own_report.clone()
+            && own.problem != report.problem
+        {
+            Arc::make_mut(snapshot).own_report = Some((Arc::new(report.clone()), at));
+        }
     }
 
     fn installed(&self, index: u64) {

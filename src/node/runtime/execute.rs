@@ -78,11 +78,11 @@ impl<E: NodeEnv> Node<E> {
         mut report: Box<Report>,
         ask: Ask,
     ) {
-        self.context.observer.complete(&mut report);
         report.written_history = self.context.written_history.get();
         report.problem = report.problem.take().or_else(|| self.context.written_history.problem());
         // The core forgets the primary's WAL position in a restart; the Raft store keeps it.
         report.primary_position = report.primary_position.max(self.context.raft.primary_position());
+        self.context.observer.complete(&mut report);
         let context = self.context.clone();
         if to != context.config.node {
             let request = Request::Heartbeat { report, ask, relayed: false, promise };
