@@ -10,8 +10,11 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use pg_replica_node::net::{TlsError, client_config_for_any_member};
 use pg_replica_protocol::ids::NodeId;
+use ring::hmac;
 use rustix::fs::OFlags;
 use rustls::ClientConfig;
 use tokio::net::UnixListener;
@@ -22,6 +25,7 @@ use crate::guard::check_process_visibility;
 use crate::postgres::files::{remove_file, replace_file};
 
 use super::installation::Installation;
+use super::names::REPLICATION_ROLE;
 
 /// The longest path of a Unix socket that the kernel accepts.
 const SOCKET_PATH_MAX: usize = 107;
@@ -125,6 +129,16 @@ pub struct PostgresInstance {
 }
 
 impl PostgresInstance {
+    /// The password of one of the nodes' roles. Without TLS, somebody who poses as a server can ask
+    /// a member for the password of its role. That one must not reveal those of the superusers.
+    pub(crate) fn password_of(&self, role: &str) -> String {
+        if role != REPLICATION_ROLE {
+            return self.secret.clone();
+        }
+        let key = hmac::Key::new(hmac::HMAC_SHA256, self.secret.as_bytes());
+        URL_SAFE_NO_PAD.encode(hmac::sign(&key, role.as_bytes()))
+    }
+
     /// Creates the folders and files that PostgreSQL needs outside of its data directory.
     pub(crate) fn prepare(&self) -> io::Result<()> {
         check_process_visibility()?;
@@ -142,7 +156,10 @@ impl PostgresInstance {
         if let Some(parent) = self.data.parent().filter(|parent| !parent.exists()) {
             self.make_folder(parent)?;
         }
-        replace_file(&self.password_file(), format!("*:*:*:*:{}\n", self.secret).as_bytes())?;
+        replace_file(
+            &self.password_file(),
+            format!("*:*:*:*:{}\n", self.password_of(REPLICATION_ROLE)).as_bytes(),
+        )?;
         let Some(tls) = &self.tls else { return Ok(()) };
         // The server's account may not be allowed to read the node's files, so it gets copies.
         self.make_folder(&self.tls_folder())?;

@@ -32,12 +32,12 @@ const FUNCTIONS: [&str; 4] = [
 /// How the roles have to be.
 pub(crate) struct Roles {
     all: [Role; 3],
-    /// Their password, as PostgreSQL stores it.
-    verifier: String,
 }
 
 struct Role {
     name: &'static str,
+    /// Its password, as PostgreSQL stores it.
+    verifier: String,
     is_superuser: bool,
     member_of: Vec<&'static str>,
     settings: Vec<(&'static str, &'static str)>,
@@ -45,17 +45,23 @@ struct Role {
 
 impl Roles {
     pub(crate) fn of(instance: &PostgresInstance) -> Self {
-        let superuser =
-            |name| Role { name, is_superuser: true, member_of: Vec::new(), settings: Vec::new() };
+        let verifier_of = |name| verifier(&instance.password_of(name), &instance.cluster);
+        let superuser = |name| Role {
+            name,
+            verifier: verifier_of(name),
+            is_superuser: true,
+            member_of: Vec::new(),
+            settings: Vec::new(),
+        };
         let mut member_of = vec!["pg_read_all_stats", "pg_signal_backend"];
         member_of.extend(instance.installation.has_checkpoint_role().then_some("pg_checkpoint"));
         // A missing library or a login trigger could refuse the role, and only a superuser may
         // override these settings at its login. `ALTER ROLE` cannot set an empty list.
         let mut settings = vec![("session_preload_libraries", "plpgsql")];
         settings.extend((instance.installation.major() >= 17).then_some(("event_triggers", "off")));
-        let of_members = Role { name: REPLICATION_ROLE, is_superuser: false, member_of, settings };
-        let all = [superuser(NODE_ROLE), superuser(SPARE_ROLE), of_members];
-        Self { all, verifier: verifier(&instance.secret, &instance.cluster) }
+        let (name, verifier) = (REPLICATION_ROLE, verifier_of(REPLICATION_ROLE));
+        let of_members = Role { name, verifier, is_superuser: false, member_of, settings };
+        Self { all: [superuser(NODE_ROLE), superuser(SPARE_ROLE), of_members] }
     }
 
     /// Restores the roles that are missing or were changed. Only a primary can do that. If all is
@@ -64,21 +70,23 @@ impl Roles {
         let mut failed = None;
         for role in &self.all {
             // An open transaction may have locked one role. The others are restored nevertheless.
-            failed = role.restore(client, &self.verifier).await.err().or(failed);
+            failed = role.restore(client).await.err().or(failed);
         }
         failed.map_or(Ok(()), Err)
     }
 }
 
 impl Role {
-    async fn restore(&self, client: &Session, verifier: &str) -> Result<(), SessionError> {
-        let name = self.name;
+    async fn restore(&self, client: &Session) -> Result<(), SessionError> {
+        let Self { name, verifier, .. } = self;
         let create = match client.rows(&self.check(), LOCAL_TIMEOUT).await?.first() {
-            Some(found) if found.is_true(0) && found.text(1) == Some(verifier) => return Ok(()),
+            Some(found) if found.is_true(0) && found.text(1) == Some(verifier.as_str()) => {
+                return Ok(());
+            }
             Some(_) => String::new(),
             None => format!("create role {name};\n"),
         };
-        client.execute(&(create + &self.statements(verifier)), QUERY_TIMEOUT).await?;
+        client.execute(&(create + &self.statements()), QUERY_TIMEOUT).await?;
         tracing::warn!(
             "restored the role {name}, which somebody had changed or dropped: the nodes need it"
         );
@@ -104,8 +112,8 @@ impl Role {
         )
     }
 
-    fn statements(&self, verifier: &str) -> String {
-        let name = self.name;
+    fn statements(&self) -> String {
+        let Self { name, verifier, .. } = self;
         let superuser = if self.is_superuser { "superuser" } else { "" };
         let attributes = format!(
             "alter role {name} {superuser} login replication inherit connection limit -1 \
@@ -192,12 +200,12 @@ pub(super) async fn create_roles(
 }
 
 fn statements(instance: &PostgresInstance) -> String {
-    let Roles { all, verifier } = Roles::of(instance);
+    let Roles { all } = Roles::of(instance);
     let create = |role: &Role| {
         format!(
             "do $$begin if to_regrole('{name}') is null \
              then create role {name}; end if; end$$;\n{}",
-            role.statements(&verifier),
+            role.statements(),
             name = role.name
         )
     };
