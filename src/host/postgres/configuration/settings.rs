@@ -30,8 +30,9 @@ const OWNED_WITH_TLS: [&str; 4] = ["ssl", "ssl_ca_file", "ssl_cert_file", "ssl_k
 /// Parameters that are always empty. A directory that was once recovered to a point in time still
 /// has a recovery target, and with one its server would never become primary. And a detached
 /// standby must not receive any WAL, not even from an archive, which may contain WAL of abandoned
-/// timelines.
-const EMPTY: [&str; 6] = [
+/// timelines. And a `recovery_end_command` that fails ends the server at its promotion.
+const EMPTY: [&str; 7] = [
+    "recovery_end_command",
     "recovery_target",
     "recovery_target_lsn",
     "recovery_target_name",

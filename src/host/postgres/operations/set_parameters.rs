@@ -31,7 +31,10 @@ impl OsPostgres {
         if postmaster(&instance.data).is_some() && !self.is_stuck_in_startup() {
             self.reloaded(reload_id).await?;
             pending_restart = self.query_pending_restart().await?;
-            parameters::save_proven(instance, values, &pending_restart).map_err(transient)?;
+            // A reload only logs that TLS cannot be set up, but a start fails.
+            let of_tls = values.keys().filter(|name| name.starts_with("ssl"));
+            let unproven: Vec<_> = of_tls.chain(&pending_restart).cloned().collect();
+            parameters::save_proven(instance, values, &unproven).map_err(transient)?;
         }
         let values = values.clone();
         *lock(&self.0.parameters) = ClusterParameters { values, pending_restart, refused: None };
