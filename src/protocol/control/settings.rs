@@ -63,7 +63,7 @@ const PROMOTE_MIN_MS: u64 = 1_000;
 /// has.
 const CLOCK_RATE_MAX_PPM: u64 = 200_000;
 /// The shortest `unresponsive_ms`. A login or a sync may take a quarter of it.
-const UNRESPONSIVE_MIN_MS: u64 = 3_000;
+const UNRESPONSIVE_MIN_MS: u64 = 10_000;
 
 /// The durations on which leases and failovers rely.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,17 +5,23 @@ use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use pg_replica_protocol::postgres::{Check, CheckFailure, PostgresError};
 use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::timeout;
 
-use crate::postgres::process::session::{SessionError, connect, connect_for_streaming, greet};
+use crate::postgres::process::session::{
+    SessionError, connect, connect_for_streaming, greet, greet_member,
+};
 
 use super::OsPostgres;
 
 /// A promotion needs a new WAL file, and its first checkpoint some more.
 const FREE_BYTES_MIN: u64 = 48 << 20;
+/// How long a login to another member may take. Shorter than the shortest limit of a check.
+const LOGIN_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The check of the disks that is in progress. There is never a second one: each would keep a
 /// thread for as long as the disk hangs.
@@ -28,22 +34,41 @@ impl OsPostgres {
             Check::Disk => self.0.disk_check.run(&self.instance().data).await,
             Check::Login(_, address) => {
                 // As in a failover. Damaged databases show in that member's own login.
-                let login = connect_for_streaming(self.instance(), address).await;
-                login.map(drop).map_err(failure_of_login)
-            }
-            Check::OwnLogin => match connect(self.instance()).await {
-                Ok(_) => Ok(()),
-                // A lock or a busy host can delay a login. Then the postmaster still answers.
-                Err(error @ SessionError::TimedOut(_)) => {
-                    let greeted = greet(self.instance()).await;
-                    greeted.map_err(|error| {
-                        CheckFailure::Dead(PostgresError::from(error).to_string())
-                    })?;
-                    Err(CheckFailure::Refused(PostgresError::from(error).to_string()))
+                let login =
+                    timeout(LOGIN_PATIENCE, connect_for_streaming(self.instance(), address));
+                match login.await {
+                    Ok(login) => login.map(drop).map_err(failure_of_login),
+                    Err(_) => Err(failure_of_slow_login(greet_member(address).await)),
                 }
-                Err(error) => Err(failure_of_login(error)),
-            },
+            }
+            Check::OwnLogin => {
+                match connect(self.instance()).await {
+                    Err(SessionError::TimedOut(_)) => {
+                        let failure = failure_of_slow_login(greet(self.instance()).await);
+                        // If this fails, the next check tries again.
+                        let _ = self.end_waits_for_catalogs().await;
+                        Err(failure)
+                    }
+                    login => login.map(drop).map_err(failure_of_login),
+                }
+            }
         }
+    }
+
+    /// Any role can ask for an exclusive lock on `pg_authid`: `CREATE RULE` checks its rights only
+    /// when it has the lock. While it waits, so does every login.
+    async fn end_waits_for_catalogs(&self) -> Result<(), SessionError> {
+        const WAITING: &str = "select pid from pg_lock_status() where not pg_is_in_recovery() \
+             and locktype = 'relation' and database = 0 and mode = 'AccessExclusiveLock' \
+             and not granted";
+        let ended = self.session().await?.end_processes(WAITING).await?;
+        if ended > 0 {
+            tracing::warn!(
+                "ended {ended} sessions that waited for an exclusive lock on a shared catalog, \
+                 because all logins waited behind them; the server log has their statements"
+            );
+        }
+        Ok(())
     }
 }
 
@@ -91,6 +116,14 @@ fn sync_in(folder: &Path) -> Result<(), CheckFailure> {
 fn is_damage(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::NotFound)
         || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
+}
+
+/// A lock or a busy host can delay a login. Then the postmaster still answers a greeting.
+fn failure_of_slow_login(greeting: Result<(), SessionError>) -> CheckFailure {
+    match greeting {
+        Ok(()) => CheckFailure::Refused("the server answers, but the login does not end".into()),
+        Err(error) => failure_of_login(error),
+    }
 }
 
 /// An error message of the server is a sign of life, unless it says that its files are damaged.

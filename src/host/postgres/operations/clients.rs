@@ -4,7 +4,10 @@ use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::names::NODE_ROLE;
 use crate::postgres::configuration::settings::ServerSettings;
-use crate::postgres::process::session::{LOCAL_TIMEOUT, LentSession, Session, make_room};
+use crate::postgres::process::client_processes;
+use crate::postgres::process::session::{
+    LOCAL_TIMEOUT, LentSession, Session, make_room, wait_for_postmaster,
+};
 
 use super::{OsPostgres, lock};
 
@@ -29,6 +32,28 @@ impl OsPostgres {
         // The other standbys need slots now. Logins that are ended here cannot begin again.
         make_room(&self.instance().data).await;
         Ok(client)
+    }
+
+    /// Runs a step of a failover on a standby. If it fails because of clients, they are shut out,
+    /// so that the next attempt succeeds. Following a primary, or becoming one, lets them in again.
+    pub(in crate::postgres) async fn despite_clients<T>(
+        &self,
+        step: impl Future<Output = Result<T, PostgresError>>,
+    ) -> Result<T, PostgresError> {
+        let why = match step.await {
+            Ok(done) => return Ok(done),
+            Err(why) => why,
+        };
+        let text = why.to_string();
+        let is_by_clients = text.contains("lock timeout") || text.contains("out of shared memory");
+        if is_by_clients && self.instance().data.join("standby.signal").exists() {
+            self.change_settings(|settings| settings.accepts_clients = false)?;
+            // Without an answer, clients may connect for a moment longer.
+            let _ = wait_for_postmaster(self.instance()).await;
+            let ended = client_processes::end_all(&self.instance().data).await;
+            tracing::warn!("ended {ended} sessions of clients, which blocked the node: {why}");
+        }
+        Err(why)
     }
 
     /// PostgreSQL keeps using the previous `hba.conf`, which rejects clients, if a line of the new

@@ -7,7 +7,8 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use pg_replica_protocol::ids::Epoch;
 use pg_replica_protocol::postgres::{
-    Observation, PostgresError, Side, SyncStandbys, TimelineOrigin, timeline_of_promotion,
+    Observation, PostgresError, ReplayHold, Side, SyncStandbys, TimelineOrigin,
+    timeline_of_promotion,
 };
 use rustix::process::{Signal, kill_process};
 use tokio::time::{sleep, timeout};
@@ -15,12 +16,11 @@ use tokio::time::{sleep, timeout};
 use crate::postgres::files::{blocking, replace_file, transient};
 use crate::postgres::process::postmaster::{Status, postmaster};
 use crate::postgres::process::session::{LOCAL_TIMEOUT, LentSession, Session, SessionError};
-use crate::postgres::process::{POLL_INTERVAL, pending_promotion, stuck_startup};
+use crate::postgres::process::{POLL_INTERVAL, client_processes, pending_promotion, stuck_startup};
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::{timelines_with_history, write_missing_before};
 
 use super::clients::end_client_sessions;
-use super::release_replay::end_queries_in_conflict;
 use super::{OsPostgres, lock};
 
 /// How often the node checks whether a query delays the promotion.
@@ -49,7 +49,7 @@ impl OsPostgres {
             return Err(PostgresError::Transient(why.into()));
         }
         pending_promotion::refuse(&seen, Some(epoch))?;
-        self.run(self.promote_detached(epoch, &seen)).await
+        self.run(self.despite_clients(self.promote_detached(epoch, &seen))).await
     }
 
     async fn promote_detached(
@@ -177,18 +177,15 @@ impl OsPostgres {
     /// Ends the queries that conflict with the replay, until this is cancelled. The promotion waits
     /// for the replay, which would wait for such a query as long as `max_standby_streaming_delay`.
     async fn end_conflicting_queries(&self) -> Infallible {
-        let mut total = 0;
         loop {
             // Most promotions end before the first check.
             sleep(CONFLICT_INTERVAL).await;
-            if let Ok(client) = self.session().await
-                && let Ok(ended) = end_queries_in_conflict(&client).await
-                && ended > 0
-            {
-                total += ended;
-                tracing::warn!(
-                    "ended {total} client queries here: one of them delayed the promotion"
-                );
+            let seen = self.observation().await;
+            if seen.is_ok_and(|seen| seen.replay_hold == Some(ReplayHold::Query)) {
+                let ended = client_processes::end_all(&self.instance().data).await;
+                if ended > 0 {
+                    tracing::warn!("ended {ended} sessions of clients: one delayed the promotion");
+                }
             }
         }
     }

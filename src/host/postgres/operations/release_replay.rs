@@ -7,6 +7,7 @@ use std::time::Duration;
 use pg_replica_protocol::postgres::{PostgresError, ReplayHold};
 use tokio::time::sleep;
 
+use crate::postgres::process::client_processes;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, literal};
 use crate::postgres::wal::control_file::ControlFile;
 
@@ -18,10 +19,9 @@ const NOTICED_AFTER: Duration = Duration::from_millis(30);
 impl OsPostgres {
     pub(in crate::postgres) async fn remove_replay_hold(&self) -> Result<(), PostgresError> {
         let Some(hold) = self.observation().await?.replay_hold else { return Ok(()) };
-        let session = self.session().await?;
         let done = match hold {
             ReplayHold::Paused => {
-                let was_paused = resume(&session).await?;
+                let was_paused = resume(&*self.session().await?).await?;
                 was_paused.then(|| "resumed the replay".to_owned())
             }
             ReplayHold::Delayed => {
@@ -29,8 +29,9 @@ impl OsPostgres {
                 Some("turned recovery_min_apply_delay off".to_owned())
             }
             ReplayHold::Query => {
-                let ended = end_queries_in_conflict(&session).await?;
-                (ended > 0).then(|| format!("ended {ended} client queries"))
+                // To cancel a query is not enough: its transaction keeps its snapshot and its locks.
+                let ended = client_processes::end_all(&self.instance().data).await;
+                (ended > 0).then(|| format!("ended {ended} sessions of clients"))
             }
         };
         if let Some(done) = done {
@@ -80,16 +81,4 @@ async fn resume(session: &Session) -> Result<bool, SessionError> {
         session.execute("select pg_wal_replay_resume()", LOCAL_TIMEOUT).await?;
     }
     Ok(is_paused)
-}
-
-/// Ends the transactions of clients if the replay waits for one of them. Returns their number.
-pub(super) async fn end_queries_in_conflict(session: &Session) -> Result<usize, SessionError> {
-    // A cancelled query is not enough: a function can catch the error, and a transaction keeps its
-    // snapshot and its locks.
-    const END: &str = "select pg_terminate_backend(pid) from pg_stat_get_activity(null) \
-         where backend_type = 'client backend' and pid <> pg_backend_pid() \
-         and (xact_start is not null or backend_xmin is not null) and exists (\
-             select from pg_stat_get_activity(null) where backend_type = 'startup' and (\
-                 wait_event like 'RecoveryConflict%' or wait_event_type in ('Lock', 'BufferPin')))";
-    Ok(session.rows(END, LOCAL_TIMEOUT).await?.len())
 }

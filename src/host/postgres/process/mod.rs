@@ -1,6 +1,7 @@
 //! The running server: its processes, its log, the sessions that the node opens, and what the node
 //! wrote down about the current run.
 
+pub(super) mod client_processes;
 pub(super) mod lease_file;
 pub(super) mod pending_promotion;
 pub(super) mod postmaster;

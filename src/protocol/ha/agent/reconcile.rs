@@ -11,7 +11,7 @@ use crate::control::{
 };
 use crate::ids::{CommandId, Epoch, Moment, NodeId};
 use crate::postgres::{
-    Observation, Process, Side, StartMode, StopMode, SyncStandbys, Unusable, Upstream,
+    Observation, Process, ReplayHold, Side, StartMode, StopMode, SyncStandbys, Unusable, Upstream,
 };
 use crate::rules::Rules;
 
@@ -106,7 +106,10 @@ impl Situation<'_> {
         let is_held = self.seen.replay_hold.is_some() && self.seen.receiver.is_none();
         let has_upstream =
             matches!(self.agent.instructions.upstream, ConfiguredUpstream::Primary(..));
-        let election_waits = self.control.has_no_primary() && self.seen.flush_lsn.is_none();
+        // The replay may wait for a lock on a catalog, and then the promotion's own queries would.
+        let is_query = self.seen.replay_hold == Some(ReplayHold::Query);
+        let election_waits =
+            self.control.has_no_primary() && (self.seen.flush_lsn.is_none() || is_query);
         is_held
             && (has_upstream || election_waits)
             && self.control.is_candidate(self.me)

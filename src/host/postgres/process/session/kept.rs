@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tokio_postgres::error::SqlState;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::postgres::configuration::instance::PostgresInstance;
@@ -56,6 +57,13 @@ impl KeptSessions {
             match session.row(&format!("select {HAS_RIGHTS}"), LOCAL_TIMEOUT).await {
                 Ok(row) if row.is_true(0) => return Ok(session),
                 Err(why @ SessionError::TimedOut(_)) => return Err(why),
+                // Clients are in the way, and would be in the way of a new session, too.
+                Err(SessionError::Refused(code, why))
+                    if [SqlState::LOCK_NOT_AVAILABLE, SqlState::OUT_OF_MEMORY].contains(&code) =>
+                {
+                    self.shared.keep(session);
+                    return Err(SessionError::Refused(code, why));
+                }
                 // Somebody has ended it just now, or has taken its rights.
                 Ok(_) | Err(_) => {}
             }
@@ -78,6 +86,8 @@ impl KeptSessions {
             let missing = IDLE.saturating_sub(shared.idle().len());
             for _ in 0..missing {
                 let Ok(session) = connect(&instance).await else { break };
+                // From now on the answer is in the session's cache, even while catalogs are locked.
+                let _ = session.execute(&format!("select {HAS_RIGHTS}"), LOCAL_TIMEOUT).await;
                 shared.keep(session);
             }
         });

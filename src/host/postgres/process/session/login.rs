@@ -24,7 +24,7 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
 use crate::postgres::process::POLL_INTERVAL;
 
-use super::unfinished_logins::make_room;
+use super::unfinished_logins::{has_room_for_node, make_room};
 use super::walsender_stream::{Replication, WalsenderStream, WalsenderTls};
 use super::{LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError};
 
@@ -116,9 +116,18 @@ pub(crate) async fn wait_for_postmaster(instance: &PostgresInstance) -> Result<(
 /// Waits until this host's server answers the first message of a connection. That needs no role, no
 /// database, no slot and no lock.
 pub(crate) async fn greet(instance: &PostgresInstance) -> Result<(), SessionError> {
+    greet_on(local_stream(instance).await?).await
+}
+
+/// The same for another member's server.
+pub(crate) async fn greet_member(address: &str) -> Result<(), SessionError> {
+    let stream = TcpStream::connect(parse_address(address)?).await;
+    greet_on(stream.map_err(|error| no_connection(&error, address))?).await
+}
+
+async fn greet_on(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> Result<(), SessionError> {
     /// The question whether the server offers TLS.
     const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
-    let mut stream = local_stream(instance).await?;
     let failed = |error| no_connection(&error, "the postmaster");
     stream.write_all(&SSL_REQUEST).await.map_err(failed)?;
     stream.read_u8().await.map(drop).map_err(failed)
@@ -168,6 +177,11 @@ async fn connect_locally(
     database: &'static str,
     options: &str,
 ) -> Result<Session, SessionError> {
+    if !has_room_for_node(&instance.data).await {
+        return Err(SessionError::Failed(
+            "too many earlier sessions of the node still hang".into(),
+        ));
+    }
     loop {
         let why = match connect_locally_as(instance, NODE_ROLE, database, options).await {
             Err(why) => why,
@@ -247,7 +261,10 @@ fn config(instance: &PostgresInstance, role: &str, options: &str) -> Config {
     // PostgreSQL refuses a parameter that it does not know.
     let newer = if instance.installation.major() >= 17 { "-c transaction_timeout=0" } else { "" };
     let mut config = Config::new();
-    config.user(role).password(&instance.secret).options(format!("{OPTIONS} {newer} {options}"));
+    config
+        .user(role)
+        .password(instance.password_of(role))
+        .options(format!("{OPTIONS} {newer} {options}"));
     config
 }
 

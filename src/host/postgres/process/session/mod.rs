@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, PostgresError};
-use rustix::process::{Signal, pidfd_send_signal};
+use rustix::process::{Pid, Signal, kill_process, pidfd_send_signal};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
@@ -30,7 +30,7 @@ use crate::postgres::configuration::names::TEMPLATE;
 pub(crate) use kept::{KeptSessions, LentSession};
 pub(crate) use login::{
     connect, connect_for_streaming, connect_to, connect_to_event_log, connect_to_host, greet,
-    wait_for_postmaster,
+    greet_member, wait_for_postmaster,
 };
 pub(crate) use unfinished_logins::make_room;
 
@@ -148,6 +148,14 @@ impl Session {
     /// Does the same, and returns nothing.
     pub(crate) async fn execute(&self, sql: &str, limit: Duration) -> Result<(), SessionError> {
         self.rows(sql, limit).await.map(drop)
+    }
+
+    /// Ends the processes of this host's server whose IDs the query returns, and returns their
+    /// number. `pg_terminate_backend` would read `pg_authid`, which any role can have locked.
+    pub(crate) async fn end_processes(&self, query: &str) -> Result<usize, SessionError> {
+        let rows = self.rows(query, LOCAL_TIMEOUT).await?;
+        let processes = rows.iter().filter_map(|row| Pid::from_raw(row.number(0)?));
+        Ok(processes.filter(|process| kill_process(*process, Signal::TERM).is_ok()).count())
     }
 
     /// For calls that need the client itself. They have no time limit of their own.

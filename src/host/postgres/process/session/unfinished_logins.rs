@@ -14,6 +14,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::guard::{children, command_line};
+use crate::postgres::configuration::names::NODE_ROLE;
 use crate::postgres::files::blocking;
 use crate::postgres::process::postmaster::postmaster;
 
@@ -22,6 +23,8 @@ const WALSENDERS_MAX: usize = 10;
 /// So many connections that have not named a role yet are left alone. They have no slot, but the
 /// postmaster refuses everybody if it has twice as many processes as slots.
 const UNNAMED_MAX: usize = 64;
+/// The node usually has four sessions with its own server, and a few more for a moment.
+const OWN_SESSIONS_MAX: usize = 12;
 /// The log names ended logins no more often, however long they keep coming.
 const LOG_INTERVAL: Duration = Duration::from_mins(10);
 
@@ -37,6 +40,8 @@ struct Search {
     /// Processes that cannot have the slot of a walsender. There may be thousands, so their titles
     /// are read only once.
     others: BTreeSet<i32>,
+    /// How many sessions of this node there are, without logins that wait for a lock.
+    own_sessions: usize,
 }
 
 impl UnfinishedLogins {
@@ -61,6 +66,12 @@ pub(crate) async fn make_room(data: &Path) -> bool {
     search(data, BTreeSet::new()).await.excess.iter().map(end).count() > 0
 }
 
+/// Whether the node may open another session with its own server. A process that waits for a disk
+/// cannot be ended, so each further attempt would take another slot for as long as the disk hangs.
+pub(super) async fn has_room_for_node(data: &Path) -> bool {
+    search(data, BTreeSet::new()).await.own_sessions < OWN_SESSIONS_MAX
+}
+
 fn end(process: &i32) {
     if let Some(process) = Pid::from_raw(*process) {
         // An error means that the process has ended already.
@@ -82,6 +93,7 @@ async fn search(data: &Path, known_others: BTreeSet<i32>) -> Search {
             }
             let command = command_line(child);
             let title = String::from_utf8_lossy(&command);
+            found.own_sessions += usize::from(is_own(&title));
             // A process has the command line of the postmaster until its client names a role.
             if command == of_postmaster {
                 unnamed.push(number);
@@ -99,6 +111,14 @@ async fn search(data: &Path, known_others: BTreeSet<i32>) -> Search {
         Ok(found)
     };
     blocking(search).await.unwrap_or_default()
+}
+
+/// A local login under the node's name is decided at once, so nobody else can keep such a title.
+fn is_own(title: &str) -> bool {
+    let words: Vec<_> = title.split([' ', '\0']).collect();
+    let is_local =
+        |it: &[&str]| it[..2] == ["walsender", NODE_ROLE] && it[2..].contains(&"[local]");
+    words.windows(4).any(is_local) && !words.contains(&"waiting")
 }
 
 /// Whether the process waits for a password, or for a lock that its login needs.
