@@ -71,7 +71,17 @@ pub(crate) async fn a_running_rewind_is_not_reported_as_a_server<C: TestCluster>
             cluster.sleep(Duration::from_millis(2)).await;
         }
     };
-    match select(pin!(server.rewind(&source)), pin!(observing)).await {
+    let rewinding = async {
+        // On a busy host, the source may answer too late. The node would try again, too.
+        for _ in 0..3 {
+            match server.rewind(&source).await {
+                Err(why) if why.is_transient() => cluster.sleep(Duration::from_secs(1)).await,
+                outcome => return outcome,
+            }
+        }
+        server.rewind(&source).await
+    };
+    match select(pin!(rewinding), pin!(observing)).await {
         Either::Left((outcome, _)) => outcome.unwrap(),
         Either::Right((never, _)) => never,
     };
