@@ -174,6 +174,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         archive: None,
         extension: seen.extension.clone(),
         api: None,
+        is_replay_stalled: false,
         written_history: Default::default(),
     }
 }

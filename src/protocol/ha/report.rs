@@ -88,6 +88,8 @@ pub struct Report {
     pub replay_lsn: Option<WalPosition>,
     /// Why it does not replay; `None` if nothing holds the replay up.
     pub replay_hold: Option<ReplayHold>,
+    /// Whether its replay has stood still for seconds without such a reason.
+    pub is_replay_stalled: bool,
     /// Whether a session of this primary waits until WAL is written or synced.
     pub waits_for_wal_disk: bool,
     /// The names of the users' replication slots that it has.

@@ -294,6 +294,7 @@ impl Agent {
             position: detached.map_or(position, |detached| detached.position),
             replay_lsn: trusted.and_then(Observation::replay_position),
             replay_hold: seen.and_then(|seen| seen.replay_hold),
+            is_replay_stalled: self.postgres.is_replay_stalled(now),
             waits_for_wal_disk: seen.is_some_and(|seen| seen.waits_for_wal_disk),
             user_slots: seen.map(|seen| seen.user_slots.clone()).unwrap_or_default(),
             failed_checks: self.checks.failed(now),

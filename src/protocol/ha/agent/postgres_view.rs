@@ -8,6 +8,8 @@ use crate::postgres::{Observation, Process, Side};
 /// How long PostgreSQL may fail to answer before the node stops it: longer than a moment of high
 /// load, and short enough for a failover within seconds.
 pub(super) const HUNG_LIMIT: Duration = Duration::from_secs(1);
+/// One record can take seconds to replay, but a failover would have to wait for that, too.
+const REPLAY_STALL_LIMIT: Duration = Duration::from_secs(3);
 /// At most one failed observation is logged per interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -31,6 +33,8 @@ pub(in crate::ha) struct PostgresView {
     stuck: Stuck,
     /// When an observation last showed that a copy, a start or a shutdown had gone on.
     pub(super) progressed_at: Moment,
+    /// When an observation last showed that the replay had gone on, or had nothing to do.
+    replayed_at: Moment,
 }
 
 #[derive(Debug)]
@@ -84,11 +88,21 @@ impl PostgresView {
         })
     }
 
+    /// Whether a standby has WAL to replay, and for no known reason does not replay it.
+    pub(super) fn is_replay_stalled(&self, now: Moment) -> bool {
+        self.last().is_some_and(|seen| seen.replay_hold.is_none())
+            && now.since(self.replayed_at) > REPLAY_STALL_LIMIT
+    }
+
     /// Stores an observation.
     pub(super) fn update(&mut self, observation: Observation, requested: Moment, now: Moment) {
         let last_progress = self.last().and_then(|last| last.progress);
         if observation.progress.is_some() && observation.progress != last_progress {
             self.progressed_at = now;
+        }
+        let has_replayed = self.last().is_none_or(|last| last.replay_lsn != observation.replay_lsn);
+        if has_replayed || observation.replay_lsn >= observation.flush_lsn {
+            self.replayed_at = now;
         }
         self.stuck = match (observation.process, self.stuck) {
             (Process::Hung, Stuck::Hung(since)) => Stuck::Hung(since),

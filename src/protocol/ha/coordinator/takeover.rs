@@ -309,6 +309,10 @@ fn backlog_bytes(report: &Report) -> u64 {
 }
 
 fn too_much_to_replay(report: &Report) -> Option<String> {
+    if report.is_replay_stalled {
+        let restart = format!("`pg_replica restart {}`", report.node);
+        return Some(format!("its replay makes no progress; if that lasts, run {restart}"));
+    }
     let time = replay_time(report);
     (time > REPLAY_TIME_MAX).then(|| {
         let hold = report.replay_hold.map(|hold| format!(" ({hold})")).unwrap_or_default();

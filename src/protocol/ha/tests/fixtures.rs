@@ -178,6 +178,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         archive: None,
         extension: None,
         api: None,
+        is_replay_stalled: false,
         written_history: Default::default(),
     }
 }
