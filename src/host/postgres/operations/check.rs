@@ -49,10 +49,29 @@ impl OsPostgres {
                         let _ = self.end_waits_for_catalogs().await;
                         Err(failure)
                     }
-                    login => login.map(drop).map_err(failure_of_login),
+                    Ok(_) => self.check_writable_after_promotion(),
+                    Err(error) => Err(failure_of_login(error)),
                 }
             }
         }
+    }
+
+    /// A setting that makes no difference on a standby, and would stop all writes after a failover.
+    fn check_writable_after_promotion(&self) -> Result<(), CheckFailure> {
+        const NAME: &str = "default_transaction_read_only";
+        let instance = self.instance();
+        let is_on = |line: &str| {
+            let value = line.strip_prefix(NAME).map(|rest| rest.trim_matches([' ', '=', '\'']));
+            value.is_some_and(|it| ["on", "true", "yes", "1"].contains(&&*it.to_lowercase()))
+        };
+        let altered = instance.read_text(&instance.data.join("postgresql.auto.conf"));
+        let is_standby = instance.data.join("standby.signal").exists();
+        if is_standby && altered.unwrap_or_default().lines().any(is_on) {
+            return Err(CheckFailure::Refused(format!(
+                "sessions would be read-only after a promotion; run ALTER SYSTEM RESET {NAME} there"
+            )));
+        }
+        Ok(())
     }
 
     /// Any role can ask for an exclusive lock on `pg_authid`: `CREATE RULE` checks its rights only
