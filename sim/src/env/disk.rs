@@ -185,6 +185,24 @@ impl SimDisk {
         self.state().files.clear();
     }
 
+    /// The durable contents of all files, by their names.
+    #[must_use]
+    pub fn snapshot(&self) -> BTreeMap<String, Vec<u8>> {
+        self.state().files.iter().map(|(name, file)| (name.clone(), file.durable.clone())).collect()
+    }
+
+    /// Replaces all files by those of a snapshot.
+    pub fn restore(&self, snapshot: BTreeMap<String, Vec<u8>>) {
+        self.process_crash();
+        let file = |bytes: Vec<u8>| FileData {
+            cached: bytes.clone(),
+            durable: bytes,
+            journal: VecDeque::new(),
+        };
+        self.state().files =
+            snapshot.into_iter().map(|(name, bytes)| (name, file(bytes))).collect();
+    }
+
     /// What a process would read from `name` now; `None` if the file does not exist.
     #[must_use]
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {

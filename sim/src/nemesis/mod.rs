@@ -54,6 +54,14 @@ pub trait FaultInjector {
     fn crash(&self, node: NodeId, process: Process) -> bool;
     /// Cuts the power of a host.
     fn power_loss(&self, node: NodeId);
+    /// Takes a snapshot of the disks of every host, for this event.
+    fn take_snapshots(&self, _event: usize) {}
+    /// Puts the data directory of a host back to this event's snapshot, or with `whole_host` all of
+    /// its disks. Returns `false` and does nothing if there is no snapshot of a usable directory,
+    /// or if another member has lost its own.
+    fn restore(&self, _event: usize, _node: NodeId, _whole_host: bool) -> bool {
+        false
+    }
     /// Starts a killed process, or with `Host` everything that a host starts when it boots. Never
     /// called for `Postgres`, which the node starts.
     fn restart(&self, node: NodeId, process: Process);
@@ -118,6 +126,7 @@ pub async fn run(plan: &Plan, began: Duration, machines: &impl FaultInjector) {
     for (at, step) in steps(plan) {
         machines.sleep_until(began + at).await;
         match step {
+            Step::Snapshot(index) => machines.take_snapshots(index),
             Step::Apply(index) => nemesis.apply(index, &plan.events[index].fault),
             Step::Heal(index) => nemesis.heal(index),
         }
@@ -137,6 +146,7 @@ pub async fn run(plan: &Plan, began: Duration, machines: &impl FaultInjector) {
 /// A step of the event with this index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
+    Snapshot(usize),
     Heal(usize),
     Apply(usize),
 }
@@ -184,6 +194,9 @@ fn steps(plan: &Plan) -> Vec<(Duration, Step)> {
                 at += *period;
             }
             continue;
+        }
+        if let Fault::Older { by, .. } = event.fault {
+            steps.push((event.at.saturating_sub(by), Step::Snapshot(index)));
         }
         steps.push((event.at, Step::Apply(index)));
         if let Some(end) = end {
@@ -248,6 +261,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
             | Fault::CrashLoop { target, .. }
             | Fault::Freeze { target, .. }
             | Fault::PowerLoss { target }
+            | Fault::Older { target, .. }
             | Fault::ReplaceHost { target, .. }
             | Fault::ClockRate { target, .. }
             | Fault::ClockJump { target, .. }
@@ -309,6 +323,12 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
                 self.machines.power_loss(node);
                 *self.down.entry((node, Process::Host)).or_default() += 1;
                 (true, Some(Undo::Restart(node, Process::Host)))
+            }
+            Fault::Older { whole_host, .. } => {
+                let hit = self.machines.restore(index, node, *whole_host);
+                let is_off = hit && *whole_host;
+                *self.down.entry((node, Process::Host)).or_default() += u32::from(is_off);
+                (hit, is_off.then_some(Undo::Restart(node, Process::Host)))
             }
             Fault::Freeze { process, with_clock, .. } => {
                 let hit = self.machines.pause(node, *process, *with_clock);

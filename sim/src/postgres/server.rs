@@ -122,6 +122,24 @@ impl Server {
         }
     }
 
+    /// The data directory as a snapshot of its volume would have it; `None` if it is empty, or a
+    /// tool is changing it.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<Directory> {
+        let state = self.0.state();
+        let at_work = state.tool.as_ref().is_some_and(|tool| !tool.is_closed());
+        let mut copy = state.directory.clone().filter(|_| !at_work)?;
+        copy.clean &= state.running.is_none();
+        copy.lose_unflushed();
+        Some(copy)
+    }
+
+    /// Kills the server, and puts a snapshot in the place of its data directory.
+    pub fn restore(&self, snapshot: Directory) {
+        self.kill_process("the restore of a snapshot");
+        self.0.state().directory = Some(snapshot);
+    }
+
     /// Creates a database from before the cluster's bootstrap.
     pub fn create_existing_database(&self) {
         self.0.state().directory = Some(foreign());

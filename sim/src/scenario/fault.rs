@@ -62,6 +62,16 @@ pub enum Fault {
         /// The members.
         target: Target,
     },
+    /// A disk is put back to a snapshot, or has lost its last writes.
+    Older {
+        /// The member.
+        target: Target,
+        /// How long before the event the snapshot was taken.
+        by: Duration,
+        /// `false`: PostgreSQL and the node restart, with an older data directory. `true`: the host
+        /// loses power, its Raft store is older as well, and it boots after the event's `for`.
+        whole_host: bool,
+    },
     /// The host is destroyed with its disk. After the event's `for`, the operator adds an empty
     /// host with a new number to the cluster and removes the old member.
     ReplaceHost {
@@ -393,6 +403,7 @@ impl Fault {
             | Self::CrashLoop { target, .. }
             | Self::Freeze { target, .. }
             | Self::PowerLoss { target }
+            | Self::Older { target, .. }
             | Self::ReplaceHost { target, .. }
             | Self::ClockRate { target, .. }
             | Self::ClockJump { target, .. }
@@ -410,6 +421,7 @@ impl Fault {
             Self::Crash { process, .. }
             | Self::CrashLoop { process, .. }
             | Self::Freeze { process, .. } => *process == Process::Postgres,
+            Self::Older { whole_host, .. } => !whole_host,
             Self::Postgres { .. } => true,
             Self::Partition { .. }
             | Self::Link { .. }
@@ -561,6 +573,10 @@ impl Fault {
             Self::Freeze { process, with_clock: false, .. } => format!("{} freeze", process.name()),
             Self::Freeze { process, .. } => format!("{} freeze with its clock", process.name()),
             Self::PowerLoss { .. } => "power loss".into(),
+            Self::Older { by, whole_host, .. } => {
+                let what = if *whole_host { "host" } else { "data directory" };
+                format!("{what} older by {}", write_duration(*by))
+            }
             Self::ReplaceHost { node, .. } => format!("host destroyed and replaced by {node}"),
             Self::ClockRate { ppm, .. } => {
                 let speed = if *ppm < 0 { "slow" } else { "fast" };
@@ -585,6 +601,7 @@ impl fmt::Display for Fault {
             | Self::CrashLoop { target, .. }
             | Self::Freeze { target, .. }
             | Self::PowerLoss { target }
+            | Self::Older { target, .. }
             | Self::ReplaceHost { target, .. }
             | Self::ClockRate { target, .. }
             | Self::ClockJump { target, .. }

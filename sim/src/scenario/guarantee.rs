@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::control::{Mode, Settings};
 
 use crate::invariants::Exemption;
 
@@ -36,6 +36,30 @@ pub fn outside_guarantee(plan: &Plan) -> Option<&'static str> {
     }
     let exemptions = plan.events.iter().filter_map(|event| freeze_exemption(event, &plan.cluster));
     exemptions.map(why).next()
+}
+
+/// Whether the promises for a disk that goes back cover this plan: it happens once, and no other
+/// member loses its data. In async mode, a primary that goes back can leave every member more than
+/// `max_lag_bytes` behind, and then only an operator can decide.
+pub(super) fn survives_older_disk(plan: &Plan) -> bool {
+    let count = |is: fn(&Fault) -> bool| plan.events.iter().filter(|it| is(&it.fault)).count();
+    let losses = count(|fault| {
+        matches!(
+            fault,
+            Fault::Older { .. }
+                | Fault::ReplaceHost { .. }
+                | Fault::Postgres { flaw: PostgresFlaw::FileDamaged, .. }
+        )
+    });
+    let is_ever_async = plan.cluster.mode == Mode::Async
+        || count(|it| matches!(it, Fault::Order { order: Order::SetMode(Mode::Async), .. })) > 0;
+    let may_lag = !is_ever_async || plan.cluster.max_lag_bytes >= Settings::default().max_lag_bytes;
+    !has_older_disk(plan) || (losses == 1 && may_lag)
+}
+
+/// Whether a disk goes back in this plan.
+pub(super) fn has_older_disk(plan: &Plan) -> bool {
+    plan.events.iter().any(|event| matches!(event.fault, Fault::Older { .. }))
 }
 
 /// Whether a short freeze of a whole host may include the end of its lease, because other faults
@@ -92,6 +116,7 @@ fn hits(event: &PlanEvent, which: Process) -> bool {
         | Fault::Freeze { process, .. } => *process == which,
         // A node exits when its disk is full or fails.
         Fault::Disk { .. } => which == Process::Node,
+        Fault::Older { whole_host, .. } => which == Process::Node && !whole_host,
         // The node cannot fence the primary.
         Fault::Postgres { flaw: PostgresFlaw::StopFails, .. } => which == Process::Node,
         Fault::Partition { .. }

@@ -31,6 +31,8 @@ const FAULTS: &[&str] = &[
     "crash-loop",
     "freeze",
     "power-loss",
+    "data-older",
+    "host-older",
     "replace-host",
     "clock-rate",
     "clock-jump",
@@ -94,7 +96,8 @@ pub(super) fn read_event(mut fields: Fields<'_>, known: &mut Known) -> Result<Pl
 
 /// Reads `for`, unless the fault has no duration.
 fn read_lasts(fields: &mut Fields<'_>, kind: &str) -> Result<Option<Duration>, BadInput> {
-    if matches!(kind, "clock-jump" | "half-open" | "order" | "wal-recycled" | "file-damaged") {
+    let once = ["clock-jump", "half-open", "order", "wal-recycled", "file-damaged", "data-older"];
+    if once.contains(&kind) {
         return Ok(None);
     }
     let Some(value) = fields.take("for") else { return Ok(None) };
@@ -135,6 +138,11 @@ fn read_fault(
             with_clock: fields.flag("with_clock")?.unwrap_or(false),
         },
         "power-loss" => Fault::PowerLoss { target: target(fields, "target", known)? },
+        "data-older" | "host-older" => Fault::Older {
+            by: fields.require("by")?.duration(fields.source(), "by")?,
+            target: target(fields, "target", known)?,
+            whole_host: kind == "host-older",
+        },
         "replace-host" => {
             let target = target(fields, "target", known)?;
             let node = fields.integer("node")?.map_or_else(|| known.next(), NodeId);

@@ -115,6 +115,10 @@ fn event_table(event: &PlanEvent) -> Table {
             put(&mut table, "with_clock", *with_clock);
         }
         Fault::PowerLoss { target } => named(&mut table, "power-loss", target),
+        Fault::Older { target, by, whole_host } => {
+            named(&mut table, if *whole_host { "host-older" } else { "data-older" }, target);
+            put(&mut table, "by", span(*by));
+        }
         Fault::ReplaceHost { target, node } => {
             named(&mut table, "replace-host", target);
             put(&mut table, "node", integer(node.0));

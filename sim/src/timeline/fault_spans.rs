@@ -70,6 +70,7 @@ pub(super) fn is_instant(fault: &Fault) -> bool {
         Fault::Order { .. } | Fault::ClockJump { .. } => true,
         Fault::Postgres { flaw, .. } => flaw.happens_once(),
         Fault::Sockets { flaw, .. } => *flaw == SocketFlaw::HalfOpen,
+        Fault::Older { whole_host, .. } => !whole_host,
         // The node restarts PostgreSQL.
         Fault::Crash { process, .. } => *process == Process::Postgres,
         Fault::Partition { .. }

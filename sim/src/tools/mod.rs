@@ -255,6 +255,7 @@ fn unsupported_by_turmoil(fault: &Fault) -> Option<&'static str> {
         | Fault::Crash { .. }
         | Fault::CrashLoop { .. }
         | Fault::PowerLoss { .. }
+        | Fault::Older { .. }
         | Fault::ReplaceHost { .. }
         | Fault::ClockJump { .. }
         | Fault::Disk { .. }

@@ -30,6 +30,7 @@ use crate::streams::{Concern, Streams, lock};
 use crate::workload::Workload;
 
 use super::event_log::EventLog;
+use super::faults::HostSnapshot;
 use super::full_node::{run_full_node, run_node};
 use super::http_clients::HealthChecks;
 use super::observer::{Counters, MemberObserver};
@@ -90,6 +91,8 @@ pub(super) struct World {
     pub(super) frozen: Mutex<BTreeMap<NodeId, (Duration, bool)>>,
     /// Rates of clocks that run fast or slow, in ppm.
     pub(super) rates: Mutex<BTreeMap<NodeId, i64>>,
+    /// Snapshots of hosts, by the event that may restore them.
+    pub(super) snapshots: Mutex<BTreeMap<(usize, NodeId), HostSnapshot>>,
     shared_self: std::sync::Weak<World>,
 }
 
@@ -135,6 +138,7 @@ impl World {
             down: Mutex::default(),
             frozen: Mutex::default(),
             rates: Mutex::default(),
+            snapshots: Mutex::default(),
             streams,
             shared_self: shared_self.clone(),
         });
@@ -349,6 +353,15 @@ impl World {
             |other| self.member(other).is_some_and(|it| it.server.has_usable_directory());
         let is_standby = newest.primary_is_promoted() && newest.elected.primary != Some(node);
         is_standby && newest.data_members().all(is_usable) && self.can_spare(node)
+    }
+
+    /// Whether the cluster has a database, and every other member that has joined it a usable copy.
+    pub(super) fn others_have_their_data(&self, node: NodeId) -> bool {
+        let newest = self.oracle.newest();
+        let others = newest.data_members().filter(|it| *it != node && !newest.joining.contains(it));
+        let mut others = others.map(|other| self.member(other));
+        newest.has_had_primary()
+            && others.all(|other| other.is_some_and(|it| it.server.has_usable_directory()))
     }
 
     /// The member whose PostgreSQL accepts writes. If there are several: the one with the highest

@@ -1,6 +1,6 @@
 //! The faults that a plan can cause in the simulated world.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
@@ -10,6 +10,7 @@ use crate::env::endpoint::Endpoint;
 use crate::env::fabric::{LinkFault, Port};
 use crate::env::host::ProcessKind;
 use crate::nemesis::{DiskFlaws, FaultInjector};
+use crate::postgres::Directory;
 use crate::record::sometimes::RareState;
 use crate::scenario::{Answer, Order, PostgresFlaw, Process, Roles, SocketFlaw};
 use crate::streams::lock;
@@ -19,6 +20,12 @@ use super::place;
 
 /// The time of a sync on a healthy disk. `disk-slow` is relative to it.
 const HEALTHY_SYNC: Duration = Duration::from_millis(2);
+
+/// The disks of a host at one moment.
+pub(super) struct HostSnapshot {
+    data: Option<Directory>,
+    files: BTreeMap<String, Vec<u8>>,
+}
 
 impl World {
     fn with_member(&self, node: NodeId, act: impl FnOnce(&MemberHost)) {
@@ -188,6 +195,37 @@ impl FaultInjector for World {
             self.oracle.mark(RareState::PowerLossDroppedWrites);
             self.shut_off(member);
         });
+    }
+
+    fn take_snapshots(&self, event: usize) {
+        for node in self.hosts_in_order() {
+            self.with_member(node, |member| {
+                let (data, files) = (member.server.snapshot(), member.host.disk().snapshot());
+                lock(&self.snapshots).insert((event, node), HostSnapshot { data, files });
+            });
+        }
+    }
+
+    fn restore(&self, event: usize, node: NodeId, whole_host: bool) -> bool {
+        let snapshot = lock(&self.snapshots).remove(&(event, node));
+        let Some((member, HostSnapshot { data, files })) = self.member(node).zip(snapshot) else {
+            return false;
+        };
+        let is_witness = whole_host && !self.keeps_data(node);
+        if !(data.is_some() || is_witness) || !self.others_have_their_data(node) {
+            return false;
+        }
+        if whole_host {
+            self.power_loss(node);
+            member.host.disk().restore(files);
+        }
+        // A volume has to be unmounted to go back, which takes the node's service down with it.
+        let node_ran = self.crash(node, Process::Node);
+        data.into_iter().for_each(|data| member.server.restore(data));
+        if node_ran {
+            self.start_node(node);
+        }
+        true
     }
 
     fn restart(&self, node: NodeId, process: Process) {

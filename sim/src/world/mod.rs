@@ -464,7 +464,10 @@ impl World {
 
     fn can_test_majority(&self) -> bool {
         let orders = |event: &PlanEvent| {
-            matches!(event.fault, Fault::Order { .. } | Fault::ReplaceHost { .. })
+            matches!(
+                event.fault,
+                Fault::Order { .. } | Fault::ReplaceHost { .. } | Fault::Older { .. }
+            )
         };
         // A further failover would change the numbers that such a plan expects.
         let counts = self.plan.expect.primary.is_some() || self.plan.expect.failovers.is_some();
