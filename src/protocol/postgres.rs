@@ -174,6 +174,8 @@ pub struct WalReceiver {
     /// The time since the upstream's PostgreSQL was last heard: by a message of the stream, or by
     /// an answer to one of this node's queries (see [`KEEPALIVE`]).
     pub silent_for: Duration,
+    /// Where the upstream's WAL ended when it last said so; `None` before its first message.
+    pub upstream_end: Option<Lsn>,
 }
 
 /// How far something is that takes long: a copy, a checkpoint, a shutdown, a recovery.

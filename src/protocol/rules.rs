@@ -200,4 +200,12 @@ rules! {
     restart_standby_of_former_primary: WaitForFormerPrimary,
     /// A standby that cannot be observed is stopped, so that its files show what is wrong.
     stop_unobservable_standby: WaitForObservation,
+    /// L6: a primary that has crashed does not resume its epoch. It stands for election.
+    elect_after_crash: ResumeAfterCrash,
+    /// L6: an elected member is promoted only if it still has the WAL that it reported.
+    promote_only_reported_wal: PromoteWithLessWal,
+    /// L6: a report counts in an election only if the member has the WAL that it was known to have.
+    discount_member_that_went_back: CountMemberThatWentBack,
+    /// L6: an election waits for all members, instead of relying on one that has restarted.
+    gather_after_restart: ElectWithoutGathering,
 }

@@ -31,8 +31,11 @@ impl RareStates {
                 if self.running_primaries.keys().any(|other| other != server) {
                     self.reached.mark(RareState::PromotionBeforeOldPrimaryStopped);
                 }
-                if self.last_epochs.insert(*server, *epoch) == Some(*epoch) {
+                let last = self.last_epochs.insert(*server, *epoch);
+                if last == Some(*epoch) {
                     self.reached.mark(RareState::PrimaryRestartedInItsEpoch);
+                } else if last.map(Epoch::next) == Some(*epoch) {
+                    self.reached.mark(RareState::PrimaryElectedAgain);
                 }
                 self.running_primaries.insert(*server, *epoch);
             }

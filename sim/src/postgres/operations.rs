@@ -535,6 +535,7 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
             upstream: receiver.upstream.node,
             epoch: receiver.upstream.epoch,
             silent_for: true_now().saturating_sub(receiver.last_message_at),
+            upstream_end: receiver.upstream_end,
         });
     observation.attached_standbys =
         run.walsenders.values().filter(has_replied).map(attached_standby).collect();

@@ -83,6 +83,7 @@ impl RunningServer<'_> {
             connection: ReceiverConnection::Idle,
             last_message_at: self.now,
             diverges_at: None,
+            upstream_end: None,
             refusal: None,
             permanent: false,
         });
@@ -157,7 +158,7 @@ impl RunningServer<'_> {
         };
         receiver.last_message_at = self.now;
         match message {
-            ReplicationMessage::Accepted(history) => {
+            ReplicationMessage::Accepted(history, end) => {
                 if !self.dir.can_complete_with(&history) {
                     // The WAL that the copied blocks need is on a timeline that the upstream does
                     // not have.
@@ -166,6 +167,7 @@ impl RunningServer<'_> {
                     return;
                 }
                 receiver.refusal = None;
+                receiver.upstream_end = Some(end);
                 receiver.permanent = false;
                 self.dir.save_histories(&history);
                 self.dir.note_partial_segment(&history);

@@ -204,6 +204,8 @@ pub(super) struct Receiver {
     /// From here on the upstream's history differs from the timeline that this standby recovers
     /// towards, so it cannot use the WAL after it; `None` if there is no such point.
     pub(super) diverges_at: Option<Lsn>,
+    /// Where the upstream's WAL ended when it accepted this receiver.
+    pub(super) upstream_end: Option<Lsn>,
     /// Why the upstream refused the last attempt.
     pub(super) refusal: Option<String>,
     /// Whether the upstream will refuse every later attempt too.

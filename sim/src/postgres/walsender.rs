@@ -53,7 +53,10 @@ impl RunningServer<'_> {
             link.send_to_standby(ReplicationMessage::Refused { why, permanent });
             return;
         }
-        link.send_to_standby(ReplicationMessage::Accepted(self.dir.history().to_vec()));
+        link.send_to_standby(ReplicationMessage::Accepted(
+            self.dir.history().to_vec(),
+            self.dir.flush_lsn(),
+        ));
         let walsender = Walsender {
             standby: request.standby,
             epoch: request.epoch,
@@ -104,7 +107,9 @@ impl RunningServer<'_> {
     pub(super) fn announce_timeline(&mut self) {
         for walsender in self.run.walsenders.values() {
             let history = self.dir.history().to_vec();
-            walsender.link.send_to_standby(ReplicationMessage::Accepted(history));
+            walsender
+                .link
+                .send_to_standby(ReplicationMessage::Accepted(history, self.dir.flush_lsn()));
         }
         self.send_wal();
     }

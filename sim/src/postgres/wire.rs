@@ -121,7 +121,7 @@ pub(super) struct StreamingRequest {
 #[derive(Clone)]
 pub(super) enum ReplicationMessage {
     /// Streaming begins. Contains the timeline history of the upstream.
-    Accepted(Vec<TimelineOrigin>),
+    Accepted(Vec<TimelineOrigin>, Lsn),
     /// Streaming is refused; with `permanent`, every later attempt will be refused too.
     Refused { why: String, permanent: bool },
     /// A batch of WAL records.
@@ -328,7 +328,7 @@ impl Input {
             ) => {}
             Self::ReplicationMessage(
                 link,
-                ReplicationMessage::Accepted(_)
+                ReplicationMessage::Accepted(..)
                 | ReplicationMessage::Wal(_)
                 | ReplicationMessage::Keepalive { .. },
             ) => link.clone().send_to_server(Self::ReceiverGone(link)),

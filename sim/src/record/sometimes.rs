@@ -47,7 +47,9 @@ rare_states! {
     TwoMembersFailedAtOnce = "two-members-failed-at-once",
     /// A member was added or removed while the cluster had no primary.
     MembershipChangeDuringFailover = "membership-change-during-failover",
-    /// A primary's PostgreSQL crashed and restarted as primary in the same epoch.
+    /// A primary's PostgreSQL stopped, and the same member became primary of the next epoch.
+    PrimaryElectedAgain = "primary-elected-again",
+    /// A primary's PostgreSQL shut down and restarted as primary in the same epoch.
     PrimaryRestartedInItsEpoch = "primary-restarted-in-its-epoch",
     /// A guard killed PostgreSQL.
     GuardKilledPostgres = "guard-killed-postgres",

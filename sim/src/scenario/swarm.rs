@@ -14,11 +14,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::ids::millis;
 
 use crate::invariants::GUARD_WAKES_WITHIN;
 use crate::streams::{Concern, Stream, Streams};
 
-use super::guarantee::{outside_guarantee, short_freeze_may_outlast_lease};
+use super::guarantee::{
+    has_older_disk, outside_guarantee, short_freeze_may_outlast_lease, survives_older_disk,
+};
 use super::plan::{Bounds, Overlap, Plan, PlanEvent};
 use super::read::{bounds, check_size, check_target};
 use super::read_event::{Known, read_event};
@@ -79,6 +82,10 @@ impl Profile {
             }
         }
         plan.events.sort_by_key(|event| event.at);
+        if has_older_disk(&plan) {
+            // The promise holds if the other members come back in time. All do when the faults end.
+            plan.cluster.timing.gather_ms = millis(plan.duration * 2);
+        }
         if short_freeze_may_outlast_lease(&plan) {
             plan.expect.overlap = Overlap::AtMost(GUARD_WAKES_WITHIN);
         }
@@ -237,7 +244,7 @@ pub(super) fn add_if_guaranteed(plan: &mut Plan, event: PlanEvent) {
         return;
     }
     plan.events.push(event);
-    if outside_guarantee(plan).is_some() {
+    if outside_guarantee(plan).is_some() || !survives_older_disk(plan) {
         plan.events.pop();
     }
 }

@@ -391,6 +391,13 @@ pub(crate) const KEYS: &[Key] = &[
         Value("15000"),
         "How long a primary that runs may be unable to serve clients before it is replaced.",
     ),
+    key(
+        "settings.gather_ms",
+        MS,
+        Value("15000"),
+        "How long an election in `quorum-sync` mode waits for missing members, if the others have \
+         restarted. Their disks may have lost the last commits.",
+    ),
     key("raft.heartbeat_ms", MS, Value("100"), "How often the Raft leader sends a heartbeat."),
     key(
         "raft.election_min_ms",

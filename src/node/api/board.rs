@@ -232,6 +232,7 @@ impl Observer for StatusBoard {
         let routine = matches!(
             command,
             Command::NotePrimaryPosition { .. }
+                | Command::NoteKnownWal { .. }
                 | Command::ProposeSync { .. }
                 | Command::SettleSync { .. }
         );

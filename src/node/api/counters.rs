@@ -108,6 +108,7 @@ impl Counters {
             | Command::SettleSync { .. }
             | Command::Join { .. }
             | Command::NotePrimaryPosition { .. }
+            | Command::NoteKnownWal { .. }
             | Command::WritesStopped { .. }
             | Command::WritesResumed { .. }
             | Command::Operate { .. }
@@ -169,6 +170,7 @@ fn reason_label(why: &EndReason) -> &'static str {
         EndReason::Silent => "silent",
         EndReason::CannotRenew => "cannot_renew",
         EndReason::NotPromoted => "not_promoted",
+        EndReason::PostgresStopped => "postgres_stopped",
         EndReason::PostgresFailed(_) => "postgres_failed",
         EndReason::CannotServe { .. } => "cannot_serve",
         EndReason::Operator => "operator",

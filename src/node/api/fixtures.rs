@@ -67,6 +67,7 @@ pub fn elect(
         sync_version: control.sync.version,
         reports,
         proof: FencingProof::LeaseExpired,
+        not_gathered: [].into(),
     };
     apply(control, &elect);
 }
@@ -125,8 +126,12 @@ pub fn primary(flush_lsn: u64) -> Observation {
 }
 
 pub fn standby(flush_lsn: u64) -> Observation {
-    let receiver =
-        WalReceiver { upstream: NodeId(1), epoch: Epoch(1), silent_for: Duration::from_millis(5) };
+    let receiver = WalReceiver {
+        upstream: NodeId(1),
+        epoch: Epoch(1),
+        silent_for: Duration::from_millis(5),
+        upstream_end: None,
+    };
     Observation {
         side: Side::Standby,
         attached_standbys: Vec::new(),
@@ -174,6 +179,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         archive: None,
         extension: seen.extension.clone(),
         api: None,
+        is_vouched_for: true,
         is_replay_stalled: false,
         written_history: Default::default(),
     }

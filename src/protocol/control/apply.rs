@@ -3,7 +3,7 @@
 //! [`ControlState::apply`] is deterministic: the same state and the same command give the same
 //! result on every member. It reads no clock and draws no random number.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -54,6 +54,7 @@ struct Election<'a> {
     sync_version: u64,
     reports: &'a BTreeMap<NodeId, Option<WalPosition>>,
     proof: &'a FencingProof,
+    not_gathered: &'a BTreeSet<NodeId>,
 }
 
 impl ControlState {
@@ -73,9 +74,10 @@ impl ControlState {
             }
             Command::EndEpoch { epoch, why, down_ms }
             | Command::StepDown { epoch, why, down_ms } => self.end_epoch(*epoch, why, *down_ms),
-            Command::Elect { after, primary, sync, sync_version, reports, proof } => {
+            Command::Elect { after, primary, sync, sync_version, reports, proof, not_gathered } => {
                 let (after, primary, sync_version) = (*after, *primary, *sync_version);
-                let election = Election { after, primary, sync, sync_version, reports, proof };
+                let election =
+                    Election { after, primary, sync, sync_version, reports, proof, not_gathered };
                 self.elect(&election, rules)
             }
             Command::Promoted { epoch, system_id, history } => {
@@ -89,6 +91,7 @@ impl ControlState {
             Command::NotePrimaryPosition { epoch, position } => {
                 self.note_primary_position(*epoch, *position)
             }
+            Command::NoteKnownWal { epoch, known } => self.note_known_wal(*epoch, known),
             Command::WritesStopped { epoch, why, down_ms } => {
                 self.writes_stopped(*epoch, why, *down_ms)
             }
@@ -162,7 +165,8 @@ impl ControlState {
     /// I2: the only place where an epoch begins. Epochs grow by one, a new one begins only after
     /// the last one has ended, and each has exactly one elected primary.
     fn elect(&mut self, election: &Election<'_>, rules: Rules) -> Result<(), Refusal> {
-        let &Election { after, primary, sync, sync_version, reports, proof } = election;
+        let &Election { after, primary, sync, sync_version, reports, proof, not_gathered } =
+            election;
         if after != self.elected.epoch {
             return Err(not_current(after, self.elected.epoch));
         }
@@ -188,6 +192,7 @@ impl ControlState {
         if forced {
             // The operator accepted that this election loses WAL of the former primary.
             self.recorded_position = None;
+            self.known_wal.clear();
         }
         // The new primary may fail before it is promoted. Then the next election is measured
         // against the WAL that this member has (I4).
@@ -203,7 +208,8 @@ impl ControlState {
             wal_end,
             end_reason: None,
         };
-        let what = format!("{primary} was elected primary: {}", election_basis(reports, proof));
+        let basis = election_basis(reports, proof, not_gathered);
+        let what = format!("{primary} was elected primary: {basis}");
         self.note(ClusterEvent::PrimaryElected { node: primary.to_string() }, what);
         Ok(())
     }
@@ -313,6 +319,9 @@ impl ControlState {
             // No other member is known to have everything that the existing database has.
             self.joining = self.data_members().collect();
         }
+        // Members that have more WAL than the new primary had are rewound now.
+        let common = self.elected.wal_end.unwrap_or_default();
+        self.known_wal.values_mut().for_each(|known| *known = common.min(*known));
         self.system_id = Some(system_id);
         let old = history.len().saturating_sub(TIMELINES_MAX);
         self.timeline_history = history[old..].to_vec();
@@ -411,6 +420,21 @@ impl ControlState {
             return Err("a newer WAL position is recorded already".into());
         }
         self.recorded_position = Some(position);
+        Ok(())
+    }
+
+    /// L6: records WAL that members have. A position only grows, also for a member that has gone
+    /// back: it counts again when it has caught up.
+    fn note_known_wal(
+        &mut self,
+        epoch: Epoch,
+        known: &BTreeMap<NodeId, WalPosition>,
+    ) -> Result<(), Refusal> {
+        self.require_current_epoch(epoch)?;
+        for (node, position) in known.iter().filter(|(node, _)| self.members.contains_key(node)) {
+            let recorded = self.known_wal.entry(*node).or_default();
+            *recorded = *position.max(recorded);
+        }
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 //! Each command names the epoch, version or order for which it was made; `apply` refuses it if the
 //! state has changed since.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -24,6 +24,8 @@ pub enum EndReason {
     CannotRenew,
     /// The elected member was not promoted in time.
     NotPromoted,
+    /// PostgreSQL stopped on the primary. It restarts as a standby, and the election waits for it.
+    PostgresStopped,
     /// PostgreSQL failed on the primary and could not be restarted in time.
     PostgresFailed(String),
     /// PostgreSQL ran on the primary, but clients could not connect or commit.
@@ -43,6 +45,7 @@ impl fmt::Display for EndReason {
             Self::Silent => f.write_str("the primary stopped responding"),
             Self::CannotRenew => f.write_str("the primary could not renew its lease"),
             Self::NotPromoted => f.write_str("the elected primary was not promoted in time"),
+            Self::PostgresStopped => f.write_str("PostgreSQL stopped on the primary"),
             Self::PostgresFailed(why) => write!(f, "PostgreSQL failed on the primary: {why}"),
             Self::CannotServe { why, .. } => {
                 write!(f, "the primary could not serve clients: {why}")
@@ -254,6 +257,9 @@ pub enum Command {
         reports: BTreeMap<NodeId, Option<WalPosition>>,
         /// Why the former primary cannot acknowledge any more commits.
         proof: FencingProof,
+        /// L6: the members for which the election has waited in vain. Only their reports could have
+        /// shown that no disk has lost its last commits.
+        not_gathered: BTreeSet<NodeId>,
     },
     /// The elected member was promoted.
     Promoted {
@@ -296,6 +302,13 @@ pub enum Command {
         epoch: Epoch,
         /// The end of its WAL on disk.
         position: WalPosition,
+    },
+    /// Records WAL that members have on their disks.
+    NoteKnownWal {
+        /// The epoch of the primary that wrote it.
+        epoch: Epoch,
+        /// For each member, the end of a record that it has.
+        known: BTreeMap<NodeId, WalPosition>,
     },
     /// Clients cannot commit, although the epoch goes on.
     WritesStopped {
@@ -362,11 +375,11 @@ impl fmt::Display for Command {
             Self::StepDown { epoch, why, .. } => {
                 write!(f, "the primary of epoch {} stepped down: {why}", epoch.0)
             }
-            Self::Elect { primary, sync, proof, reports, .. } => write!(
+            Self::Elect { primary, sync, proof, reports, not_gathered, .. } => write!(
                 f,
                 "{primary} elected primary of epoch {}: {}; commits wait for {}",
                 sync.epoch.0,
-                election_basis(reports, proof),
+                election_basis(reports, proof, not_gathered),
                 awaited_standbys(sync)
             ),
             Self::Promoted { epoch, history, .. } => {
@@ -394,6 +407,10 @@ impl fmt::Display for Command {
                     epoch.0, position.flush_lsn
                 )
             }
+            Self::NoteKnownWal { known, .. } => {
+                let known = known.iter().map(|(node, end)| format!("{node} to {}", end.flush_lsn));
+                write!(f, "members have WAL: {}", known.collect::<Vec<_>>().join(", "))
+            }
             Self::WritesStopped { epoch, why, .. } => {
                 write!(f, "clients cannot write in epoch {}: {why}", epoch.0)
             }
@@ -410,11 +427,20 @@ impl fmt::Display for Command {
 pub(super) fn election_basis(
     reports: &BTreeMap<NodeId, Option<WalPosition>>,
     proof: &FencingProof,
+    not_gathered: &BTreeSet<NodeId>,
 ) -> String {
     if reports.is_empty() {
         return "the cluster has had no primary yet".into();
     }
-    format!("{proof}; WAL positions reported by {}", list(reports.keys()))
+    let basis = format!("{proof}; WAL positions reported by {}", list(reports.keys()));
+    if not_gathered.is_empty() {
+        return basis;
+    }
+    format!(
+        "{basis}; gather_ms passed without {}, so if a disk lost its last writes in the restart, \
+         the last commits may be missing",
+        list(not_gathered)
+    )
 }
 
 /// `no standby`, `n3`, or `any 1 of n2, n3`.

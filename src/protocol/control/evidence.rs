@@ -5,7 +5,7 @@
 //! (`ha::election`), and on every member that applies it (`apply`). The second run refuses an
 //! election for which the synchronous standbys have changed since the first one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::ids::{Epoch, NodeId, WalPosition};
@@ -26,6 +26,8 @@ pub enum MissingEvidence {
         needed: usize,
         /// How many have reported.
         have: usize,
+        /// L6: the members whose reports do not count, because they have less WAL than they had.
+        went_back: BTreeSet<NodeId>,
     },
     /// L4: the former primary can acknowledge commits without any standby, so the election needs
     /// the end of its lease, or a report that its PostgreSQL has stopped.
@@ -35,14 +37,21 @@ pub enum MissingEvidence {
 impl fmt::Display for MissingEvidence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Reports { config, needed, have } => write!(
-                f,
-                "the election needs WAL positions from {needed} of {} (synchronous standbys of \
-                 epoch {}) and has {have}; start the missing members, or fail over with data loss \
-                 accepted",
-                list(&config.standbys),
-                config.epoch.0
-            ),
+            Self::Reports { config, needed, have, went_back } => {
+                write!(
+                    f,
+                    "the election needs WAL positions from {needed} of {} (synchronous standbys \
+                     of epoch {}) and has {have}",
+                    list(&config.standbys),
+                    config.epoch.0
+                )?;
+                for node in went_back {
+                    write!(f, "; {node} does not count: its data directory is older than it was")?;
+                }
+                f.write_str(
+                    "; start the missing members, or run `pg_replica failover --accept-data-loss`",
+                )
+            }
             Self::LeaseOrStop => {
                 f.write_str("the lease of the former primary may not have expired yet")
             }
@@ -72,7 +81,8 @@ type Reports = BTreeMap<NodeId, Option<WalPosition>>;
 ///      members that confirmed a commit include one of them.
 ///
 /// A report counts only if `chosen` has all of the reported WAL. A member that must not become
-/// primary can have more; its commits would be lost.
+/// primary can have more; its commits would be lost. Nor does a report count that is below what its
+/// member is known to have had (L6): the commits that this member confirmed may be gone.
 #[must_use]
 pub fn missing_evidence(
     control: &ControlState,
@@ -81,6 +91,36 @@ pub fn missing_evidence(
     proof: &FencingProof,
     rules: Rules,
 ) -> Option<MissingEvidence> {
+    missing_without(None, control, chosen, reports, proof, rules)
+}
+
+/// L6: whether `chosen` has every confirmed commit even if `doubted` has lost WAL unnoticed.
+#[must_use]
+pub fn holds_without(
+    doubted: NodeId,
+    control: &ControlState,
+    chosen: NodeId,
+    reports: &Reports,
+    rules: Rules,
+) -> bool {
+    // Whether the former primary is fenced is another question.
+    let proof = FencingProof::LeaseExpired;
+    missing_without(Some(doubted), control, chosen, reports, &proof, rules).is_none()
+}
+
+fn missing_without(
+    doubted: Option<NodeId>,
+    control: &ControlState,
+    chosen: NodeId,
+    reports: &Reports,
+    proof: &FencingProof,
+    rules: Rules,
+) -> Option<MissingEvidence> {
+    let went_back = |node: &NodeId| {
+        let end = reports.get(node).copied().flatten();
+        end.is_some_and(|end| control.went_back_from(*node, end).is_some())
+            && rules.discount_member_that_went_back()
+    };
     let last_epoch = control.elected.epoch;
     let chosen_position = position_of_chosen(chosen, reports, rules);
     for config in &control.sync.configs {
@@ -102,6 +142,8 @@ pub fn missing_evidence(
         // `None` is a member without data: whatever it confirmed is gone.
         let is_covered = |node: NodeId| {
             reports.get(&node).is_some_and(|end| end.is_some_and(|end| end <= chosen_position))
+                && !went_back(&node)
+                && doubted != Some(node)
         };
         if !is_fencing_proof && primary_of(control, config.epoch).is_some_and(is_covered) {
             continue;
@@ -109,7 +151,9 @@ pub fn missing_evidence(
         let have = config.standbys.iter().filter(|node| is_covered(**node)).count();
         let needed = reports_needed(config, rules);
         if have < needed {
-            return Some(MissingEvidence::Reports { config: config.clone(), needed, have });
+            let (config, went_back) =
+                (config.clone(), reports.keys().copied().filter(went_back).collect());
+            return Some(MissingEvidence::Reports { config, needed, have, went_back });
         }
     }
     let has_stopped = control

@@ -186,6 +186,7 @@ impl ControlState {
         self.join_order.retain(|other| *other != node);
         self.joining.remove(&node);
         self.removed_members.insert(node);
+        self.known_wal.remove(&node);
         self.note(
             ClusterEvent::MemberRemoved { node: node.to_string() },
             format!("{node} was removed"),

@@ -26,7 +26,7 @@ mod tests;
 
 pub use apply::Applied;
 pub use command::{Command, EndReason, FencingProof, LogEntry, MemberChange, Order};
-pub use evidence::{MissingEvidence, missing_evidence};
+pub use evidence::{MissingEvidence, holds_without, missing_evidence};
 pub use history::{ClusterEvent, HistoryEntry};
 pub use members::{NO_CANDIDATE_LEFT, TOO_FEW_FOR_QUORUM_SYNC};
 pub use orders::NO_SWITCHOVER_SCHEDULED;

@@ -94,6 +94,9 @@ pub struct Timing {
     /// How long a primary that runs may be unable to serve clients before another member is
     /// elected.
     pub unresponsive_ms: u64,
+    /// L6: how long an election waits for all members, if it would otherwise have to rely on one
+    /// that has restarted and not caught up since.
+    pub gather_ms: u64,
 }
 
 impl Default for Timing {
@@ -109,6 +112,7 @@ impl Default for Timing {
             promote_ms: 5_000,
             stop_ms: 2_000,
             unresponsive_ms: 15_000,
+            gather_ms: 15_000,
         }
     }
 }
@@ -116,7 +120,7 @@ impl Default for Timing {
 impl Timing {
     /// Every duration with the name of its field. This is the only list of them: it names all
     /// fields, so a new one does not compile until it is here.
-    pub fn durations_mut(&mut self) -> [(&'static str, &mut u64); 9] {
+    pub fn durations_mut(&mut self) -> [(&'static str, &mut u64); 10] {
         let Self {
             lease_ms,
             heartbeat_ms,
@@ -128,6 +132,7 @@ impl Timing {
             promote_ms,
             stop_ms,
             unresponsive_ms,
+            gather_ms,
         } = self;
         [
             ("lease_ms", lease_ms),
@@ -139,6 +144,7 @@ impl Timing {
             ("promote_ms", promote_ms),
             ("stop_ms", stop_ms),
             ("unresponsive_ms", unresponsive_ms),
+            ("gather_ms", gather_ms),
         ]
     }
 

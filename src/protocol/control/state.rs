@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::settings::Settings;
+use crate::control::settings::{Mode, Settings};
 use crate::ids::{CommandId, Epoch, NodeId, StoreId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 
@@ -22,6 +22,9 @@ pub(super) const TIMELINES_MAX: usize = 256;
 
 /// The shortest lease while standbys confirm every commit.
 const CONFIRMED_LEASE_MIN_MS: u64 = 2_000;
+/// How long a primary may take to restart in quorum-sync mode. It is short, because a failover
+/// loses no commit there.
+const QUORUM_RESTART_LIMIT: Duration = Duration::from_millis(1_500);
 /// In async mode the primary's position is written to the control state each time it has advanced
 /// by this fraction of `max_lag_bytes`.
 const POSITION_STEPS_PER_MAX_LAG: u64 = 4;
@@ -301,6 +304,9 @@ pub struct ControlState {
     /// primary can limit the loss of a failover (I4). Recorded each time the primary has written a
     /// certain part of `max_lag_bytes`.
     pub recorded_position: Option<WalPosition>,
+    /// L6: WAL that each member was seen to have on its disk, recorded every few seconds. A member
+    /// that later has less has lost writes, or was restored from a snapshot.
+    pub known_wal: BTreeMap<NodeId, WalPosition>,
     /// The switchover or manual failover in progress.
     pub handover: Option<Handover>,
     /// The switchover that begins at a set time.
@@ -383,6 +389,22 @@ impl ControlState {
             && recorded.is_none_or(|old| {
                 old.epoch < position.epoch || position.flush_lsn.ahead_of(old.flush_lsn) > step
             })
+    }
+
+    /// L6: if a member's WAL ends at `position` and it is known to have had more, what it had.
+    #[must_use]
+    pub fn went_back_from(&self, node: NodeId, position: WalPosition) -> Option<WalPosition> {
+        self.known_wal.get(&node).copied().filter(|known| position < *known)
+    }
+
+    /// How long the cluster waits for a primary whose PostgreSQL restarts.
+    #[must_use]
+    pub fn restart_limit(&self) -> Duration {
+        let limit = Duration::from_millis(self.settings.timing.restart_ms);
+        match self.settings.mode {
+            Mode::Async => limit,
+            Mode::QuorumSync => limit.min(QUORUM_RESTART_LIMIT),
+        }
     }
 
     /// The timeline of the current epoch; `None` until its promotion is recorded.

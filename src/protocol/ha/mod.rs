@@ -38,7 +38,9 @@
 //!    more: its PostgreSQL has stopped; or its lease has expired (L4); or too few synchronous
 //!    standbys are left to confirm its commits (L5).
 //! 6. The member with the most WAL is elected: first by the epoch of its newest timeline, then by
-//!    its flush LSN (I3, I4, `coordinator::election`).
+//!    its flush LSN (I3, I4, `coordinator::election`). A disk can be older than it was. So a primary
+//!    that has crashed stands for election, too, and the election does not rely on a member that has
+//!    restarted while others may still come (L6, `agent::continuity`).
 //! 7. The elected primary gets a lease, sets its synchronous standbys and promotes PostgreSQL. Its
 //!    new timeline is recorded in the control state before any standby follows it (I2).
 //! 8. In quorum-sync mode, clients can connect once enough synchronous standbys have the WAL that
@@ -57,7 +59,7 @@
 //! nothing destroyed · **I8** Raft's own guarantees · **I9** liveness · **I10** every order of an
 //! operator is carried out once, refused, or reported as unknown.
 //!
-//! `docs/safety.md` has the proof, with its lemmas L1 to L5. For each invariant it names the check
+//! `docs/safety.md` has the proof, with its lemmas L1 to L6. For each invariant it names the check
 //! in the simulator, the scenarios that need it, and the mutants that it catches: builds in which
 //! one of the [`crate::rules`] is broken on purpose.
 //!

@@ -84,6 +84,9 @@ pub struct Report {
     pub origin: Option<TimelineOrigin>,
     /// The end of its WAL. `None` if only crash recovery can tell.
     pub position: Option<WalPosition>,
+    /// L6: whether its node has seen that it has all WAL that it ever wrote or confirmed. After a
+    /// start of the node, that is so once it has caught up with a primary.
+    pub is_vouched_for: bool,
     /// How far it has replayed its WAL.
     pub replay_lsn: Option<WalPosition>,
     /// Why it does not replay; `None` if nothing holds the replay up.

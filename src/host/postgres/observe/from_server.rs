@@ -121,7 +121,7 @@ fn wal_receiver(state: &ServerState, upstream: &FollowedUpstream) -> Option<WalR
     // The stream of an idle primary is silent for seconds, but the primary answers queries.
     let unanswered = upstream.ping.as_ref().and_then(|ping| ping.silent_for());
     let silent_for = unanswered.map_or(silent, |unanswered| silent.min(unanswered));
-    Some(WalReceiver { upstream: node, epoch, silent_for })
+    Some(WalReceiver { upstream: node, epoch, silent_for, upstream_end: receiver.end_at_primary() })
 }
 
 fn attached_standby(walsender: &Walsender) -> Option<AttachedStandby> {

@@ -108,13 +108,10 @@ async fn prepare_start(
     mode: &StartMode,
     upstream_history: Option<&TimelineHistory>,
 ) -> Result<Vec<(&'static str, u64)>, PostgresError> {
-    let control = ControlFile::read(instance).await?;
     if matches!(mode, StartMode::Primary { .. }) {
-        if !control.crashed {
-            return Ok(Vec::new());
-        }
-        return parameters::raised_since(instance, control.standby_minimums).map_err(transient);
+        return Ok(Vec::new());
     }
+    let control = ControlFile::read(instance).await?;
     let of_cluster = parameters::load(instance).map_err(transient)?;
     user_slots::remove_unusable(instance, &of_cluster).map_err(transient)?;
     let (timeline, lsn) = control.min_recovery_point;
@@ -125,5 +122,11 @@ async fn prepare_start(
         )));
     }
     stale_history::remove_before_start(instance, &control).await?;
-    parameters::below_minimum(instance, control.standby_minimums).await
+    let minimums = control.standby_minimums;
+    let mut overrides = parameters::below_minimum(instance, minimums.clone()).await?;
+    if control.crashed {
+        // It was the primary, and will probably be elected again.
+        overrides.extend(parameters::raised_since(instance, minimums).map_err(transient)?);
+    }
+    Ok(overrides)
 }

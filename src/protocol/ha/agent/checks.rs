@@ -64,6 +64,11 @@ impl Checks {
         self.0.clear();
     }
 
+    /// Why the last check of the disks has failed, if it has.
+    pub(super) fn disk_failure(&self) -> Option<&CheckFailure> {
+        self.0.get(&Check::Disk)?.failure.as_ref()
+    }
+
     /// The checks whose last attempt has failed.
     pub(super) fn failed(&self, now: Moment) -> Vec<FailedCheck> {
         let failed = self.0.iter().filter_map(|(check, state)| {

@@ -6,9 +6,11 @@
 //! takes observations of PostgreSQL, [`operations`] starts operations and handles their outcomes,
 //! [`heartbeat`] renews the lease, [`checks`] tries what clients and a failover need, and
 //! [`rejoin`] compares the data directory with the cluster's timeline history.
-//! [`waits`] takes the next step when a wait does not end.
+//! [`waits`] takes the next step when a wait does not end, and [`continuity`] knows whether the
+//! data directory can have gone back in time.
 
 mod checks;
+mod continuity;
 mod data_directory;
 mod fencing;
 mod heartbeat;
@@ -40,6 +42,7 @@ use super::role::Role;
 
 pub(super) use checks::CheckPace;
 use checks::Checks;
+use continuity::Continuity;
 use data_directory::DataDirectory;
 pub(super) use fencing::must_fence;
 use instructions::{ConfiguredUpstream, Instructions};
@@ -47,7 +50,7 @@ use leader_contact::LeaderContact;
 use postgres_view::PostgresView;
 use waits::Waits;
 
-/// How many crashes within [`CRASH_WINDOW`] are answered by restarting PostgreSQL on this host.
+/// After how many crashes within [`CRASH_WINDOW`] an election waits for this member's PostgreSQL.
 const CRASHES_MAX: usize = 3;
 /// See [`CRASHES_MAX`].
 const CRASH_WINDOW: Duration = Duration::from_mins(1);
@@ -71,6 +74,8 @@ pub(super) struct Agent {
     checks: Checks,
     /// What is known of the data directory besides.
     directory: DataDirectory,
+    /// Whether the data directory can have gone back in time.
+    continuity: Continuity,
     /// The settings that this node gave PostgreSQL last.
     instructions: Instructions,
     /// The operation in progress. Only a stop may start before it has ended.
@@ -150,6 +155,7 @@ impl Agent {
             postgres: PostgresView::default(),
             checks: Checks::default(),
             directory: DataDirectory::default(),
+            continuity: Continuity::default(),
             instructions: Instructions::unknown(),
             running: None,
             retry: Retry::default(),
@@ -211,10 +217,23 @@ impl Agent {
             self.instructions.confirm(&observation, operation);
         }
         self.directory.update(&observation, now);
+        self.continuity.update(&observation, now);
         self.postgres.update(observation, requested, now);
         if self.postgres.serves_clients() {
             self.last_served = Some(requested);
         }
+    }
+
+    /// L6: says so if the data directory has less WAL than it is known to have had.
+    pub(super) fn went_back(&self, me: NodeId, control: &ControlState) -> Option<String> {
+        // A running primary is ahead of its last observation, and its standbys may be, too.
+        let position = self.postgres.last().filter(|seen| !seen.may_write())?.position()?;
+        let known = control.went_back_from(me, position)?;
+        Some(format!(
+            "the data directory is older than it was, as after a restored snapshot or lost writes: \
+             it had WAL to {known}. It gets the rest from the primary, and until then no election \
+             relies on it"
+        ))
     }
 
     /// For how long the primary has not accepted clients, for the history.
@@ -292,6 +311,7 @@ impl Agent {
             side: seen.map_or(Side::Standby, |seen| seen.side),
             origin: seen.and_then(|seen| seen.history.last().copied()),
             position: detached.map_or(position, |detached| detached.position),
+            is_vouched_for: self.continuity.is_vouched_for(),
             replay_lsn: trusted.and_then(Observation::replay_position),
             replay_hold: seen.and_then(|seen| seen.replay_hold),
             is_replay_stalled: self.postgres.is_replay_stalled(now),

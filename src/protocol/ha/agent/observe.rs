@@ -90,7 +90,10 @@ impl Core {
         let known = self.agent.recovered_wal_end.or(observation.flush_lsn);
         self.agent.recovered_wal_end = known.filter(|_| is_closed_primary);
         let is_harmless = !observation.may_write() && self.agent.postgres.is_current(requested);
+        let was_back = self.agent.went_back(self.me, &self.control).is_some();
         self.agent.update(observation, requested, self.now);
+        let went_back = self.agent.went_back(self.me, &self.control);
+        actions.extend(went_back.filter(|_| !was_back).map(Action::Log));
         if is_harmless && writable_epoch(&self.agent, &self.control).is_none() {
             self.disarm_guard(actions);
         }

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use crate::ids::{ActionId, Moment};
-use crate::postgres::{Outcome, PostgresError, Process, StartMode, StopMode};
+use crate::postgres::{Outcome, PostgresError, Side, StartMode, StopMode};
 
 use super::RunningOperation;
+use super::continuity::Continuity;
 use super::fencing::must_fence;
 use super::reconcile::{NextStep, Situation, switchover_from};
-use crate::control::Command;
+use crate::control::{Command, EndReason};
 use crate::ha::action::{Action, Operation};
 use crate::ha::core::{Core, PROPOSAL_LIMIT, PendingProposal, RETRY_MIN};
 use crate::ha::event::{OperationResult, OperatorRequest};
@@ -96,11 +97,11 @@ impl Core {
         let id = self.next_action_id();
         let epoch = self.control.elected.epoch;
         match &operation {
-            Operation::Start(StartMode::Primary { .. }) => {
-                let seen = self.agent.postgres.last();
-                if seen.is_some_and(|seen| seen.process != Process::Down { clean: true }) {
-                    self.agent.retry.crashes.push(self.now);
-                }
+            Operation::Start(StartMode::Standby { .. }) => {
+                let has_crashed = self.control.elected.end_reason
+                    == Some(EndReason::PostgresStopped)
+                    && self.agent.postgres.last().is_some_and(|seen| seen.side == Side::Primary);
+                self.agent.retry.crashes.extend(has_crashed.then_some(self.now));
             }
             Operation::Stop(StopMode::Fast) => {
                 let limit = Duration::from_millis(self.control.settings.timing.stop_ms);
@@ -115,7 +116,7 @@ impl Core {
             Operation::BaseBackup(_) => self.announce_replacement(true, actions),
             Operation::Rewind(_) => self.announce_replacement(false, actions),
             Operation::Initdb
-            | Operation::Start(StartMode::Standby { .. })
+            | Operation::Start(StartMode::Primary { .. })
             | Operation::Promote(_)
             | Operation::Follow(_)
             | Operation::Detach
@@ -172,11 +173,13 @@ impl Core {
                 agent.directory.needs_base_backup = false;
                 agent.waits.note_copy();
                 agent.directory.note_replaced();
+                agent.continuity = Continuity::default();
                 agent.operator_requests.remove(&OperatorRequest::Reinitialise);
             }
             Operation::Rewind(_) => {
                 agent.directory.shutdown_interrupted = false;
                 agent.directory.note_replaced();
+                agent.continuity = Continuity::default();
             }
             Operation::Start(how) => {
                 agent.directory.shutdown_interrupted = false;

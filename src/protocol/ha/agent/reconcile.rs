@@ -70,7 +70,7 @@ pub(super) struct Situation<'a> {
     pub(super) agent: &'a Agent,
     /// An observation that shows the effect of every earlier operation.
     pub(super) seen: &'a Observation,
-    /// Whether a crashed primary may be restarted on this host.
+    /// Whether an election may wait for this member after a crash: it has had few of them.
     pub(super) may_restart: bool,
     pub(super) rules: Rules,
 }
@@ -108,8 +108,8 @@ impl Situation<'_> {
             matches!(self.agent.instructions.upstream, ConfiguredUpstream::Primary(..));
         // The replay may wait for a lock on a catalog, and then the promotion's own queries would.
         let is_query = self.seen.replay_hold == Some(ReplayHold::Query);
-        let election_waits =
-            self.control.has_no_primary() && (self.seen.flush_lsn.is_none() || is_query);
+        let is_asked = self.control.has_no_primary() || self.must_prove_wal();
+        let election_waits = is_asked && (self.seen.flush_lsn.is_none() || is_query);
         is_held
             && (has_upstream || election_waits)
             && self.control.is_candidate(self.me)
@@ -199,7 +199,10 @@ impl Situation<'_> {
     fn as_elected_primary(&self, epoch: Epoch) -> NextStep {
         let timing = &self.control.settings.timing;
         let has_lease = self.agent.lease.is_some_and(|l| l.covers(epoch, self.now, timing));
-        if !has_lease && self.rules.require_lease_to_write() {
+        // It no longer asks for a lease then, and needs none to step down.
+        let has_given_up =
+            self.is_down_too_long() && matches!(self.seen.process, Process::Down { .. });
+        if !has_lease && !has_given_up && self.rules.require_lease_to_write() {
             return self.detach_if_attached();
         }
         if self.seen.system_id.is_none() {
@@ -240,26 +243,61 @@ impl Situation<'_> {
         {
             return self.step_down(epoch, why);
         }
+        if self.control.timelines.contains_key(&epoch) && self.rules.elect_after_crash() {
+            return self.step_down(epoch, "its data directory is from before its promotion");
+        }
+        if self.must_prove_wal() {
+            match self.seen.position() {
+                None => return NextStep::Observe { after: OBSERVE_SOON },
+                Some(own) if Some(own) < self.control.elected.wal_end => {
+                    return self.step_down(epoch, "it has less WAL than when it was elected");
+                }
+                Some(_) => {}
+            }
+        }
         match self.sync_standbys(epoch) {
             Some(sync) => NextStep::Run(Operation::Promote(sync)),
             None => NextStep::Nothing,
         }
     }
 
+    /// L6: whether the elected member may have lost WAL since it reported its position.
+    fn must_prove_wal(&self) -> bool {
+        self.control.elected.primary == Some(self.me)
+            && self.control.elected.wal_end.is_some()
+            && self.seen.promoting.is_none()
+            && !self.agent.continuity.is_vouched_for()
+            && self.rules.promote_only_reported_wal()
+    }
+
     /// PostgreSQL of the elected primary does not run.
+    ///
+    /// L6: a primary that has stopped may have lost WAL that its standbys have. It would write
+    /// other WAL at the same LSNs, and they would confirm that without having received it. So it
+    /// goes on in its epoch only after a clean shutdown that this node has watched.
     fn start_primary(&self, epoch: Epoch, side: Side) -> NextStep {
         if let Some(handover) = self.switchover_from(epoch) {
             return NextStep::Propose(self.hand_over(epoch, handover.id));
         }
         let was_primary = side == Side::Primary && self.agent.newest_epoch() == Some(epoch);
+        let may_resume = (was_primary && self.agent.continuity.may_resume())
+            || !self.control.has_had_primary()
+            || !self.rules.elect_after_crash();
+        if !may_resume && (was_primary || self.control.timelines.contains_key(&epoch)) {
+            return match self.agent.checks.disk_failure() {
+                Some(why) => self.step_down(epoch, &format!("its disk has failed: {why}")),
+                None if !self.may_restart => self.step_down(epoch, "PostgreSQL keeps crashing"),
+                None => NextStep::Propose(self.end_epoch(epoch, EndReason::PostgresStopped)),
+            };
+        }
+        if !may_resume && self.seen.process == (Process::Down { clean: false }) {
+            return self.step_down(epoch, "PostgreSQL stopped before it was promoted");
+        }
         if !was_primary {
             return NextStep::start_detached();
         }
         if self.is_down_too_long() {
             return self.step_down(epoch, "PostgreSQL did not come back in time");
-        }
-        if !self.may_restart {
-            return self.step_down(epoch, "PostgreSQL keeps crashing");
         }
         match self.sync_standbys(epoch) {
             Some(sync) => NextStep::Run(Operation::Start(StartMode::Primary { epoch, sync })),
@@ -276,7 +314,10 @@ impl Situation<'_> {
         if is_clean || is_confirmed || !self.rules.hand_over_only_after_clean_stop() {
             return self.end_epoch(epoch, EndReason::Operator);
         }
-        let why = format!("{} did not shut down cleanly and stays primary", self.me);
+        let why = format!(
+            "{} did not shut down cleanly, so it restarts and stands for election",
+            self.me
+        );
         Command::EndHandover { id, outcome: OrderOutcome::Refused(why) }
     }
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::control::{Command, ControlState, EndReason, Mode, Timing};
+use crate::control::{Command, ControlState, EndReason, Timing};
 use crate::ids::Moment;
 use crate::postgres::{Observation, Process, StartMode, StopMode};
 
@@ -14,9 +14,6 @@ use super::{Agent, RunningOperation};
 use crate::ha::action::Operation;
 use crate::ha::core::Core;
 
-/// How long a primary may take to restart in quorum-sync mode. It is short, because a failover
-/// loses no commit there.
-const QUORUM_RESTART_LIMIT: Duration = Duration::from_millis(1_500);
 /// How long the elected primary may take to step down after its restart has taken too long.
 const STEP_DOWN_LIMIT: Duration = Duration::from_secs(2);
 /// An immediate stop waits for the operating system only. After this time it is tried again.
@@ -55,19 +52,11 @@ fn limit_of(operation: &Operation, timing: &Timing) -> Duration {
 
 /// Whether the elected primary's PostgreSQL has been down for longer than the cluster waits for it.
 pub(super) fn is_down_too_long(agent: &Agent, control: &ControlState, now: Moment) -> bool {
-    is_down_for(restart_limit(control), agent, now)
+    is_down_for(control.restart_limit(), agent, now)
 }
 
 fn is_down_for(limit: Duration, agent: &Agent, now: Moment) -> bool {
     agent.down_since.is_some_and(|since| now.since(since) > limit)
-}
-
-fn restart_limit(control: &ControlState) -> Duration {
-    let limit = Duration::from_millis(control.settings.timing.restart_ms);
-    match control.settings.mode {
-        Mode::Async => limit,
-        Mode::QuorumSync => limit.min(QUORUM_RESTART_LIMIT),
-    }
 }
 
 impl Core {
@@ -169,11 +158,11 @@ impl Core {
             && self.agent.postgres.why_unobservable(self.now).is_none()
     }
 
-    /// Whether an operation keeps this member from stepping down. For example, a stalled disk can
-    /// block a start and also the stop that should interrupt it.
+    /// Whether something keeps this member from stepping down. A stalled disk can block a start and
+    /// also the stop that should interrupt it, or this member's part in Raft.
     fn is_step_down_overdue(&self) -> bool {
-        let limit = restart_limit(&self.control) + STEP_DOWN_LIMIT;
-        self.agent.running.is_some() && is_down_for(limit, &self.agent, self.now)
+        let limit = self.control.restart_limit() + STEP_DOWN_LIMIT;
+        is_down_for(limit, &self.agent, self.now)
     }
 
     /// Whether no PostgreSQL process runs: by the last observation, or because a stop has returned

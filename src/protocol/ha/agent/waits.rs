@@ -207,7 +207,8 @@ impl Core {
         }
         let what = self.stalled_operation().or_else(|| self.stalled_stream());
         let what = what.map(|what| format!("{what}; {}", advice(me, is_standby)));
-        what.or_else(|| agent.rejected_parameters.as_ref().map(|(_, why)| why.clone()))
+        what.or_else(|| agent.went_back(me, &self.control))
+            .or_else(|| agent.rejected_parameters.as_ref().map(|(_, why)| why.clone()))
     }
 
     pub(super) fn stalled_operation(&self) -> Option<String> {

@@ -10,7 +10,8 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::control::{
-    Command, ControlState, EndReason, FencingProof, HandoverKind, MissingEvidence, missing_evidence,
+    Command, ControlState, EndReason, FencingProof, HandoverKind, MissingEvidence, holds_without,
+    missing_evidence,
 };
 use crate::ids::{Epoch, Moment, NodeId, SystemId, WalPosition};
 use crate::postgres::SyncStandbys;
@@ -41,6 +42,8 @@ pub enum Obstacle {
     LeaseUntil(Moment),
     /// These members are alive and have not detached yet.
     AwaitingReports(BTreeSet<NodeId>),
+    /// L6: only these members can show that no disk has lost commits in a restart.
+    Gathering(BTreeSet<NodeId>),
     /// No member that may become primary has reported.
     NoCandidate,
     /// An operator wants this member as the next primary, and it has not reported.
@@ -77,6 +80,12 @@ impl fmt::Display for Obstacle {
             Self::AwaitingReports(nodes) => {
                 write!(f, "waiting for the WAL position of {}", list(nodes))
             }
+            Self::Gathering(nodes) => write!(
+                f,
+                "waiting up to gather_ms for {}: other members have restarted, and their disks may \
+                 have lost the last commits",
+                list(nodes)
+            ),
             Self::NoCandidate => f.write_str(
                 "no member that may become primary has reported its WAL position; start one, or \
                  remove the no_failover tag from a running one",
@@ -148,6 +157,8 @@ struct Rank {
     is_candidate: bool,
     has_not_failed: bool,
     passes_checks: bool,
+    /// It was the primary until its PostgreSQL stopped. If it stays, nobody has to be rewound.
+    has_restarted: bool,
     /// It has copies of all replication slots of users.
     has_slots: bool,
     /// Its promotion does not have to wait for the replay of much WAL.
@@ -183,6 +194,8 @@ impl Rank {
             "failed within the last minute"
         } else if self.passes_checks != other.passes_checks {
             "cannot serve clients"
+        } else if self.has_restarted != other.has_restarted {
+            "was not the primary"
         } else if self.has_slots != other.has_slots {
             "lacks a replication slot"
         } else if self.has_replayed != other.has_replayed {
@@ -206,6 +219,8 @@ pub(in crate::ha) struct Election<'a> {
     pub(in crate::ha) alive: &'a BTreeMap<NodeId, Report>,
     /// Since when there is no elected primary.
     pub(in crate::ha) electing_since: Moment,
+    /// Since when no primary has been promoted.
+    pub(in crate::ha) unpromoted_since: Moment,
     /// L4: when the leases of the last epoch that Raft leaders have renewed are over.
     pub(in crate::ha) leases_end: Moment,
     /// The newest WAL position that the last primary has reported to this leader.
@@ -252,8 +267,33 @@ impl Election<'_> {
         let proof = self.fencing_proof(primary, &positions)?;
         self.check_pause(primary)?;
         self.check_lag(primary, &positions)?;
-        let reason = self.explain(primary, &positions, &proof);
-        Ok(Decision { command: self.elect(primary, positions, proof), reason: Some(reason) })
+        let not_gathered = self.gather(primary)?;
+        let reason = Some(self.explain(primary, &positions, &proof));
+        Ok(Decision { command: self.elect(primary, positions, proof, not_gathered), reason })
+    }
+
+    /// L6: a disk that has lost only its last seconds looks like any other. So the election does
+    /// not rely on a member that has restarted and not caught up since, while other members may
+    /// still come. Returns those that did not come within `gather_ms`.
+    fn gather(&self, primary: NodeId) -> Result<BTreeSet<NodeId>, Obstacle> {
+        let positions = self.positions();
+        let mut restarted = positions.keys().filter(|node| !self.alive[node].is_vouched_for);
+        let is_certain = restarted
+            .all(|node| holds_without(*node, self.control, primary, &positions, self.rules));
+        let is_forced = self.control.accepts_data_loss(self.control.elected.epoch);
+        if is_certain || is_forced || !self.rules.gather_after_restart() {
+            return Ok(BTreeSet::new());
+        }
+        // A member with more WAL was left out because it is unfit. It is tried again meanwhile.
+        let is_missing = |node: &NodeId| {
+            positions.get(node).is_none_or(|end| Some(end) > positions.get(&primary))
+        };
+        let missing: BTreeSet<NodeId> = self.control.data_members().filter(is_missing).collect();
+        let limit = Duration::from_millis(self.control.settings.timing.gather_ms);
+        if missing.is_empty() || self.now.since(self.unpromoted_since) > limit {
+            return Ok(missing);
+        }
+        Err(Obstacle::Gathering(missing))
     }
 
     /// Why this member is elected and no other one, for the log.
@@ -347,7 +387,8 @@ impl Election<'_> {
         let epoch = self.control.elected.epoch.next();
         let reason = format!("electing {primary} as first primary (epoch {}): {why}", epoch.0);
         // No client could connect yet, so no proof is needed.
-        let command = self.elect(primary, Positions::new(), FencingProof::LeaseExpired);
+        let command =
+            self.elect(primary, Positions::new(), FencingProof::LeaseExpired, BTreeSet::new());
         Decision { command, reason: Some(reason) }
     }
 
@@ -365,6 +406,14 @@ impl Election<'_> {
     }
 
     fn await_other_reports(&self, positions: &Positions) -> Result<(), Obstacle> {
+        let restarts =
+            |node: &NodeId| self.alive.contains_key(node) && !positions.contains_key(node);
+        if let Some(last) = self.restarting().filter(restarts)
+            && self.now.since(self.electing_since) <= self.control.restart_limit()
+        {
+            // It probably has the most WAL: in async mode, commits that no standby has.
+            return Err(Obstacle::AwaitingReports([last].into()));
+        }
         let has_successor = self.has_successor(positions);
         let grace = if has_successor { REPORT_GRACE } else { SUCCESSOR_GRACE };
         let late: BTreeSet<NodeId> = self
@@ -396,6 +445,12 @@ impl Election<'_> {
                 && requested.is_none_or(|requested| requested == *node)
                 && self.control.is_candidate(*node)
         })
+    }
+
+    /// The last primary, if its epoch has ended only because its PostgreSQL has to restart.
+    fn restarting(&self) -> Option<NodeId> {
+        let elected = &self.control.elected;
+        elected.last_primary.filter(|_| elected.end_reason == Some(EndReason::PostgresStopped))
     }
 
     /// The primary that a switchover replaces.
@@ -472,6 +527,7 @@ impl Election<'_> {
             is_not_leaving: self.leaving() != Some(node),
             is_candidate: self.control.is_candidate(node),
             has_not_failed: !self.failed.contains_key(&node),
+            has_restarted: self.restarting() == Some(node),
             passes_checks: self.takeover().trouble(node).is_none(),
             has_slots: (self.alive.get(&node))
                 .is_some_and(|report| report.user_slots.is_superset(self.user_slots)),
@@ -549,7 +605,13 @@ impl Election<'_> {
         on_history(last_known).ahead_of(own_end)
     }
 
-    fn elect(&self, primary: NodeId, positions: Positions, proof: FencingProof) -> Command {
+    fn elect(
+        &self,
+        primary: NodeId,
+        positions: Positions,
+        proof: FencingProof,
+        not_gathered: BTreeSet<NodeId>,
+    ) -> Command {
         let after = self.control.elected.epoch;
         let reuses_epoch = !self.rules.new_epoch_per_election() && self.control.has_had_primary();
         let epoch = if reuses_epoch { after } else { after.next() };
@@ -560,6 +622,7 @@ impl Election<'_> {
             sync_version: self.control.sync.version,
             reports: positions,
             proof,
+            not_gathered,
         }
     }
 

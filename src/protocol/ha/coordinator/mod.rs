@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use crate::control::{Command, ControlState, EndReason, Handover, HandoverKind, OrderOutcome};
 use crate::ids::{Epoch, Moment, NodeId, Term, WalPosition, millis};
-use crate::postgres::Process;
+use crate::postgres::{Process, TimelineOrigin};
 use crate::rules::Rules;
 
 use super::event::{Ask, RaftView, RequestId};
@@ -44,6 +44,8 @@ const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
 /// How long a primary that lost its epoch by a failure of its own ranks last among equal
 /// candidates. Longer than most failures that a member recovers from by itself.
 const FAILURE_REMEMBERED: Duration = Duration::from_mins(1);
+/// How often the WAL that the members have is recorded. Each time, every member syncs its disk.
+const NOTE_WAL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A member's last report.
 #[derive(Debug)]
@@ -92,6 +94,8 @@ struct CurrentEpoch {
     refuses_since: Option<Moment>,
     /// The progress of a change of synchronous standbys.
     sync: SyncProgress,
+    /// When this coordinator last proposed to record the WAL that the members have.
+    noted_wal_at: Moment,
 }
 
 impl CurrentEpoch {
@@ -108,6 +112,7 @@ impl CurrentEpoch {
             no_lease_since: None,
             refuses_since: None,
             sync: SyncProgress::default(),
+            noted_wal_at: since,
         }
     }
 }
@@ -127,6 +132,8 @@ pub(super) struct Coordinator {
     current: CurrentEpoch,
     /// Since when there is no elected primary.
     electing_since: Option<Moment>,
+    /// Since when no primary has been promoted. Several elections may have failed since.
+    unpromoted_since: Option<Moment>,
     /// Primaries that lost their epoch by a failure of their own.
     failed: BTreeMap<NodeId, LostEpoch>,
     /// Since when a switchover or failover order is being carried out, or when the primary last
@@ -161,7 +168,7 @@ fn failed_by_itself(control: &ControlState) -> bool {
             | EndReason::PostgresFailed(_)
             | EndReason::CannotServe { .. },
         ) => true,
-        Some(EndReason::Silent | EndReason::Operator) | None => false,
+        Some(EndReason::Silent | EndReason::PostgresStopped | EndReason::Operator) | None => false,
     }
 }
 
@@ -175,6 +182,7 @@ impl Coordinator {
             unconfirmed: BTreeMap::new(),
             current: CurrentEpoch::new(control.elected.epoch, leads_since, false),
             electing_since: None,
+            unpromoted_since: None,
             failed: BTreeMap::new(),
             handover_since: None,
             obstacle: None,
@@ -214,6 +222,8 @@ impl Coordinator {
         }
         self.failed.retain(|_, lost| now.since(lost.at) < FAILURE_REMEMBERED);
         self.electing_since = is_electing.then(|| self.electing_since.unwrap_or(now));
+        self.unpromoted_since =
+            (!control.primary_is_promoted()).then(|| self.unpromoted_since.unwrap_or(now));
         let has_handover = control.handover.is_some();
         self.handover_since = has_handover.then(|| self.handover_since.unwrap_or(now));
         if !is_electing {
@@ -350,7 +360,8 @@ impl Coordinator {
             .filter(|_| rules.replace_primary_that_cannot_serve())
             .or_else(|| current.sync.next_step(now, control, report, rules))
             .or_else(|| current.service.next_record(now, control));
-        command.or_else(|| self.note_primary_position(control)).map(Decision::from)
+        let command = command.or_else(|| self.note_primary_position(control));
+        command.or_else(|| self.note_known_wal(now, control, primary)).map(Decision::from)
     }
 
     /// For how long clients have been unable to commit when the epoch ends for this reason.
@@ -379,6 +390,7 @@ impl Coordinator {
             control,
             alive: &self.electorate(now, control),
             electing_since: self.electing_since.unwrap_or(self.leads_since),
+            unpromoted_since: self.unpromoted_since.unwrap_or(self.leads_since),
             leases_end: self.leases.expired_at(control.elected.epoch, longest, rules),
             primary_position: self.current.primary_position,
             failed: &self.failed,
@@ -465,6 +477,37 @@ impl Coordinator {
         let position = self.current.primary_position?;
         let is_due = control.must_record_position(position, control.recorded_position);
         is_due.then_some(Command::NotePrimaryPosition { epoch: control.elected.epoch, position })
+    }
+
+    /// L6: the control state knows what each member has on its disk, so that a disk which has gone
+    /// back is noticed. An idle cluster records nothing.
+    ///
+    /// It takes the standbys' replay LSNs, because a flush LSN can be in the middle of a record,
+    /// and after a crash the WAL ends before that record. The primary has what any standby has.
+    fn note_known_wal(
+        &mut self,
+        now: Moment,
+        control: &ControlState,
+        primary: NodeId,
+    ) -> Option<Command> {
+        if now.since(self.current.noted_wal_at) < NOTE_WAL_INTERVAL {
+            return None;
+        }
+        let TimelineOrigin { epoch, start_lsn, .. } = control.current_timeline()?.origin;
+        let standbys = self.last_reports.iter().filter(|(node, last)| {
+            **node != primary && last.report.receiver.is_some_and(|it| it.epoch == epoch)
+        });
+        let mut known: BTreeMap<NodeId, WalPosition> = standbys
+            .filter_map(|(node, last)| Some((*node, last.report.replay_lsn?)))
+            .filter(|(_, replayed)| replayed.epoch == epoch && replayed.flush_lsn > start_lsn)
+            .collect();
+        known.insert(primary, *known.values().max()?);
+        known.retain(|node, position| control.known_wal.get(node) < Some(position));
+        if known.is_empty() {
+            return None;
+        }
+        self.current.noted_wal_at = now;
+        Some(Command::NoteKnownWal { epoch, known })
     }
 
     /// When to decide again although no event arrives.

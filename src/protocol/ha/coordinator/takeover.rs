@@ -7,8 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::control::{ControlState, FencingProof, MissingEvidence, Mode, missing_evidence};
-use crate::ids::{Lsn, NodeId, millis};
+use crate::control::{
+    ControlState, FencingProof, MissingEvidence, Mode, holds_without, missing_evidence,
+};
+use crate::ids::{Lsn, NodeId, WalPosition, millis};
 use crate::postgres::{Check, CheckFailure, Process};
 use crate::rules::Rules;
 
@@ -120,7 +122,13 @@ impl<'a> Takeover<'a> {
                 voters.len()
             ));
         }
-        self.missing_reports(first).map(|missing| missing.to_string())
+        self.missing_reports(first).map(|missing| missing.to_string()).or_else(|| {
+            Some(format!(
+                "{} has restarted and not caught up yet, so the election would wait gather_ms for \
+                 the primary's host",
+                self.doubted(first)?
+            ))
+        })
     }
 
     /// Why this standby could not be promoted, or could not confirm the commits of another one.
@@ -227,10 +235,22 @@ impl<'a> Takeover<'a> {
 
     /// What the election of `chosen` would lack if only the standbys reported.
     fn missing_reports(&self, chosen: &Report) -> Option<MissingEvidence> {
-        // Which standby will have the most WAL is not known yet, so all count as equal.
-        let reports = self.reporting_standbys().map(|it| (it.node, chosen.position)).collect();
         let proof = FencingProof::LeaseExpired;
-        missing_evidence(self.control, chosen.node, &reports, &proof, Rules::ALL_KEPT)
+        missing_evidence(self.control, chosen.node, &self.reports(chosen), &proof, Rules::ALL_KEPT)
+    }
+
+    /// L6: a standby that has restarted, so that the election of `chosen` would wait `gather_ms`.
+    fn doubted(&self, chosen: &Report) -> Option<NodeId> {
+        let restarted = self.reporting_standbys().filter(|report| !report.is_vouched_for);
+        restarted.map(|report| report.node).find(|node| {
+            !holds_without(*node, self.control, chosen.node, &self.reports(chosen), Rules::ALL_KEPT)
+        })
+    }
+
+    /// Where the standbys' WAL will end is not known yet, so all count as equal, and as complete.
+    fn reports(&self, chosen: &Report) -> BTreeMap<NodeId, Option<WalPosition>> {
+        let end = chosen.position.map(|own| WalPosition { flush_lsn: Lsn(u64::MAX), ..own });
+        self.reporting_standbys().map(|it| (it.node, end)).collect()
     }
 
     fn may_have_most_wal(&self, report: &Report) -> bool {

@@ -393,6 +393,7 @@ pub(super) fn elect_second(control: &mut crate::control::ControlState) {
         sync_version: control.sync.version,
         reports,
         proof: crate::control::FencingProof::LeaseExpired,
+        not_gathered: [].into(),
     };
     do_it(control, &elect);
 }
@@ -614,6 +615,7 @@ fn adopting() -> ControlState {
         sync_version: 0,
         reports: std::collections::BTreeMap::new(),
         proof: crate::control::FencingProof::LeaseExpired,
+        not_gathered: [].into(),
     };
     do_it(&mut control, &elect);
     control

@@ -193,6 +193,7 @@ fn a_first_primary_that_creates_no_database_is_replaced() {
         sync_version: 0,
         reports: std::collections::BTreeMap::new(),
         proof: crate::control::FencingProof::LeaseExpired,
+        not_gathered: [].into(),
     };
     do_it(&mut control, &elect);
     let mut coordinator = Coordinator::new(Term(1), at(0), &control);

@@ -45,6 +45,7 @@ impl Given {
             control: &self.control,
             alive: &alive,
             electing_since: at(1_000),
+            unpromoted_since: at(1_000),
             leases_end: at(self.lease_clear_ms),
             primary_position: self.primary_position,
             failed: &self.failed,
@@ -157,6 +158,7 @@ fn wal_of_a_later_epoch_includes_all_commits_of_earlier_ones() {
         sync_version: given.control.sync.version,
         reports: [2, 3].map(|node| (NodeId(node), Some(position(1, 1_000)))).into(),
         proof: FencingProof::LeaseExpired,
+        not_gathered: [].into(),
     };
     do_it(&mut given.control, &elect);
     let history = vec![origin(1, 1, 0), origin(2, 2, 1_000)];
@@ -207,6 +209,7 @@ fn the_wal_of_an_elected_member_counts_even_if_it_was_never_promoted() {
         sync_version: given.control.sync.version,
         reports: [(NodeId(1), Some(position(1, 100 + (2 << 20))))].into(),
         proof: FencingProof::LeaseExpired,
+        not_gathered: [].into(),
     };
     do_it(&mut given.control, &elect);
     do_it(
@@ -227,6 +230,7 @@ fn after_two_epochs() -> Given {
         sync_version: given.control.sync.version,
         reports: [(NodeId(2), Some(position(1, 1_000)))].into(),
         proof: FencingProof::LeaseExpired,
+        not_gathered: [].into(),
     };
     do_it(&mut given.control, &elect);
     let history = vec![origin(1, 1, 0), origin(2, 2, 1_000)];

@@ -507,6 +507,7 @@ fn the_first_primary_may_take_long_to_create_its_database() {
         sync_version: control.sync.version,
         reports: std::collections::BTreeMap::new(),
         proof: FencingProof::LeaseExpired,
+        not_gathered: [].into(),
     };
     do_it(&mut control, &elect);
     let made = down(true, primary(&control, 100));

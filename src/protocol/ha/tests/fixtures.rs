@@ -92,6 +92,7 @@ pub(super) fn with_primary(nodes: u64, mode: Mode) -> ControlState {
         sync_version: 0,
         reports: BTreeMap::new(),
         proof: FencingProof::LeaseExpired,
+        not_gathered: [].into(),
     };
     do_it(&mut control, &elect);
     let origin_epoch =
@@ -131,8 +132,12 @@ pub(super) fn standby(flush_lsn: u64) -> Observation {
 }
 
 pub(super) fn streaming_from(upstream: u64, epoch: u64, flush_lsn: u64) -> Observation {
-    let receiver =
-        WalReceiver { upstream: NodeId(upstream), epoch: Epoch(epoch), silent_for: Duration::ZERO };
+    let receiver = WalReceiver {
+        upstream: NodeId(upstream),
+        epoch: Epoch(epoch),
+        silent_for: Duration::ZERO,
+        upstream_end: Some(Lsn(0)),
+    };
     Observation { receiver: Some(receiver), ..standby(flush_lsn) }
 }
 
@@ -178,6 +183,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         archive: None,
         extension: None,
         api: None,
+        is_vouched_for: true,
         is_replay_stalled: false,
         written_history: Default::default(),
     }

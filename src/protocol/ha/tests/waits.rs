@@ -173,7 +173,18 @@ fn the_first_primary_is_not_given_up_while_initdb_runs() {
     let mut control = bootstrapped(3, Mode::Async);
     let (sync, proof) = (sync_standbys(&control, 1, &[]), FencingProof::LeaseExpired);
     let (after, primary, reports) = (Epoch(0), NodeId(1), [].into());
-    do_it(&mut control, &Command::Elect { after, primary, sync, sync_version: 0, reports, proof });
+    do_it(
+        &mut control,
+        &Command::Elect {
+            after,
+            primary,
+            sync,
+            sync_version: 0,
+            reports,
+            proof,
+            not_gathered: [].into(),
+        },
+    );
     let decide = |problem: Option<&str>| {
         let mut coordinator = Coordinator::new(Term(1), at(0), &control);
         let activity = Some(Activity { what: "initdb".into(), for_ms: 90_000, progress: None });

@@ -1,0 +1,169 @@
+//! L6: whether this node can vouch that its data directory has not gone back in time.
+//!
+//! While PostgreSQL is down, its disk may lose writes or be restored from a snapshot, and nothing
+//! on that disk can show it. So the node vouches only for what it has watched itself, and forgets
+//! it when it restarts.
+
+use std::time::Duration;
+
+use crate::ids::{Lsn, Moment, WalPosition};
+use crate::postgres::{Observation, Process, Side};
+
+/// A directory that no server uses for longer may have been unmounted or restored. The node
+/// restarts a server much sooner, and until then the kernel still has everything that it wrote.
+const UNUSED_MAX: Duration = Duration::from_secs(1);
+
+/// What the node has seen of its PostgreSQL.
+#[derive(Debug, Default)]
+pub(super) struct Continuity {
+    proof: Proof,
+    /// When a server last used the directory; `None` once that is too long ago.
+    used_at: Option<Moment>,
+    /// Where a primary was last seen to run, if it still runs or has shut down cleanly since.
+    primary_at: Option<WalPosition>,
+}
+
+/// Why the directory has all WAL that this member ever wrote or confirmed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Proof {
+    #[default]
+    None,
+    /// It will have when it reaches this LSN: an upstream's WAL ended there after the last start.
+    CatchingUp(Lsn),
+    /// It had when it ended here, and the server has not stopped since.
+    Complete(WalPosition),
+    /// It had when it ended here. The server has stopped since, and has to show that WAL again.
+    Restarting(WalPosition),
+}
+
+impl Continuity {
+    /// Takes an observation in.
+    pub(super) fn update(&mut self, seen: &Observation, now: Moment) {
+        let is_down = matches!(seen.process, Process::Down { .. });
+        let is_primary = seen.side == Side::Primary;
+        self.primary_at = match seen.process {
+            Process::Up if is_primary => seen.position(),
+            Process::Stopping | Process::Hung => self.primary_at,
+            // A shutdown writes WAL. So no older copy of the directory ends after this position.
+            Process::Down { clean: true } if is_primary => {
+                self.primary_at.filter(|running| seen.position() > Some(*running))
+            }
+            Process::Up | Process::Down { .. } | Process::Starting => None,
+        };
+        self.proof = match (self.primary_at, self.proof) {
+            (Some(position), _) => Proof::Complete(position),
+            (None, Proof::Complete(end)) if is_down || seen.process == Process::Starting => {
+                Proof::Restarting(end)
+            }
+            (None, Proof::CatchingUp(_)) if is_down => Proof::None,
+            (None, proof) => proof,
+        };
+        let is_watched = self.used_at.is_some_and(|at| now.since(at) <= UNUSED_MAX);
+        if matches!(self.proof, Proof::Restarting(_)) && !is_watched {
+            self.proof = Proof::None;
+        }
+        if !is_down {
+            self.used_at = Some(now);
+        }
+        if let (Process::Up, Some(position)) = (seen.process, seen.position()) {
+            let upstream_end = seen.receiver.and_then(|receiver| receiver.upstream_end);
+            self.proof = self.proof.at(position, upstream_end);
+        }
+    }
+
+    /// Whether the directory certainly has all WAL that this member ever wrote or confirmed.
+    pub(super) fn is_vouched_for(&self) -> bool {
+        matches!(self.proof, Proof::Complete(_))
+    }
+
+    /// Whether a primary that is down has shut down cleanly while this node watched it.
+    pub(super) fn may_resume(&self) -> bool {
+        self.primary_at.is_some()
+    }
+}
+
+impl Proof {
+    /// The proof once a running server has shown where its WAL ends.
+    fn at(self, position: WalPosition, upstream_end: Option<Lsn>) -> Self {
+        let earlier = match self {
+            Self::Complete(_) => return Self::Complete(position),
+            Self::Restarting(end) if position >= end => return Self::Complete(position),
+            Self::CatchingUp(end) => Some(end),
+            Self::None | Self::Restarting(_) => None,
+        };
+        match earlier.into_iter().chain(upstream_end).min() {
+            Some(end) if position.flush_lsn >= end => Self::Complete(position),
+            Some(end) => Self::CatchingUp(end),
+            None => Self::None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{Epoch, NodeId, Timeline};
+    use crate::postgres::{TimelineOrigin, WalReceiver};
+
+    const CRASHED: Process = Process::Down { clean: false };
+    const SHUT_DOWN: Process = Process::Down { clean: true };
+
+    /// After these observations, each with its time in milliseconds.
+    fn after(seen: &[(u64, Observation)]) -> Continuity {
+        let mut continuity = Continuity::default();
+        seen.iter().for_each(|(ms, seen)| {
+            continuity.update(seen, Moment::default() + Duration::from_millis(*ms))
+        });
+        continuity
+    }
+
+    fn standby(flush: u64) -> Observation {
+        let origin = TimelineOrigin { timeline: Timeline(1), epoch: Epoch(1), start_lsn: Lsn(0) };
+        let (history, flush_lsn) = (vec![origin], Some(Lsn(flush)));
+        Observation {
+            process: Process::Up,
+            history,
+            flush_lsn,
+            ..Observation::of_empty_directory()
+        }
+    }
+
+    fn primary(flush: u64) -> Observation {
+        Observation { side: Side::Primary, ..standby(flush) }
+    }
+
+    fn streaming(flush: u64, upstream_end: u64) -> Observation {
+        let (silent_for, upstream_end) = (Duration::ZERO, Some(Lsn(upstream_end)));
+        let receiver =
+            WalReceiver { upstream: NodeId(1), epoch: Epoch(1), silent_for, upstream_end };
+        Observation { receiver: Some(receiver), ..standby(flush) }
+    }
+
+    #[test]
+    fn a_standby_is_vouched_for_once_it_has_what_its_upstream_had_after_the_start() {
+        assert!(!after(&[(0, standby(100))]).is_vouched_for());
+        assert!(!after(&[(0, streaming(100, 200))]).is_vouched_for());
+        assert!(after(&[(0, streaming(100, 200)), (100, streaming(200, 300))]).is_vouched_for());
+    }
+
+    #[test]
+    fn a_restart_keeps_the_proof_only_if_it_is_quick_and_the_wal_is_still_there() {
+        let restart = |ms, flush| {
+            let down = Observation { process: CRASHED, flush_lsn: None, ..standby(0) };
+            after(&[(0, streaming(200, 200)), (100, down), (ms, standby(flush))])
+        };
+        assert!(restart(400, 200).is_vouched_for());
+        assert!(!restart(400, 199).is_vouched_for());
+        assert!(!restart(1_200, 200).is_vouched_for());
+    }
+
+    #[test]
+    fn a_primary_resumes_only_after_a_shutdown_that_is_newer_than_what_the_node_saw() {
+        let down = |process, flush| (100, Observation { process, ..primary(flush) });
+        let running = (0, primary(200));
+        assert!(after(&[running.clone(), down(SHUT_DOWN, 320)]).may_resume());
+        assert!(!after(&[running.clone(), down(SHUT_DOWN, 200)]).may_resume());
+        assert!(!after(&[running, down(CRASHED, 320)]).may_resume());
+        assert!(!after(&[down(SHUT_DOWN, 320)]).may_resume());
+    }
+}
