@@ -2,7 +2,7 @@
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -57,6 +57,13 @@ impl Disk for OsDisk {
         let folder = File::open(&*self.folder).map_err(|error| open_error(error.to_string()))?;
         folder.sync_all().map_err(|error| open_error(error.to_string()))?;
         FileBackend::new(file).map_err(|error| open_error(error.to_string()))
+    }
+
+    fn boot_mark(&self, name: &str) -> Option<String> {
+        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+        let file = std::fs::metadata(self.folder.join(name)).ok()?;
+        // A new file may get the inode of the one that it replaces.
+        Some(format!("{} {} {} {:?}", boot.trim(), file.dev(), file.ino(), file.created().ok()))
     }
 
     async fn run<T, F>(&self, work: F) -> T

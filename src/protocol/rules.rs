@@ -136,6 +136,16 @@ rules! {
     persist_applied_state: ForgetAppliedState,
     /// A member whose disk was replaced may not vote as the member that it was before.
     refuse_wiped_member: AcceptWipedVoter,
+    /// A request counts as a member's only after that member, dialled at its address, has said that
+    /// it sent it.
+    confirm_sender: TrustAnySender,
+    /// PostgreSQL gets no upstream before another member has reached this process at the member's
+    /// address.
+    stream_only_as_member: StreamAsCopy,
+    /// After a start, a member asks the other voters how far they are before it takes part in Raft.
+    recall_before_voting: VoteWithoutRecall,
+    /// The Raft leader sends entries again that a member has acknowledged and lost.
+    resend_lost_entries: NeverResendEntries,
     /// Every election begins a new epoch.
     new_epoch_per_election: ReuseEpoch,
     /// I4: a failover that loses more than `max_lag_bytes` needs an operator's consent.

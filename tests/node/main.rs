@@ -8,6 +8,7 @@ mod folder;
 #[path = "../machine/mod.rs"]
 mod machine;
 mod plugin;
+mod restored;
 mod run;
 mod runner;
 

@@ -164,7 +164,12 @@ impl Network for TestNetwork {
             let inbox = inboxes.get(&peer.node).ok_or(NetworkError::Unreachable(peer.node))?;
             if !cut.contains(&self.node) && !cut.contains(&peer.node) {
                 let reply = ReplyTo::new(move |response| drop(send.send(response)));
-                drop(inbox.send(Incoming { from: self.node, request, reply }));
+                drop(inbox.send(Incoming {
+                    from: self.node,
+                    source: String::new(),
+                    request,
+                    reply,
+                }));
             } else {
                 // The caller of an isolated member hears nothing until its deadline.
                 std::mem::forget(send);

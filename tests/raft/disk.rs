@@ -117,6 +117,10 @@ impl MemoryDisk {
 impl Disk for MemoryDisk {
     type File = MemoryFile;
 
+    fn boot_mark(&self, _name: &str) -> Option<String> {
+        None
+    }
+
     fn open(&self, name: &str) -> Result<MemoryFile, DiskError> {
         assert_eq!(name, FILE);
         Ok(self.0.clone())

@@ -45,6 +45,8 @@ struct State {
     /// Counts the processes that used this disk. Handles of older processes fail, so that
     /// destructors that run during a simulated crash cannot write.
     process: u64,
+    /// Counts the boots of the host.
+    boot: u64,
     /// The costs and syncs of the work that `execute` is running; `None` outside of it.
     running_work: Option<RunningWork>,
     /// When all issued syncs are finished. The next sync queues behind them.
@@ -100,6 +102,7 @@ impl SimDisk {
         let state = State {
             files: BTreeMap::new(),
             process: 0,
+            boot: 0,
             running_work: None,
             busy_until: Duration::ZERO,
             next_barrier: 0,
@@ -150,6 +153,11 @@ impl SimDisk {
         let mut state = self.state();
         state.process += 1;
         state.busy_until = Duration::ZERO;
+    }
+
+    /// The host has gone down, and will boot again.
+    pub fn host_crash(&self) {
+        self.state().boot += 1;
     }
 
     /// The host lost power. Durable data survives. Any part of the other writes may have reached
@@ -265,6 +273,10 @@ impl Disk for SimDisk {
         let mut state = self.state();
         state.files.entry(name.to_owned()).or_default();
         Ok(SimFile { disk: self.clone(), name: name.to_owned(), process: state.process })
+    }
+
+    fn boot_mark(&self, _name: &str) -> Option<String> {
+        Some(self.state().boot.to_string())
     }
 
     fn run<T, F>(&self, work: F) -> impl Future<Output = T> + Send

@@ -71,6 +71,7 @@ impl<P: Clone, N: Clone, R> Clone for SimEnv<P, N, R> {
 
 struct Inner {
     node: NodeId,
+    member: NodeId,
     clock: HostClock,
     disk: SimDisk,
     streams: Streams,
@@ -102,6 +103,12 @@ impl Host {
     /// A host on which no process runs yet.
     #[must_use]
     pub fn new(node: NodeId, streams: &Streams) -> Self {
+        Self::of_member(node, node, streams)
+    }
+
+    /// The same for the host `node`, whose processes claim to be those of `member`.
+    #[must_use]
+    pub fn of_member(node: NodeId, member: NodeId, streams: &Streams) -> Self {
         let own = streams.stream(Concern::Node(node));
         let clock = HostClock::new(&own);
         let process = |engine: engine::Process| {
@@ -118,6 +125,7 @@ impl Host {
         };
         Self(Arc::new(Inner {
             node,
+            member,
             clock,
             disk: SimDisk::new(streams.stream(Concern::Disk(node))),
             streams: streams.clone(),
@@ -125,7 +133,13 @@ impl Host {
         }))
     }
 
-    /// The member on this host.
+    /// The member that the processes of this host claim to be.
+    #[must_use]
+    pub fn member(&self) -> NodeId {
+        self.0.member
+    }
+
+    /// The number of the host: that of its member, unless the host is a copy.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.0.node
@@ -154,7 +168,8 @@ impl Host {
     #[must_use]
     pub fn env<P: Postgres>(&self, exchange: &Exchange, postgres: P, guard: SimGuard) -> SimEnv<P> {
         lock(&self.0.state).exchange = Some(exchange.clone());
-        self.env_over(exchange.open(self.0.node, self.0.clock.clone()), postgres, guard)
+        let network = exchange.open(self.0.node, self.0.clock.clone()).claiming(self.0.member);
+        self.env_over(network, postgres, guard)
     }
 
     /// The same environment with another network and runtime.
@@ -309,6 +324,7 @@ impl Host {
         for kind in ProcessKind::ALL {
             self.kill(kind);
         }
+        self.0.disk.host_crash();
     }
 
     /// Kills all processes; the disk loses what was not synced.

@@ -42,6 +42,8 @@ pub struct Exchange(Arc<Inner>);
 pub struct SimNetwork {
     exchange: Exchange,
     node: NodeId,
+    /// The member that it claims to be.
+    member: NodeId,
     clock: HostClock,
     listener: Arc<ListeningNode>,
 }
@@ -69,6 +71,7 @@ type ReplySlot = Arc<Mutex<Option<oneshot::Sender<CallResult>>>>;
 #[derive(Clone)]
 struct SentRequest {
     from: Endpoint,
+    member: NodeId,
     to: NodeId,
     store_id: StoreId,
     request: Request,
@@ -94,7 +97,7 @@ impl Exchange {
         });
         self.close(node);
         lock(&self.0.listeners).insert(node, listener.clone());
-        SimNetwork { exchange: self.clone(), node, clock, listener }
+        SimNetwork { exchange: self.clone(), node, member: node, clock, listener }
     }
 
     /// The node process of `node` has ended: requests to it are refused.
@@ -115,12 +118,12 @@ impl Exchange {
         request: Request,
         deadline: Duration,
     ) -> CallResult {
-        self.call(from, to, StoreId::default(), request, sleep(deadline)).await
+        self.call((from, NodeId::default()), to, StoreId::default(), request, sleep(deadline)).await
     }
 
     async fn call(
         &self,
-        from: Endpoint,
+        (from, member): (Endpoint, NodeId),
         to: NodeId,
         store_id: StoreId,
         request: Request,
@@ -128,7 +131,7 @@ impl Exchange {
     ) -> CallResult {
         let (sender, reply) = oneshot::channel();
         let reply_slot = Arc::new(Mutex::new(Some(sender)));
-        let sent = SentRequest { from, to, store_id, request, reply_slot };
+        let sent = SentRequest { from, member, to, store_id, request, reply_slot };
         let exchange = self.clone();
         let deliver = move || exchange.deliver_request(sent.clone());
         self.0.fabric.send(from, Endpoint::Host(to), Port::Node, deliver);
@@ -147,7 +150,7 @@ impl Exchange {
 
     /// Handles a request that has arrived at its host.
     fn deliver_request(&self, sent: SentRequest) {
-        let SentRequest { from, to, store_id, request, reply_slot } = sent;
+        let SentRequest { from, member, to, store_id, request, reply_slot } = sent;
         let listener = lock(&self.0.listeners).get(&to).cloned();
         let listening = listener.and_then(|listener| {
             let own = *lock(&listener.store_id);
@@ -166,12 +169,9 @@ impl Exchange {
         let exchange = self.clone();
         let reply =
             ReplyTo::new(move |response| exchange.reply(to, from, reply_slot, Ok(response)));
-        let from = match from {
-            Endpoint::Host(node) => node,
-            Endpoint::Client(_) | Endpoint::Operator => NodeId::default(),
-        };
+        let source = from.to_string();
         // If the queue is full, the request is dropped, as by a full listen backlog.
-        drop(inbox.try_send(Incoming { from, request, reply }));
+        drop(inbox.try_send(Incoming { from: member, source, request, reply }));
     }
 
     fn reply(&self, from: NodeId, to: Endpoint, reply_slot: ReplySlot, result: CallResult) {
@@ -193,13 +193,21 @@ impl fmt::Debug for Exchange {
     }
 }
 
+impl SimNetwork {
+    /// The same network, for a process that claims to be `member`.
+    #[must_use]
+    pub fn claiming(self, member: NodeId) -> Self {
+        Self { member, ..self }
+    }
+}
+
 impl Network for SimNetwork {
     type Request = Request;
     type Response = Response;
 
     async fn call(&self, peer: &Peer, request: Request, deadline: Duration) -> CallResult {
         let until = self.clock.sleep_until(self.clock.now() + deadline);
-        let from = Endpoint::Host(self.node);
+        let from = (Endpoint::Host(self.node), self.member);
         self.exchange.call(from, peer.node, peer.store_id, request, until).await
     }
 

@@ -68,6 +68,7 @@ impl EventLog {
             | Event::Wake
             | Event::Observed { .. }
             | Event::Checked { .. }
+            | Event::Standing(_)
             | Event::PostgresEnded
             | Event::GuardArmed { ok: true, .. }
             | Event::Heartbeat { .. }

@@ -156,6 +156,7 @@ impl MemberObserver {
             | Event::LeadershipReady { .. }
             | Event::Observed { .. }
             | Event::Checked { .. }
+            | Event::Standing(_)
             | Event::PostgresEnded
             | Event::OperationDone { .. }
             | Event::GuardArmed { .. }
@@ -264,6 +265,7 @@ fn event_has_line(event: &Event) -> bool {
         Event::Started { .. }
         | Event::Control(_)
         | Event::Raft(_)
+        | Event::Standing(_)
         | Event::LeadershipReady { .. }
         | Event::OperationDone { .. }
         | Event::GuardArmed { ok: false, .. }

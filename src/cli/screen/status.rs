@@ -169,6 +169,7 @@ fn archive_note(archive: &ArchiveState) -> Option<String> {
 fn member_notes(member: &MemberStatus) -> Vec<String> {
     let mut lines = Vec::new();
     let node = &member.node;
+    lines.extend(member.notices.iter().map(|notice| format!("{node}: {notice}")));
     if let Some(in_progress) = &member.in_progress {
         lines.push(format!("{node}: {in_progress}"));
     }

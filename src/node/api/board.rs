@@ -249,7 +249,7 @@ impl Observer for StatusBoard {
         // The core does not know every problem, for example that the event log cannot be written.
         let snapshot = &mut self.lock().snapshot;
         if let Some((own, at)) = snapshot.own_report.clone()
-            && own.problem != report.problem
+            && (own.problem != report.problem || own.notices != report.notices)
         {
             Arc::make_mut(snapshot).own_report = Some((Arc::new(report.clone()), at));
         }
@@ -300,6 +300,7 @@ impl Snapshot {
             | Event::Wake
             | Event::Control(_)
             | Event::Checked { .. }
+            | Event::Standing(_)
             | Event::PostgresEnded
             | Event::GuardArmed { .. }
             | Event::ReadConfirmed { .. }

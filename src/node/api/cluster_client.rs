@@ -320,6 +320,9 @@ where
                 | Response::Snapshot(_)
                 | Response::Transferred(_)
                 | Response::Heartbeat(_)
+                | Response::HasSent(_)
+                | Response::Doubted { .. }
+                | Response::Recalled { .. }
                 | Response::Hello { .. }
                 | Response::Reports { .. }
                 | Response::Accepted(_),

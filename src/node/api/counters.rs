@@ -79,6 +79,7 @@ impl Counters {
             | Event::Heartbeat { .. }
             | Event::ReadConfirmed { .. }
             | Event::Checked { .. }
+            | Event::Standing(_)
             | Event::PostgresEnded
             | Event::Proposed { .. } => {}
         }

@@ -181,6 +181,8 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         api: None,
         is_vouched_for: true,
         is_replay_stalled: false,
+        notices: Vec::new(),
+        awaited_in_vain: [].into(),
         written_history: Default::default(),
     }
 }

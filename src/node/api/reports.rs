@@ -5,7 +5,7 @@
 //! many readers cause one request. While the leader cannot be reached, the old reports stay and
 //! show their age.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pg_replica_protocol::control::ControlState;
@@ -120,6 +120,15 @@ impl ClusterReports {
         let valid = all.filter(|(_, at)| now.since(*at).as_millis() <= REPORT_VALID_MS);
         let primary_end = self.primary_flush_lsn.map(|(_, lsn)| lsn);
         Takeover::new(control, valid.map(|(report, _)| report), primary_end)
+    }
+
+    /// What the members that are alive have noticed about `node`. Several may say the same.
+    pub(super) fn notices_about(&self, node: NodeId, now: Moment) -> Vec<String> {
+        let all = self.latest.values();
+        let valid = all.filter(|(_, at)| now.since(*at).as_millis() <= REPORT_VALID_MS);
+        let notices = valid.flat_map(|(report, _)| &report.notices).filter(|(of, _)| *of == node);
+        let distinct: BTreeSet<&String> = notices.map(|(_, notice)| notice).collect();
+        distinct.into_iter().cloned().collect()
     }
 
     /// How many bytes `lsn` is behind the primary's flush LSN; `None` if either is unknown.

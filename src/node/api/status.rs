@@ -132,6 +132,8 @@ pub struct MemberStatus {
     pub waiting_for: Vec<String>,
     /// Why it cannot do what the cluster state requires.
     pub problem: Option<String>,
+    /// What else an operator should know: a copy of its host was seen, or its host went back.
+    pub notices: Vec<String>,
     /// What its node does to PostgreSQL, and how far it is, such as
     /// `taking a base backup (412.0 GB of 980.0 GB, about 40 min left)`.
     pub in_progress: Option<String>,
@@ -387,6 +389,7 @@ fn member(
             let why = takeover.why_cannot_serve(node).filter(|_| is_primary)?;
             Some(format!("PostgreSQL runs, but cannot serve clients: {why}"))
         }),
+        notices: reports.notices_about(node, now),
         in_progress: valid.and_then(|report| report.activity.as_ref()).map(activity_text),
         serves_backup: valid.is_some_and(|report| report.serves_backup),
         cancelled_waits: report.map_or(0, |report| report.cancelled_waits),

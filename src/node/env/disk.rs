@@ -30,6 +30,10 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// Two calls return two handles to the same file. The caller opens each file once per process.
     fn open(&self, name: &str) -> Result<Self::File, DiskError>;
 
+    /// A text that stays the same until the host boots again, or another file takes the name
+    /// `name`. `None` if that cannot be found out.
+    fn boot_mark(&self, name: &str) -> Option<String>;
+
     /// Runs `work`, which reads, writes and syncs files and may block.
     ///
     /// The syncs in `work` have finished when this returns. If cancelled, `work` may have run

@@ -69,6 +69,8 @@ impl<R> fmt::Debug for ReplyTo<R> {
 pub struct Incoming<Q, R> {
     /// The sender.
     pub from: NodeId,
+    /// The IP address that the request came from.
+    pub source: String,
     /// The request.
     pub request: Q,
     /// For the response.

@@ -158,6 +158,7 @@ enum Purpose {
 impl Purpose {
     fn of<Rt: AsyncRuntime + Send + Sync>(request: &Request<Rt>) -> Self {
         match request {
+            wire::Request::Stamped(_, request) => Self::of(request),
             wire::Request::Append(_)
             | wire::Request::Vote(_)
             | wire::Request::PreVote(_)
@@ -165,6 +166,8 @@ impl Purpose {
             wire::Request::Snapshot { .. } => Self::Snapshot,
             wire::Request::Heartbeat { .. } => Self::Heartbeat,
             wire::Request::Propose(_)
+            | wire::Request::HasSent(_)
+            | wire::Request::Recall
             | wire::Request::Hello
             | wire::Request::Reports
             | wire::Request::OperatorRequest(_) => Self::Other,

@@ -86,11 +86,12 @@ async fn serve_connection<S: Sockets>(
     inbox: Inbox<S::Rt>,
     slot: &ConnectionSlot,
 ) -> io::Result<()> {
+    let source = stream.peer_address()?.to_string();
     let accepted =
         with_timeout::<S::Rt, _>(HANDSHAKE_TIMEOUT, handshake(stream, network)).await??;
     let Some((stream, from)) = accepted else { return Ok(()) };
     slot.mark_identified();
-    serve_requests::<S::Rt>(stream, from, inbox).await
+    serve_requests::<S::Rt>(stream, from, &source, inbox).await
 }
 
 /// Performs the handshake. Returns the connection and the client's member number, or `None` if the
@@ -181,6 +182,7 @@ fn check_handshake<S: Sockets>(
 async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
     stream: Stream,
     from: NodeId,
+    source_address: &str,
     inbox: Inbox<Rt>,
 ) -> io::Result<()> {
     let (mut sink, mut source) = stream.split();
@@ -207,7 +209,8 @@ async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
                     drop(permit);
                 });
                 // If the inbox is full, the request is dropped and its caller times out.
-                let _ = inbox.try_send(Incoming { from, request: body, reply });
+                let source = source_address.to_owned();
+                let _ = inbox.try_send(Incoming { from, source, request: body, reply });
             }
         }
     }

@@ -15,13 +15,13 @@ use pg_replica_protocol::ids::{ActionId, Epoch, Moment, NodeId};
 use pg_replica_protocol::postgres::{Check, CheckFailure, Outcome, PostgresError};
 use tokio::sync::mpsc;
 
-use crate::env::{Clock, Guard, Network, Postgres, ReplyTo};
+use crate::env::{Clock, Guard, Postgres, ReplyTo};
 
-use super::NodeEnv;
 use super::node::{Node, NodeContext, NodeInput, PendingReply};
 use super::operations::{OperationQueue, QueuedOperation, outcome_of};
 use super::raft::{Proposal, RaftNode};
 use super::wire::{Request, Response};
+use super::{NodeEnv, standing};
 
 /// How long to wait until the leader has applied a command that this member sent to it. Then the
 /// command is sent again. A duplicate is refused, because every command names the state that it
@@ -82,6 +82,9 @@ impl<E: NodeEnv> Node<E> {
         report.problem = report.problem.take().or_else(|| self.context.written_history.problem());
         // The core forgets the primary's WAL position in a restart; the Raft store keeps it.
         report.primary_position = report.primary_position.max(self.context.raft.primary_position());
+        report.awaited_in_vain = standing::awaited_in_vain(&self.context);
+        report.notices = self.context.senders().notices(sent);
+        report.notices.extend(standing::notice(&self.context, sent).map(|it| (report.node, it)));
         self.context.observer.complete(&mut report);
         let context = self.context.clone();
         if to != context.config.node {
@@ -283,7 +286,7 @@ async fn exchange_heartbeat<E: NodeEnv>(
     let limit = Duration::from_millis(context.config.raft_election_ms.1 * 3 / 4);
     let answer = match context.peer(to) {
         None => None,
-        Some(peer) => match context.env.network().call(&peer, request, limit).await {
+        Some(peer) => match context.call(&peer, request, limit).await {
             Ok(Response::Heartbeat(answer)) => Some(answer),
             Ok(_) | Err(_) => None,
         },
@@ -331,7 +334,7 @@ async fn submit_command<E: NodeEnv>(
     };
     let peer = context.peer(leader).filter(|_| through_leader && leader != context.config.node)?;
     let request = Request::Propose(Box::new(command));
-    match context.env.network().call(&peer, request, PROPOSAL_TIMEOUT).await {
+    match context.call(&peer, request, PROPOSAL_TIMEOUT).await {
         Ok(Response::Proposed(applied)) => Some(applied),
         Ok(_) | Err(_) => None,
     }

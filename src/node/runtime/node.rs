@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -13,7 +13,7 @@ use pg_replica_protocol::ha::{Action, Core, Event, OperatorRequest, RaftView, Re
 use pg_replica_protocol::ids::{Moment, NodeId, StoreId, Term};
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::env::{Clock, Guard, Peer, ReplyTo};
+use crate::env::{Clock, Guard, NetworkError, Peer, ReplyTo};
 
 use super::bootstrap::{self, BootstrapError};
 use super::config::NodeConfig;
@@ -24,8 +24,9 @@ use super::observer::Observer;
 use super::operations::{QUEUED_OPERATIONS_MAX, QueuedOperation};
 use super::raft::{OpenError, RaftHandle, RaftOptions};
 use super::record_history::{WrittenHistory, record_history};
-use super::wire::{MemberReport, Response};
-use super::{NodeEnv, serve};
+use super::senders::{OwnProcess, Senders, lock};
+use super::wire::{MemberReport, Request, Response};
+use super::{NodeEnv, serve, standing};
 
 /// How many events may wait for the loop. If the queue is full, the host is overloaded, and the
 /// senders wait.
@@ -89,6 +90,9 @@ pub(super) struct NodeContext<E: NodeEnv> {
     pub(super) inbox: mpsc::Sender<NodeInput<E>>,
     pub(super) observer: Arc<dyn Observer>,
     pub(super) written_history: WrittenHistory,
+    pub(super) process: Arc<OwnProcess>,
+    senders: Mutex<Senders>,
+    pub(super) awaited: Mutex<standing::Awaited>,
     /// Is closed when the node ends, which stops all tasks. It never has a permit.
     ended: Arc<Semaphore>,
 }
@@ -106,6 +110,21 @@ impl<E: NodeEnv> NodeContext<E> {
     /// Sends an event to the loop. Does nothing if the loop has ended.
     pub(super) async fn send_event(&self, event: Event) {
         let _ = self.inbox.send(NodeInput::Event(Box::new(event))).await;
+    }
+
+    /// Sends a request in which this member speaks for itself.
+    pub(super) async fn call(
+        &self,
+        peer: &Peer,
+        request: Request<E::Rt>,
+        deadline: Duration,
+    ) -> Result<Response<E::Rt>, NetworkError> {
+        let version = self.raft.control().version;
+        self.process.call(self.env.network(), (peer, version), request, deadline).await
+    }
+
+    pub(super) fn senders(&self) -> MutexGuard<'_, Senders> {
+        lock(&self.senders)
     }
 
     /// Starts a task that is dropped when the node ends. Boxed, because the future is many
@@ -157,6 +176,7 @@ pub async fn run<E: NodeEnv>(
     config: NodeConfig,
     observer: Arc<dyn Observer>,
 ) -> Result<(), RunError> {
+    let process = Arc::new(OwnProcess::new(config.node, env.entropy().clone()));
     let options = RaftOptions {
         node: config.node,
         cluster: config.cluster.clone(),
@@ -166,14 +186,25 @@ pub async fn run<E: NodeEnv>(
         election_max_ms: config.raft_election_ms.1,
         snapshot_every: config.raft_snapshot_every,
         observer: observer.clone(),
+        process: Some(process.clone()),
     };
     let raft = RaftHandle::open(&env, options).await?;
+    raft.begin_asking();
     let (inbox, events) = mpsc::channel(INBOX_MAX);
     let ended = Arc::new(Semaphore::new(0));
     let ending = StopTasksOnDrop(ended.clone());
-    let written_history = WrittenHistory::default();
-    let context =
-        Arc::new(NodeContext { env, config, raft, inbox, observer, written_history, ended });
+    let context = Arc::new(NodeContext {
+        env,
+        config,
+        raft,
+        inbox,
+        observer,
+        written_history: WrittenHistory::default(),
+        process,
+        senders: Mutex::default(),
+        awaited: Mutex::default(),
+        ended,
+    });
     let error = run_loop(&context, events).await;
     drop(ending);
     // A disk that hangs must not keep the node running.
@@ -189,6 +220,7 @@ async fn run_loop<E: NodeEnv>(
     let mut core = Core::new(context.config.node, context.config.rules);
     context.spawn(serve::serve(context.clone()));
     context.spawn(bootstrap::bootstrap_cluster(context.clone()));
+    context.spawn(standing::keep_standing(context.clone()));
     context.spawn(watch_raft(context.clone()));
 
     let (guard_commands, commands) = mpsc::channel(GUARD_COMMANDS_MAX);

@@ -14,6 +14,7 @@ use crate::env::{Incoming, Network, ReplyTo};
 use super::NodeEnv;
 use super::execute::{pass_heartbeat_to_loop, promise_lease, submit_for_caller};
 use super::node::{NodeContext, NodeInput};
+use super::senders::{self, Claim};
 use super::wire::{Request, Response};
 
 /// How long to wait for the leader's reply to a relayed heartbeat.
@@ -31,8 +32,18 @@ pub(super) async fn serve<E: NodeEnv>(context: Arc<NodeContext<E>>) {
 }
 
 async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E>) {
-    let Incoming { from, request, reply } = incoming;
+    let Incoming { from, source, request, reply } = incoming;
+    let request = match open(&context, from, source, request).await {
+        Ok(request) => request,
+        Err(refusal) => return reply.send(*refusal),
+    };
     match request {
+        Request::Stamped(..) => reply.send(Response::Refused("stamped twice".into())),
+        Request::HasSent(stamp) => reply.send(Response::HasSent(context.process.has_sent(stamp))),
+        Request::Recall => {
+            let version_seen = context.senders().version_of(from);
+            reply.send(Response::Recalled { progress: context.raft.progress(), version_seen });
+        }
         Request::Heartbeat { report, relayed, .. }
             if !may_report(&context, from, &report, relayed) =>
         {
@@ -66,6 +77,31 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E
     }
 }
 
+/// Takes the stamp off a request, and checks that it comes from the member itself if it has to. A
+/// sender that this member does not know cannot be dialled: it may be a Raft leader that joined
+/// while this member was away, and nothing else that it says counts.
+async fn open<E: NodeEnv>(
+    context: &Arc<NodeContext<E>>,
+    from: NodeId,
+    source: String,
+    request: Request<E::Rt>,
+) -> Result<Request<E::Rt>, Box<Response<E::Rt>>> {
+    let (stamp, request) = if let Request::Stamped(stamp, request) = request {
+        (Some(stamp), *request)
+    } else {
+        (None, request)
+    };
+    let is_checked = senders::speaks_for_member(&request) && context.config.rules.confirm_sender();
+    let Some(member) = context.peer(from).filter(|_| is_checked) else { return Ok(request) };
+    let stamp = stamp.ok_or_else(|| Response::Refused("the request has no stamp".into()))?;
+    let is_from_leader = matches!(request, Request::Append(_) | Request::Snapshot { .. });
+    let address = member.address.clone();
+    match senders::check(context, Claim { member, source, stamp }, is_from_leader).await {
+        Ok(()) => Ok(request),
+        Err(doubt) => Err(Box::new(Response::Doubted { doubt, address })),
+    }
+}
+
 /// Members report for themselves. A relayed report may come from any member.
 fn may_report<E: NodeEnv>(
     context: &NodeContext<E>,
@@ -90,7 +126,7 @@ async fn heartbeat<E: NodeEnv>(
         return;
     };
     let request = Request::Heartbeat { report, ask, relayed: true, promise: false };
-    let answer = match context.env.network().call(&peer, request, RELAY_TIMEOUT).await {
+    let answer = match context.call(&peer, request, RELAY_TIMEOUT).await {
         Ok(Response::Heartbeat(answer)) => answer,
         Ok(_) | Err(_) => HeartbeatReply::nothing(leader),
     };

@@ -11,12 +11,19 @@ use pg_replica_protocol::ha::{Ask, HeartbeatReply, OperatorRequest, Report};
 use pg_replica_protocol::ids::StoreId;
 use serde::{Deserialize, Serialize};
 
-use super::raft::TypeConfig;
+use super::raft::{Progress, TypeConfig};
+use super::senders::{Doubt, Stamp};
 
 /// A request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
 pub enum Request<Rt: AsyncRuntime + Send + Sync> {
+    /// A request in which a member speaks for itself, and which process has sent it.
+    Stamped(Stamp, Box<Self>),
+    /// Has this process sent the request with this stamp?
+    HasSent(Stamp),
+    /// How far is this member? Asked by one that has started, and may have forgotten something.
+    Recall,
     /// Raft: new log entries, or a heartbeat of the Raft leader.
     Append(AppendEntriesRequest<TypeConfig<Rt>>),
     /// Raft: a candidate asks for a vote.
@@ -69,6 +76,22 @@ pub struct MemberReport {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
 pub enum Response<Rt: AsyncRuntime + Send + Sync> {
+    /// To `Stamped`: the sender is not taken for the member that it claims to be.
+    Doubted {
+        /// Why not.
+        doubt: Doubt,
+        /// Where that member was dialled.
+        address: String,
+    },
+    /// To `HasSent`.
+    HasSent(bool),
+    /// To `Recall`.
+    Recalled {
+        /// How far this member is.
+        progress: Progress,
+        /// The highest version of the control state that the member who asks was seen to have.
+        version_seen: u64,
+    },
     /// To `Append`.
     Append(AppendEntriesResponse<TypeConfig<Rt>>),
     /// To `Vote` and `PreVote`.
@@ -109,6 +132,9 @@ pub enum Response<Rt: AsyncRuntime + Send + Sync> {
 impl<Rt: AsyncRuntime + Send + Sync> Clone for Request<Rt> {
     fn clone(&self) -> Self {
         match self {
+            Self::Stamped(stamp, request) => Self::Stamped(*stamp, request.clone()),
+            Self::HasSent(stamp) => Self::HasSent(*stamp),
+            Self::Recall => Self::Recall,
             Self::Append(request) => Self::Append(request.clone()),
             Self::Vote(request) => Self::Vote(request.clone()),
             Self::PreVote(request) => Self::PreVote(request.clone()),
@@ -133,6 +159,13 @@ impl<Rt: AsyncRuntime + Send + Sync> Clone for Request<Rt> {
 impl<Rt: AsyncRuntime + Send + Sync> Clone for Response<Rt> {
     fn clone(&self) -> Self {
         match self {
+            Self::Doubted { doubt, address } => {
+                Self::Doubted { doubt: *doubt, address: address.clone() }
+            }
+            Self::HasSent(has_sent) => Self::HasSent(*has_sent),
+            Self::Recalled { progress, version_seen } => {
+                Self::Recalled { progress: *progress, version_seen: *version_seen }
+            }
             Self::Append(response) => Self::Append(response.clone()),
             Self::Vote(response) => Self::Vote(response.clone()),
             Self::Snapshot(response) => Self::Snapshot(response.clone()),

@@ -70,6 +70,29 @@ pub struct RaftView {
     pub refusing: BTreeSet<NodeId>,
 }
 
+/// Whether this process may act as its member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// It may: the others reach it at the member's address, and it knows the newest epoch that the
+    /// member can have known before this start.
+    Member,
+    /// That is not certain yet. With the reason, once an operator should know it.
+    Unproven(Option<String>),
+    /// Another process is the member. With a sentence for the operator.
+    Copy(String),
+}
+
+impl Standing {
+    /// What an operator should know.
+    #[must_use]
+    pub fn problem(&self) -> Option<&str> {
+        match self {
+            Self::Member | Self::Unproven(None) => None,
+            Self::Unproven(Some(why)) | Self::Copy(why) => Some(why),
+        }
+    }
+}
+
 /// The result of an operation on PostgreSQL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperationResult {
@@ -93,6 +116,8 @@ pub enum Event {
     Control(Arc<ControlState>),
     /// Raft's leader, term or members have changed.
     Raft(RaftView),
+    /// Whether this process may act as its member has changed.
+    Standing(Standing),
     /// This member is the Raft leader and has applied every entry that was committed before.
     LeadershipReady {
         /// The term in which it leads.
@@ -254,6 +279,8 @@ impl fmt::Display for Event {
                 Some(leader) => write!(f, "raft: {leader} leads term {}", raft.term.0),
                 None => write!(f, "raft: no leader in term {}", raft.term.0),
             },
+            Self::Standing(Standing::Member) => f.write_str("counts as the member"),
+            Self::Standing(_) => f.write_str("does not count as the member"),
             Self::LeadershipReady { term } => write!(f, "raft: ready to lead term {}", term.0),
             Self::Observed { outcome: Outcome::Done(seen), .. } => {
                 write!(f, "observed {} ({})", seen.side, seen.process)?;

@@ -90,7 +90,7 @@ pub use coordinator::{Forecast, Obstacle, Takeover};
 pub use core::Core;
 pub use event::{
     Ask, Event, HeartbeatReply, NEAR_ENTRIES_MAX, OperationResult, OperatorRequest, RaftView,
-    RequestId,
+    RequestId, Standing,
 };
 pub use lease::{DecisiveEntry, GuardDeadline, Lease, LeasePromise, PromisedLeases};
 pub use report::{Activity, FailedCheck, ReceiverReport, Report};

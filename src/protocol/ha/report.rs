@@ -121,6 +121,11 @@ pub struct Report {
     pub leased: bool,
     /// Why it cannot do what the control state requires.
     pub problem: Option<String>,
+    /// What else an operator should know, each with the member that it is about: a copy of that
+    /// member was seen, or its host went back.
+    pub notices: Vec<(NodeId, String)>,
+    /// The voters for which it has just waited `gather_ms` after a boot of its host.
+    pub awaited_in_vain: BTreeSet<NodeId>,
     /// PostgreSQL parameters whose new values need a restart.
     pub pending_restart: Vec<String>,
     /// Whether its node is about to shut down, and PostgreSQL with it.

@@ -29,6 +29,7 @@ impl Core {
             Event::Wake => self.on_wake(actions),
             Event::Control(control) => self.on_control(control, actions),
             Event::Raft(view) => self.on_raft(view),
+            Event::Standing(standing) => self.on_standing(standing, actions),
             Event::LeadershipReady { term } => self.on_leadership(term),
             Event::Observed { id, outcome } => self.on_observed(id, outcome, actions),
             Event::Checked { check, failure } => self.on_checked(&check, failure, actions),

@@ -25,12 +25,13 @@ use pg_replica_protocol::rules::Rules;
 use crate::env::{Clock, Entropy, Env};
 use crate::runtime::wire::{Request, Response};
 use crate::runtime::{
-    NoObserver, NodeEnv, Observer, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY,
+    NoObserver, NodeEnv, Observer, OwnProcess, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY,
 };
 
 use super::error::OpenError;
 use super::membership::{MembershipStep, TargetMembership};
 use super::network::PeerConnector;
+use super::recall::Recall;
 use super::state_machine::StateMachine;
 use super::store::{Store, StoreOwner};
 use super::ticks::{DiskContact, LeaderContact, TickPlan, tick_plan};
@@ -72,6 +73,8 @@ pub struct RaftOptions {
     pub snapshot_every: u64,
     /// Is told what this member applies.
     pub observer: Arc<dyn Observer>,
+    /// Stamps the requests; `None` if Raft runs without a node around it.
+    pub process: Option<Arc<OwnProcess>>,
 }
 
 impl RaftOptions {
@@ -87,6 +90,7 @@ impl RaftOptions {
             election_max_ms: RAFT_ELECTION_MS.1,
             snapshot_every: SNAPSHOT_EVERY,
             observer: Arc::new(NoObserver),
+            process: None,
         }
     }
 
@@ -115,6 +119,8 @@ impl RaftOptions {
             enable_pre_vote: Some(true),
             // A restarted leader has to be elected again.
             enable_leader_restore: Some(false),
+            // A member may have been restored from a snapshot: see `recall`.
+            allow_log_reversion: Some(self.rules.resend_lost_entries()),
             ..openraft::Config::default()
         }
         .validate()
@@ -144,6 +150,7 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     pub(super) promised: Mutex<PromisedLeases>,
     /// The newest WAL position that a primary has sent with a request for a promise.
     pub(super) primary_position: watch::Sender<Option<WalPosition>>,
+    pub(super) recall: watch::Sender<Recall>,
     /// The last entry of the history that the event log has, as far as this member knows.
     written_history: AtomicU64,
     control: watch::Receiver<Arc<ControlState>>,
@@ -190,6 +197,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         let connector = PeerConnector::<E> {
             network: env.network().clone(),
             node: options.node,
+            process: options.process.clone(),
             control: control.clone(),
             refusing: refused,
             append_deadline: Duration::from_millis(options.election_max_ms),
@@ -210,6 +218,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             clock: env.clock().clone(),
             promised: Mutex::new(promised),
             primary_position: watch::channel(store.primary_position()).0,
+            recall: watch::channel(Recall::default()).0,
             written_history: AtomicU64::new(0),
             control,
             refusing,
@@ -226,6 +235,18 @@ impl<E: NodeEnv> RaftHandle<E> {
     #[must_use]
     pub fn store_id(&self) -> StoreId {
         self.0.store.store_id()
+    }
+
+    /// The [`Disk::boot_mark`](crate::env::Disk::boot_mark) under which this member last made sure
+    /// that it has forgotten nothing.
+    #[must_use]
+    pub fn boot_mark(&self) -> Option<String> {
+        self.0.store.boot_mark()
+    }
+
+    /// Saves that mark.
+    pub async fn save_boot_mark(&self, mark: String) -> std::io::Result<()> {
+        self.0.store.save_boot_mark(&mark).await
     }
 
     /// Whether this member has ever had a Raft membership, from `initialise` or from a leader.
@@ -268,6 +289,9 @@ impl<E: NodeEnv> RaftHandle<E> {
 
     /// Answers a Raft message of another member.
     pub async fn serve(&self, request: Request<E::Rt>) -> Response<E::Rt> {
+        if let Err(why) = self.admit(&request).await {
+            return Response::Refused(why.into());
+        }
         let raft = &self.0.raft;
         match request {
             Request::Append(request) => {
@@ -276,7 +300,14 @@ impl<E: NodeEnv> RaftHandle<E> {
                 let entries = request.entries.iter().filter(is_new);
                 let entries = entries.filter_map(|entry| self.decisive(entry));
                 let _changes = self.await_promised(entries).await;
+                // A request without entries names one that this member has acknowledged.
+                let acknowledged = request.prev_log_id.filter(|_| request.entries.is_empty());
+                let committed = request.leader_commit;
                 let outcome = self.append_entries(request).await;
+                if acknowledged.is_some() && matches!(outcome, Ok(AppendEntriesResponse::Conflict))
+                {
+                    self.note_forgotten(acknowledged, committed);
+                }
                 if let Ok(response) = &outcome
                     && !matches!(response, AppendEntriesResponse::HigherVote(_))
                 {
@@ -302,6 +333,9 @@ impl<E: NodeEnv> RaftHandle<E> {
             }
             Request::Heartbeat { .. }
             | Request::Propose(_)
+            | Request::Stamped(..)
+            | Request::HasSent(_)
+            | Request::Recall
             | Request::Hello
             | Request::Reports
             | Request::OperatorRequest(_) => Response::Refused("not a Raft message".into()),

@@ -20,8 +20,8 @@ use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::NodeId;
 
 use crate::env::{Env, Network, NetworkError, Peer};
-use crate::runtime::NodeEnv;
 use crate::runtime::wire::{Request, Response};
+use crate::runtime::{NodeEnv, OwnProcess};
 
 use super::types::{RaftNode, Snapshot, TypeConfig, Vote};
 use super::watch;
@@ -38,6 +38,7 @@ type RpcFailure<E> = RPCError<Config<E>>;
 pub(super) struct PeerConnector<E: Env> {
     pub(super) network: E::Network,
     pub(super) node: NodeId,
+    pub(super) process: Option<Arc<OwnProcess>>,
     pub(super) control: watch::Receiver<Arc<ControlState>>,
     /// The members to which this one cannot connect.
     pub(super) refusing: watch::Sender<BTreeSet<NodeId>>,
@@ -50,6 +51,7 @@ pub(super) struct PeerConnector<E: Env> {
 pub(super) struct Connection<E: Env> {
     network: E::Network,
     node: NodeId,
+    process: Option<Arc<OwnProcess>>,
     /// The member, with the address that it had when it was added.
     peer: Peer,
     /// The control state that this member has applied, which knows the present addresses.
@@ -65,6 +67,7 @@ impl<E: NodeEnv> RaftNetworkFactory<Config<E>> for PeerConnector<E> {
         Connection {
             network: self.network.clone(),
             node: self.node,
+            process: self.process.clone(),
             peer: Peer {
                 node: NodeId(target),
                 address: node.address.clone(),
@@ -168,7 +171,11 @@ impl<E: NodeEnv> Connection<E> {
         {
             peer.address.clone_from(&member.address);
         }
-        let outcome = self.network.call(&peer, request, deadline).await;
+        let version = self.control.borrow_watched().version;
+        let outcome = match &self.process {
+            Some(process) => process.call(&self.network, (&peer, version), request, deadline).await,
+            None => self.network.call(&peer, request, deadline).await,
+        };
         match &outcome {
             Ok(_) => self.refusing.send_if_modified(|members| members.remove(&peer.node)),
             Err(NetworkError::Unreachable(_)) => {

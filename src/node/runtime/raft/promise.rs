@@ -43,6 +43,10 @@ impl<E: NodeEnv> RaftHandle<E> {
         epoch: Epoch,
         position: Option<WalPosition>,
     ) -> Option<LeasePromise> {
+        if !self.has_recalled_log() {
+            // It may have forgotten the end of this epoch.
+            return None;
+        }
         let mut promised = self.promised();
         // Read the Raft log before the control state. Otherwise both reads could miss an entry that
         // is applied between them.

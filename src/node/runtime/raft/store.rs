@@ -49,6 +49,7 @@ const PURGED: &str = "purged";
 const APPLIED: &str = "applied";
 const CONTROL: &str = "control";
 const PRIMARY_POSITION: &str = "primary_position";
+const BOOT_MARK: &str = "boot_mark";
 
 /// The member that a store belongs to.
 #[derive(Clone, Debug)]
@@ -148,6 +149,7 @@ struct RaftLogCache {
     vote: Option<Vote>,
     purged: Option<LogId>,
     primary_position: Option<WalPosition>,
+    boot_mark: Option<String>,
 }
 
 impl RaftLogCache {
@@ -237,6 +239,21 @@ impl<D: Disk> Store<D> {
         self.save(PRIMARY_POSITION, serde_json::to_vec(&position)?).await?;
         self.cache().primary_position = Some(position);
         Ok(())
+    }
+
+    /// The vote on disk, and the end of the log.
+    pub(super) fn vote_and_last_entry(&self) -> (Option<Vote>, Option<LogId>) {
+        let cache = self.cache();
+        (cache.vote, cache.entries.last_key_value().map(|(_, it)| it.log_id).max(cache.purged))
+    }
+
+    /// The boot mark that the store had when it was opened.
+    pub(super) fn boot_mark(&self) -> Option<String> {
+        self.cache().boot_mark.clone()
+    }
+
+    pub(super) async fn save_boot_mark(&self, mark: &str) -> io::Result<()> {
+        self.save(BOOT_MARK, serde_json::to_vec(mark)?).await
     }
 
     /// The writes in progress.
@@ -559,6 +576,7 @@ fn read(database: Database) -> Result<Option<Contents>, ReadError> {
         vote: value(&meta, VOTE)?,
         purged: value(&meta, PURGED)?,
         primary_position: value(&meta, PRIMARY_POSITION)?,
+        boot_mark: value(&meta, BOOT_MARK)?,
     };
     Ok(Some(Contents { identity, cache, stored }))
 }

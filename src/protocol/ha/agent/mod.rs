@@ -8,6 +8,7 @@
 //! [`rejoin`] compares the data directory with the cluster's timeline history.
 //! [`waits`] takes the next step when a wait does not end, and [`continuity`] knows whether the
 //! data directory can have gone back in time.
+//! [`standing`] keeps a copy of the host away from the primary.
 
 mod checks;
 mod continuity;
@@ -22,6 +23,7 @@ mod operator_requests;
 mod postgres_view;
 mod reconcile;
 mod rejoin;
+mod standing;
 mod timeouts;
 mod waits;
 
@@ -35,7 +37,7 @@ use crate::rules::Rules;
 
 use super::action::Operation;
 use super::core::PendingProposal;
-use super::event::OperatorRequest;
+use super::event::{OperatorRequest, Standing};
 use super::lease::Lease;
 use super::report::{Activity, ReceiverReport, Report};
 use super::role::Role;
@@ -84,6 +86,8 @@ pub(super) struct Agent {
     pub(super) retry: Retry,
     /// For how long this standby has waited, and what was tried.
     waits: Waits,
+    /// Whether this process may act as the member.
+    standing: Standing,
     /// The contact with the Raft leader.
     pub(super) leader: LeaderContact,
     /// The next heartbeat is sent after the observation in progress.
@@ -160,6 +164,7 @@ impl Agent {
             running: None,
             retry: Retry::default(),
             waits: Waits::default(),
+            standing: Standing::Unproven(None),
             leader: LeaderContact::default(),
             awaits_observation: false,
             lease: None,
@@ -329,6 +334,8 @@ impl Agent {
                 lease.covers(control.elected.epoch, now, &control.settings.timing)
             }),
             problem: None,
+            notices: Vec::new(),
+            awaited_in_vain: BTreeSet::new(),
             pending_restart: seen.map_or_else(Vec::new, |seen| seen.pending_restart.clone()),
             leaving: false,
             activity: self.activity(now),

@@ -51,6 +51,7 @@ impl Core {
             self.agent.checkpoint_since = None;
         }
         let Some(next) = self.next_step(actions) else { return };
+        let next = self.within_standing(next);
         let asks_for_version = next == NextStep::ConfirmControlState;
         let asked = std::mem::replace(&mut self.agent.leader.asks_for_version, asks_for_version);
         match next {

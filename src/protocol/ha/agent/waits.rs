@@ -22,7 +22,7 @@ use super::instructions::ConfiguredUpstream;
 use super::reconcile::{NextStep, base_backup, upstream};
 use crate::ha::action::{Action, Operation};
 use crate::ha::core::Core;
-use crate::ha::event::OperatorRequest;
+use crate::ha::event::{OperatorRequest, Standing};
 
 /// A WAL receiver counts once it has run for this long. One that is refused runs for a moment, too.
 const STEADY_AFTER: Duration = Duration::from_secs(1);
@@ -88,6 +88,7 @@ impl Core {
         // `reconcile` releases the replay, unless this member may be paused or delayed on purpose.
         let is_held = seen.is_some_and(|seen| seen.replay_hold.is_some());
         let is_left_alone = is_held && !self.control.is_candidate(self.me);
+        let is_left_alone = is_left_alone || self.agent.standing != Standing::Member;
         let is_busy = !self.should_stream() || is_left_alone || self.is_long_work_in_progress();
         let streams = seen.and_then(|seen| seen.receiver).is_some_and(|it| it.epoch == epoch);
         let replayed = seen.and_then(|seen| seen.replay_lsn);
@@ -194,6 +195,9 @@ impl Core {
     /// Why this member cannot do what the control state requires, and what an operator can do.
     pub(in crate::ha) fn agent_problem(&self) -> Option<String> {
         let (agent, me) = (&self.agent, self.me);
+        if let Some(why) = agent.standing.problem() {
+            return Some(why.into());
+        }
         let is_standby = self.should_stream();
         if let Some(why) = agent.postgres.why_unobservable(self.now) {
             return Some(format!("cannot observe PostgreSQL: {why}; {}", advice(me, is_standby)));

@@ -290,7 +290,12 @@ impl Election<'_> {
         };
         let missing: BTreeSet<NodeId> = self.control.data_members().filter(is_missing).collect();
         let limit = Duration::from_millis(self.control.settings.timing.gather_ms);
-        if missing.is_empty() || self.now.since(self.unpromoted_since) > limit {
+        // Raft may have waited for the same members, and the two waits must not add up.
+        let was_awaited = |node: &NodeId| {
+            !self.alive.contains_key(node)
+                && self.alive.values().any(|report| report.awaited_in_vain.contains(node))
+        };
+        if missing.iter().all(was_awaited) || self.now.since(self.unpromoted_since) > limit {
             return Ok(missing);
         }
         Err(Obstacle::Gathering(missing))

@@ -185,6 +185,8 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         api: None,
         is_vouched_for: true,
         is_replay_stalled: false,
+        notices: Vec::new(),
+        awaited_in_vain: [].into(),
         written_history: Default::default(),
     }
 }
@@ -198,6 +200,7 @@ pub(super) struct Bench {
 impl Bench {
     pub(super) fn new(me: u64, control: ControlState) -> Self {
         let mut bench = Self { core: Core::new(NodeId(me), Rules::ALL_KEPT), actions: Vec::new() };
+        bench.step(0, Event::Standing(crate::ha::Standing::Member));
         bench.step(0, Event::Control(Arc::new(control)));
         bench.step(0, Event::Started { armed: None });
         bench

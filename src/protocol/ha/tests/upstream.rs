@@ -8,7 +8,7 @@ use super::agent::{
 };
 use super::fixtures::*;
 use crate::control::{Command, EndReason, Mode};
-use crate::ha::{Event, Operation, OperationResult};
+use crate::ha::{Event, Operation, OperationResult, Standing};
 use crate::ids::{Epoch, NodeId};
 use crate::postgres::{Observation, Outcome, PostgresError, Process, StopMode};
 
@@ -28,6 +28,35 @@ fn a_restarted_node_detaches_its_standby_although_nothing_streams() {
     finish_as(&mut bench, 240, Outcome::Done(OperationResult::Plain));
     bench.sees(440, standby(100));
     assert!(bench.reports().iter().any(|report| report.detached == Some(Epoch(1))));
+}
+
+/// I3: the process may be a copy of the host, or the member itself after a restart of its node.
+#[test]
+fn a_standby_gets_its_upstream_once_the_process_counts_as_the_member() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::QuorumSync));
+    bench.step(0, Event::Standing(Standing::Unproven(None)));
+    hears_leader(&mut bench, 1, 3);
+    bench.sees(10, standby(100));
+    assert_eq!(bench.operations(), []);
+    bench.step(20, Event::Standing(Standing::Member));
+    assert!(matches!(bench.operations()[..], [Operation::Follow(_)]));
+}
+
+/// I3: a copy that was made with the host's memory has an upstream already.
+#[test]
+fn a_copy_of_a_running_standby_is_detached_and_says_why() {
+    let mut bench = Bench::new(2, with_primary(3, Mode::QuorumSync));
+    hears_leader(&mut bench, 1, 3);
+    bench.sees(10, standby(100));
+    assert!(matches!(bench.operations()[..], [Operation::Follow(_)]));
+    finish_as(&mut bench, 20, Outcome::Done(OperationResult::Plain));
+    bench.step(30, Event::Standing(Standing::Copy("this host is a copy".into())));
+    bench.sees(40, standby(100));
+    assert_eq!(bench.operations(), [Operation::Detach]);
+    finish_as(&mut bench, 50, Outcome::Done(OperationResult::Plain));
+    bench.sees(60, standby(100));
+    assert_eq!(bench.operations(), []);
+    assert_eq!(bench.core.problem().as_deref(), Some("this host is a copy"));
 }
 
 #[test]

@@ -1,0 +1,226 @@
+//! I8: a Raft store may be older than it was, because its host was restored from a snapshot. The
+//! member has then forgotten votes and entries that the others rely on, and cannot tell by itself.
+//!
+//! So after a start it first asks the other voters how far they are ([`Progress`]). Whatever it has
+//! voted for or acknowledged, another voter has, too. It gives no vote in their newest term, and
+//! helps to elect no leader that lacks their entries. `runtime::standing` does the asking.
+
+use std::time::Duration;
+
+use openraft::raft::VoteRequest;
+use openraft_rt::{AsyncRuntime, WatchReceiver, WatchSender};
+use pg_replica_protocol::ids::{Epoch, Moment};
+use serde::{Deserialize, Serialize};
+
+use crate::env::Clock;
+use crate::runtime::NodeEnv;
+use crate::runtime::wire::Request;
+
+use super::handle::RaftHandle;
+use super::types::{LogId, Vote};
+
+/// How long a Raft message waits while this member asks the others. They usually answer sooner.
+const HOLD_LIMIT: Duration = Duration::from_millis(100);
+/// No member has this number. A vote for it uses up the term.
+const NOBODY: u64 = 0;
+
+/// How far a member is, or the furthest of several.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    term: u64,
+    /// The last entry of the Raft log.
+    last: Option<LogId>,
+    /// The last entry that is known to be committed.
+    committed: Option<LogId>,
+    /// The epoch of the control state, and whether it has ended.
+    epoch: (Epoch, bool),
+}
+
+impl Progress {
+    /// The furthest of both, in each respect.
+    #[must_use]
+    pub fn furthest(self, other: Self) -> Self {
+        Self {
+            term: self.term.max(other.term),
+            last: self.last.max(other.last),
+            committed: self.committed.max(other.committed),
+            epoch: self.epoch.max(other.epoch),
+        }
+    }
+}
+
+/// What this member knows about what it may have forgotten.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Recall {
+    /// It waits for the answers of the others, and takes no part in Raft.
+    is_asking: bool,
+    /// A Raft message has come during that wait.
+    was_called: bool,
+    others: Progress,
+    /// Until then, entries count that may not be committed. Their only holder may be gone for good.
+    patient_until: Moment,
+    /// When it turned out that the store had gone back; `None` if that is not known.
+    went_back_at: Option<Moment>,
+}
+
+impl Recall {
+    /// Whether a log that ends here has everything that this member may have acknowledged.
+    fn is_enough(&self, last: Option<LogId>, now: Moment) -> bool {
+        let needed =
+            if now < self.patient_until { self.others.last } else { self.others.committed };
+        !self.is_asking && last >= needed
+    }
+}
+
+impl<E: NodeEnv> RaftHandle<E> {
+    /// How far this member is.
+    #[must_use]
+    pub fn progress(&self) -> Progress {
+        let committed = self.0.raft.metrics().borrow_watched().last_applied;
+        let (vote, last) = self.0.store.vote_and_last_entry();
+        let elected = &self.control().elected;
+        Progress {
+            term: vote.map_or(0, |vote| vote.leader_id.term),
+            last: last.max(committed),
+            committed,
+            epoch: (elected.epoch, elected.primary.is_none()),
+        }
+    }
+
+    /// From now on this member takes no part in Raft, until [`Self::end_asking`].
+    pub fn begin_asking(&self) {
+        self.change_recall(|recall| recall.is_asking = true);
+    }
+
+    /// The other voters are this far. Their uncommitted entries count for `patience`.
+    pub async fn end_asking(&self, others: Progress, patience: Duration) {
+        let own = self.progress();
+        if others.term > own.term {
+            // It may have voted in that term. And from now on it refuses every earlier leader.
+            let vote = Vote::new(others.term, NOBODY);
+            let request = VoteRequest { vote, last_log_id: own.last, leadership_transfer: true };
+            // It fails only if Raft has failed, which `changed` reports.
+            let _ = self.0.raft.vote(request).await;
+        }
+        let patient_until = self.0.clock.now() + patience;
+        self.change_recall(|recall| {
+            *recall = Recall { is_asking: false, others, patient_until, ..*recall };
+        });
+    }
+
+    /// Whether this member has every entry that it may have acknowledged. Until then it does not
+    /// stand for election and promises no lease.
+    #[must_use]
+    pub fn has_recalled_log(&self) -> bool {
+        self.recall().is_enough(self.progress().last, self.0.clock.now())
+    }
+
+    /// Whether this member knows the newest epoch that it may have known. Until then it might
+    /// follow a primary from which it had detached (L5).
+    #[must_use]
+    pub fn has_recalled_epoch(&self) -> bool {
+        let recall = self.recall();
+        !recall.is_asking && self.progress().epoch >= recall.others.epoch
+    }
+
+    /// Lets this member stand for election if it may. Returns whether it may.
+    pub fn review_candidacy(&self) -> bool {
+        let may_stand = self.has_recalled_log();
+        self.0.raft.runtime_config().elect(may_stand);
+        may_stand
+    }
+
+    /// Another member has seen this one further than it is.
+    pub fn note_went_back(&self) {
+        let now = self.0.clock.now();
+        let is_news = self.went_back_at().is_none_or(|at| now.since(at) > self.gather_limit());
+        if is_news {
+            tracing::warn!(
+                node = %self.0.options.node,
+                "the Raft store of this member is older than it was (was its host restored from a \
+                 snapshot?); it gets the missing entries from the Raft leader, and does not stand \
+                 for election or promise a lease until then; there is nothing to do"
+            );
+        }
+        self.change_recall(|recall| recall.went_back_at = Some(now));
+    }
+
+    /// When it turned out that this member's store had gone back.
+    #[must_use]
+    pub fn went_back_at(&self) -> Option<Moment> {
+        self.recall().went_back_at
+    }
+
+    /// Whether this member waits for the answers of the other voters.
+    #[must_use]
+    pub fn is_asking(&self) -> bool {
+        self.recall().is_asking
+    }
+
+    /// Whether a Raft message has come meanwhile.
+    #[must_use]
+    pub fn was_called(&self) -> bool {
+        self.recall().was_called
+    }
+
+    /// Ends with the next change of what this member has to recall.
+    pub fn recall_changed(&self) -> impl Future<Output = ()> + Send + use<E> {
+        let mut recall = self.0.recall.subscribe();
+        // An error means that Raft has ended, and the node with it.
+        async move {
+            let _ = recall.changed().await;
+        }
+    }
+
+    /// How long a member waits for all others.
+    #[must_use]
+    pub fn gather_limit(&self) -> Duration {
+        Duration::from_millis(self.control().settings.timing.gather_ms)
+    }
+
+    /// The Raft leader has counted on an entry that this member lacks.
+    pub(super) fn note_forgotten(&self, last: Option<LogId>, committed: Option<LogId>) {
+        if self.0.options.rules.recall_before_voting() {
+            let known = Progress { last: last.max(committed), committed, ..Progress::default() };
+            let patient_until = self.0.clock.now() + self.gather_limit();
+            self.change_recall(|recall| {
+                *recall =
+                    Recall { others: recall.others.furthest(known), patient_until, ..*recall };
+            });
+        }
+        self.note_went_back();
+    }
+
+    /// Whether this member may answer a Raft message. The error says why not.
+    pub(super) async fn admit(&self, request: &Request<E::Rt>) -> Result<(), &'static str> {
+        if self.is_asking() {
+            self.change_recall(|recall| recall.was_called = true);
+            let mut recall = self.0.recall.subscribe();
+            let asked = async {
+                while recall.borrow_and_update().is_asking && recall.changed().await.is_ok() {}
+            };
+            let asked = E::Rt::timeout(HOLD_LIMIT, asked).await;
+            asked.map_err(|_| "it has started, and waits for the answers of the other voters")?;
+        }
+        let (Request::Vote(candidate) | Request::PreVote(candidate)) = request else {
+            return Ok(());
+        };
+        let is_enough = self.recall().is_enough(candidate.last_log_id, self.0.clock.now());
+        // With a complete log, the library's own rule is enough, and its answer says more.
+        (is_enough || self.has_recalled_log())
+            .then_some(())
+            .ok_or("the candidate lacks entries that another voter has")
+    }
+
+    fn recall(&self) -> Recall {
+        *self.0.recall.borrow_watched()
+    }
+
+    fn change_recall(&self, change: impl FnOnce(&mut Recall)) {
+        self.0.recall.send_if_modified(|recall| {
+            change(recall);
+            true
+        });
+        self.review_candidacy();
+    }
+}
