@@ -43,6 +43,7 @@ pub fn unsupported(plan: &Plan) -> Option<&'static str> {
 fn in_fault(fault: &Fault) -> Option<&'static str> {
     match fault {
         Fault::PowerLoss { .. } => Some("all hosts share one kernel, which keeps unsynced writes"),
+        Fault::HostCopy { .. } => Some("`chaos explore` has the copies of hosts"),
         Fault::Older { .. } => Some("`chaos explore` has the disks that go back"),
         Fault::ClockRate { .. } | Fault::ClockJump { .. } => Some("all hosts share one clock"),
         Fault::Freeze { with_clock: true, .. } => Some("all hosts share one clock"),

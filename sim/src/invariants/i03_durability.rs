@@ -4,7 +4,8 @@
 //! **Check.** Whenever a server becomes primary, and at the end of the run, its history must
 //! contain every commit that waited for standbys or had to, and every row that a client has read
 //! from a primary under the same condition. Every acknowledged commit must have waited for as many
-//! standbys as the mode and the members require.
+//! standbys as the mode and the members require. No copy of a member's host may stream under the
+//! member's name: no election would ask it for what it has confirmed.
 //!
 //! **The required number** is computed here, from the mode that the operator chose and from the
 //! members that vote, have the data and may become primary. The synchronous standbys in the control
@@ -101,6 +102,16 @@ pub(super) struct Durability {
 }
 
 impl Durability {
+    pub(super) fn copy_attached(
+        at: Duration,
+        of: NodeId,
+        primary: NodeId,
+        findings: &mut Findings,
+    ) {
+        let what = format!("a copy of {of} streams from {primary}, and confirms commits as {of}");
+        findings.add_violation(Invariant::I3, at, what);
+    }
+
     pub(super) fn control(&mut self, at: Duration, state: &ControlState) {
         if let Some(ended) = epoch_ended_by_force(state) {
             self.forced_epochs.insert(ended);

@@ -9,7 +9,8 @@
 //!
 //! **Assumptions.** A member whose store was lost has forgotten its votes and what it had
 //! acknowledged, so it may start again at zero. It must never take part in Raft with its old ID
-//! again.
+//! again. A member whose host was put back to a snapshot may begin again with the term and the
+//! control state of that snapshot, once. Everything else holds for it as for any other.
 //!
 //! **Counter-tests.** The tests below, and the mutants of I8 in `docs/safety.md`.
 
@@ -127,9 +128,14 @@ impl Raft {
 
     /// The store of the member was lost, and with it its term and its control state.
     pub(super) fn store_lost(&mut self, node: NodeId) {
+        self.store_went_back(node);
+        self.lost_stores.insert(node);
+    }
+
+    /// The store of the member is older than it was.
+    pub(super) fn store_went_back(&mut self, node: NodeId) {
         self.terms.remove(&node);
         self.versions.remove(&node);
-        self.lost_stores.insert(node);
     }
 
     fn matches_known_state(&mut self, state: &Arc<ControlState>) -> bool {
@@ -217,6 +223,19 @@ mod tests {
         assert_no_violation(&findings);
         control(&mut check, 1, 2, 1, &mut findings);
         assert_violation(&findings, Invariant::I8, "from v3 to v2");
+    }
+
+    #[test]
+    fn a_restored_member_may_go_back_once_and_elects_no_second_leader() {
+        let (mut check, mut findings) = (Raft::default(), Findings::default());
+        check.raft(ms(1), NodeId(1), &leads(5), &mut findings);
+        control(&mut check, 1, 3, 1, &mut findings);
+        check.store_went_back(NodeId(1));
+        check.raft(ms(2), NodeId(1), &leads(4), &mut findings);
+        control(&mut check, 1, 2, 1, &mut findings);
+        assert_no_violation(&findings);
+        check.raft(ms(3), NodeId(2), &leads(5), &mut findings);
+        assert_violation(&findings, Invariant::I8, "n1 and n2 are both Raft leaders in t5");
     }
 
     #[test]

@@ -153,6 +153,13 @@ impl Oracle {
         inner.raft_views.remove(&node);
     }
 
+    /// The host of a member was put back to a snapshot, with its store.
+    pub fn store_went_back(&self, node: NodeId) {
+        let inner = &mut *self.lock();
+        inner.raft.store_went_back(node);
+        inner.raft_views.remove(&node);
+    }
+
     /// A host continues that was frozen since `since`. The guarantee covers this freeze unless the
     /// lease ended during it, and only until the lease would have ended on the host's own clock.
     pub fn thawed(&self, node: NodeId, since: Duration, with_clock: bool) {
@@ -361,6 +368,9 @@ impl Inner {
             }
             Fact::TimelineCreated { server, origin, .. } => {
                 self.one_primary.timeline_created(at, *server, *origin, &mut self.findings);
+            }
+            Fact::Attached { standby, is_copy: true, primary, .. } => {
+                Durability::copy_attached(at, *standby, *primary, &mut self.findings);
             }
             Fact::ProcessEnded { .. } | Fact::Attached { .. } | Fact::CommitRefused { .. } => {}
         }

@@ -62,6 +62,12 @@ pub trait FaultInjector {
     fn restore(&self, _event: usize, _node: NodeId, _whole_host: bool) -> bool {
         false
     }
+    /// Boots a copy of a host under another address. Returns the number of the new host.
+    fn copy_host(&self, _node: NodeId) -> Option<NodeId> {
+        None
+    }
+    /// Switches such a copy off.
+    fn end_copy(&self, _copy: NodeId) {}
     /// Starts a killed process, or with `Host` everything that a host starts when it boots. Never
     /// called for `Postgres`, which the node starts.
     fn restart(&self, node: NodeId, process: Process);
@@ -163,6 +169,7 @@ enum Undo {
     Postgres(NodeId, PostgresFlaw),
     Sockets(NodeId, SocketFlaw),
     Replace(NodeId, NodeId),
+    Copy(NodeId),
 }
 
 struct Nemesis<'a, M> {
@@ -261,6 +268,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
             | Fault::CrashLoop { target, .. }
             | Fault::Freeze { target, .. }
             | Fault::PowerLoss { target }
+            | Fault::HostCopy { target }
             | Fault::Older { target, .. }
             | Fault::ReplaceHost { target, .. }
             | Fault::ClockRate { target, .. }
@@ -330,6 +338,10 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
                 *self.down.entry((node, Process::Host)).or_default() += u32::from(is_off);
                 (hit, is_off.then_some(Undo::Restart(node, Process::Host)))
             }
+            Fault::HostCopy { .. } => {
+                let copy = self.machines.copy_host(node);
+                (copy.is_some(), copy.map(Undo::Copy))
+            }
             Fault::Freeze { process, with_clock, .. } => {
                 let hit = self.machines.pause(node, *process, *with_clock);
                 (hit, Some(Undo::Resume(node, *process)))
@@ -396,6 +408,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
                 }
                 self.update_link((from, to));
             }
+            Undo::Copy(copy) => self.machines.end_copy(copy),
             Undo::Replace(old, new) => {
                 self.destroyed.remove(&new);
                 self.machines.replace(old, new);

@@ -136,7 +136,8 @@ impl RunningServer<'_> {
         let link =
             core.registry.link(core.place(), receiver.upstream.node, Peer::Standby(core.node));
         let request = StreamingRequest {
-            standby: core.node,
+            standby: core.host.member(),
+            is_copy: core.host.member() != core.node,
             epoch: receiver.upstream.epoch,
             system_id: self.dir.system_id,
             timeline: self.dir.origin().timeline,

@@ -72,6 +72,7 @@ impl RunningServer<'_> {
         self.set_keepalive();
         self.core.report(Fact::Attached {
             standby: request.standby,
+            is_copy: request.is_copy,
             primary: self.core.node,
             epoch: request.epoch,
         });

@@ -111,6 +111,8 @@ pub(super) enum ClientResponse {
 /// A standby's request for streaming replication.
 pub(super) struct StreamingRequest {
     pub(super) standby: NodeId,
+    /// It comes from a copy of that member's host. Only the checks may look at this.
+    pub(super) is_copy: bool,
     pub(super) epoch: Epoch,
     pub(super) system_id: SystemId,
     pub(super) timeline: Timeline,

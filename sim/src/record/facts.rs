@@ -144,6 +144,8 @@ pub enum Fact {
     Attached {
         /// The standby.
         standby: NodeId,
+        /// Whether a copy of its host has connected under its name.
+        is_copy: bool,
         /// The primary.
         primary: NodeId,
         /// The epoch in the name under which the standby connected.

@@ -72,6 +72,12 @@ pub enum Fault {
         /// loses power, its Raft store is older as well, and it boots after the event's `for`.
         whole_host: bool,
     },
+    /// A second host boots from a snapshot of this one's disks, under another address. It runs
+    /// until the event ends.
+    HostCopy {
+        /// The members.
+        target: Target,
+    },
     /// The host is destroyed with its disk. After the event's `for`, the operator adds an empty
     /// host with a new number to the cluster and removes the old member.
     ReplaceHost {
@@ -403,6 +409,7 @@ impl Fault {
             | Self::CrashLoop { target, .. }
             | Self::Freeze { target, .. }
             | Self::PowerLoss { target }
+            | Self::HostCopy { target }
             | Self::Older { target, .. }
             | Self::ReplaceHost { target, .. }
             | Self::ClockRate { target, .. }
@@ -426,6 +433,7 @@ impl Fault {
             Self::Partition { .. }
             | Self::Link { .. }
             | Self::PowerLoss { .. }
+            | Self::HostCopy { .. }
             | Self::ReplaceHost { .. }
             | Self::ClockRate { .. }
             | Self::ClockJump { .. }
@@ -573,6 +581,7 @@ impl Fault {
             Self::Freeze { process, with_clock: false, .. } => format!("{} freeze", process.name()),
             Self::Freeze { process, .. } => format!("{} freeze with its clock", process.name()),
             Self::PowerLoss { .. } => "power loss".into(),
+            Self::HostCopy { .. } => "a copy of the host runs".into(),
             Self::Older { by, whole_host, .. } => {
                 let what = if *whole_host { "host" } else { "data directory" };
                 format!("{what} older by {}", write_duration(*by))
@@ -601,6 +610,7 @@ impl fmt::Display for Fault {
             | Self::CrashLoop { target, .. }
             | Self::Freeze { target, .. }
             | Self::PowerLoss { target }
+            | Self::HostCopy { target }
             | Self::Older { target, .. }
             | Self::ReplaceHost { target, .. }
             | Self::ClockRate { target, .. }

@@ -122,6 +122,7 @@ fn hits(event: &PlanEvent, which: Process) -> bool {
         Fault::Partition { .. }
         | Fault::Link { .. }
         | Fault::PowerLoss { .. }
+        | Fault::HostCopy { .. }
         | Fault::ReplaceHost { .. }
         | Fault::ClockRate { .. }
         | Fault::ClockJump { .. }

@@ -225,6 +225,7 @@ impl Plan {
             | Fault::CrashLoop { .. }
             | Fault::Freeze { .. }
             | Fault::PowerLoss { .. }
+            | Fault::HostCopy { .. }
             | Fault::Older { .. }
             | Fault::ClockRate { .. }
             | Fault::ClockJump { .. }

@@ -33,6 +33,7 @@ const FAULTS: &[&str] = &[
     "power-loss",
     "data-older",
     "host-older",
+    "host-copy",
     "replace-host",
     "clock-rate",
     "clock-jump",
@@ -143,6 +144,7 @@ fn read_fault(
             target: target(fields, "target", known)?,
             whole_host: kind == "host-older",
         },
+        "host-copy" => Fault::HostCopy { target: target(fields, "target", known)? },
         "replace-host" => {
             let target = target(fields, "target", known)?;
             let node = fields.integer("node")?.map_or_else(|| known.next(), NodeId);

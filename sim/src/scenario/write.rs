@@ -115,6 +115,7 @@ fn event_table(event: &PlanEvent) -> Table {
             put(&mut table, "with_clock", *with_clock);
         }
         Fault::PowerLoss { target } => named(&mut table, "power-loss", target),
+        Fault::HostCopy { target } => named(&mut table, "host-copy", target),
         Fault::Older { target, by, whole_host } => {
             named(&mut table, if *whole_host { "host-older" } else { "data-older" }, target);
             put(&mut table, "by", span(*by));

@@ -78,6 +78,7 @@ pub(super) fn is_instant(fault: &Fault) -> bool {
         | Fault::CrashLoop { .. }
         | Fault::Freeze { .. }
         | Fault::PowerLoss { .. }
+        | Fault::HostCopy { .. }
         | Fault::ReplaceHost { .. }
         | Fault::ClockRate { .. }
         | Fault::Disk { .. } => false,

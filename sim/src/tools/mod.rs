@@ -249,6 +249,7 @@ fn unsupported_by_turmoil(fault: &Fault) -> Option<&'static str> {
         Fault::Link { links: Links::OneWay { .. }, .. } => {
             Some("turmoil delays both directions of a link")
         }
+        Fault::HostCopy { .. } => Some("turmoil has to know all hosts before the run"),
         Fault::Sockets { .. } => Some("turmoil's connections do not have this fault"),
         Fault::Partition { .. }
         | Fault::Link { .. }

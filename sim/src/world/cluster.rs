@@ -5,7 +5,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pg_replica_node::runtime::{InitialMember, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS};
+use pg_replica_node::runtime::{
+    InitialMember, NodeConfig, Observer, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RunError,
+};
 use pg_replica_protocol::control::{MemberKind, Settings};
 use pg_replica_protocol::ids::{NodeId, SystemId};
 use pg_replica_protocol::postgres::{Process as ServerProcess, Side};
@@ -73,6 +75,10 @@ pub(super) struct World {
     trace_detail: TraceDetail,
     pub(super) event_log: Arc<Mutex<EventLog>>,
     pub(super) members: Mutex<BTreeMap<NodeId, MemberHost>>,
+    /// Copies of hosts, by the numbers of their own hosts.
+    pub(super) copies: Mutex<BTreeMap<NodeId, MemberHost>>,
+    /// When a host that was down has last booted.
+    pub(super) last_boot: Mutex<Option<Duration>>,
     pub(super) began: Mutex<Duration>,
     pub(super) orders: Mutex<Orders>,
     pub(super) counters: Arc<Mutex<Counters>>,
@@ -126,6 +132,8 @@ impl World {
             trace_detail: options.trace,
             event_log: Arc::new(Mutex::new(EventLog::new(options.trace != TraceDetail::None))),
             members: Mutex::default(),
+            copies: Mutex::default(),
+            last_boot: Mutex::default(),
             began: Mutex::default(),
             orders: Mutex::default(),
             counters: Arc::default(),
@@ -174,6 +182,35 @@ impl World {
     /// operator adds it to the cluster.
     pub(super) fn add_host(&self, node: NodeId, initial_members: BTreeMap<NodeId, InitialMember>) {
         let host = Host::new(node, &self.streams);
+        let (server, guard) = self.equip(&host);
+        let settings = Settings {
+            mode: self.plan.cluster.mode,
+            timing: self.plan.cluster.timing.clone(),
+            max_lag_bytes: self.plan.cluster.max_lag_bytes,
+            ..Settings::default()
+        };
+        let config = Arc::new(NodeConfig {
+            node,
+            cluster: CLUSTER.into(),
+            initial_members,
+            settings,
+            adopts: self.existing_database(),
+            raft_heartbeat_ms: RAFT_HEARTBEAT_MS,
+            raft_election_ms: RAFT_ELECTION_MS,
+            raft_snapshot_every: self.plan.cluster.snapshot_every,
+            rules: self.rules,
+        });
+        if self.plan.cluster.existing.contains(&node) {
+            server.create_existing_database();
+        }
+        let runs_schedule = self.plan.schedules_switchover();
+        let member = MemberHost { host, server, guard, config, runs_schedule, destroyed: false };
+        lock(&self.members).insert(node, member);
+    }
+
+    /// The PostgreSQL server and the guard of a new host.
+    pub(super) fn equip(&self, host: &Host) -> (Server, SimGuard) {
+        let node = host.node();
         let server = Server::new(ServerConfig {
             host: host.clone(),
             stream: self.streams.stream(Concern::Postgres(node)),
@@ -200,29 +237,7 @@ impl World {
                 }
             },
         );
-        let settings = Settings {
-            mode: self.plan.cluster.mode,
-            timing: self.plan.cluster.timing.clone(),
-            max_lag_bytes: self.plan.cluster.max_lag_bytes,
-            ..Settings::default()
-        };
-        let config = Arc::new(NodeConfig {
-            node,
-            cluster: CLUSTER.into(),
-            initial_members,
-            settings,
-            adopts: self.existing_database(),
-            raft_heartbeat_ms: RAFT_HEARTBEAT_MS,
-            raft_election_ms: RAFT_ELECTION_MS,
-            raft_snapshot_every: self.plan.cluster.snapshot_every,
-            rules: self.rules,
-        });
-        if self.plan.cluster.existing.contains(&node) {
-            server.create_existing_database();
-        }
-        let runs_schedule = self.plan.schedules_switchover();
-        let member = MemberHost { host, server, guard, config, runs_schedule, destroyed: false };
-        lock(&self.members).insert(node, member);
+        (server, guard)
     }
 
     fn existing_database(&self) -> Option<SystemId> {
@@ -259,19 +274,7 @@ impl World {
         let ended = Arc::new(tokio::sync::Notify::new());
         let tell = ended.clone();
         let trace = self.trace.clone();
-        let (exchange, tcp) = (self.exchange.clone(), self.tcp.clone());
-        let node_of = |member: MemberHost| async move {
-            if let Some(tcp) = tcp {
-                let ports = [Service::Peers, Service::Http].map(|port| tcp.listen(node, port));
-                run_full_node(member, tcp.at(Endpoint::Host(node)), ports, observer).await
-            } else if engine::is_turmoil() {
-                let ports = [Service::Peers, Service::Http].map(TurmoilTcp::listen);
-                run_full_node(member, TurmoilTcp, ports, observer).await
-            } else {
-                run_node(member, &exchange, observer).await
-            }
-        };
-        let life = node_of(member.clone());
+        let life = self.node_of(member.clone(), observer);
         drop(member.host.spawn_on(ProcessKind::Node, async move {
             if let Err(error) = life.await {
                 let text = format_args!("the node exited: {error}");
@@ -295,8 +298,33 @@ impl World {
         });
     }
 
+    /// The node process of a host.
+    pub(super) fn node_of(
+        &self,
+        member: MemberHost,
+        observer: Arc<dyn Observer>,
+    ) -> impl Future<Output = Result<(), RunError>> + Send + use<> {
+        let (exchange, tcp) = (self.exchange.clone(), self.tcp.clone());
+        let node = member.host.node();
+        async move {
+            if let Some(tcp) = tcp {
+                let ports = [Service::Peers, Service::Http].map(|port| tcp.listen(node, port));
+                run_full_node(member, tcp.at(Endpoint::Host(node)), ports, observer).await
+            } else if engine::is_turmoil() {
+                let ports = [Service::Peers, Service::Http].map(TurmoilTcp::listen);
+                run_full_node(member, TurmoilTcp, ports, observer).await
+            } else {
+                run_node(member, &exchange, observer).await
+            }
+        }
+    }
+
     pub(super) fn member(&self, node: NodeId) -> Option<MemberHost> {
         lock(&self.members).get(&node).filter(|member| !member.destroyed).cloned()
+    }
+
+    fn hosts_and_copies(&self) -> Vec<MemberHost> {
+        lock(&self.members).values().chain(lock(&self.copies).values()).cloned().collect()
     }
 
     pub(super) fn hosts_in_order(&self) -> Vec<NodeId> {
@@ -395,10 +423,8 @@ impl World {
     }
 
     pub(super) fn view(&self) -> WorldView {
-        let members: Vec<MemberHost> = {
-            let members = lock(&self.members);
-            members.values().filter(|member| !member.destroyed).cloned().collect()
-        };
+        let mut members = self.hosts_and_copies();
+        members.retain(|member| !member.destroyed);
         let primary = self.primary();
         let end = primary
             .and_then(|node| self.member(node))
@@ -467,8 +493,7 @@ impl World {
 
     /// Stops every process, so that nothing is left after the run.
     pub(super) fn stop(&self) {
-        let members: Vec<MemberHost> = lock(&self.members).values().cloned().collect();
-        for member in members {
+        for member in self.hosts_and_copies() {
             member.host.crash();
         }
         if let Some(tcp) = &self.tcp {

@@ -62,12 +62,13 @@ impl World {
     fn boot(&self, node: NodeId) {
         if lock(&self.down).remove(&node) {
             self.set_unreachable(node, false);
+            *lock(&self.last_boot) = Some(true_now());
         }
         self.start_host(node);
     }
 
     /// Breaks a host's connections before its processes die: a crashed host closes none of them.
-    fn lose_connections(&self, node: NodeId) {
+    pub(super) fn lose_connections(&self, node: NodeId) {
         if let Some(tcp) = &self.tcp {
             tcp.host_crashed(node);
         }
@@ -218,6 +219,7 @@ impl FaultInjector for World {
         if whole_host {
             self.power_loss(node);
             member.host.disk().restore(files);
+            self.oracle.store_went_back(node);
         }
         // A volume has to be unmounted to go back, which takes the node's service down with it.
         let node_ran = self.crash(node, Process::Node);
@@ -226,6 +228,14 @@ impl FaultInjector for World {
             self.start_node(node);
         }
         true
+    }
+
+    fn copy_host(&self, node: NodeId) -> Option<NodeId> {
+        self.boot_copy(node)
+    }
+
+    fn end_copy(&self, copy: NodeId) {
+        self.stop_copy(copy);
     }
 
     fn restart(&self, node: NodeId, process: Process) {

@@ -59,7 +59,7 @@ pub(super) async fn run_full_node<S: Sockets>(
 
     let clock = host.clock().clone();
     let board = status_board(&member);
-    let entropy = host.streams().stream(Concern::Node(node));
+    let entropy = host.streams().stream(Concern::Node(host.node()));
     let operator = Arc::new(ClusterClient::new(board.clone(), network.clone(), clock, entropy));
     let access = Access { token: None, certificates: true };
     let router = api::router(board.clone(), operator.clone(), access);

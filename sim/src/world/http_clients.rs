@@ -127,6 +127,7 @@ fn clocks_are_true(plan: &Plan) -> bool {
         | Fault::Crash { .. }
         | Fault::CrashLoop { .. }
         | Fault::PowerLoss { .. }
+        | Fault::HostCopy { .. }
         | Fault::Older { .. }
         | Fault::ReplaceHost { .. }
         | Fault::ClockJump { .. }

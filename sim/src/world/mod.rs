@@ -5,14 +5,16 @@
 //!    at once.
 //! 2. The clients start.
 //! 3. The plan's faults happen.
-//! 4. All faults heal. In quorum-sync mode a minority of the members crashes at the same instant,
-//!    until clients can write without it: a majority must be enough.
+//! 4. All faults heal. In quorum-sync mode a minority of the members crashes at the same instant
+//!    (or a moment later, if a host has booted), until clients can write without it: a majority
+//!    must be enough.
 //! 5. All members catch up, and every acknowledged row is looked up on the primary.
 //!
 //! Nothing here makes decisions for pg_replica, and pg_replica does not know that it is simulated.
 
 mod canary;
 mod cluster;
+mod copies;
 mod event_log;
 mod faults;
 mod full_node;
@@ -67,6 +69,9 @@ const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(60);
 const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 /// Limit until clients can write while only a majority runs.
 const MAJORITY_LIMIT: Duration = Duration::from_secs(30);
+/// A host that has booted waits for all voters, up to `gather_ms`. It gets this long to hear them
+/// before one of them crashes; `scenarios/older/` has the hosts that stay away.
+const TIME_TO_ASK: Duration = Duration::from_millis(600);
 /// How long the cluster keeps running after it has recovered, before the rows are counted.
 const TIME_AFTER_RECOVERY: Duration = Duration::from_secs(2);
 /// Limit for the events that the primary has yet to write to the event log.
@@ -198,6 +203,9 @@ async fn recover(world: &Arc<World>, clients: &Workload, measured: &mut Measured
     measured.healed = world.plan.duration;
     world.oracle.faults_over();
     if world.plan.cluster.mode == Mode::QuorumSync && world.can_test_majority() {
+        if lock(&world.last_boot).is_some() {
+            sleep(TIME_TO_ASK).await;
+        }
         let cut_off = world.crash_minority();
         let from = true_now();
         let wrote = can_write_again(world, clients, from).await;

@@ -80,7 +80,7 @@ impl WorldFacts {
                     origin.timeline, origin.epoch, origin.start_lsn
                 ),
             ),
-            Fact::Attached { standby, primary, epoch } => {
+            Fact::Attached { standby, primary, epoch, .. } => {
                 line(*standby, format_args!("streams WAL from {primary} in {epoch}"));
             }
         }
