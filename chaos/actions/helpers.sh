@@ -177,3 +177,80 @@ login_message() {
     done
     printf '\\x00\\x00\\x00\\x%02x\\x00\\x03\\x00\\x00%s\\x00' "$length" "$text"
 }
+
+# Copies the member's data volume and its node's state into a new folder, as a snapshot at one instant would. A long stop
+# would cause a failover, so the processes stop only for the files that have changed during a first copy.
+snapshot() (
+    cd "$HOST"
+    mkdir -m 711 "$1"
+    touch -d '-0.1 seconds' "$1.began"
+    # Files come and go meanwhile, and a witness has no server.
+    cp -a server state "$1" 2>/dev/null || true
+    declare -A users=([state]=$(node_pid))
+    if pid=$(postmaster 2>/dev/null) && kill -STOP "$pid"; then users[server]="$pid $(pgrep -P "$pid" || true)"; fi
+    # The node stops last, and so for the shortest time.
+    for folder in server state; do
+        xargs -r kill -STOP <<<"${users[$folder]:-}" || true
+        find "$folder" -fprint "$1.$folder" -type f -cnewer "$1.began" -exec cp -a --parents -t "$1" {} + || true
+    done 2>/dev/null
+    xargs kill -CONT <<<"${users[*]}" || true
+    cd "$1"
+    find -- * | { grep -vxF -f "$1.server" -f "$1.state" || true; } | xargs rm -rf
+    commits_within 20
+)
+
+# Commits a table, which a disk that goes back loses.
+commit_marker() {
+    primary_sql 'create table marker ()'
+}
+
+# Fails if a primary lacks that table. The next failover could bring it back, and so hide the loss from R3.
+primary_has_marker() {
+    [[ $(primary_sql "select to_regclass('marker') is null") != t ]] || fail "the primary lacks an acknowledged commit"
+}
+
+# Lets the cluster go on after a snapshot. The greater CHANCE is, the more happens: commits for up to 4 s, from 250 on
+# entries in the Raft log, from 500 on new WAL files and a checkpoint, and from 750 on a switchover.
+go_on() {
+    commit_marker
+    sleep "$(moment 4000)"
+    if ((CHANCE >= 250)); then pg_replica pause && pg_replica resume; fi
+    if ((CHANCE >= 500)); then write_wal 2 && primary_sql checkpoint; fi
+    if ((CHANCE >= 750)); then pg_replica switchover || true; fi
+    sleep 0.5
+}
+
+# For `while_off`: puts `server` or `state` back to what `snapshot "$HOST.snapshot"` saw. The server log stays complete.
+put_back() {
+    [[ -d $HOST/$1 ]] || return 0
+    find "$HOST/$1" -mindepth 1 ! -type d ! -name postgres.log -delete
+    find "$HOST/$1" -mindepth 1 -type d -empty -delete
+    cp -an "$HOST.snapshot/$1" "$HOST"
+}
+
+# For `before_start`: the members know each other under these hosts, in which \1 is a member's number.
+members_at() {
+    sed -i -E "/^(peers|postgres) = /s/10\.77\.0\.([0-9]+)/$1/" "$HOST/pg_replica.toml"
+}
+
+# Lets the node and the PostgreSQL of this file listen at every address of their host.
+listen_everywhere() {
+    sed -i 's/^listen = ".*:8008"/listen = "0.0.0.0:8008"/; /^\[postgres\]/a listen = "*"' "$1"
+    printf '\n[peers]\nlisten = "0.0.0.0:7400"\n' >>"$1"
+}
+
+# Fails unless a commit is acknowledged within so many seconds.
+commits_within() {
+    local until=$((SECONDS + $1))
+    until PGHOST=$SERVERS PGTARGETSESSIONATTRS=read-write timeout 3 psql -Xqc 'update register set number = null' 2>/dev/null; do
+        ((SECONDS < until)) || fail "no commit was acknowledged for $1 s"
+        sleep 0.5
+    done
+}
+
+# Fails if the commits of the primary count on the copy of the member's host.
+copy_confirms_nothing() {
+    local role
+    role=$(primary_sql "select sync_state from pg_stat_replication where client_addr = '$COPY_ADDRESS'") || true
+    [[ $role != *quorum* ]] || fail "the copy of $NODE confirms commits"
+}

@@ -79,9 +79,8 @@ struct ExploreArgs {
     /// Draw one plan from each of these seeds, such as 1..300 (both ends included) or 7.
     #[arg(long, value_name = "A..B", value_parser = parse_seeds)]
     seeds: Option<Seeds>,
-    /// Let the fault of every tenth seed last 15 minutes.
-    #[arg(long, conflicts_with = "plans")]
-    long: bool,
+    #[command(flatten)]
+    choice: explore::plan::Choice,
     /// Print the plans, and run nothing.
     #[arg(long, conflicts_with = "json")]
     print: bool,
@@ -240,8 +239,12 @@ fn explore(args: &ExploreArgs) -> u8 {
             return BAD_INPUT;
         }
     };
+    if args.choice.clusters(&catalog).is_empty() {
+        eprintln!("--only names no action that fits this layout and mode; see chaos/actions");
+        return BAD_INPUT;
+    }
     let seeds = args.seeds.into_iter().flat_map(Seeds::iter);
-    let plans = seeds.map(|seed| Exploration::draw(seed, args.long, &catalog)).chain(saved);
+    let plans = seeds.map(|seed| Exploration::draw(seed, &args.choice, &catalog)).chain(saved);
     if args.print {
         plans.for_each(|plan| println!("# {}\n{}", plan.name, plan.to_toml()));
         return CLEAN;

@@ -80,8 +80,13 @@ pub fn missing_for_some() -> Vec<String> {
 /// What the scripts of actions need besides PostgreSQL's programs, one sentence each.
 #[must_use]
 pub fn missing_for_actions() -> Vec<String> {
-    let tools = [("bash", "bash"), ("pgrep", "procps"), ("prlimit", "util-linux")].into_iter();
-    let missing = tools.filter(|(tool, _)| !runs(tool, "--version"));
+    let tools = [
+        ("bash", "bash"),
+        ("pgrep", "procps"),
+        ("prlimit", "util-linux"),
+        ("unshare", "util-linux"),
+    ];
+    let missing = tools.into_iter().filter(|(tool, _)| !runs(tool, "--version"));
     missing
         .map(|(tool, package)| {
             format!("`{tool}` is not installed: run `apt-get install {package}`")

@@ -60,6 +60,8 @@ pub enum Place {
     Primary,
     /// One standby.
     Standby,
+    /// One standby that is not the Raft leader, if there is one.
+    Follower,
     /// Every standby.
     Standbys,
     /// Every member that has a PostgreSQL.
@@ -90,6 +92,8 @@ pub enum Effect {
     Hang,
     /// Open sessions go on, so only some clients have an outage (R7).
     SpareOpenSessions,
+    /// The member's disk is older than it was, so it may lack its own WAL and its Raft term (R3).
+    GoBack,
 }
 
 /// What the lab does to a host, because a script cannot do it, or not safely.
@@ -125,6 +129,7 @@ pub enum Injection {
 /// One action. Its scripts are for Bash.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent keys of a file")]
 pub struct Action {
     /// Who does it.
     #[serde(skip)]
@@ -139,6 +144,10 @@ pub struct Action {
     pub inject: Vec<Injection>,
     /// Does it. What this script leaves in the background lives until the action is undone.
     pub run: Option<String>,
+    /// After `run` the host loses power. This script runs then, and the host boots again.
+    pub while_off: Option<String>,
+    /// Whether another host boots from the folder `COPY`, which `run` has filled.
+    pub boots_copy: bool,
     /// Whether it is done at the moment of the fault, and not some seconds before.
     pub with_fault: bool,
     /// How long to wait after `run`, until the action has had its effect.
@@ -167,10 +176,11 @@ pub struct Action {
 }
 
 impl Action {
-    /// The places to choose from.
+    /// The places to choose from in this layout.
     #[must_use]
-    pub fn places(&self) -> &[Place] {
-        if self.on.is_empty() { &[Place::Primary] } else { &self.on }
+    pub fn places(&self, layout: Layout) -> Vec<Place> {
+        let all = if self.on.is_empty() { &[Place::Primary][..] } else { &self.on };
+        all.iter().copied().filter(|place| layout.has(*place)).collect()
     }
 
     /// Whether it is possible in such a cluster.
@@ -178,6 +188,7 @@ impl Action {
     pub fn fits(&self, layout: Layout, mode: Mode) -> bool {
         (self.layouts.is_empty() || self.layouts.contains(&layout))
             && (self.modes.is_empty() || self.modes.contains(&mode))
+            && !self.places(layout).is_empty()
     }
 
     /// Whether the hosts need disks of their own.
@@ -190,15 +201,14 @@ impl Action {
 
     /// What is wrong with it.
     fn flaw(&self, faults: &BTreeMap<String, Self>) -> Option<String> {
-        let has_rights = !self.inject.is_empty() || !self.may.is_empty();
+        let uses_lab = !self.inject.is_empty() || self.while_off.is_some() || self.boots_copy;
+        let has_rights = uses_lab || !self.may.is_empty();
         let flaw = if self.what.is_empty() {
             "needs `what`, a sentence that says what happens"
-        } else if self.run.is_none() && self.before_start.is_none() && self.inject.is_empty() {
+        } else if self.run.is_none() && self.before_start.is_none() && !uses_lab {
             "does nothing: it needs `run`, `inject` or `before_start`"
         } else if has_rights && !self.actor.is_privileged() {
             "cannot have `may` or `inject`: by R4, nothing may follow from what this actor does"
-        } else if self.on.contains(&Place::Witness) && self.layouts != [Layout::TwoAndWitness] {
-            "is done to the witness, so it needs `layouts = [\"two-and-witness\"]`"
         } else {
             let unknown = self.faults.iter().find(|fault| !faults.contains_key(*fault))?;
             return Some(format!("names the fault `{unknown}`, which is not in {FAULTS}"));
@@ -305,7 +315,10 @@ pub(super) mod tests {
         let catalog = catalog();
         for (name, it) in catalog.actions.iter().chain(&catalog.faults) {
             let checks = [&it.check, &it.check_in_fault, &it.check_at_end];
-            for script in [&it.before_start, &it.run, &it.undo].into_iter().chain(checks).flatten()
+            for script in [&it.before_start, &it.run, &it.while_off, &it.undo]
+                .into_iter()
+                .chain(checks)
+                .flatten()
             {
                 let output = Command::new("bash").args(["-n", "-c", script]).output().unwrap();
                 let said = String::from_utf8_lossy(&output.stderr);
@@ -323,7 +336,6 @@ pub(super) mod tests {
             ("[a]\nrun = 'true'", "`a` needs `what`"),
             ("[a]\nwhat = 'x'", "`a` does nothing"),
             ("[a]\nwhat = 'x'\nrun = 'true'\nmay = ['restart']", "by R4"),
-            ("[a]\nwhat = 'x'\nrun = 'true'\non = ['witness']", "it needs `layouts"),
             ("[a]\nwhat = 'x'\nrun = 'true'\nfaults = ['flood']", "the fault `flood`"),
             ("[host-lost]\nwhat = 'x'\nrun = 'true'", "the same name"),
         ] {

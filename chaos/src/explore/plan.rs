@@ -5,6 +5,7 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
+use clap::{Args, ValueEnum};
 use pg_replica_protocol::control::Mode;
 use serde::{Deserialize, Serialize};
 use sim::scenario::{self, BadInput, Plan};
@@ -20,9 +21,50 @@ const ACTIONS_MAX: u64 = 3;
 const LONG: Duration = Duration::from_secs(15 * 60);
 /// One of so many seeds has a long fault, if those are asked for.
 const LONG_EVERY: u64 = 10;
+/// By how many seconds a seed lets hosts boot late: all of these are in time for the election.
+const LATE_SECONDS: [u64; 4] = [0, 1, 4, 10];
+
+/// What the seeds may draw.
+#[derive(Args, Clone, Debug, Default)]
+pub struct Choice {
+    /// Let the fault of every tenth seed last 15 minutes.
+    #[arg(long, conflicts_with = "plans")]
+    pub long: bool,
+    /// Give every plan an action with this text in its name, such as `goes-back`.
+    #[arg(long, value_name = "TEXT", conflicts_with = "plans")]
+    pub only: Option<String>,
+    /// Draw only this layout.
+    #[arg(long, value_enum, conflicts_with = "plans")]
+    pub layout: Option<Layout>,
+    /// Draw only this mode: `quorum-sync` or `async`.
+    #[arg(long, conflicts_with = "plans")]
+    pub mode: Option<Mode>,
+}
+
+impl Choice {
+    /// The clusters to draw from, the usual ones several times. Empty if no action fits `only`.
+    #[must_use]
+    pub fn clusters(&self, catalog: &Catalog) -> Vec<(Layout, Mode)> {
+        use Layout::{Five, Three, TwoAndWitness};
+        let modes = [Mode::QuorumSync, Mode::QuorumSync, Mode::Async];
+        let layouts = [Three, Three, Three, Five, TwoAndWitness].into_iter();
+        let all = layouts.flat_map(|layout| modes.map(|mode| (layout, mode)));
+        let is_chosen = |(layout, mode): &(Layout, Mode)| {
+            let mut actions = catalog.actions.iter();
+            self.layout.is_none_or(|it| it == *layout)
+                && self.mode.is_none_or(|it| it == *mode)
+                && actions.any(|(name, it)| self.asks_for(name) && it.fits(*layout, *mode))
+        };
+        all.filter(is_chosen).collect()
+    }
+
+    fn asks_for(&self, action: &str) -> bool {
+        self.only.as_ref().is_none_or(|text| action.contains(text))
+    }
+}
 
 /// The members of a cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Layout {
     /// Three members with data.
@@ -34,8 +76,25 @@ pub enum Layout {
     TwoAndWitness,
 }
 
+impl Layout {
+    pub(super) fn has(self, place: Place) -> bool {
+        place != Place::Witness || self == Self::TwoAndWitness
+    }
+}
+
+/// All hosts lose power at one instant, and some of them boot later than the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PowerFailure {
+    /// The members that boot later, by their roles before the failure.
+    pub late: Place,
+    /// How much later. `None`: when the action is undone.
+    #[serde(default, with = "duration_text", skip_serializing_if = "Option::is_none")]
+    pub by: Option<Duration>,
+}
+
 /// One action, with everything that it leaves open.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Step {
     /// The action.
@@ -45,6 +104,8 @@ pub struct Step {
     /// Chooses the standby, and whatever the action's script leaves to chance.
     #[serde(default)]
     pub chance: u64,
+    /// For an action with `while_off`. `None`: only the hosts that it is done to lose power.
+    pub power_failure: Option<PowerFailure>,
 }
 
 /// The plan of one run.
@@ -72,19 +133,21 @@ pub struct Exploration {
     /// A shorter limit than that of R1, which holds whatever `status` says.
     #[serde(default, with = "duration_text", skip_serializing_if = "Option::is_none")]
     pub writable_within: Option<Duration>,
+    /// At some time `status` has to say one of these texts, and so has the log of the first
+    /// action's member, or of its copy. Empty: nothing has to be said.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub says: Vec<String>,
     /// What is done before the first fault, in this order.
     #[serde(default, rename = "action")]
     pub steps: Vec<Step>,
 }
 
 impl Exploration {
-    /// The plan of a seed. With `long`, the fault of some seeds lasts for a long time.
+    /// The plan of a seed. The choice has to leave at least one cluster.
     #[must_use]
-    pub fn draw(seed: u64, long: bool, catalog: &Catalog) -> Self {
-        use Layout::{Five, Three, TwoAndWitness};
+    pub fn draw(seed: u64, choice: &Choice, catalog: &Catalog) -> Self {
         let stream = Streams::new(seed).stream(Concern::Plan);
-        let layout = *stream.pick(&[Three, Three, Three, Five, TwoAndWitness]);
-        let mode = *stream.pick(&[Mode::QuorumSync, Mode::QuorumSync, Mode::Async]);
+        let (layout, mode) = *stream.pick(&choice.clusters(catalog));
         let mut faults: Vec<&String> = catalog.faults.keys().collect();
         let mut chosen: Vec<(&String, &Action)> = Vec::new();
         for _ in 0..=stream.below(ACTIONS_MAX) {
@@ -92,6 +155,7 @@ impl Exploration {
             let has_harm = chosen.iter().any(|(_, action)| !action.may.is_empty());
             let possible = catalog.actions.iter().filter(|(name, action)| {
                 action.fits(layout, mode)
+                    && (choice.asks_for(name) || !chosen.is_empty())
                     && (action.may.is_empty() || !has_harm)
                     && faults.iter().any(|fault| goes_with(action, fault))
                     && chosen.iter().all(|(other, _)| other != name)
@@ -112,8 +176,11 @@ impl Exploration {
             layout,
             mode,
             faults: vec![(*stream.pick(&faults)).clone()],
-            steps: chosen.into_iter().map(|(name, it)| Step::draw(name, it, &stream)).collect(),
-            lasts: (long && seed.is_multiple_of(LONG_EVERY)).then_some(LONG),
+            steps: chosen
+                .into_iter()
+                .map(|(name, it)| Step::draw(name, it, layout, &stream))
+                .collect(),
+            lasts: (choice.long && seed.is_multiple_of(LONG_EVERY)).then_some(LONG),
             ..Self::default()
         }
     }
@@ -137,16 +204,18 @@ impl Exploration {
             let known: Vec<&str> = catalog.faults.keys().map(String::as_str).collect();
             return Some(format!("unknown fault `{fault}`; expected one of {}", known.join(", ")));
         }
-        self.steps.iter().find_map(|Step { name, on, chance }| {
+        self.steps.iter().find_map(|Step { name, on, chance, power_failure }| {
             let Some(action) = catalog.actions.get(name) else {
                 return Some(format!("unknown action `{name}`; they are in chaos/actions"));
             };
             let flaw = if !action.fits(self.layout, self.mode) {
                 "is not possible in this layout and mode"
-            } else if on.is_some_and(|on| !action.places().contains(&on)) {
+            } else if on.is_some_and(|on| !action.places(self.layout).contains(&on)) {
                 "does not list this place in its `on`"
             } else if !self.faults.iter().any(|fault| goes_with(action, fault)) {
                 "has no effect with this fault"
+            } else if power_failure.is_some() && action.while_off.is_none() {
+                "has no `while_off`, so it cannot have a `power_failure`"
             } else if *chance >= CHANCES {
                 "needs a `chance` from 0 to 999"
             } else {
@@ -206,15 +275,23 @@ impl fmt::Display for Exploration {
             Layout::TwoAndWitness => "two and a witness",
         };
         write!(f, "{layout}, {}: ", self.mode)?;
-        self.steps.iter().try_for_each(|step| write!(f, "{}, ", step.name))?;
+        for Step { name, power_failure, .. } in &self.steps {
+            write!(f, "{name}{}, ", power_failure.map_or("", |_| " in a power failure"))?;
+        }
         write!(f, "then {}", self.faults.join(", "))
     }
 }
 
 impl Step {
-    fn draw(name: &str, action: &Action, stream: &Stream) -> Self {
-        let on = Some(*stream.pick(action.places()));
-        Self { name: name.to_owned(), on, chance: stream.below(CHANCES) }
+    fn draw(name: &str, action: &Action, layout: Layout, stream: &Stream) -> Self {
+        use Place::{Follower, Primary, Servers, Standby, Standbys};
+        let on = Some(*stream.pick(&action.places(layout)));
+        let fails_everywhere = action.while_off.is_some() && stream.below(2) == 0;
+        let power_failure = fails_everywhere.then(|| PowerFailure {
+            late: *stream.pick(&[Primary, Primary, Standby, Follower, Standbys, Servers]),
+            by: Some(Duration::from_secs(*stream.pick(&LATE_SECONDS))),
+        });
+        Self { name: name.to_owned(), on, chance: stream.below(CHANCES), power_failure }
     }
 }
 
@@ -252,12 +329,32 @@ mod tests {
     use super::*;
     use crate::explore::action::tests::catalog;
 
+    fn long() -> Choice {
+        Choice { long: true, ..Choice::default() }
+    }
+
+    #[test]
+    fn a_choice_puts_one_such_action_into_every_plan() {
+        let (catalog, only) = (catalog(), Some("goes-back".to_owned()));
+        let choice =
+            Choice { only, layout: Some(Layout::Three), mode: Some(Mode::Async), ..long() };
+        let mut power_failures = 0;
+        for seed in 1..=100 {
+            let plan = Exploration::draw(seed, &choice, &catalog);
+            let steps = plan.steps.iter().filter(|step| step.name.contains("goes-back"));
+            assert_eq!((steps.count(), plan.layout, plan.mode), (1, Layout::Three, Mode::Async));
+            power_failures += plan.steps.iter().filter_map(|step| step.power_failure).count();
+        }
+        assert!((30..70).contains(&power_failures), "{power_failures}");
+        assert_eq!(Choice { only: Some("witness-lost".into()), ..choice }.clusters(&catalog), []);
+    }
+
     #[test]
     fn a_seed_always_draws_the_same_plan_and_its_file_reads_back() {
         let catalog = catalog();
         for seed in 1..=300 {
-            let plan = Exploration::draw(seed, true, &catalog);
-            assert_eq!(plan, Exploration::draw(seed, true, &catalog));
+            let plan = Exploration::draw(seed, &long(), &catalog);
+            assert_eq!(plan, Exploration::draw(seed, &long(), &catalog));
             let file = format!("somewhere/seed-{seed}.toml");
             assert_eq!(Exploration::read(&file, &plan.to_toml(), &catalog), Ok(plan));
         }
@@ -268,7 +365,7 @@ mod tests {
         let catalog = catalog();
         let (mut names, mut clusters) = (BTreeSet::new(), BTreeSet::new());
         for seed in 1..=3_000 {
-            let plan = Exploration::draw(seed, false, &catalog);
+            let plan = Exploration::draw(seed, &Choice::default(), &catalog);
             let harmful = plan.steps.iter().filter(|it| !catalog.named(&it.name).may.is_empty());
             assert!((1..=3).contains(&plan.steps.len()) && harmful.count() <= 1, "{plan}");
             clusters.insert((plan.cluster().cluster.nodes, plan.mode.name()));
@@ -281,13 +378,13 @@ mod tests {
     #[test]
     fn long_faults_change_nothing_else_in_a_plan() {
         let catalog = catalog();
-        let short = Exploration::draw(20, false, &catalog);
+        let short = Exploration::draw(20, &Choice::default(), &catalog);
         assert_eq!(short.lasts, None);
         assert_eq!(
-            Exploration::draw(20, true, &catalog),
+            Exploration::draw(20, &long(), &catalog),
             Exploration { lasts: Some(LONG), ..short }
         );
-        assert_eq!(Exploration::draw(21, true, &catalog).lasts, None);
+        assert_eq!(Exploration::draw(21, &long(), &catalog).lasts, None);
     }
 
     #[test]
@@ -310,6 +407,7 @@ mod tests {
             (action("'witness-lost'"), "not possible in this layout"),
             (action("'pause-replay'\non = 'primary'"), "does not list this place"),
             (action("'pause-replay'\nchance = 1000"), "from 0 to 999"),
+            (action("'pause-replay'\npower_failure.late = 'primary'"), "has no `while_off`"),
             (action("'shutdown-killed'"), "no effect with this fault"),
         ] {
             let text = format!("claim = 'x'\nlayout = 'three'\nmode = 'async'\n{rest}");

@@ -88,7 +88,8 @@ pub(super) struct Evidence {
     pub(super) server_ends: Vec<(NodeId, Duration)>,
     /// The members whose disks were lost, and when.
     pub(super) disks_lost: Vec<(NodeId, Duration)>,
-    /// The members on which the operator may have deleted what was moved aside.
+    /// The members on which the operator may have deleted what was moved aside, or whose disks
+    /// went back.
     pub(super) purged: BTreeSet<NodeId>,
     pub(super) orders: Vec<SentOrder>,
     /// Which clients could not reach a majority of the members, from each time on.
@@ -103,6 +104,12 @@ impl Evidence {
     pub(super) fn note_ack(&mut self, ack: Ack) {
         self.acked.insert(ack.row);
         self.acks.push(ack);
+    }
+
+    /// A member's disk is older than it was, so the member cannot answer for what it had.
+    pub(super) fn note_gone_back(&mut self, node: NodeId) {
+        self.purged.insert(node);
+        self.leader_reports.retain(|report| report.node != node);
     }
 
     pub(super) fn note_leader(&mut self, at: Duration, node: NodeId, led: (u64, NodeId)) {

@@ -113,10 +113,14 @@ impl World {
     /// Ends a run. All hosts are disconnected at one instant, or the last ones to die could decide
     /// something after the rows and the events were counted.
     pub(super) fn kill_all_hosts(&self) {
-        let hosts = self.all_hosts();
-        lock(&self.network).silent.extend(&hosts);
+        self.kill_hosts(&self.all_hosts());
+    }
+
+    /// Disconnects these hosts at one instant, and kills them.
+    pub(super) fn kill_hosts(&self, hosts: &[NodeId]) {
+        lock(&self.network).silent.extend(hosts);
         for node in hosts {
-            self.kill_host(node);
+            self.kill_host(*node);
         }
     }
 

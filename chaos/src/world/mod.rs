@@ -301,15 +301,15 @@ impl World {
                 .map(ToString::to_string)
                 .collect(),
             orders: lock(&self.order_log).clone(),
-            logs: self.logs(),
+            logs: self.logs(self.all_hosts().into_iter()),
             violations,
             measured,
         }
     }
 
-    /// The members' log files: name and content.
-    fn logs(&self) -> Vec<(String, Vec<u8>)> {
-        let logs = self.all_hosts().into_iter().flat_map(|node| {
+    /// The log files of these hosts: name and content.
+    fn logs(&self, hosts: impl Iterator<Item = NodeId>) -> Vec<(String, Vec<u8>)> {
+        let logs = hosts.flat_map(|node| {
             let folder = self.cluster.folder(node);
             let files = [
                 (format!("{node}.log"), self.cluster.node_log(node)),

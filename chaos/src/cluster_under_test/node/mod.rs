@@ -33,6 +33,9 @@ const PEERS: u16 = 7400;
 const API: u16 = 8008;
 /// The port of PostgreSQL.
 const POSTGRES: u16 = 5432;
+/// If a host's folder has a file with such a name, the host sees it in this place of the machine.
+const OWN_FILES: [(&str, &str); 2] =
+    [("hosts", "/etc/hosts"), ("boot_id", "/proc/sys/kernel/random/boot_id")];
 
 /// The cluster of a plan.
 #[derive(Debug)]
@@ -72,6 +75,21 @@ impl NodeCluster {
     /// The folder with everything that belongs to PostgreSQL.
     fn server(&self, node: NodeId) -> PathBuf {
         self.folder(node).join("server")
+    }
+
+    /// The node's program, which sees the `OWN_FILES` that its host has.
+    fn program_on(&self, node: NodeId) -> Command {
+        let own = OWN_FILES.map(|(name, place)| (self.folder(node).join(name), place));
+        let mount = |(file, place): &(PathBuf, &str)| {
+            file.exists().then(|| format!("mount --bind '{}' {place} && ", file.display()))
+        };
+        let mounts: String = own.iter().filter_map(mount).collect();
+        if mounts.is_empty() {
+            return Command::new(&self.program);
+        }
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", &(mounts + "exec \"$0\" \"$@\"")]).arg(&self.program);
+        command
     }
 
     fn configuration(&self, node: NodeId, joining: bool) -> String {
@@ -163,7 +181,7 @@ impl ClusterUnderTest for NodeCluster {
 
     fn services(&self, node: NodeId) -> io::Result<Vec<Command>> {
         let log = OpenOptions::new().create(true).append(true).open(self.node_log(node))?;
-        let mut command = Command::new(&self.program);
+        let mut command = self.program_on(node);
         command
             .args(["run", "--config"])
             .arg(self.folder(node).join("pg_replica.toml"))

@@ -8,6 +8,12 @@ use crate::explore::record::Record;
 const EXCUSES: [(Effect, &str); 2] = [(Effect::SkipStandbys, "I3"), (Effect::LoseHistory, "I11")];
 
 pub(super) fn check(record: &Record) -> Option<String> {
+    // The oracle does not miss rows that an operator has given up.
+    if let Some(command) = record.commands.iter().find(|it| it.contains("--accept-data-loss"))
+        && record.effects.contains(&Effect::GoBack)
+    {
+        return Some(format!("only one disk went back, but the cluster needed `{command}`"));
+    }
     let is_excused = |invariant: &str| {
         EXCUSES.iter().any(|(effect, of)| *of == invariant && record.effects.contains(effect))
     };
@@ -22,6 +28,15 @@ mod tests {
 
     use super::super::testing::{broken, run_with_outage};
     use super::*;
+
+    #[test]
+    fn one_disk_that_goes_back_is_no_reason_to_give_up_rows() {
+        let mut record = run_with_outage(1_000);
+        record.commands.push("pg_replica failover n2 --accept-data-loss".into());
+        assert_eq!(check(&record), None);
+        record.effects.insert(Effect::GoBack);
+        assert_eq!(broken(&record), ["R3"]);
+    }
 
     #[test]
     fn what_the_oracle_finds_fails_the_run() {

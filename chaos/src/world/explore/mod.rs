@@ -1,8 +1,10 @@
 //! One run of `chaos explore`: the cluster starts, the actions are done, the primary fails, all of
 //! that is undone, and the cluster heals. It only observes; `explore/rules` judges the record.
 
+mod copies;
 mod gauges;
 mod healing;
+mod says;
 mod scripts;
 mod steps;
 
@@ -115,6 +117,7 @@ impl<'a> Explorer<'a> {
             return Ok(());
         }
         let at_start = self.world.program_counts();
+        let watch = self.watch_status();
         self.do_actions().await?;
         let faults: Vec<&String> = self.plan.fault_of_each_round().collect();
         if self.record.prelude.stoppage.is_some() {
@@ -134,6 +137,8 @@ impl<'a> Explorer<'a> {
         if self.record.unhealed.is_none() {
             self.check_at_end().await;
         }
+        let unsaid = watch.and_then(|watch| self.unsaid(&watch));
+        self.record.failed_checks.extend(unsaid);
         let at_end = self.world.program_counts();
         self.record.rewinds = at_end.rewinds - at_start.rewinds;
         self.record.base_backups = at_end.base_backups - at_start.base_backups;
@@ -222,7 +227,7 @@ impl<'a> Explorer<'a> {
         self.do_steps(true).await?;
         let from = self.world.now();
         let chance = self.plan.seed.unwrap_or_default() % CHANCES;
-        self.do_step(&Step { name: fault.to_owned(), on: None, chance }).await?;
+        self.do_step(&Step { name: fault.to_owned(), chance, ..Step::default() }).await?;
         if only_hangs {
             self.gauges.reconnect();
         }
@@ -273,7 +278,8 @@ impl<'a> Explorer<'a> {
         found.extend(lock(&world.evidence).violations.iter().cloned());
         let (of_lab, invariants): (Vec<_>, Vec<_>) =
             found.into_iter().partition(|found| found.invariant == LABORATORY);
-        let mut logs = world.logs();
+        let hosts = world.all_hosts();
+        let mut logs = world.logs(hosts.iter().flat_map(|node| [*node, copies::copy_of(*node)]));
         logs.push(("story".into(), self.story().into_bytes()));
         let Gauges { commits, stalls, usage, .. } = &*self.gauges;
         let (commits, stalls) = (lock(commits).clone(), lock(stalls).clone());

@@ -15,6 +15,7 @@ use sim::env::endpoint::Endpoint;
 use tokio::time::sleep;
 
 use super::Explorer;
+use super::copies::copy_of;
 use crate::cluster_under_test::Programs;
 use crate::explore::action::Actor;
 use crate::lab::address;
@@ -127,6 +128,8 @@ impl Explorer<'_> {
             ("HOST", text(cluster.folder(node))),
             ("DATA", text(cluster.data_dir(node))),
             ("STATE", text(cluster.state_dir(node))),
+            ("COPY", text(cluster.folder(copy_of(node)))),
+            ("COPY_ADDRESS", host(copy_of(node))),
             ("SERVERS", servers.join(",")),
             ("PGHOST", way_in(node)),
             ("PGUSER", role.clone()),

@@ -1,14 +1,19 @@
 //! Does an action or a fault to its members, checks it, and undoes it.
 
+use std::fs;
+
 use pg_replica_protocol::ids::NodeId;
 use sim::env::endpoint::Endpoint;
 use sim::nemesis::FaultInjector;
 use sim::scenario::Process;
+use sim::streams::lock;
 use tokio::time::sleep;
 
+use super::super::host::Host;
 use super::Explorer;
+use super::copies::boot_copy;
 use super::scripts::{Context, Script};
-use crate::explore::action::{Action, Injection, Place};
+use crate::explore::action::{Action, Effect, Injection, Place};
 use crate::explore::plan::Step;
 use crate::explore::record::FailedCheck;
 use crate::lab::DiskSpeed;
@@ -21,6 +26,10 @@ pub(super) struct Done<'a> {
     /// What it has left in the background.
     background: Option<Script>,
     is_injected: bool,
+    /// The second copy of the member's host, while it runs.
+    copy: Option<Host>,
+    /// The hosts that stay without power until it is undone.
+    stay_off: Vec<NodeId>,
     /// Why it is not undone yet; `None` once it is.
     pub(super) not_undone: Option<String>,
 }
@@ -30,7 +39,9 @@ impl<'a> Explorer<'a> {
     pub(super) async fn do_step(&mut self, step: &Step) -> Result<(), String> {
         let (name, action) = (&step.name, self.catalog.named(&step.name));
         let first = self.done.len();
-        for node in self.members_at(step.on.unwrap_or(action.places()[0]), step.chance) {
+        let place = step.on.unwrap_or(action.places(self.plan.layout)[0]);
+        let members = self.members_at(place, step.chance);
+        for node in members.iter().copied() {
             self.note(format!("{name} on {node}: {}", action.what));
             let context = Context { actor: action.actor, node, chance: step.chance };
             action.inject.iter().for_each(|injection| self.inject(*injection, node, true));
@@ -45,9 +56,18 @@ impl<'a> Explorer<'a> {
                 context,
                 background: ran.ok().flatten(),
                 is_injected: true,
+                copy: None,
+                stay_off: Vec::new(),
                 not_undone: action.undo.as_ref().map(|_| "it was not tried yet".to_owned()),
             });
             failure.map_or(Ok(()), Err)?;
+        }
+        if let Some(script) = &action.while_off {
+            self.reboot(step, &members, script).await?;
+        }
+        for done in self.done[first..].iter_mut().filter(|_| action.boots_copy) {
+            let copy = boot_copy(&self.world, done.context.node);
+            done.copy = Some(copy.map_err(|error| format!("cannot boot a copy: {error}"))?);
         }
         sleep(action.takes.unwrap_or_default()).await;
         if action.brief {
@@ -56,15 +76,61 @@ impl<'a> Explorer<'a> {
         Ok(())
     }
 
+    /// Takes the power from these members, or from all, runs the script, and lets them boot.
+    async fn reboot(
+        &mut self,
+        step: &Step,
+        members: &[NodeId],
+        script: &str,
+    ) -> Result<(), String> {
+        let (action, chance) = (self.catalog.named(&step.name), step.chance);
+        let (off, late) = match step.power_failure {
+            Some(failure) => (self.world.all_hosts(), self.members_at(failure.late, chance)),
+            None => (members.to_vec(), Vec::new()),
+        };
+        self.note(format!("the power fails on {off:?}; late: {late:?}"));
+        self.world.kill_hosts(&off);
+        let mut ran = Ok(());
+        for node in members.iter().copied() {
+            let context = Context { actor: action.actor, node, chance };
+            ran = ran.and(self.run_script(script, context).await.map(drop));
+            if action.may.contains(&Effect::GoBack) {
+                lock(&self.world.evidence).note_gone_back(node);
+            }
+        }
+        let boot = |node: &NodeId| self.boot(*node);
+        off.iter().filter(|node| !late.contains(node)).for_each(boot);
+        if let Some(by) = step.power_failure.and_then(|failure| failure.by) {
+            sleep(by).await;
+            late.iter().for_each(boot);
+        } else if let Some(done) = self.done.last_mut() {
+            done.stay_off = late;
+        }
+        ran.map_err(|why| format!("{} failed while the power was off: {why}", step.name))
+    }
+
+    /// Starts a host with a new boot ID, by which a node tells a reboot from its own restart.
+    fn boot(&self, node: NodeId) {
+        self.note(format!("{node} boots"));
+        let id = format!("{:x}\n", self.world.now().as_nanos());
+        if let Err(error) = fs::write(self.world.cluster.folder(node).join("boot_id"), id) {
+            self.world.laboratory_error(&format!("cannot give {node} a boot ID: {error}"));
+        }
+        self.world.start_host(node);
+    }
+
     /// Ends the injections and the background processes of everything from this index on.
     pub(super) fn release(&mut self, first: usize) {
         for index in (first..self.done.len()).rev() {
             let done = &mut self.done[index];
             let (injections, node) = (&done.action.inject, done.context.node);
             let background = done.background.take();
+            drop(done.copy.take().map(|mut copy| copy.crash(Process::Host)));
+            let stay_off = std::mem::take(&mut done.stay_off);
             if std::mem::take(&mut done.is_injected) {
                 injections.iter().for_each(|injection| self.inject(*injection, node, false));
             }
+            stay_off.into_iter().for_each(|node| self.boot(node));
             drop(background);
         }
     }
@@ -111,6 +177,9 @@ impl<'a> Explorer<'a> {
             Place::Standby => {
                 standbys.cycle().skip(usize::try_from(chance).unwrap_or_default()).take(1).collect()
             }
+            Place::Follower => {
+                standbys.min_by_key(|node| Some(*node) == self.world.leader()).into_iter().collect()
+            }
             Place::Standbys => standbys.collect(),
             Place::Servers => servers.clone(),
             Place::Witness => hosts.filter(|node| !servers.contains(node)).collect(),
@@ -130,7 +199,8 @@ impl<'a> Explorer<'a> {
         };
         let speed = if on { DiskSpeed::Stalled } else { DiskSpeed::Normal };
         match injection {
-            Injection::HostLost => kill(Process::Host),
+            Injection::HostLost if on => kill(Process::Host),
+            Injection::HostLost => self.boot(node),
             Injection::NodeKilled => kill(Process::Node),
             Injection::GuardKilled => kill(Process::Guard),
             Injection::PostgresKilled => kill(Process::Postgres),

@@ -1,0 +1,55 @@
+//! A second copy of a member's host: the same files under another address, and a client that tries
+//! to write to it. The copy is no host of the world, so no fault strikes it and nobody asks it.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pg_replica_protocol::ids::NodeId;
+use sim::env::endpoint::Endpoint;
+use sim::record::facts::Row;
+use tokio::time::{sleep, timeout};
+
+use super::super::World;
+use super::super::host::Host;
+use super::super::sql::PostgresSession;
+use crate::lab::address;
+
+/// The number of the first copy's host, and of its client.
+const COPIES: u32 = 100;
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+/// A commit that waits for a standby is not acknowledged yet, so the next one is tried.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The number from which the copy of a host has its folder and its address.
+pub(super) fn copy_of(node: NodeId) -> NodeId {
+    NodeId(node.0 + u64::from(COPIES))
+}
+
+/// Boots the copy of a host from its folder.
+pub(super) fn boot_copy(world: &Arc<World>, node: NodeId) -> io::Result<Host> {
+    let namespace = world.lab.host_namespace(copy_of(node))?;
+    let mut host = Host::new(copy_of(node), namespace, None, world.cluster.clone());
+    host.start()?;
+    drop(world.lab.client_namespace.spawn(write_to_copy(world.clone(), node)));
+    Ok(host)
+}
+
+/// Ends with the first commit that the copy acknowledges, which is one too many.
+async fn write_to_copy(world: Arc<World>, node: NodeId) {
+    let (from, to) = (address(Endpoint::Client(0)), address(Endpoint::Host(copy_of(node))));
+    let (port, role) = (world.cluster.socket(node).1, &world.cluster.setup().writer);
+    for number in 1.. {
+        sleep(WRITE_INTERVAL).await;
+        let row = Row { client: COPIES, number };
+        let writing = async {
+            let session = PostgresSession::over_network(from, to, port, role, true).await.ok()?;
+            session.write(row).await.ok()
+        };
+        if let Ok(Some(_)) = timeout(WRITE_TIMEOUT, writing).await {
+            let what = format!("the copy of {node} at {to} acknowledged {row}");
+            world.add_note(what.clone());
+            return world.report_violation("I1", what);
+        }
+    }
+}

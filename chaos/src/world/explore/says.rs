@@ -1,0 +1,64 @@
+//! The key `says` of a plan: `status` and the member's own log have to tell what has happened. A
+//! member may heal within seconds, so `status` is watched all the time.
+
+use std::fs;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use super::super::World;
+use super::Explorer;
+use super::copies::copy_of;
+use crate::explore::record::FailedCheck;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Explorer<'_> {
+    /// Starts a task that ends when `status` has said one of the plan's texts.
+    pub(super) fn watch_status(&self) -> Option<JoinHandle<()>> {
+        let watching = wait_until_said(self.world.clone(), self.plan.says.clone());
+        (!self.plan.says.is_empty()).then(|| self.world.lab.client_namespace.spawn(watching))
+    }
+
+    /// Who has not said any of them.
+    pub(super) fn unsaid(&self, watch: &JoinHandle<()>) -> Option<FailedCheck> {
+        let (node, texts) = (self.done.first()?.context.node, &self.plan.says);
+        let log = |host| fs::read_to_string(self.world.cluster.node_log(host)).unwrap_or_default();
+        let logs = log(node) + &log(copy_of(node));
+        let silent = if !watch.is_finished() {
+            "`status`".to_owned()
+        } else if !logs.lines().any(|line| !line.contains("\"DEBUG\"") && has_any(line, texts)) {
+            format!("the log of {node}")
+        } else {
+            return None;
+        };
+        let what = format!("{silent} never said any of {texts:?}");
+        Some(FailedCheck { is_privileged: true, what })
+    }
+}
+
+async fn wait_until_said(world: Arc<World>, texts: Vec<String>) {
+    for node in world.all_hosts().into_iter().cycle() {
+        sleep(POLL_INTERVAL).await;
+        let status = world.cluster.page(node, "/status").await.unwrap_or_default();
+        if let Some(sentence) = sentence_with(&status, &texts) {
+            return world.add_note(format!("status on {node} says: {sentence}"));
+        }
+    }
+}
+
+fn sentence_with<'a>(value: &'a Value, texts: &[String]) -> Option<&'a str> {
+    match value {
+        Value::Array(all) => all.iter().find_map(|it| sentence_with(it, texts)),
+        Value::Object(all) => all.values().find_map(|it| sentence_with(it, texts)),
+        Value::String(sentence) => has_any(sentence, texts).then_some(sentence),
+        Value::Null | Value::Bool(_) | Value::Number(_) => None,
+    }
+}
+
+fn has_any(sentence: &str, texts: &[String]) -> bool {
+    texts.iter().any(|text| sentence.contains(text))
+}
