@@ -156,9 +156,10 @@ struct Rank {
     is_not_leaving: bool,
     is_candidate: bool,
     has_not_failed: bool,
-    passes_checks: bool,
-    /// It was the primary until its PostgreSQL stopped. If it stays, nobody has to be rewound.
+    /// It was the primary until its PostgreSQL stopped. If it stays, nobody has to be rewound. The
+    /// logins to it fail only because it has just been down.
     has_restarted: bool,
+    passes_checks: bool,
     /// It has copies of all replication slots of users.
     has_slots: bool,
     /// Its promotion does not have to wait for the replay of much WAL.
@@ -192,10 +193,10 @@ impl Rank {
             "is tagged no_failover"
         } else if self.has_not_failed != other.has_not_failed {
             "failed within the last minute"
-        } else if self.passes_checks != other.passes_checks {
-            "cannot serve clients"
         } else if self.has_restarted != other.has_restarted {
             "was not the primary"
+        } else if self.passes_checks != other.passes_checks {
+            "cannot serve clients"
         } else if self.has_slots != other.has_slots {
             "lacks a replication slot"
         } else if self.has_replayed != other.has_replayed {

@@ -353,35 +353,24 @@ fn clients_connect_after_the_standbys_have_the_recovered_wal() {
 }
 
 #[test]
-fn a_crashed_primary_is_restarted_three_times_and_then_steps_down() {
-    let control = with_primary(3, Mode::Async);
+fn a_crashed_primary_steps_down_and_restarts_as_a_standby() {
+    let mut control = with_primary(3, Mode::Async);
     let down = Observation {
         process: Process::Down { clean: false },
         flush_lsn: None,
         ..primary(&control, 100)
     };
     let mut bench = leased_primary(1_000);
-    for round in 0..3 {
-        let ms = 1_300 + round * 300;
-        bench.actions.clear();
-        bench.sees(ms, down.clone());
-        assert!(
-            matches!(bench.operations()[..], [Operation::Start(StartMode::Primary { .. })]),
-            "round {round}"
-        );
-        let id = bench.operation_id();
-        bench.step(
-            ms + 50,
-            Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) },
-        );
-        bench.sees(ms + 60, primary(&control, 100));
-    }
     bench.actions.clear();
-    bench.sees(2_300, down);
-    assert!(matches!(
-        bench.commands()[..],
-        [Command::StepDown { epoch: Epoch(1), why: EndReason::PostgresFailed(_), .. }]
-    ));
+    bench.sees(1_300, down.clone());
+    let commands = bench.commands();
+    let [step_down @ Command::StepDown { why: EndReason::PostgresStopped, .. }] = &commands[..] else {
+        panic!("it does not step down: {commands:?}");
+    };
+    do_it(&mut control, step_down);
+    bench.step(1_310, Event::Control(control.into()));
+    bench.sees(1_320, down);
+    assert_eq!(bench.operations(), [Operation::Start(StartMode::Standby { upstream: None })]);
 }
 
 pub(super) fn elect_second(control: &mut crate::control::ControlState) {

@@ -52,6 +52,11 @@ fn down(clean: bool, seen: Observation) -> Observation {
     Observation { process: Process::Down { clean }, flush_lsn, ..seen }
 }
 
+/// After a clean shutdown, which has written a record.
+fn shut_down(seen: Observation) -> Observation {
+    Observation { flush_lsn: seen.flush_lsn.map(|end| Lsn(end.0 + 120)), ..down(true, seen) }
+}
+
 /// What the primary proposes after its PostgreSQL has shut down for a switchover.
 fn after_shutdown(mode: Mode, clean: bool) -> Vec<Command> {
     let control = switching_over(mode);
@@ -144,10 +149,10 @@ fn stay_down(bench: &mut Bench, from_ms: u64, to_ms: u64, seen: &Observation) {
 }
 
 #[test]
-fn a_primary_steps_down_if_its_recovery_takes_too_long() {
+fn a_primary_steps_down_if_its_restart_takes_too_long() {
     let mut bench = leased_primary(1_000);
     let seen = bench.core.postgres().cloned().expect("it was observed");
-    bench.sees(1_210, down(false, seen.clone()));
+    bench.sees(1_210, shut_down(seen.clone()));
     assert!(matches!(bench.operations()[..], [Operation::Start(StartMode::Primary { .. })]));
     let starting = Observation { process: Process::Starting, flush_lsn: None, ..seen.clone() };
     stay_down(&mut bench, 1_400, 6_200, &starting);
@@ -158,10 +163,7 @@ fn a_primary_steps_down_if_its_recovery_takes_too_long() {
     bench.step(6_350, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
     bench.actions.clear();
     bench.sees(6_360, down(false, seen));
-    assert!(matches!(
-        bench.commands()[..],
-        [Command::StepDown { epoch: Epoch(1), why: EndReason::PostgresFailed(_), .. }]
-    ));
+    assert!(matches!(bench.commands()[..], [Command::StepDown { epoch: Epoch(1), .. }]));
 }
 
 /// It cannot restart before it was stopped, and the limit would be nearly over by then.
@@ -176,7 +178,7 @@ fn the_restart_limit_of_a_hung_server_begins_with_its_end() {
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
     let id = bench.operation_id();
     bench.step(2_260, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
-    bench.sees(2_270, down(false, seen.clone()));
+    bench.sees(2_270, shut_down(seen.clone()));
     assert!(matches!(bench.operations()[..], [Operation::Start(StartMode::Primary { .. })]));
     let starting = Observation { process: Process::Starting, flush_lsn: None, ..seen };
     stay_down(&mut bench, 2_400, 3_600, &starting);
@@ -208,7 +210,7 @@ fn a_primary_that_neither_restarts_nor_stops_renews_no_lease() {
 fn a_primary_whose_step_down_is_blocked_renews_no_lease() {
     let mut bench = leased_primary(1_000);
     let seen = bench.core.postgres().cloned().expect("it was observed");
-    bench.sees(1_210, down(false, seen.clone()));
+    bench.sees(1_210, shut_down(seen.clone()));
     assert!(matches!(bench.operations()[..], [Operation::Start(StartMode::Primary { .. })]));
     stay_down(&mut bench, 1_400, 8_200, &down(false, seen.clone()));
     assert!(renews(&bench));
@@ -217,17 +219,12 @@ fn a_primary_whose_step_down_is_blocked_renews_no_lease() {
     bench.actions.clear();
     bench.step(8_900, Event::Wake);
     assert!(!renews(&bench));
-    // After the operation has ended, it asks again. With a lease it can step down.
+    // After the operation has ended, it steps down. That needs no lease.
     bench.step(20_000, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
     bench.actions.clear();
-    bench.sees(20_300, down(false, seen.clone()));
-    assert!(renews(&bench));
-    assert_eq!((bench.commands(), bench.operations()), (vec![], vec![]));
-    stay_down(&mut bench, 20_500, 20_500, &down(false, seen));
-    assert!(matches!(
-        bench.commands()[..],
-        [Command::StepDown { epoch: Epoch(1), why: EndReason::PostgresFailed(_), .. }]
-    ));
+    bench.sees(20_300, down(false, seen));
+    assert!(!renews(&bench));
+    assert!(matches!(bench.commands()[..], [Command::StepDown { epoch: Epoch(1), .. }]));
 }
 
 /// Observes node 2 down. If the node tries to start PostgreSQL, the start fails. Returns whether it
