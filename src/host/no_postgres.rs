@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pg_replica_node::env::{Guard, GuardError, Postgres};
 use pg_replica_node::event_log::RecentHistory;
 use pg_replica_protocol::ha::GuardDeadline;
-use pg_replica_protocol::ids::{Epoch, Moment, NodeId, SystemId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
     SyncStandbys, TimelineOrigin, Upstream,
@@ -43,8 +43,8 @@ impl<P: Postgres> Postgres for DataMemberOnly<P> {
         self.server().map_err(|why| CheckFailure::Refused(why.to_string()))?.check(check).await
     }
 
-    async fn initdb(&self, epoch: Epoch) -> Result<SystemId, PostgresError> {
-        self.server()?.initdb(epoch).await
+    async fn initdb(&self, cluster: ClusterId, epoch: Epoch) -> Result<SystemId, PostgresError> {
+        self.server()?.initdb(cluster, epoch).await
     }
 
     async fn base_backup(&self, sources: &[Upstream]) -> Result<(), PostgresError> {

@@ -86,6 +86,11 @@ number!(
     StoreId(u64), "store-"
 );
 number!(
+    /// The identity of a cluster: a random number, fixed at its bootstrap. Two clusters may have
+    /// the same name, and a new cluster may be built on the database of an earlier one.
+    ClusterId(u64), "cluster-"
+);
+number!(
     /// The ID of an operator's order. The sender chooses it and repeats it when it tries again, so
     /// that the cluster carries out the order only once (I10).
     ///

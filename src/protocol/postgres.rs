@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{Epoch, Lsn, NodeId, SystemId, Timeline, WalPosition};
+use crate::ids::{ClusterId, Epoch, Lsn, NodeId, SystemId, Timeline, WalPosition};
 
 /// How long `observe` waits for the server. After that it reports [`Process::Hung`]. The limits of
 /// the other operations are in `ha::timeouts`, which ends them with a stop.
@@ -371,6 +371,8 @@ pub enum Unusable {
 pub struct Observation {
     /// The system identifier of the database; `None` if the data directory is empty.
     pub system_id: Option<SystemId>,
+    /// The cluster whose node ran `initdb` for this database; `None` if no node did.
+    pub created_by: Option<ClusterId>,
     /// Why no server can be started on the directory; `None` if one can, or runs. An unusable
     /// directory has no `flush_lsn`.
     pub unusable: Option<Unusable>,
@@ -455,6 +457,7 @@ impl Observation {
     pub fn of_empty_directory() -> Self {
         Self {
             system_id: None,
+            created_by: None,
             unusable: None,
             ever_started: false,
             process: Process::Down { clean: true },

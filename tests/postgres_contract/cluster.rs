@@ -5,7 +5,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use pg_replica_node::env::Postgres;
-use pg_replica_protocol::ids::{Epoch, NodeId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, NodeId};
 use pg_replica_protocol::postgres::{
     Observation, PostgresError, StartMode, SyncStandbys, Upstream,
 };
@@ -165,7 +165,7 @@ pub(crate) async fn wait_for_rows(cluster: &impl TestCluster, node: u64, expecte
 /// Creates a database cluster and starts its primary in epoch 1, open to clients.
 pub(crate) async fn bootstrap(cluster: &impl TestCluster, node: u64, sync: SyncStandbys) {
     let epoch = Epoch(1);
-    cluster.server(node).initdb(epoch).await.unwrap();
+    cluster.server(node).initdb(ClusterId(1), epoch).await.unwrap();
     cluster.server(node).start(&StartMode::Primary { epoch, sync }).await.unwrap();
     cluster.server(node).accept_clients().await.unwrap();
 }

@@ -11,7 +11,7 @@ use pg_replica_events::{
 use pg_replica_node::env::Postgres;
 use pg_replica_node::event_log::{RecentHistory, SCRIPTS};
 use pg_replica_protocol::control::{ClusterEvent, HistoryEntry};
-use pg_replica_protocol::ids::{Epoch, UnixTime};
+use pg_replica_protocol::ids::{ClusterId, Epoch, UnixTime};
 use pg_replica_protocol::postgres::{StartMode, SyncStandbys};
 use serde_json::json;
 use tokio_postgres::Client;
@@ -75,7 +75,7 @@ pub(crate) async fn writes_of_the_event_log_that_are_given_up_keep_no_walsender_
 ) {
     const SLOTS: usize = 12;
     let primary = cluster.server(1);
-    primary.initdb(Epoch(1)).await.unwrap();
+    primary.initdb(ClusterId(1), Epoch(1)).await.unwrap();
     change_parameters(&cluster, 1, &[("max_wal_senders", &SLOTS.to_string())]).await;
     primary.start(&StartMode::Primary { epoch: Epoch(1), sync: sync(1, 1, &[2]) }).await.unwrap();
     primary.accept_clients().await.unwrap();

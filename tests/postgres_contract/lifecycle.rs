@@ -5,7 +5,7 @@ use std::pin::pin;
 
 use futures_util::future::{Either, select};
 use pg_replica_node::env::Postgres;
-use pg_replica_protocol::ids::{Epoch, Lsn, Timeline};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Timeline};
 use pg_replica_protocol::postgres::{
     OBSERVE_TIMEOUT, Observation, Process, Side, StartMode, StopMode, SyncStandbys, TimelineOrigin,
 };
@@ -30,9 +30,10 @@ pub(crate) async fn a_new_primary_rejects_clients_until_it_is_told_to_accept_the
 ) {
     let server = cluster.server(1);
     let epoch = Epoch(3);
-    let system_id = server.initdb(epoch).await.unwrap();
+    let system_id = server.initdb(ClusterId(1), epoch).await.unwrap();
     let seen = server.observe().await.unwrap();
     assert_eq!(seen.system_id, Some(system_id));
+    assert_eq!(seen.created_by, Some(ClusterId(1)));
     assert!(!seen.ever_started);
     server.start(&StartMode::Primary { epoch, sync: SyncStandbys::default() }).await.unwrap();
     let seen = server.observe().await.unwrap();
@@ -52,8 +53,8 @@ pub(crate) async fn a_new_primary_rejects_clients_until_it_is_told_to_accept_the
 
 pub(crate) async fn initdb_refuses_a_directory_that_is_not_empty<C: TestCluster>(cluster: C) {
     let server = cluster.server(1);
-    let system_id = server.initdb(Epoch(1)).await.unwrap();
-    assert!(!server.initdb(Epoch(2)).await.unwrap_err().is_transient());
+    let system_id = server.initdb(ClusterId(1), Epoch(1)).await.unwrap();
+    assert!(!server.initdb(ClusterId(1), Epoch(2)).await.unwrap_err().is_transient());
     assert_eq!(server.observe().await.unwrap().system_id, Some(system_id));
 }
 
@@ -127,7 +128,7 @@ pub(crate) async fn the_end_of_a_server_is_noticed_at_once<C: TestCluster>(mut c
 pub(crate) async fn a_restarted_node_does_not_change_the_server<C: TestCluster>(mut cluster: C) {
     let wanted = sync(1, 1, &[2]);
     let epoch = Epoch(1);
-    cluster.server(1).initdb(epoch).await.unwrap();
+    cluster.server(1).initdb(ClusterId(1), epoch).await.unwrap();
     let mode = StartMode::Primary { epoch, sync: wanted.clone() };
     cluster.server(1).start(&mode).await.unwrap();
     cluster.restart_node(1);

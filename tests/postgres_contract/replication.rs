@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use pg_replica_node::env::Postgres;
-use pg_replica_protocol::ids::{Epoch, NodeId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, NodeId};
 use pg_replica_protocol::postgres::{
     KEEPALIVE, Observation, Process, Side, StartMode, StopMode, SyncStandbys,
 };
@@ -34,10 +34,12 @@ pub(crate) async fn a_base_backup_follows_and_receives_every_row<C: TestCluster>
 pub(crate) async fn a_base_backup_replaces_an_existing_directory<C: TestCluster>(cluster: C) {
     bootstrap(&cluster, 1, SyncStandbys::default()).await;
     assert_eq!(cluster.write(1, 1, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    let old_system_id = cluster.server(2).initdb(Epoch(1)).await.unwrap();
+    let old_system_id = cluster.server(2).initdb(ClusterId(2), Epoch(1)).await.unwrap();
     add_standby(&cluster, 2, 1, 1).await;
     wait_for_rows(&cluster, 2, &[1]).await;
-    assert_ne!(cluster.server(2).observe().await.unwrap().system_id, Some(old_system_id));
+    let seen = cluster.server(2).observe().await.unwrap();
+    assert_ne!(seen.system_id, Some(old_system_id));
+    assert_eq!(seen.created_by, Some(ClusterId(1)), "a copy names the creator of its source");
 }
 
 pub(crate) async fn a_standby_that_is_started_with_an_upstream_streams<C: TestCluster>(cluster: C) {

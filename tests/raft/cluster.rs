@@ -18,7 +18,7 @@ use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode, RaftOptions
 use pg_replica_node::runtime::wire;
 use pg_replica_protocol::control::{Applied, Command, EndReason, FencingProof};
 use pg_replica_protocol::ha::GuardDeadline;
-use pg_replica_protocol::ids::{Epoch, Moment, NodeId, StoreId, SystemId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Moment, NodeId, StoreId, SystemId};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
     SyncStandbys, TimelineOrigin, Upstream,
@@ -68,7 +68,7 @@ impl Postgres for Unused {
     async fn observe(&self) -> Result<Observation, PostgresError> {
         match *self {}
     }
-    async fn initdb(&self, _: Epoch) -> Result<SystemId, PostgresError> {
+    async fn initdb(&self, _: ClusterId, _: Epoch) -> Result<SystemId, PostgresError> {
         match *self {}
     }
     async fn base_backup(&self, _: &[Upstream]) -> Result<(), PostgresError> {

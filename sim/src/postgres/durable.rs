@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use pg_replica_protocol::ids::{Epoch, Lsn, SystemId, Timeline, WalPosition};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, SystemId, Timeline, WalPosition};
 use pg_replica_protocol::postgres::{TimelineOrigin, Upstream, timeline_of_promotion};
 use pg_replica_protocol::rules::Rules;
 
@@ -70,6 +70,8 @@ pub struct Fork {
 pub struct Directory {
     /// The PostgreSQL system identifier.
     pub system_id: SystemId,
+    /// The cluster whose node created the database; `None` if no node did.
+    pub created_by: Option<ClusterId>,
     /// Whether a server ever ran in the directory, or in the one that it was copied from.
     pub ever_started: bool,
     /// Whether the control file says that the server was shut down cleanly.
@@ -107,9 +109,10 @@ pub struct Directory {
 impl Directory {
     /// The directory that `initdb` creates.
     #[must_use]
-    pub fn new(system_id: SystemId, epoch: Epoch) -> Self {
+    pub fn new(system_id: SystemId, created_by: Option<ClusterId>, epoch: Epoch) -> Self {
         Self {
             system_id,
+            created_by,
             ever_started: false,
             clean: true,
             standby_signal: false,

@@ -18,7 +18,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use pg_replica_node::env::Postgres;
 use pg_replica_node::event_log::{RecentHistory, entry_number};
-use pg_replica_protocol::ids::{Epoch, Lsn, Moment, NodeId, SystemId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     AttachedStandby, Check, CheckFailure, OBSERVE_TIMEOUT, Observation, PostgresError, Process,
     Progress, ReplayHold, RewindReport, Side, StartMode, StopMode, SyncStandbys, TimelineOrigin,
@@ -213,8 +213,8 @@ impl Postgres for SimPostgres {
         }
     }
 
-    async fn initdb(&self, epoch: Epoch) -> Result<SystemId, PostgresError> {
-        tools::initdb(&self.server, epoch).await
+    async fn initdb(&self, cluster: ClusterId, epoch: Epoch) -> Result<SystemId, PostgresError> {
+        tools::initdb(&self.server, cluster, epoch).await
     }
 
     async fn base_backup(&self, sources: &[Upstream]) -> Result<(), PostgresError> {
@@ -486,6 +486,7 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
         return observation;
     };
     observation.system_id = Some(directory.system_id);
+    observation.created_by = directory.created_by;
     observation.ever_started = directory.ever_started;
     observation.unusable = directory.unusable().filter(|_| state.running.is_none());
     if observation.damage().is_some() {

@@ -418,7 +418,7 @@ impl Server {
 
 /// A database that does not belong to the cluster, shut down cleanly.
 fn foreign() -> Directory {
-    let mut foreign = Directory::new(FOREIGN_SYSTEM_ID, Epoch::default());
+    let mut foreign = Directory::new(FOREIGN_SYSTEM_ID, None, Epoch::default());
     foreign.append(Epoch::default(), Some(FOREIGN_ROW), 100);
     foreign.flush_to(foreign.written());
     foreign.ever_started = true;

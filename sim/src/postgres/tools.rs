@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use pg_replica_protocol::ids::{Epoch, Lsn, SystemId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, SystemId};
 use pg_replica_protocol::postgres::{
     PostgresError, RewindReport, SOURCE_TIMEOUT, Side, Unusable, Upstream,
 };
@@ -29,7 +29,11 @@ struct Tool<'a> {
 }
 
 /// Creates a new database.
-pub(super) async fn initdb(server: &Server, epoch: Epoch) -> Result<SystemId, PostgresError> {
+pub(super) async fn initdb(
+    server: &Server,
+    cluster: ClusterId,
+    epoch: Epoch,
+) -> Result<SystemId, PostgresError> {
     let mut tool = Tool::begin(server.core())?;
     if tool.core.state().directory.is_some() {
         return Err(PostgresError::Permanent("the data directory is not empty".to_owned()));
@@ -40,7 +44,7 @@ pub(super) async fn initdb(server: &Server, epoch: Epoch) -> Result<SystemId, Po
     let span = tool.core.stream.long_tail(Duration::from_millis(600), Duration::from_secs(3));
     tool.wait(span).await?;
     let system_id = SystemId(tool.core.stream.next_u64());
-    tool.core.state().directory = Some(Directory::new(system_id, epoch));
+    tool.core.state().directory = Some(Directory::new(system_id, Some(cluster), epoch));
     Ok(system_id)
 }
 

@@ -10,7 +10,7 @@ use pg_replica_node::env::{Network, Postgres};
 use pg_replica_node::event_log::RecentHistory;
 use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode, RaftOptions};
 use pg_replica_protocol::control::{Command, Order};
-use pg_replica_protocol::ids::{CommandId, Epoch, Moment, NodeId, StoreId, SystemId};
+use pg_replica_protocol::ids::{ClusterId, CommandId, Epoch, Moment, NodeId, StoreId, SystemId};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
     SyncStandbys, TimelineOrigin, Upstream,
@@ -36,7 +36,7 @@ impl Postgres for NoPostgres {
     async fn observe(&self) -> Result<Observation> {
         unreachable!("this test runs no PostgreSQL")
     }
-    async fn initdb(&self, _: Epoch) -> Result<SystemId> {
+    async fn initdb(&self, _: ClusterId, _: Epoch) -> Result<SystemId> {
         unreachable!("this test runs no PostgreSQL")
     }
     async fn base_backup(&self, _: &[Upstream]) -> Result<()> {

@@ -6,7 +6,7 @@ use super::postgres_support::{
     Options, eventually, is_acknowledged, pause, row, simulate, sync, upstream, within, write,
 };
 use pg_replica_node::env::Postgres;
-use pg_replica_protocol::ids::{Epoch, NodeId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, NodeId};
 use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, Process, StartMode, StopMode, SyncStandbys};
 use pg_replica_protocol::rules::{Mutant, Rules};
 use sim::env::clock::{sleep, true_now};
@@ -76,7 +76,7 @@ fn a_row_that_waits_for_standbys_is_invisible_until_a_restart() {
 #[test]
 fn a_started_primary_accepts_clients_only_when_the_node_allows_it() {
     simulate(4, 1, Options::default(), |cluster| async move {
-        cluster.pg(1).initdb(Epoch(1)).await.unwrap();
+        cluster.pg(1).initdb(ClusterId(1), Epoch(1)).await.unwrap();
         let how = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
         cluster.pg(1).start(&how).await.unwrap();
         assert!(!cluster.server(1).is_writable());

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pg_replica_node::env::Postgres;
 use pg_replica_node::event_log::RecentHistory;
-use pg_replica_protocol::ids::{Epoch, Moment, NodeId, SystemId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
     SyncStandbys, TimelineOrigin, Upstream,
@@ -56,8 +56,8 @@ impl Postgres for OsPostgres {
         self.run_check(check).await
     }
 
-    async fn initdb(&self, epoch: Epoch) -> Result<SystemId, PostgresError> {
-        self.create_database(epoch).await
+    async fn initdb(&self, cluster: ClusterId, epoch: Epoch) -> Result<SystemId, PostgresError> {
+        self.create_database(cluster, epoch).await
     }
 
     async fn base_backup(&self, sources: &[Upstream]) -> Result<(), PostgresError> {

@@ -148,7 +148,7 @@ impl Counters {
 
 fn label(operation: &Operation) -> &'static str {
     match operation {
-        Operation::Initdb => "initdb",
+        Operation::Initdb(_) => "initdb",
         Operation::BaseBackup(_) => "base_backup",
         Operation::Rewind(_) => "rewind",
         Operation::Start(_) => "start",

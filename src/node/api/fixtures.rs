@@ -148,6 +148,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         version: 0,
         observed: true,
         system_id: seen.system_id,
+        created_by: seen.created_by,
         process: seen.process,
         side: seen.side,
         origin: seen.history.last().copied(),

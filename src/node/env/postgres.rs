@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 
-use pg_replica_protocol::ids::{Epoch, Moment, NodeId, SystemId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
     SyncStandbys, TimelineOrigin, Upstream,
@@ -47,12 +47,16 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     fn check(&self, check: &Check) -> impl Future<Output = Result<(), CheckFailure>> + Send;
 
     /// Runs `initdb`: creates a database in an empty data directory. Its first timeline belongs to
-    /// `epoch`.
+    /// `epoch`. The directory, and every copy of it, names `cluster` as its creator.
     ///
     /// - **When it returns**, the database is durable.
     /// - **If cancelled or interrupted**, the directory is still empty.
     /// - **A second call fails**, because the directory is not empty any more.
-    fn initdb(&self, epoch: Epoch) -> impl Future<Output = Result<SystemId, PostgresError>> + Send;
+    fn initdb(
+        &self,
+        cluster: ClusterId,
+        epoch: Epoch,
+    ) -> impl Future<Output = Result<SystemId, PostgresError>> + Send;
 
     /// Replaces the data directory with a base backup, as a standby that is not started.
     ///

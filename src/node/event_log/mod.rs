@@ -40,7 +40,7 @@ impl RecentHistory {
     /// The history of this control state.
     #[must_use]
     pub fn of(control: &ControlState) -> Self {
-        Self { id: control.history_id, entries: control.history.iter().cloned().collect() }
+        Self { id: control.id.0, entries: control.history.iter().cloned().collect() }
     }
 
     /// The number of the last entry.

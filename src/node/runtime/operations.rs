@@ -183,7 +183,9 @@ impl<P: Postgres> OperationCall<P> {
     ) -> Result<OperationResult, PostgresError> {
         let postgres = &self.postgres;
         match operation {
-            Operation::Initdb => postgres.initdb(epoch).await.map(without_result),
+            Operation::Initdb(cluster) => {
+                postgres.initdb(*cluster, epoch).await.map(without_result)
+            }
             Operation::BaseBackup(sources) => {
                 postgres.base_backup(sources).await.map(without_result)
             }
@@ -252,7 +254,7 @@ mod tests {
     use std::sync::{Mutex, PoisonError};
     use std::task::Waker;
 
-    use pg_replica_protocol::ids::{Moment, NodeId, SystemId};
+    use pg_replica_protocol::ids::{ClusterId, Moment, NodeId, SystemId};
     use pg_replica_protocol::postgres::{
         Check, CheckFailure, Observation, RewindReport, StartMode, StopMode, SyncStandbys, Upstream,
     };
@@ -293,7 +295,7 @@ mod tests {
         async fn observe(&self) -> Result<Observation, PostgresError> {
             Err(overtaken_by_stop())
         }
-        async fn initdb(&self, _: Epoch) -> Result<SystemId, PostgresError> {
+        async fn initdb(&self, _: ClusterId, _: Epoch) -> Result<SystemId, PostgresError> {
             Err(overtaken_by_stop())
         }
         async fn base_backup(&self, _: &[Upstream]) -> Result<(), PostgresError> {

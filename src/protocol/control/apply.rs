@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{Epoch, NodeId, SystemId, UnixTime, WalPosition};
+use crate::ids::{ClusterId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 use crate::rules::Rules;
 
@@ -134,7 +134,7 @@ impl ControlState {
             self.quorum_sync_after_copy = true;
         }
         self.system_id = adopts;
-        self.history_id = members.values().next().map_or(0, |member| member.store_id.0);
+        self.id = ClusterId(members.values().next().map_or(0, |member| member.store_id.0));
         let event = ClusterEvent::ClusterCreated {
             cluster: cluster.to_owned(),
             members: members.keys().map(ToString::to_string).collect(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::control::settings::{Mode, Settings};
-use crate::ids::{CommandId, Epoch, NodeId, StoreId, SystemId, UnixTime, WalPosition};
+use crate::ids::{ClusterId, CommandId, Epoch, NodeId, StoreId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 
 use super::command::{EndReason, Order};
@@ -269,6 +269,8 @@ pub struct ControlState {
     pub version: u64,
     /// The cluster's name; empty before the bootstrap.
     pub cluster: String,
+    /// The cluster's identity: the store ID of a member at the bootstrap; zero before that.
+    pub id: ClusterId,
     /// The members.
     pub members: BTreeMap<NodeId, Member>,
     /// The members in the order in which they were added.
@@ -318,9 +320,6 @@ pub struct ControlState {
     /// The highest ID that was dropped from `forgotten_orders` as well. IDs grow with time, so an
     /// order with this ID or a lower one may have been carried out already (I10).
     pub newest_expired_order: Option<CommandId>,
-    /// Distinguishes the events of this cluster from those of an earlier one in the same database:
-    /// the store ID of a member at the bootstrap.
-    pub history_id: u64,
     /// What happened to the cluster, oldest first. The event log in PostgreSQL has older entries.
     pub history: VecDeque<HistoryEntry>,
 }
@@ -338,20 +337,11 @@ impl ControlState {
         !self.timelines.is_empty()
     }
 
-    /// Whether a failed first start of this cluster can have left a database with this history. All
-    /// timelines of such a database are from epochs before the first recorded promotion.
+    /// Whether this cluster has created a database that names `created_by` as its creator. It
+    /// creates none before its first election.
     #[must_use]
-    pub fn may_be_from_failed_first_start(&self, history: &[TimelineOrigin]) -> bool {
-        let Some(first) = self.timelines.keys().next() else { return false };
-        let remembers_first_promotion = self.timelines.len() < TIMELINES_MAX;
-        let is_created_by_node = |timeline: &TimelineOrigin| timeline.epoch != Epoch::default();
-        // A cluster that took over an existing database never runs `initdb`.
-        let ran_initdb = self.timeline_history.iter().all(is_created_by_node);
-        remembers_first_promotion
-            && ran_initdb
-            && history
-                .iter()
-                .all(|timeline| is_created_by_node(timeline) && timeline.epoch < *first)
+    pub fn has_created(&self, created_by: Option<ClusterId>) -> bool {
+        created_by == Some(self.id) && self.elected.epoch != Epoch::default()
     }
 
     /// Whether there is an elected primary whose promotion is recorded.

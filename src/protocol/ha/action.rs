@@ -8,7 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::control::Command;
-use crate::ids::{ActionId, Epoch, Lsn, Moment, NodeId};
+use crate::ids::{ActionId, ClusterId, Epoch, Lsn, Moment, NodeId};
 use crate::postgres::{Check, StartMode, StopMode, SyncStandbys, Upstream};
 
 use super::event::{Ask, HeartbeatReply, RequestId};
@@ -20,7 +20,7 @@ use super::report::Report;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// Create a database in the empty data directory.
-    Initdb,
+    Initdb(ClusterId),
     /// Replace the data directory by a base backup of one of these members. The last one is the
     /// primary.
     BaseBackup(Vec<Upstream>),
@@ -175,7 +175,7 @@ impl Operation {
     pub fn makes_primary(&self) -> bool {
         match self {
             Self::Promote(_) | Self::Start(StartMode::Primary { .. }) => true,
-            Self::Initdb
+            Self::Initdb(_)
             | Self::BaseBackup(_)
             | Self::Rewind(_)
             | Self::Start(StartMode::Standby { .. })
@@ -197,7 +197,7 @@ impl Operation {
         match self {
             Self::Follow(_) | Self::Detach => true,
             Self::Start(how) => matches!(how, StartMode::Standby { upstream: Some(_) }),
-            Self::Initdb
+            Self::Initdb(_)
             | Self::BaseBackup(_)
             | Self::Rewind(_)
             | Self::Promote(_)
@@ -216,7 +216,7 @@ impl Operation {
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Initdb => f.write_str("running initdb"),
+            Self::Initdb(_) => f.write_str("running initdb"),
             Self::BaseBackup(_) => f.write_str("taking a base backup"),
             Self::Rewind(source) => {
                 write!(f, "running pg_rewind with {} as source", source.node)

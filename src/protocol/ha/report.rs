@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::control::Timing;
-use crate::ids::{Epoch, NodeId, SystemId, WalPosition};
+use crate::ids::{ClusterId, Epoch, NodeId, SystemId, WalPosition};
 use crate::postgres::{
     ArchiveState, AttachedStandby, Check, CheckFailure, Process, Progress, ReplayHold, Side,
     SyncStandbys, TimelineOrigin,
@@ -76,6 +76,8 @@ pub struct Report {
     pub observed: bool,
     /// The system identifier of its database. `None` if the data directory is empty.
     pub system_id: Option<SystemId>,
+    /// The cluster whose node created that database; `None` if no node did.
+    pub created_by: Option<ClusterId>,
     /// What its PostgreSQL process is doing.
     pub process: Process,
     /// Whether PostgreSQL is in recovery.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use pg_replica_node::env::Postgres;
-use pg_replica_protocol::ids::{Epoch, NodeId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, NodeId};
 use pg_replica_protocol::postgres::{StartMode, SyncStandbys, Upstream};
 use pg_replica_protocol::rules::Rules;
 use sim::env::clock::{sleep, true_now};
@@ -111,7 +111,7 @@ impl Cluster {
     /// Creates a database and starts it as the primary of epoch 1, open to clients.
     pub(crate) async fn bootstrap(&self, node: u64, sync: SyncStandbys) {
         let epoch = Epoch(1);
-        self.pg(node).initdb(epoch).await.unwrap();
+        self.pg(node).initdb(ClusterId(1), epoch).await.unwrap();
         self.pg(node).start(&StartMode::Primary { epoch, sync }).await.unwrap();
         self.pg(node).accept_clients().await.unwrap();
     }

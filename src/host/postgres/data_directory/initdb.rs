@@ -1,6 +1,6 @@
 //! Creating a new database cluster with `initdb`.
 
-use pg_replica_protocol::ids::{Epoch, SystemId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, SystemId};
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::guard::kill_postgres;
@@ -15,9 +15,10 @@ use super::copy_progress::CopyProgress;
 use super::roles::create_roles;
 use super::{end_leftover_programs, move_into_place};
 
-/// Creates a database cluster whose first timeline belongs to `epoch`.
+/// Creates a database cluster for `cluster`, whose first timeline belongs to `epoch`.
 pub(crate) async fn initdb(
     instance: &PostgresInstance,
+    cluster: ClusterId,
     epoch: Epoch,
     progress: &CopyProgress,
 ) -> Result<SystemId, PostgresError> {
@@ -48,7 +49,7 @@ pub(crate) async fn initdb(
         .args(&instance.initdb_options);
     progress.watch(&new, run(command)).await?;
     create_roles(instance, &new).await?;
-    TimelineEpochs::of_new_cluster(epoch).write(&new).map_err(transient)?;
+    TimelineEpochs::of_new_cluster(cluster, epoch).write(&new).map_err(transient)?;
     let new_instance = PostgresInstance { data: new.clone(), ..instance.clone() };
     settings::write(&new_instance, &ServerSettings::default()).map_err(transient)?;
     let system_id = ControlFile::read(&new_instance).await?.system_id;

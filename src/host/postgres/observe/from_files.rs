@@ -68,6 +68,7 @@ async fn read_files(
     let missing = completeness::missing(&instance.data);
     Ok(Observation {
         system_id: Some(control.system_id),
+        created_by: epochs.created_by,
         ever_started: epochs.started,
         process: if is_down { Process::Down { clean: control.clean } } else { process },
         side: if is_standby { Side::Standby } else { Side::Primary },

@@ -33,12 +33,14 @@ pub(super) fn interpret(
     let side = if state.in_recovery { Side::Standby } else { Side::Primary };
     let flush_lsn = flush_lsn(state, side, at_end_of_wal);
     let history = TimelineHistory::read(&instance.data, state.timeline)?;
-    let origins = TimelineEpochs::observe(&instance.data, &history)?.origins(&history);
+    let epochs = TimelineEpochs::observe(&instance.data, &history)?;
+    let origins = epochs.origins(&history);
     // A server that answers queries is consistent.
     let end_at_primary = state.receiver.as_ref().and_then(|receiver| receiver.end_at_primary());
     let missing = completeness::note_consistent(&instance.data, flush_lsn, end_at_primary)?;
     Ok(Observation {
         system_id: Some(state.run.system_id),
+        created_by: epochs.created_by,
         ever_started: true,
         process: Process::Up,
         side,

@@ -1,6 +1,6 @@
 //! Creating the data directory, replacing it by a base backup, and rewinding it.
 
-use pg_replica_protocol::ids::{Epoch, SystemId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, SystemId};
 use pg_replica_protocol::postgres::{PostgresError, RewindReport, Upstream};
 
 use crate::postgres::configuration::settings;
@@ -15,9 +15,10 @@ use super::{OsPostgres, lock};
 impl OsPostgres {
     pub(in crate::postgres) async fn create_database(
         &self,
+        cluster: ClusterId,
         epoch: Epoch,
     ) -> Result<SystemId, PostgresError> {
-        self.run(initdb(self.instance(), epoch, &self.0.copy_progress)).await
+        self.run(initdb(self.instance(), cluster, epoch, &self.0.copy_progress)).await
     }
 
     pub(in crate::postgres) async fn copy_from(

@@ -1,4 +1,5 @@
-//! `pg_replica.timelines`: in which epoch each timeline of a data directory was created.
+//! `pg_replica.timelines`: in which epoch each timeline of a data directory was created, and which
+//! cluster created the database.
 //!
 //! PostgreSQL only numbers timelines, so two primaries that were promoted independently may both
 //! have created timeline 2. The epoch tells them apart. This file is in the data directory, so base
@@ -11,7 +12,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
-use pg_replica_protocol::ids::{Epoch, Lsn, Timeline};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Timeline};
 use pg_replica_protocol::postgres::TimelineOrigin;
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +30,8 @@ const FORMAT: u32 = 1;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TimelineEpochs {
     format: u32,
+    /// The cluster whose node ran `initdb`; `None` if the database is older than any cluster.
+    pub(crate) created_by: Option<ClusterId>,
     /// A timeline that is missing here was created before the cluster managed the directory.
     epochs: BTreeMap<Timeline, Epoch>,
     /// A promotion that was requested and whose new timeline was not seen yet: its epoch, and the
@@ -39,15 +42,21 @@ pub(crate) struct TimelineEpochs {
 }
 
 impl TimelineEpochs {
-    /// For a database cluster that was created in `epoch`.
-    pub(crate) fn of_new_cluster(epoch: Epoch) -> Self {
+    /// For a database cluster that `cluster` has created in `epoch`.
+    pub(crate) fn of_new_cluster(cluster: ClusterId, epoch: Epoch) -> Self {
         let epochs = BTreeMap::from([(Timeline(1), epoch)]);
-        Self { format: FORMAT, epochs, requested_promotion: None, started: false }
+        Self { created_by: Some(cluster), epochs, started: false, ..Self::unknown() }
     }
 
     /// For a directory without the file.
     fn unknown() -> Self {
-        Self { format: FORMAT, epochs: BTreeMap::new(), requested_promotion: None, started: true }
+        Self {
+            format: FORMAT,
+            created_by: None,
+            epochs: BTreeMap::new(),
+            requested_promotion: None,
+            started: true,
+        }
     }
 
     pub(crate) fn read(data: &Path) -> io::Result<Self> {
@@ -170,7 +179,7 @@ mod tests {
 
     #[test]
     fn a_new_timeline_gets_the_epoch_of_the_requested_promotion() {
-        let mut epochs = TimelineEpochs::of_new_cluster(Epoch(1));
+        let mut epochs = TimelineEpochs::of_new_cluster(ClusterId(1), Epoch(1));
         epochs.request_promotion(Epoch(4), Timeline(1));
         assert!(!epochs.note_promotion(Timeline(1)), "not promoted yet");
         assert!(epochs.note_promotion(Timeline(2)));
@@ -185,7 +194,7 @@ mod tests {
 
     #[test]
     fn repeating_a_promotion_request_does_not_change_the_timeline_that_it_started_from() {
-        let mut epochs = TimelineEpochs::of_new_cluster(Epoch(1));
+        let mut epochs = TimelineEpochs::of_new_cluster(ClusterId(1), Epoch(1));
         epochs.request_promotion(Epoch(4), Timeline(1));
         epochs.request_promotion(Epoch(4), Timeline(2));
         assert!(epochs.note_promotion(Timeline(2)));

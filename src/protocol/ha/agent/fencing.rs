@@ -60,25 +60,16 @@ pub(in crate::ha) fn must_fence(
 /// stopped.
 ///
 /// The control state names the cluster's database once a primary was promoted, or since the cluster
-/// was created from an existing database. Before that, a database counts as the cluster's own if
-/// its newest timeline was created in an epoch and the cluster has held an election. A database
-/// that a failed first start left behind is its own, too, and may be replaced.
+/// was created from an existing database. A database that the cluster has created is its own in any
+/// case. If a failed first start left it behind, it may be replaced.
 pub(super) fn is_of_other_cluster(agent: &Agent, control: &ControlState) -> bool {
     let Some(seen) = agent.postgres.last() else { return false };
     if seen.damage().is_some() {
         let known = seen.system_id.filter(|id| *id != SystemId::default());
         return known.zip(control.system_id).is_some_and(|(own, of_cluster)| own != of_cluster);
     }
-    let (Some(system_id), Some(epoch)) = (seen.system_id, agent.newest_epoch()) else {
-        return false;
-    };
-    if control.system_id == Some(system_id) {
-        return false;
-    }
-    if epoch == Epoch::default() || control.elected.epoch == Epoch::default() {
-        return true;
-    }
-    control.system_id.is_some() && !control.may_be_from_failed_first_start(&seen.history)
+    let is_own = seen.system_id == control.system_id || control.has_created(seen.created_by);
+    seen.system_id.is_some() && !is_own
 }
 
 /// The epoch for which PostgreSQL accepts writes, or is about to. `None` if it does not, or is
@@ -90,7 +81,7 @@ pub(super) fn writable_epoch(agent: &Agent, control: &ControlState) -> Option<Ep
                 return Some(running.epoch);
             }
             Operation::Stop(StopMode::Immediate) => return None,
-            Operation::Initdb
+            Operation::Initdb(_)
             | Operation::BaseBackup(_)
             | Operation::Rewind(_)
             | Operation::Start(StartMode::Standby { .. })

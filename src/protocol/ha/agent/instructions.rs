@@ -90,7 +90,7 @@ impl Instructions {
                 self.upstream = ConfiguredUpstream::None;
                 self.promotion = None;
             }
-            Operation::Initdb
+            Operation::Initdb(_)
             | Operation::BaseBackup(_)
             | Operation::Rewind(_)
             | Operation::Checkpoint

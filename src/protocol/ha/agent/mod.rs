@@ -312,6 +312,7 @@ impl Agent {
             version: control.version,
             observed: seen.is_some(),
             system_id: seen.and_then(|seen| seen.system_id),
+            created_by: seen.and_then(|seen| seen.created_by),
             process: seen.map_or(Process::Down { clean: true }, |seen| seen.process),
             side: seen.map_or(Side::Standby, |seen| seen.side),
             origin: seen.and_then(|seen| seen.history.last().copied()),

@@ -109,14 +109,14 @@ impl Core {
                 self.timers.set_no_later(Timer::AgentReview, self.now + limit);
             }
             Operation::Stop(StopMode::Immediate) => {
-                if self.agent.operation() == Some(&Operation::Initdb) {
+                if matches!(self.agent.operation(), Some(Operation::Initdb(_))) {
                     self.agent.refused_promotion = Some((epoch, "initdb made no progress".into()));
                 }
                 self.agent.note_interrupted_shutdown();
             }
             Operation::BaseBackup(_) => self.announce_replacement(true, actions),
             Operation::Rewind(_) => self.announce_replacement(false, actions),
-            Operation::Initdb
+            Operation::Initdb(_)
             | Operation::Start(StartMode::Primary { .. })
             | Operation::Promote(_)
             | Operation::Follow(_)
@@ -198,7 +198,7 @@ impl Core {
                 agent.rejected_parameters = None;
                 agent.operator_requests.remove(&OperatorRequest::Reload);
             }
-            Operation::Initdb
+            Operation::Initdb(_)
             | Operation::Follow(_)
             | Operation::Detach
             | Operation::SetSyncStandbys(_)

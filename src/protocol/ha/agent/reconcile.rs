@@ -211,7 +211,7 @@ impl Situation<'_> {
                 _ if self.control.system_id.is_some() => {
                     self.step_down(epoch, "its data directory is empty")
                 }
-                _ => NextStep::Run(Operation::Initdb),
+                _ => NextStep::Run(Operation::Initdb(self.control.id)),
             };
         }
         if !self.seen.is_usable() {
@@ -419,7 +419,7 @@ impl Situation<'_> {
         if self.seen.system_id.is_none() {
             let runs_initdb = !self.rules.initdb_only_once() && epoch > Epoch(1);
             return NextStep::Run(if runs_initdb {
-                Operation::Initdb
+                Operation::Initdb(self.control.id)
             } else {
                 self.base_backup(upstream)
             });

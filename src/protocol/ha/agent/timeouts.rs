@@ -35,7 +35,7 @@ fn limit_of(operation: &Operation, timing: &Timing) -> Duration {
     match operation {
         Operation::Stop(StopMode::Fast) => Duration::from_millis(timing.stop_ms),
         Operation::Stop(StopMode::Immediate) => IMMEDIATE_STOP_LIMIT,
-        Operation::Initdb
+        Operation::Initdb(_)
         | Operation::Follow(_)
         | Operation::Detach
         | Operation::SetSyncStandbys(_)
@@ -100,7 +100,7 @@ impl Core {
             }
             Operation::BaseBackup(_)
             | Operation::Start(_)
-            | Operation::Initdb
+            | Operation::Initdb(_)
             | Operation::Rewind(_)
             | Operation::Promote(_)
             | Operation::Follow(_)

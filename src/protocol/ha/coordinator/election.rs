@@ -345,11 +345,9 @@ impl Election<'_> {
         if epoch == Epoch::default() && !missing.is_empty() && checks_data {
             return Err(Obstacle::BootstrapAwaits(missing));
         }
-        // If a failed first start of this cluster left a database behind, its timeline was created
-        // in one of this cluster's epochs. Any other database is older than the cluster, or belongs
-        // to an earlier one.
+        // A failed first start of this cluster may have left a database behind.
         let other = self.alive.values().find(|report| {
-            let is_own = report.origin.is_some_and(|o| o.epoch.0 > 0 && o.epoch <= epoch);
+            let is_own = self.control.has_created(report.created_by);
             report.has_data() && !is_own && report.system_id != self.control.system_id
         });
         if let Some(report) = other

@@ -6,7 +6,7 @@ use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, FencingProof, Mode, Order};
 use crate::ha::Report;
 use crate::ha::coordinator::{Decision, Election, LostEpoch, Obstacle};
-use crate::ids::{CommandId, Epoch, NodeId, SystemId, WalPosition};
+use crate::ids::{ClusterId, CommandId, Epoch, NodeId, SystemId, WalPosition};
 use crate::rules::Rules;
 
 struct Given {
@@ -385,9 +385,13 @@ fn the_first_primary_needs_every_member_to_be_empty() {
     // This database is from an earlier cluster whose control state was lost.
     given.reports[1].origin = Some(origin(3, 5, 0));
     assert_eq!(given.decide(), Err(Obstacle::BootstrapOverData(NodeId(2))));
-    // This one was left behind by the cluster's own first start, and may be replaced.
+    // The first start has failed, and this database is from the first epoch of another cluster.
     given.control.elected.epoch = Epoch(1);
     given.reports[1].origin = Some(origin(1, 1, 0));
+    given.reports[1].created_by = Some(ClusterId(77));
+    assert_eq!(given.decide(), Err(Obstacle::BootstrapOverData(NodeId(2))));
+    // This one was left behind by the cluster's own first start, and may be replaced.
+    given.reports[1].created_by = Some(given.control.id);
     assert_eq!(given.elected().0, NodeId(2));
 }
 

@@ -13,7 +13,7 @@ use crate::ha::{
     Action, Ask, Divergence, Event, HeartbeatReply, LeasePromise, Operation, OperationResult,
     OperatorRequest, RaftView, RequestId, Role,
 };
-use crate::ids::{ActionId, CommandId, Epoch, Lsn, NodeId, SystemId, Term};
+use crate::ids::{ActionId, ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Term};
 use crate::postgres::{Observation, Outcome, PostgresError, Process, Side, StartMode, StopMode};
 
 fn fails() -> Outcome<OperationResult> {
@@ -455,27 +455,22 @@ fn a_running_server_of_another_cluster_is_not_touched() {
 }
 
 #[test]
-fn a_database_that_a_failed_first_start_may_have_left_is_replaced() {
-    // The cluster's recorded promotions begin in epoch 3.
-    let is_replaced = |epochs: &[u64], promotions: u64, created_in: u64| {
-        let mut control = with_primary(3, Mode::Async);
-        let record = control.timelines[&Epoch(1)].clone();
-        control.timelines =
-            (3..3 + promotions).map(|epoch| (Epoch(epoch), record.clone())).collect();
-        control.timeline_history = vec![origin(1, created_in, 0)];
-        control.elected.epoch = Epoch(2 + promotions);
-        let history = (1..).zip(epochs).map(|(timeline, e)| origin(timeline, *e, 0)).collect();
-        let mut bench = Bench::new(2, control);
-        bench.sees(10, down(true, Observation { history, ..of_other_cluster() }));
+fn only_a_database_that_this_cluster_has_created_is_replaced() {
+    // The first start failed, so the cluster's recorded promotions begin in epoch 3.
+    let mut control = with_primary(3, Mode::Async);
+    control.timelines = [(Epoch(3), control.timelines[&Epoch(1)].clone())].into();
+    control.timeline_history = vec![origin(1, 3, 0)];
+    control.elected.epoch = Epoch(3);
+    let operations = |created_by: Option<ClusterId>| {
+        let history = vec![origin(1, 1, 0)];
+        let mut bench = Bench::new(2, control.clone());
+        bench.sees(10, down(true, Observation { history, created_by, ..of_other_cluster() }));
         bench.confirmed(12);
-        matches!(bench.operations()[..], [Operation::BaseBackup(_)])
+        bench.operations()
     };
-    assert!(is_replaced(&[1], 1, 3));
-    assert!(is_replaced(&[1, 2], 1, 3), "the first start failed twice");
-    assert!(!is_replaced(&[0, 2], 1, 3), "no node created this database");
-    assert!(!is_replaced(&[1, 3], 1, 3), "the first start had succeeded by epoch 3");
-    assert!(!is_replaced(&[1], 256, 3), "only the last 256 promotions are remembered");
-    assert!(!is_replaced(&[1], 1, 0), "the cluster took over an existing database");
+    assert!(matches!(operations(Some(control.id))[..], [Operation::BaseBackup(_)]));
+    assert_eq!(operations(Some(ClusterId(77))), [], "another young cluster has created it");
+    assert_eq!(operations(None), [], "no node has created it");
 }
 
 /// Its timeline is not recorded, but its first one is the cluster's.
@@ -513,8 +508,9 @@ fn the_first_primary_may_take_long_to_create_its_database() {
     renew_lease(&mut bench, 1_000, 1_005, 1);
     arm_as_asked(&mut bench, 1_006);
     bench.sees(1_010, Observation { system_id: None, history: Vec::new(), ..made.clone() });
-    let asked =
-        |action: &Action| matches!(action, Action::Postgres { operation: Operation::Initdb, .. });
+    let asked = |action: &Action| {
+        matches!(action, Action::Postgres { operation: Operation::Initdb(_), .. })
+    };
     assert!(bench.actions.iter().any(asked));
     for ms in (1_200..8_000).step_by(200) {
         renew_lease(&mut bench, ms, ms + 5, 1);

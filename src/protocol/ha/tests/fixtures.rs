@@ -156,6 +156,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         version: 0,
         observed: true,
         system_id: Some(SYSTEM),
+        created_by: None,
         process: Process::Up,
         side: Side::Standby,
         origin: Some(origin(1, 1, 0)),
