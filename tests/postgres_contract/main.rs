@@ -24,6 +24,7 @@ mod replication;
 mod rewind;
 mod simulated;
 mod stale_history;
+mod subscriptions;
 mod sync_standbys;
 
 /// Each case with the number of hosts that it needs. `with commit_fence` turns the servers' commit

@@ -1,5 +1,5 @@
 //! Taking back what others have changed of the settings that only the node may change: by `ALTER
-//! SYSTEM`, by an edited file, or for a role or a database.
+//! SYSTEM`, by an edited file, or for a role, a database or a subscription.
 
 use pg_replica_protocol::postgres::PostgresError;
 
@@ -46,6 +46,7 @@ impl OsPostgres {
                     PostgresError::from(why)
                 ),
             }
+            make_subscriptions_wait(client).await?;
         }
         Ok(())
     }
@@ -107,4 +108,27 @@ async fn remove_overrides(client: &Session) -> Result<bool, SessionError> {
         client.execute(&format!("alter {of} reset synchronous_commit"), LOCAL_TIMEOUT).await?;
     }
     Ok(!overrides.is_empty())
+}
+
+/// A subscription commits with a `synchronous_commit` of its own, `off` by default. It then tells
+/// the publisher to forget changes that no standby has, and a failover loses them for good.
+///
+/// `ALTER SUBSCRIPTION` changes only this column, but needs a login to the subscription's database,
+/// which its owner can refuse. The catalog is shared, and running workers notice the change.
+async fn make_subscriptions_wait(client: &Session) -> Result<(), SessionError> {
+    const HASTY: &str = "select oid, subname, subsynccommit, \
+         (select datname from pg_database where pg_database.oid = subdbid) \
+         from pg_subscription where not pg_is_in_recovery() \
+         and lower(subsynccommit) not in ('on', 'true', 'yes', '1', 'remote_apply')";
+    for row in &client.rows(HASTY, LOCAL_TIMEOUT).await? {
+        let [oid, name, value, database] = [0, 1, 2, 3].map(|at| row.text(at).unwrap_or_default());
+        let change = format!("update pg_subscription set subsynccommit = 'on' where oid = {oid}");
+        client.execute(&change, LOCAL_TIMEOUT).await?;
+        tracing::warn!(
+            "changed synchronous_commit of the subscription {name} in the database {database} from \
+             {value} to on: a failover could lose rows that the publisher does not send again. \
+             Create subscriptions WITH (synchronous_commit = on)"
+        );
+    }
+    Ok(())
 }
