@@ -1,6 +1,7 @@
 //! Tests of the program `pg_replica`: its command line, and nodes with real PostgreSQL.
 #![allow(clippy::disallowed_methods, reason = "the tests wait for real processes")]
 
+mod addresses;
 mod adopt;
 mod cli;
 mod events;

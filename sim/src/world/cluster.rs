@@ -193,6 +193,8 @@ impl World {
             node,
             cluster: CLUSTER.into(),
             initial_members,
+            // The simulated network finds a member by its number.
+            addresses: BTreeMap::new(),
             settings,
             adopts: self.existing_database(),
             raft_heartbeat_ms: RAFT_HEARTBEAT_MS,

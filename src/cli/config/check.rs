@@ -22,8 +22,7 @@ const SOCKET_PATH_MAX: usize = 107;
 
 type Checked = Result<(), ConfigError>;
 
-/// Whether the list of members fits this node: it has the node itself and, if the node joins an
-/// existing cluster, nobody else.
+/// Whether the list of members fits this node: it has the node itself.
 pub(super) fn own_member(
     entries: &Entries,
     node: NodeId,
@@ -32,26 +31,14 @@ pub(super) fn own_member(
 ) -> Checked {
     let number = node.0;
     if join {
-        if let Some(other) = members.keys().find(|member| **member != node) {
-            return Err(entries.error(
-                &format!("members.{}", other.0),
-                format!(
-                    "a node with `join = true` gets the list of members from the cluster; remove \
-                     `[members.{}]` and keep only `[members.{number}]`, or remove `join`",
-                    other.0
-                ),
-            ));
+        if members.contains_key(&node) {
+            return Ok(());
         }
-        if members.is_empty() {
-            return Err(entries.error(
-                "join",
-                format!(
-                    "the addresses of this node are missing; add `[members.{number}]` with `peers` \
-                     and `postgres`"
-                ),
-            ));
-        }
-        return Ok(());
+        let why = format!(
+            "the addresses of this node are missing; add `[members.{number}]` with `peers` and \
+             `postgres`"
+        );
+        return Err(entries.error("join", why));
     }
     if members.is_empty() {
         return Err(entries.error(

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use pg_replica_host::guard::GuardPlan;
 use pg_replica_node::net::Identity;
-use pg_replica_node::runtime::{InitialMember, NodeConfig, SNAPSHOT_EVERY};
+use pg_replica_node::runtime::{Addresses, InitialMember, NodeConfig, SNAPSHOT_EVERY};
 use pg_replica_protocol::control::Settings;
 use pg_replica_protocol::rules::Rules;
 
@@ -26,10 +26,15 @@ impl Config {
             };
             (*node, initial_members)
         });
+        let addresses = self.members.iter().map(|(node, member)| {
+            let postgres = member.postgres.as_ref().map(ToString::to_string).unwrap_or_default();
+            (*node, Addresses { node: member.peers.to_string(), postgres })
+        });
         NodeConfig {
             node: self.node,
             cluster: self.cluster.clone(),
             initial_members: initial_members.collect(),
+            addresses: addresses.collect(),
             settings: Settings { parameters: self.parameters(), ..self.settings.clone() },
             adopts: self.adopt,
             raft_heartbeat_ms: self.raft.heartbeat_ms,

@@ -85,7 +85,8 @@ pub(crate) const SECTIONS: &[(&str, &str)] = &[
         "members.N",
         "The initial members of the cluster. The list is the same on each of them and has an odd \
          number of members. After the first start of the cluster, `pg_replica members` shows and \
-         changes the members, and this list only tells the node its own addresses.",
+         changes the members, and this list only gives addresses: the node's own, and where to \
+         look for a member that does not answer at its recorded address.",
     ),
     ("peers", "Connections from the other members."),
     ("api", "The HTTP interface for load balancers, metrics and the `pg_replica` commands."),
@@ -141,8 +142,8 @@ pub(crate) const KEYS: &[Key] = &[
         "join",
         Flag,
         Value("false"),
-        "Set it to `true` if this node joins an existing cluster. `[members]` then lists this node \
-         alone.",
+        "Set it to `true` if this node joins an existing cluster. `[members]` then has to list \
+         only this node.",
     ),
     key(
         "adopt",

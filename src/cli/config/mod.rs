@@ -53,7 +53,7 @@ pub struct Config {
     pub node: NodeId,
     /// The directory for the node's own files.
     pub state_dir: PathBuf,
-    /// Whether the node joins an existing cluster. `members` then contains this member alone.
+    /// Whether the node joins an existing cluster. `members` then only gives addresses.
     pub join: bool,
     /// The first members of the cluster.
     pub members: BTreeMap<NodeId, MemberConfig>,

@@ -324,6 +324,7 @@ where
                 | Response::Doubted { .. }
                 | Response::Recalled { .. }
                 | Response::Hello { .. }
+                | Response::Addresses(_)
                 | Response::Reports { .. }
                 | Response::Accepted(_),
             ) => Attempt::Uncertain(unexpected_response(leader.node)),

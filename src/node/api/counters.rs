@@ -108,6 +108,7 @@ impl Counters {
             | Command::ProposeSync { .. }
             | Command::SettleSync { .. }
             | Command::Join { .. }
+            | Command::MemberMoved { .. }
             | Command::NotePrimaryPosition { .. }
             | Command::NoteKnownWal { .. }
             | Command::WritesStopped { .. }

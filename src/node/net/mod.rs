@@ -169,6 +169,7 @@ impl Purpose {
             | wire::Request::HasSent(_)
             | wire::Request::Recall
             | wire::Request::Hello
+            | wire::Request::Addresses
             | wire::Request::Reports
             | wire::Request::OperatorRequest(_) => Self::Other,
         }

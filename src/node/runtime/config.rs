@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use pg_replica_protocol::control::{MemberKind, Settings};
 use pg_replica_protocol::ids::{NodeId, SystemId};
 use pg_replica_protocol::rules::Rules;
+use serde::{Deserialize, Serialize};
 
 /// The usual number of Raft log entries between two snapshots. Each entry contains one small
 /// command.
@@ -29,6 +30,15 @@ pub struct InitialMember {
     pub no_failover: bool,
 }
 
+/// Where a configuration file says that a member is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Addresses {
+    /// The address of its node.
+    pub node: String,
+    /// The address of its PostgreSQL; empty for a witness.
+    pub postgres: String,
+}
+
 /// A node's configuration.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
@@ -39,6 +49,9 @@ pub struct NodeConfig {
     /// The first members of a new cluster, including this one. Empty for a node that joins a
     /// cluster.
     pub initial_members: BTreeMap<NodeId, InitialMember>,
+    /// The addresses in the configuration file. A member that does not answer at its recorded
+    /// address is looked for there.
+    pub addresses: BTreeMap<NodeId, Addresses>,
     /// The first settings of a new cluster. After that, the settings in the control state apply.
     pub settings: Settings,
     /// The existing database that a new cluster takes over; `None` to create one.

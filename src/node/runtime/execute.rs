@@ -322,7 +322,7 @@ async fn propose<E: NodeEnv>(
 
 /// Proposes a command. If this member is not the Raft leader and `through_leader` allows it, the
 /// leader is asked to do it. Returns `None` if the outcome is unknown.
-async fn submit_command<E: NodeEnv>(
+pub(super) async fn submit_command<E: NodeEnv>(
     context: &NodeContext<E>,
     through_leader: bool,
     command: Command,

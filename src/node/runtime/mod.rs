@@ -3,15 +3,17 @@
 //!
 //! `node` is the loop. `execute` carries out actions, and `operations` runs those on PostgreSQL one
 //! after the other. `record_history` writes the event log. `serve` answers other members, `wire`
-//! defines the messages, and `bootstrap` starts a new cluster. `senders` tells a member from a copy
-//! of its host, and `standing` says whether this process may act as its member. The protocol is in
-//! `src/protocol`, and everything about the host is behind [`env`](crate::env).
+//! defines the messages, and `bootstrap` starts a new cluster. `moved_members` finds members at new
+//! addresses, `senders` tells a member from a copy of its host, and `standing` says whether this
+//! process may act as its member. The protocol is in `src/protocol`, and everything about the host
+//! is behind [`env`](crate::env).
 
 use crate::env::{Env, Network};
 
 mod bootstrap;
 mod config;
 mod execute;
+mod moved_members;
 mod node;
 mod observer;
 mod operations;
@@ -23,7 +25,9 @@ mod standing;
 pub mod wire;
 
 pub use bootstrap::BootstrapError;
-pub use config::{InitialMember, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY};
+pub use config::{
+    Addresses, InitialMember, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY,
+};
 pub use node::{RunError, run};
 pub use observer::{NoObserver, Observer};
 pub use senders::{Doubt, OwnProcess, Stamp};

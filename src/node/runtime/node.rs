@@ -20,6 +20,7 @@ use super::config::NodeConfig;
 use super::execute::{
     GuardCommand, await_end_of_postgres, drive_guard, drive_postgres, maintain_postgres,
 };
+use super::moved_members;
 use super::observer::Observer;
 use super::operations::{QUEUED_OPERATIONS_MAX, QueuedOperation};
 use super::raft::{OpenError, RaftHandle, RaftOptions};
@@ -150,7 +151,7 @@ impl<E: NodeEnv> NodeContext<E> {
     pub(super) fn peer(&self, node: NodeId) -> Option<Peer> {
         let control = self.raft.control();
         if let Some(member) = control.members.get(&node) {
-            let address = member.address.clone();
+            let address = self.raft.new_addresses().address_of(node, &member.address);
             return Some(Peer { node, address, store_id: member.store_id });
         }
         let member = self.config.initial_members.get(&node)?;
@@ -222,6 +223,7 @@ async fn run_loop<E: NodeEnv>(
     context.spawn(bootstrap::bootstrap_cluster(context.clone()));
     context.spawn(standing::keep_standing(context.clone()));
     context.spawn(watch_raft(context.clone()));
+    moved_members::look_for_all(context);
 
     let (guard_commands, commands) = mpsc::channel(GUARD_COMMANDS_MAX);
     context.spawn(drive_guard(context.clone(), commands));

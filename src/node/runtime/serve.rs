@@ -61,6 +61,10 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E
             reply.send(propose(&context, from, *command).await);
         }
         Request::Hello => reply.send(hello(&context).await),
+        Request::Addresses => {
+            let own = context.config.addresses.get(&context.config.node);
+            reply.send(Response::Addresses(own.cloned().unwrap_or_default()));
+        }
         // If the loop has ended, the caller's request times out.
         Request::Reports => drop(context.inbox.send(NodeInput::Reports { reply }).await),
         Request::OperatorRequest(_) if !context.raft.control().members.contains_key(&from) => {

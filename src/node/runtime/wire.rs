@@ -11,6 +11,7 @@ use pg_replica_protocol::ha::{Ask, HeartbeatReply, OperatorRequest, Report};
 use pg_replica_protocol::ids::StoreId;
 use serde::{Deserialize, Serialize};
 
+use super::config::Addresses;
 use super::raft::{Progress, TypeConfig};
 use super::senders::{Doubt, Stamp};
 
@@ -57,6 +58,8 @@ pub enum Request<Rt: AsyncRuntime + Send + Sync> {
     Propose(Box<Command>),
     /// Which cluster does this member belong to? Asked before a new cluster starts.
     Hello,
+    /// Which addresses does this member's configuration file give it?
+    Addresses,
     /// The latest reports of all members. Only the Raft leader has them.
     Reports,
     /// An operator's request for the PostgreSQL of the member that receives it.
@@ -115,6 +118,8 @@ pub enum Response<Rt: AsyncRuntime + Send + Sync> {
         /// The store IDs of the members in its control state.
         members: std::collections::BTreeMap<pg_replica_protocol::ids::NodeId, StoreId>,
     },
+    /// To `Addresses`.
+    Addresses(Addresses),
     /// To `Reports`.
     Reports {
         /// The reports, ordered by member.
@@ -150,6 +155,7 @@ impl<Rt: AsyncRuntime + Send + Sync> Clone for Request<Rt> {
             },
             Self::Propose(command) => Self::Propose(command.clone()),
             Self::Hello => Self::Hello,
+            Self::Addresses => Self::Addresses,
             Self::Reports => Self::Reports,
             Self::OperatorRequest(operator_request) => Self::OperatorRequest(*operator_request),
         }
@@ -181,6 +187,7 @@ impl<Rt: AsyncRuntime + Send + Sync> Clone for Response<Rt> {
             Self::Reports { heard, obstacle } => {
                 Self::Reports { heard: heard.clone(), obstacle: obstacle.clone() }
             }
+            Self::Addresses(addresses) => Self::Addresses(addresses.clone()),
             Self::Accepted(what) => Self::Accepted(what.clone()),
             Self::Refused(why) => Self::Refused(why.clone()),
         }

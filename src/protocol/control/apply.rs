@@ -88,6 +88,9 @@ impl ControlState {
             }
             Command::SettleSync { epoch, version } => self.settle_sync(*epoch, *version),
             Command::Join { epoch, node } => self.join(*epoch, *node),
+            Command::MemberMoved { node, from, address, postgres } => {
+                self.member_moved(*node, from, address, postgres)
+            }
             Command::NotePrimaryPosition { epoch, position } => {
                 self.note_primary_position(*epoch, *position)
             }

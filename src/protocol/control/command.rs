@@ -296,6 +296,17 @@ pub enum Command {
         /// The new member.
         node: NodeId,
     },
+    /// A member does not answer at its recorded address, and another member has found it elsewhere.
+    MemberMoved {
+        /// The member that has moved.
+        node: NodeId,
+        /// The recorded address of its node.
+        from: String,
+        /// The new address of its node.
+        address: String,
+        /// The new address of its PostgreSQL; empty for a witness.
+        postgres: String,
+    },
     /// Records a recent WAL position of the primary.
     NotePrimaryPosition {
         /// The epoch of the primary.
@@ -399,6 +410,9 @@ impl fmt::Display for Command {
             ),
             Self::Join { epoch, node } => {
                 write!(f, "{node} has caught up with the primary of epoch {}", epoch.0)
+            }
+            Self::MemberMoved { node, from, address, .. } => {
+                write!(f, "{node} has moved from {from} to {address}")
             }
             Self::NotePrimaryPosition { epoch, position } => {
                 write!(

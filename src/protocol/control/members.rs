@@ -194,6 +194,30 @@ impl ControlState {
         Ok(OrderOutcome::Done(format!("{node} was removed")))
     }
 
+    /// Records the addresses at which a member was found. Another member may still have them on
+    /// record: hosts can swap their addresses, and then one of the records has to change first.
+    pub(super) fn member_moved(
+        &mut self,
+        node: NodeId,
+        from: &str,
+        address: &str,
+        postgres: &str,
+    ) -> Result<(), Refusal> {
+        let Some(present) = self.members.get(&node).filter(|member| member.address == from) else {
+            return Err(format!("the recorded address of {node} is not {from} any more"));
+        };
+        let mut what = format!("{node} has moved from {from} to {}", reachable_address(address)?);
+        let mut next = Member { address: address.to_owned(), ..present.clone() };
+        if next.kind == MemberKind::Data {
+            postgres.clone_into(&mut next.postgres);
+            check_postgres_address(node, &next)?;
+            what = format!("{what}, with its PostgreSQL at {postgres}");
+        }
+        self.members.insert(node, next);
+        self.note(ClusterEvent::MemberChanged { node: node.to_string() }, what);
+        Ok(())
+    }
+
     /// Changes a member's addresses and tags: all that are given, or none.
     pub(super) fn change_member(
         &mut self,

@@ -141,7 +141,6 @@ fn a_wrong_list_of_members_is_refused() {
         .replace("node = 1", "node = 4")
         .text("no members", top)
         .text("join = true without members", &format!("{top}join = true\n"))
-        .replace("node = 1", "join = true\nnode = 1")
         .replace("[members.3]\nkind = \"witness\"\npeers = \"127.0.0.1:7403\"\n", "")
         .replace("postgres = \"127.0.0.1:5433\"\n", "postgres = \"h:1\"\nno_failover = true\n")
         .replace("kind = \"witness\"", "kind = \"witness\"\npostgres = \"127.0.0.1:1\"")

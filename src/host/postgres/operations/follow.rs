@@ -95,6 +95,7 @@ impl OsPostgres {
         epochs.write(&instance.data).map_err(transient)?;
         let log_from = server_log::length(instance);
         let mut followed = lock(&self.0.upstream);
+        followed.addresses.retain(|_, address| *address != upstream.address);
         followed.addresses.insert(upstream.node, upstream.address.clone());
         followed.log_from = Some(log_from);
         let ping = UpstreamPing::start(instance, &upstream.address);

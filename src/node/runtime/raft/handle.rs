@@ -28,6 +28,7 @@ use crate::runtime::{
     NoObserver, NodeEnv, Observer, OwnProcess, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY,
 };
 
+use super::super::moved_members::NewAddresses;
 use super::error::OpenError;
 use super::membership::{MembershipStep, TargetMembership};
 use super::network::PeerConnector;
@@ -156,6 +157,7 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     control: watch::Receiver<Arc<ControlState>>,
     /// The members to which Raft cannot connect.
     refusing: watch::Receiver<BTreeSet<NodeId>>,
+    new_addresses: NewAddresses,
     leader_contact: LeaderContact<Instant<E>>,
     pub(super) store: Store<E::Disk>,
     disk_contact: DiskContact<Instant<E>>,
@@ -194,12 +196,14 @@ impl<E: NodeEnv> RaftHandle<E> {
         let (machine, control) = StateMachine::new(store.clone(), stored, options.rules);
         let machine = machine.observed_by(options.observer.clone());
         let (refused, refusing) = watch::channel(BTreeSet::new());
+        let new_addresses = NewAddresses::default();
         let connector = PeerConnector::<E> {
             network: env.network().clone(),
             node: options.node,
             process: options.process.clone(),
             control: control.clone(),
             refusing: refused,
+            new_addresses: new_addresses.clone(),
             append_deadline: Duration::from_millis(options.election_max_ms),
         };
         let raft = Library::<E>::new(options.node.0, config, connector, store.clone(), machine)
@@ -222,6 +226,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             written_history: AtomicU64::new(0),
             control,
             refusing,
+            new_addresses,
             leader_contact,
             store,
             disk_contact: DiskContact::new(),
@@ -247,6 +252,11 @@ impl<E: NodeEnv> RaftHandle<E> {
     /// Saves that mark.
     pub async fn save_boot_mark(&self, mark: String) -> std::io::Result<()> {
         self.0.store.save_boot_mark(&mark).await
+    }
+
+    /// Where Raft finds the members that are not at their recorded addresses.
+    pub(in crate::runtime) fn new_addresses(&self) -> &NewAddresses {
+        &self.0.new_addresses
     }
 
     /// Whether this member has ever had a Raft membership, from `initialise` or from a leader.
@@ -337,6 +347,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             | Request::HasSent(_)
             | Request::Recall
             | Request::Hello
+            | Request::Addresses
             | Request::Reports
             | Request::OperatorRequest(_) => Response::Refused("not a Raft message".into()),
         }

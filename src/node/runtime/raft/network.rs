@@ -20,6 +20,7 @@ use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::NodeId;
 
 use crate::env::{Env, Network, NetworkError, Peer};
+use crate::runtime::moved_members::NewAddresses;
 use crate::runtime::wire::{Request, Response};
 use crate::runtime::{NodeEnv, OwnProcess};
 
@@ -42,6 +43,7 @@ pub(super) struct PeerConnector<E: Env> {
     pub(super) control: watch::Receiver<Arc<ControlState>>,
     /// The members to which this one cannot connect.
     pub(super) refusing: watch::Sender<BTreeSet<NodeId>>,
+    pub(super) new_addresses: NewAddresses,
     /// The time limit for sending log entries, including the sync on the other member's disk.
     pub(super) append_deadline: Duration,
 }
@@ -57,6 +59,7 @@ pub(super) struct Connection<E: Env> {
     /// The control state that this member has applied, which knows the present addresses.
     control: watch::Receiver<Arc<ControlState>>,
     refusing: watch::Sender<BTreeSet<NodeId>>,
+    new_addresses: NewAddresses,
     append_deadline: Duration,
 }
 
@@ -75,6 +78,7 @@ impl<E: NodeEnv> RaftNetworkFactory<Config<E>> for PeerConnector<E> {
             },
             control: self.control.clone(),
             refusing: self.refusing.clone(),
+            new_addresses: self.new_addresses.clone(),
             append_deadline: self.append_deadline,
         }
     }
@@ -169,7 +173,7 @@ impl<E: NodeEnv> Connection<E> {
         if let Some(member) = self.control.borrow_watched().members.get(&peer.node)
             && member.store_id == peer.store_id
         {
-            peer.address.clone_from(&member.address);
+            peer.address = self.new_addresses.address_of(peer.node, &member.address);
         }
         let version = self.control.borrow_watched().version;
         let outcome = match &self.process {

@@ -168,3 +168,22 @@ fn a_members_addresses_and_tags_are_changed_together_or_not_at_all() {
     assert_refused(&mut control, &change(6, 2, MemberChange::default()), "changes nothing");
     assert_eq!(control.members, before);
 }
+
+#[test]
+fn members_that_have_swapped_their_addresses_are_recorded_one_after_the_other() {
+    let mut control = cluster_with_primary(&[1, 2, 3], Mode::QuorumSync);
+    for (number, member) in (1..).zip(control.members.values_mut()) {
+        (member.address, member.postgres) = (format!("h{number}:7400"), format!("h{number}:5432"));
+    }
+    let moved = |node: u64, to: u64| Command::MemberMoved {
+        node: NodeId(node),
+        from: format!("h{node}:7400"),
+        address: format!("h{to}:7400"),
+        postgres: format!("h{to}:5432"),
+    };
+    assert_done(&mut control, &moved(1, 2));
+    assert_done(&mut control, &moved(2, 1));
+    assert_refused(&mut control, &moved(1, 9), "not h1:7400 any more");
+    let servers: Vec<&str> = control.members.values().map(|member| &*member.postgres).collect();
+    assert_eq!(servers, ["h2:5432", "h1:5432", "h3:5432"]);
+}

@@ -1,8 +1,8 @@
 //! What PostgreSQL was last told. An observation cannot replace this: a change may still come into
 //! force after the observation, and between two connection attempts a standby shows no upstream.
 
-use crate::ids::{Epoch, NodeId};
-use crate::postgres::{Observation, Process, Side, StartMode, SyncStandbys};
+use crate::ids::Epoch;
+use crate::postgres::{Observation, Process, Side, StartMode, SyncStandbys, Upstream};
 
 use crate::ha::action::Operation;
 
@@ -20,15 +20,15 @@ pub(super) struct Instructions {
 }
 
 /// The upstream that a standby's configuration names.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ConfiguredUpstream {
     /// It may be any: an earlier process of this node may have set it, or an operation that changes
     /// it is in progress or has ended with an unknown outcome.
     Unknown,
     /// None: the standby was detached, or started without one.
     None,
-    /// This primary, under the name of this epoch.
-    Primary(NodeId, Epoch),
+    /// This primary at this address, under the name of this epoch.
+    Primary(Upstream),
 }
 
 /// A promotion that no observation has confirmed yet. Until then this server counts as a primary,
@@ -74,7 +74,7 @@ impl Instructions {
         match operation {
             Operation::Follow(upstream)
             | Operation::Start(StartMode::Standby { upstream: Some(upstream) }) => {
-                self.upstream = ConfiguredUpstream::Primary(upstream.node, upstream.epoch);
+                self.upstream = ConfiguredUpstream::Primary(upstream.clone());
             }
             Operation::Start(StartMode::Primary { sync, .. }) => {
                 self.upstream = ConfiguredUpstream::None;

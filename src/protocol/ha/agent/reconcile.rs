@@ -473,7 +473,7 @@ impl Situation<'_> {
     /// I3: the standby detaches first. Otherwise it could still get WAL from the former primary,
     /// and PostgreSQL would confirm that WAL to the new one.
     fn before_promotion(&self, upstream: Upstream) -> NextStep {
-        let wanted = ConfiguredUpstream::Primary(upstream.node, upstream.epoch);
+        let wanted = ConfiguredUpstream::Primary(upstream.clone());
         if self.agent.instructions.upstream == wanted {
             return NextStep::Nothing;
         }
@@ -519,9 +519,8 @@ impl Situation<'_> {
     /// Whether a starting standby waits for another upstream than `wanted`. It accepts no
     /// session until its present upstream answers, so the node cannot change the upstream.
     fn waits_for_other_upstream(&self, wanted: Option<&Upstream>) -> bool {
-        let wanted = wanted.map(|upstream| (upstream.node, upstream.epoch));
-        let is_other = match self.agent.instructions.upstream {
-            ConfiguredUpstream::Primary(node, epoch) => Some((node, epoch)) != wanted,
+        let is_other = match &self.agent.instructions.upstream {
+            ConfiguredUpstream::Primary(upstream) => Some(upstream) != wanted,
             ConfiguredUpstream::Unknown => self.seen.awaits_upstream,
             ConfiguredUpstream::None => false,
         };
@@ -536,7 +535,7 @@ impl Situation<'_> {
                 NextStep::Observe { after: OBSERVE_LATER }
             }
             Process::Up => {
-                let wanted = ConfiguredUpstream::Primary(upstream.node, upstream.epoch);
+                let wanted = ConfiguredUpstream::Primary(upstream.clone());
                 if self.agent.instructions.upstream == wanted {
                     NextStep::Nothing
                 } else {

@@ -170,9 +170,9 @@ impl Core {
             && self.control.keeps_data(self.me)
             && self.control.has_had_primary()
             && !is_of_other_cluster(agent, &self.control);
-        let may_follow = match agent.instructions.upstream {
-            ConfiguredUpstream::Primary(node, epoch) => {
-                (Some(node), epoch) == (elected.primary, elected.epoch)
+        let may_follow = match &agent.instructions.upstream {
+            ConfiguredUpstream::Primary(upstream) => {
+                (Some(upstream.node), upstream.epoch) == (elected.primary, elected.epoch)
             }
             ConfiguredUpstream::Unknown => elected.primary.is_some(),
             ConfiguredUpstream::None => false,

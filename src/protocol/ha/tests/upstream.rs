@@ -157,3 +157,20 @@ fn a_standby_connects_before_the_promotion_unless_it_has_more_wal() {
         assert_eq!(connects, expected, "{operations:?}");
     }
 }
+
+#[test]
+fn a_standby_follows_its_primary_to_a_new_address() {
+    let mut control = with_primary(3, Mode::QuorumSync);
+    let mut bench = Bench::new(2, control.clone());
+    hears_leader(&mut bench, 1, 3);
+    bench.sees(10, standby(100));
+    assert!(matches!(bench.operations()[..], [Operation::Follow(_)]));
+    finish_as(&mut bench, 20, Outcome::Done(OperationResult::Plain));
+    bench.sees(220, streaming_from(1, 1, 100));
+    assert_eq!(bench.operations(), []);
+    let (address, postgres) = ("new:7400".to_owned(), "new:5432".to_owned());
+    let moved = Command::MemberMoved { node: NodeId(1), from: "n1".into(), address, postgres };
+    do_it(&mut control, &moved);
+    bench.step(230, Event::Control(Arc::new(control)));
+    assert!(matches!(&bench.operations()[..], [Operation::Follow(to)] if to.address == "new:5432"));
+}

@@ -1,0 +1,105 @@
+//! Finds members whose hosts have new addresses.
+//!
+//! The addresses are in the control state, and changing them needs a Raft leader. If all hosts have
+//! moved, there is none. So a node also looks for a member where its own configuration file names
+//! it. It uses that address while the recorded one does not answer, and has the record corrected.
+//!
+//! A member never corrects its own record, unless it is the only one: a copy of its host would say
+//! the same about itself.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use openraft_rt::AsyncRuntime;
+use pg_replica_protocol::control::{Applied, Command};
+use pg_replica_protocol::ids::NodeId;
+
+use crate::env::{Network, Peer};
+
+use super::NodeEnv;
+use super::config::Addresses;
+use super::execute::submit_command;
+use super::node::NodeContext;
+use super::wire::{Request, Response};
+
+/// How long to wait for an answer. Longer than the network tries to connect.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The pause before a member is looked for again.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// The members that were found at a new address, each with its recorded address and the new one.
+/// Clones share everything.
+#[derive(Clone, Debug, Default)]
+pub(super) struct NewAddresses(Arc<Mutex<BTreeMap<NodeId, (String, String)>>>);
+
+impl NewAddresses {
+    /// The address at which to call a member that has this address on record.
+    pub(super) fn address_of(&self, node: NodeId, recorded: &str) -> String {
+        match self.lock().get(&node) {
+            Some((old, new)) if old == recorded => new.clone(),
+            Some(_) | None => recorded.to_owned(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (String, String)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Starts to look for each member that has another address in the file than on record.
+pub(super) fn look_for_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
+    let control = context.raft.control();
+    for (&node, in_file) in &context.config.addresses {
+        let Some(member) = control.members.get(&node) else { continue };
+        let may_correct = node != context.config.node || control.members.len() == 1;
+        if may_correct && member.address != in_file.node {
+            let at = |address: String| Peer { node, address, store_id: member.store_id };
+            let (old, new) = (at(member.address.clone()), at(in_file.node.clone()));
+            context.spawn(look_for(context.clone(), old, new));
+        }
+    }
+}
+
+/// Ends when the record changes: from then on it is newer than the file, which the node has read at
+/// its start.
+async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer) {
+    let (own, node) = (context.config.node, old.node);
+    let is_on_record = || {
+        let control = context.raft.control();
+        control.members.get(&node).is_some_and(|member| member.address == old.address)
+    };
+    let mut is_refused = false;
+    while is_on_record() {
+        // The member's own file has to agree, because this node's file may be the outdated one.
+        if ask(&context, &old).await.is_some() {
+            context.raft.new_addresses().lock().remove(&node);
+        } else if let Some(found) = ask(&context, &new).await.filter(|it| it.node == new.address) {
+            let (from, address) = (old.address.clone(), found.node);
+            let both = (from.clone(), address.clone());
+            if context.raft.new_addresses().lock().insert(node, both).is_none() {
+                tracing::info!(
+                    node = %own,
+                    "{node} does not answer at its recorded address {from}, but at {address}, \
+                     which the configuration file names: using that address"
+                );
+            }
+            let moved = Command::MemberMoved { node, from, address, postgres: found.postgres };
+            if !is_refused
+                && let Some(Applied::Refused(why)) = submit_command(&context, true, moved).await
+            {
+                tracing::info!(node = %own, "{own} has not recorded the address of {node}: {why}");
+                is_refused = true;
+            }
+        }
+        E::Rt::sleep(INTERVAL).await;
+    }
+}
+
+/// What the member's own file says; `None` if the member does not answer at this address.
+async fn ask<E: NodeEnv>(context: &NodeContext<E>, peer: &Peer) -> Option<Addresses> {
+    match context.env.network().call(peer, Request::Addresses, ANSWER_TIMEOUT).await {
+        Ok(Response::Addresses(addresses)) => Some(addresses),
+        Ok(_) | Err(_) => None,
+    }
+}
