@@ -17,6 +17,8 @@ use rustix::net::sockopt::set_tcp_thin_linear_timeouts;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
+use crate::net::host_names;
+
 /// Opens and accepts connections.
 pub trait Sockets: Clone + fmt::Debug + Send + Sync + 'static {
     /// The runtime for the tasks and timers of the connections.
@@ -57,7 +59,7 @@ impl Sockets for Tcp {
     type Listener = TcpListener;
 
     async fn connect(&self, address: &str) -> io::Result<TcpStream> {
-        let stream = TcpStream::connect(address).await?;
+        let stream = host_names::connect(address).await?;
         set_tcp_options(&stream)?;
         Ok(stream)
     }

@@ -11,6 +11,7 @@
 
 mod client;
 mod frame;
+pub mod host_names;
 mod server;
 #[cfg(test)]
 mod tests;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use pg_replica_node::event_log;
+use pg_replica_node::net::host_names;
 use rustix::net::sockopt::{
     set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl,
     set_tcp_user_timeout,
@@ -121,7 +122,7 @@ pub(crate) async fn greet(instance: &PostgresInstance) -> Result<(), SessionErro
 
 /// The same for another member's server.
 pub(crate) async fn greet_member(address: &str) -> Result<(), SessionError> {
-    let stream = TcpStream::connect(parse_address(address)?).await;
+    let stream = host_names::connect(address).await;
     greet_on(stream.map_err(|error| no_connection(&error, address))?).await
 }
 
@@ -235,8 +236,10 @@ async fn connect_as_member(
 ) -> Result<Session, SessionError> {
     let mut config = config(instance, REPLICATION_ROLE, "");
     config.application_name(format!("pg_replica {}", instance.node));
-    let failed = |error: io::Error| no_connection(&error, &format!("{host}:{port}"));
-    let stream = TcpStream::connect((host, port)).await.map_err(failed)?;
+    let address =
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    let failed = |error: io::Error| no_connection(&error, &address);
+    let stream = host_names::connect(&address).await.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;
     keep_alive(&stream).map_err(|error| failed(error.into()))?;
     let Some(tls) = &instance.tls else {
