@@ -14,8 +14,8 @@ use crate::container::take_over::{InContainer, TakeOver};
 
 use super::database::{self, DatabaseOptions, TemporaryServer};
 use super::environment::Environment;
-use super::replacement::{self, Hosts};
-use super::{CliError, SOCKET_FOLDER, Server, failed, say};
+use super::first_start::{self, FirstStart, Hosts, Volume};
+use super::{CliError, SOCKET_FOLDER, Server, failed, replacement, say};
 
 pub(super) fn start(server: &Server, environment: &Environment) -> Result<(), CliError> {
     let members = environment.text_or("CLUSTER_MEMBERS", "")?;
@@ -27,15 +27,20 @@ pub(super) fn start(server: &Server, environment: &Environment) -> Result<(), Cl
     check_parent(&server.data)?;
     let mut in_container = configuration(server)?;
     let state = sibling(&server.data, "pg_replica");
-    let hosts = Hosts::new(&members, node);
+    let hosts = Hosts { all: members.clone(), position: node };
     let mut is_first_primary = false;
     if !state.join("pg_replica.toml").exists() {
-        if let Some(lost) = replacement::find_lost_member(&hosts, node == 1)? {
-            in_container.joins_as = Some(lost.new_number);
-            replacement::begin(&lost, &state)?;
-        } else if node == 1 {
-            prepare_first_primary(server, environment)?;
-            is_first_primary = true;
+        let volume = Volume::of(server)?;
+        match first_start::find_out(&hosts, volume)? {
+            FirstStart::FirstPrimary => {
+                prepare_first_primary(server, volume, environment)?;
+                is_first_primary = true;
+            }
+            FirstStart::Standby => {}
+            FirstStart::Successor(number) => {
+                in_container.joins_as = Some(number);
+                replacement::begin(number, &state)?;
+            }
         }
     }
     replacement::finish(hosts, state)?;
@@ -104,11 +109,15 @@ fn check_parent(data: &Path) -> Result<(), CliError> {
     )))
 }
 
-fn prepare_first_primary(server: &Server, environment: &Environment) -> Result<(), CliError> {
-    if database::is_missing(server) {
+fn prepare_first_primary(
+    server: &Server,
+    volume: Volume,
+    environment: &Environment,
+) -> Result<(), CliError> {
+    if volume == Volume::Empty {
         return database::create(server, &DatabaseOptions::read(environment)?);
     }
-    if database::is_standby(server) {
+    if matches!(volume, Volume::Replica(_)) {
         return Err(CliError::usage(
             "the first host in CLUSTER_MEMBERS must have the present primary, but this one has a \
              replica: name the host of the primary first",

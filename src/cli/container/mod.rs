@@ -9,6 +9,7 @@
 mod cluster;
 mod database;
 mod environment;
+mod first_start;
 mod native;
 mod replacement;
 mod supervisor;

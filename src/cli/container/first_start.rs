@@ -1,0 +1,312 @@
+//! What a container without a configuration is: the start of a new cluster, or the successor of a
+//! member that has lost its volume.
+//!
+//! An empty volume does not tell which, so the container asks the others. Silence is no answer: the
+//! silent one may have the only copy of the data. While a container waits, it tells the others what
+//! its own volume holds.
+
+use std::fs::File;
+use std::io::Read;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::StatusCode;
+use futures_util::future::join_all;
+use pg_replica_node::api::Status;
+use pg_replica_node::http::{self, HttpRequest};
+use pg_replica_node::sockets::Tcp;
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpListener;
+use tokio::runtime::Builder;
+use tokio::time::sleep;
+
+use crate::config::{API_PORT, PEERS_PORT};
+use crate::error::start_runtime;
+
+use super::replacement::is_lost_member_of;
+use super::{CliError, Server, database, failed, say};
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+const PAUSE: Duration = Duration::from_millis(500);
+/// A member that has reported within this time is alive. Then two containers have its host name.
+const ALIVE_WITHIN_MS: u64 = 10_000;
+const IF_CLUSTER_IS_GONE: &str = "see \"If most volumes are lost\" in docs/containers.md";
+
+/// How a container becomes a member.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum FirstStart {
+    /// A new cluster begins with the database of this container, which it may have to create.
+    FirstPrimary,
+    /// It is a member of a new cluster, and copies the database of the first one.
+    Standby,
+    /// It joins the running cluster with this number, in the place of the member that it was.
+    Successor(u64),
+}
+
+/// What a volume holds. The numbers are system identifiers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Volume {
+    Empty,
+    /// The database of a single server, or of a primary with `HA_MODE=native`.
+    Primary(u64),
+    /// The database of a replica with `HA_MODE=native`.
+    Replica(u64),
+    /// The database of a member of a cluster.
+    OfCluster,
+}
+
+/// What another container answers to `GET /status`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Answer {
+    Node(Box<Status>),
+    Waiting { volume: Volume },
+}
+
+/// `CLUSTER_MEMBERS`, and which of them this container is.
+pub(super) struct Hosts {
+    pub(super) all: Vec<String>,
+    /// Its position in the list, from 1 on.
+    pub(super) position: u64,
+}
+
+impl Volume {
+    pub(super) fn of(server: &Server) -> Result<Self, CliError> {
+        if database::is_missing(server) {
+            return Ok(Self::Empty);
+        }
+        if server.data.join("pg_replica.timelines").exists() {
+            return Ok(Self::OfCluster);
+        }
+        // The control file begins with the system identifier.
+        let (file, mut first) = (server.data.join("global/pg_control"), [0; 8]);
+        let read = File::open(&file).and_then(|mut file| file.read_exact(&mut first));
+        read.map_err(failed(&format!("cannot read {}", file.display())))?;
+        // An interrupted first start may have made a standby of the first primary.
+        let is_replica =
+            database::is_standby(server) && !server.data.join("pg_replica.conf").exists();
+        let system_id = u64::from_ne_bytes(first);
+        Ok(if is_replica { Self::Replica(system_id) } else { Self::Primary(system_id) })
+    }
+}
+
+impl Hosts {
+    pub(super) fn own(&self) -> &str {
+        let own = self.all.iter().zip(1..).find(|(_, position)| *position == self.position);
+        own.map_or("", |(host, _)| host)
+    }
+
+    pub(super) fn others(&self) -> impl Iterator<Item = &str> {
+        self.all.iter().map(String::as_str).filter(|host| *host != self.own())
+    }
+
+    /// The status as the Raft leader has it; `None` if no leader answers.
+    pub(super) fn status_of_leader(&self) -> Option<Status> {
+        let runtime = start_runtime(Builder::new_current_thread()).ok()?;
+        let all = self.all.iter().map(String::as_str);
+        status_of_leader(&runtime.block_on(ask(all))).cloned()
+    }
+
+    /// The first of this host's numbers that the cluster has not used. Of three hosts, the second
+    /// one has 2, 5, 8 and so on. So containers that ask at the same time get different numbers.
+    fn next_number(&self, status: &Status) -> u64 {
+        let step = self.all.len() as u64;
+        self.position + status.next_number.saturating_sub(self.position).next_multiple_of(step)
+    }
+}
+
+/// Asks the other containers until their answers are enough. That has no time limit.
+pub(super) fn find_out(hosts: &Hosts, own: Volume) -> Result<FirstStart, CliError> {
+    start_runtime(Builder::new_current_thread())?.block_on(async {
+        let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, API_PORT)).await;
+        let listener = listener.map_err(failed(&format!("cannot listen on port {API_PORT}")))?;
+        let answer = serde_json::to_string(&Answer::Waiting { volume: own });
+        let answer = (StatusCode::SERVICE_UNAVAILABLE, answer.expect("it has no map with keys"));
+        let router = Router::new().fallback(async move || answer);
+        // It ends with the runtime, before the node needs the port.
+        drop(tokio::spawn(http::serve::<Tcp>(listener, router, None)));
+        let mut said = String::new();
+        loop {
+            match decide(hosts, own, &ask(hosts.others()).await) {
+                Ok(start) => return Ok(start),
+                Err(why) if why == said => {}
+                Err(why) => {
+                    say(&format!("waiting: {why}"));
+                    said = why;
+                }
+            }
+            sleep(PAUSE).await;
+        }
+    })
+}
+
+/// The answers of these hosts; `None` for a silent one.
+async fn ask(hosts: impl Iterator<Item = &str>) -> Vec<Option<Answer>> {
+    let ask = async |host: &str| {
+        let request = HttpRequest::get("/status");
+        let answer = request.send(&format!("{host}:{API_PORT}"), None, TIMEOUT).await.ok()?;
+        serde_json::from_slice(&answer.body).ok()
+    };
+    join_all(hosts.map(ask)).await
+}
+
+/// An error says what the container waits for.
+fn decide(hosts: &Hosts, own: Volume, answers: &[Option<Answer>]) -> Result<FirstStart, String> {
+    if let Some(status) = status_of_leader(answers).filter(|status| status.epoch > 0) {
+        return successor(hosts, status);
+    }
+    let others = || hosts.others().zip(answers);
+    let is_member =
+        |answer: &Option<Answer>| matches!(answer, Some(Answer::Node(it)) if it.epoch > 0);
+    if let Some((host, _)) = others().find(|(_, answer)| is_member(answer)) {
+        return Err(format!(
+            "{host} is a member of a cluster whose Raft leader does not answer; start the other \
+             members with their volumes, or {IF_CLUSTER_IS_GONE}"
+        ));
+    }
+    if own == Volume::OfCluster {
+        return Err(format!(
+            "this volume has the database of a cluster, but no member of it answers; start them, \
+             or {IF_CLUSTER_IS_GONE}"
+        ));
+    }
+    if hosts.position > 1 {
+        return match answers.first() {
+            Some(Some(Answer::Node(first))) if first.node == "n1" => Ok(FirstStart::Standby),
+            _ => Err(format!("{} has not begun the cluster yet; its log says why", hosts.all[0])),
+        };
+    }
+    for (host, answer) in others() {
+        let Some(answer) = answer else {
+            return Err(format!(
+                "{host} does not answer on port {API_PORT}, and may have the data; a new cluster \
+                 begins only when all of CLUSTER_MEMBERS run"
+            ));
+        };
+        match (answer, own) {
+            (Answer::Waiting { volume: Volume::Empty }, _) => {}
+            (Answer::Waiting { volume: Volume::Replica(of) }, Volume::Primary(id)) if *of == id => {
+            }
+            (Answer::Waiting { volume: Volume::Primary(_) | Volume::Replica(_) }, _) => {
+                return Err(format!(
+                    "{host} has a database that a new cluster would replace; name the host with \
+                     the present primary first in CLUSTER_MEMBERS, or empty the volume of {host}"
+                ));
+            }
+            (Answer::Waiting { volume: Volume::OfCluster } | Answer::Node(_), _) => {
+                return Err(format!(
+                    "{host} belongs to an earlier cluster, and may have the only copy of its data; \
+                     empty the volume of {host} if you do not need it, or {IF_CLUSTER_IS_GONE}"
+                ));
+            }
+        }
+    }
+    Ok(FirstStart::FirstPrimary)
+}
+
+/// Only the Raft leader certainly knows all numbers that were used.
+fn status_of_leader(answers: &[Option<Answer>]) -> Option<&Status> {
+    let statuses = answers.iter().flatten().filter_map(|answer| match answer {
+        Answer::Node(status) => Some(&**status),
+        Answer::Waiting { .. } => None,
+    });
+    let leaders = statuses.filter(|status| status.raft_leader.as_ref() == Some(&status.node));
+    leaders.max_by_key(|status| status.raft_term)
+}
+
+fn successor(hosts: &Hosts, status: &Status) -> Result<FirstStart, String> {
+    let address = format!("{}:{PEERS_PORT}", hosts.own());
+    let members = || status.members.iter();
+    let known = members().find(|member| member.address == address);
+    let Some(known) = known.or_else(|| members().find(|it| is_lost_member_of(it, hosts.own())))
+    else {
+        return Err(format!(
+            "the cluster runs, but has no member at {address}; compare CLUSTER_MEMBERS with \
+             `pg_replica members list`"
+        ));
+    };
+    if known.report_age_ms.is_some_and(|age| age <= ALIVE_WITHIN_MS) {
+        return Err(format!("another container runs as {} at {address}", known.node));
+    }
+    Ok(FirstStart::Successor(hosts.next_number(status)))
+}
+
+#[cfg(test)]
+mod tests {
+    use pg_replica_node::api::MemberStatus;
+
+    use super::Volume::{Empty, OfCluster, Primary, Replica};
+    use super::*;
+
+    fn hosts(position: u64, count: u64) -> Hosts {
+        Hosts { all: (1..=count).map(|number| format!("db{number}")).collect(), position }
+    }
+
+    fn waiting(volume: Volume) -> Option<Answer> {
+        let text = serde_json::to_string(&Answer::Waiting { volume }).unwrap();
+        Some(serde_json::from_str(&text).unwrap())
+    }
+
+    /// The node `number` of five members, of which n1 has just reported.
+    fn node(number: u64, epoch: u64, leader: Option<u64>, next_number: u64) -> Option<Answer> {
+        let member = |number: u64| MemberStatus {
+            node: format!("n{number}"),
+            address: format!("db{number}:{PEERS_PORT}"),
+            report_age_ms: (number == 1).then_some(100),
+            ..MemberStatus::default()
+        };
+        Some(Answer::Node(Box::new(Status {
+            node: format!("n{number}"),
+            raft_leader: leader.map(|leader| format!("n{leader}")),
+            members: (1..=5).map(member).collect(),
+            epoch,
+            next_number,
+            ..Status::default()
+        })))
+    }
+
+    #[test]
+    fn a_cluster_begins_only_when_all_others_have_said_that_they_have_no_other_data() {
+        let first = |own, third| decide(&hosts(1, 3), own, &[waiting(Empty), third]);
+        for (own, third) in [(Empty, Empty), (Primary(7), Empty), (Primary(7), Replica(7))] {
+            assert_eq!(first(own, waiting(third)), Ok(FirstStart::FirstPrimary));
+        }
+        for (own, third, why) in [
+            (Empty, None, "db3 does not answer"),
+            (Primary(7), None, "db3 does not answer"),
+            (Empty, waiting(Replica(7)), "db3 has a database"),
+            (Primary(7), waiting(Replica(8)), "db3 has a database"),
+            (Primary(7), waiting(Primary(7)), "db3 has a database"),
+            (Empty, waiting(OfCluster), "db3 belongs to an earlier cluster"),
+            (Empty, node(3, 0, None, 1), "db3 belongs to an earlier cluster"),
+            (Empty, node(3, 4, None, 4), "Raft leader does not answer"),
+            (OfCluster, waiting(Empty), "this volume has the database of a cluster"),
+        ] {
+            let found = first(own, third).unwrap_err();
+            assert!(found.contains(why), "{found}");
+        }
+    }
+
+    #[test]
+    fn the_others_wait_for_the_node_of_the_first_host() {
+        let second = |own, answers: [_; 2]| decide(&hosts(2, 3), own, &answers).ok();
+        assert_eq!(second(Empty, [node(1, 0, None, 1), None]), Some(FirstStart::Standby));
+        assert_eq!(second(Empty, [waiting(Empty), node(3, 0, None, 1)]), None);
+        assert_eq!(second(Empty, [node(4, 0, None, 1), None]), None, "n4 is about to join");
+        assert_eq!(second(OfCluster, [node(1, 0, None, 1), None]), None);
+    }
+
+    #[test]
+    fn containers_that_lose_their_volumes_at_once_get_different_numbers() {
+        let start = |position, next_number| {
+            let answers = [None, node(3, 1, Some(3), next_number), None, None];
+            decide(&hosts(position, 5), Empty, &answers)
+        };
+        for (position, next_number, expected) in [(4, 6, 9), (5, 6, 10), (4, 9, 9), (4, 11, 14)] {
+            assert_eq!(start(position, next_number), Ok(FirstStart::Successor(expected)));
+        }
+        assert!(start(1, 6).unwrap_err().contains("another container runs as n1"));
+    }
+}
