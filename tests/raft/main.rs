@@ -26,5 +26,6 @@ fn bootstrap_command() -> Command {
         members: (1..=3).map(|id| (NodeId(id), member(id))).collect(),
         settings: Settings::default(),
         adopts: None,
+        waits_for_first_copy: false,
     }
 }

@@ -197,6 +197,7 @@ impl World {
             addresses: BTreeMap::new(),
             settings,
             adopts: self.existing_database(),
+            waits_for_first_copy: false,
             raft_heartbeat_ms: RAFT_HEARTBEAT_MS,
             raft_election_ms: RAFT_ELECTION_MS,
             raft_snapshot_every: self.plan.cluster.snapshot_every,

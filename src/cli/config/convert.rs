@@ -37,6 +37,7 @@ impl Config {
             addresses: addresses.collect(),
             settings: Settings { parameters: self.parameters(), ..self.settings.clone() },
             adopts: self.adopt,
+            waits_for_first_copy: self.wait_for_first_copy,
             raft_heartbeat_ms: self.raft.heartbeat_ms,
             raft_election_ms: (self.raft.election_min_ms, self.raft.election_max_ms),
             raft_snapshot_every: SNAPSHOT_EVERY,

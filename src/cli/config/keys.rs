@@ -154,6 +154,13 @@ pub(crate) const KEYS: &[Key] = &[
          line is the same on all initial members.",
     ),
     key(
+        "wait_for_first_copy",
+        Flag,
+        Value("false"),
+        "With `adopt` in `quorum-sync` mode: set it to `true` on all initial members to accept no \
+         client until a standby has a copy. Otherwise the cluster is in `async` mode until then.",
+    ),
+    key(
         "members.N.kind",
         Choice(&["data", "witness"]),
         Value("\"data\""),

@@ -68,6 +68,8 @@ pub struct Config {
     /// The system identifier of the existing database on which the cluster is created; `None` for a
     /// new database.
     pub adopt: Option<SystemId>,
+    /// Whether clients wait for the first copy of that database, in quorum-sync mode.
+    pub wait_for_first_copy: bool,
     /// This member's PostgreSQL; `None` for a witness.
     pub postgres: Option<PostgresConfig>,
     /// The settings for the first start of the cluster.

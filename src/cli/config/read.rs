@@ -34,6 +34,7 @@ pub fn read(file: &str, text: &str, overrides: &Overrides) -> Result<Config, Con
         allow_cleartext: entries.flag("tls.allow_cleartext"),
         postgres: postgres(&entries, me)?,
         adopt: adopt(&entries)?,
+        wait_for_first_copy: entries.flag("wait_for_first_copy"),
         settings: settings(&entries)?,
         raft: RaftPace {
             heartbeat_ms: entries.number("raft.heartbeat_ms").unwrap_or_default(),

@@ -196,6 +196,9 @@ impl TakeOver {
         );
         if let Some(system_id) = adopt {
             let _ = writeln!(text, "adopt = \"{}\"", system_id.0);
+            if self.in_container.is_some() {
+                text.push_str("wait_for_first_copy = true\n");
+            }
         }
         if self.joins_as().is_some() {
             text.push_str("join = true\n");

@@ -91,7 +91,13 @@ pub fn cluster() -> ControlState {
     let members = members.collect();
     apply(
         &mut control,
-        &Command::Bootstrap { cluster: "test".into(), members, settings, adopts: None },
+        &Command::Bootstrap {
+            cluster: "test".into(),
+            members,
+            settings,
+            adopts: None,
+            waits_for_first_copy: false,
+        },
     );
     elect(&mut control, 1, BTreeMap::new());
     let history = vec![origin(1, 1, 0)];

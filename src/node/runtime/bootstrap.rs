@@ -153,6 +153,7 @@ pub(super) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> b
         members: members.collect(),
         settings: context.config.settings.clone(),
         adopts: context.config.adopts,
+        waits_for_first_copy: context.config.waits_for_first_copy,
     };
     // If another leader has already done it, the command is refused, which is fine.
     matches!(context.raft.propose(command).await, Proposal::Applied(_))

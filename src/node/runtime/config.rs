@@ -56,6 +56,8 @@ pub struct NodeConfig {
     pub settings: Settings,
     /// The existing database that a new cluster takes over; `None` to create one.
     pub adopts: Option<SystemId>,
+    /// Whether clients wait for the first copy of that database, in quorum-sync mode.
+    pub waits_for_first_copy: bool,
     /// The interval between two heartbeats of the Raft leader, in milliseconds.
     pub raft_heartbeat_ms: u64,
     /// The shortest and the longest Raft election timeout, in milliseconds.

@@ -69,8 +69,8 @@ impl ControlState {
 
     fn apply_command(&mut self, command: &Command, at: UnixTime, rules: Rules) -> Applied {
         let result = match command {
-            Command::Bootstrap { cluster, members, settings, adopts } => {
-                self.bootstrap(cluster, members, settings, *adopts)
+            Command::Bootstrap { cluster, members, settings, adopts, waits_for_first_copy } => {
+                self.bootstrap(cluster, members, settings, *adopts, *waits_for_first_copy)
             }
             Command::EndEpoch { epoch, why, down_ms }
             | Command::StepDown { epoch, why, down_ms } => self.end_epoch(*epoch, why, *down_ms),
@@ -123,6 +123,7 @@ impl ControlState {
         members: &BTreeMap<NodeId, Member>,
         settings: &Settings,
         adopts: Option<SystemId>,
+        waits_for_first_copy: bool,
     ) -> Result<(), Refusal> {
         if !self.cluster.is_empty() {
             return Err(format!("cluster {} has been bootstrapped already", self.cluster));
@@ -132,7 +133,7 @@ impl ControlState {
         self.members = members.clone();
         self.join_order = members.keys().copied().collect();
         self.settings = settings.clone();
-        if adopts.is_some() && self.settings.mode == Mode::QuorumSync {
+        if adopts.is_some() && !waits_for_first_copy && self.settings.mode == Mode::QuorumSync {
             self.settings.mode = Mode::Async;
             self.quorum_sync_after_copy = true;
         }
@@ -318,7 +319,8 @@ impl ControlState {
             return Err(format!("the promotion in epoch {} is recorded already", epoch.0));
         }
         let is_adopted = self.system_id.is_some() && !self.has_had_primary();
-        if is_adopted || self.quorum_sync_after_copy {
+        // In quorum-sync mode no client connects before the standbys have it, as after `initdb`.
+        if (is_adopted && self.settings.mode == Mode::Async) || self.quorum_sync_after_copy {
             // No other member is known to have everything that the existing database has.
             self.joining = self.data_members().collect();
         }

@@ -222,6 +222,9 @@ pub enum Command {
         settings: Settings,
         /// The existing database on which the cluster is built; `None` for a new database.
         adopts: Option<SystemId>,
+        /// Whether quorum-sync holds from the start for an existing database, too. Clients then
+        /// wait for its first copy. Otherwise the mode is async until then.
+        waits_for_first_copy: bool,
     },
     /// The Raft leader gives the primary up. From here on, its lease is not renewed (L2).
     EndEpoch {

@@ -34,6 +34,7 @@ pub(super) fn bootstrap(members: &[(u64, Member)], mode: Mode) -> Command {
         members: members.collect(),
         settings,
         adopts: None,
+        waits_for_first_copy: false,
     }
 }
 

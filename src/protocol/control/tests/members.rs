@@ -4,7 +4,7 @@ use super::fixtures::*;
 use crate::control::{
     Command, ControlState, EndReason, Member, MemberChange, MemberKind, Mode, Order,
 };
-use crate::ids::{Epoch, NodeId, StoreId};
+use crate::ids::{Epoch, NodeId, StoreId, SystemId};
 
 fn nodes(numbers: &[u64]) -> Vec<NodeId> {
     numbers.iter().map(|n| NodeId(*n)).collect()
@@ -186,4 +186,20 @@ fn members_that_have_swapped_their_addresses_are_recorded_one_after_the_other() 
     assert_refused(&mut control, &moved(1, 9), "not h1:7400 any more");
     let servers: Vec<&str> = control.members.values().map(|member| &*member.postgres).collect();
     assert_eq!(servers, ["h2:5432", "h1:5432", "h3:5432"]);
+}
+
+#[test]
+fn a_cluster_that_waits_for_its_first_copy_is_never_in_async_mode() {
+    let confirmations = |waits: bool| {
+        let mut first = bootstrap(&[1, 2, 3, 4, 5].map(|n| (n, member(n))), Mode::QuorumSync);
+        if let Command::Bootstrap { adopts, waits_for_first_copy, .. } = &mut first {
+            (*adopts, *waits_for_first_copy) = (Some(SystemId(7)), waits);
+        }
+        let mut control = ControlState::default();
+        assert_done(&mut control, &first);
+        elect(&mut control, 1);
+        promote(&mut control);
+        (control.sync.target().unwrap().confirmations, control.confirmations())
+    };
+    assert_eq!((confirmations(false), confirmations(true)), ((0, 0), (2, 2)));
 }

@@ -66,6 +66,7 @@ pub(super) fn bootstrapped(nodes: u64, mode: Mode) -> ControlState {
         members: members.collect(),
         settings,
         adopts: None,
+        waits_for_first_copy: false,
     };
     do_it(&mut control, &found);
     control
