@@ -177,7 +177,7 @@ impl Purpose {
     }
 }
 
-/// The open connections, by address, expected store ID and purpose.
+/// The open connections, by member, address, expected store ID and purpose.
 type PeerConnections<Rt> = BTreeMap<(String, Purpose), PeerConnection<Rt>>;
 type IncomingRequest<Rt> = Incoming<Request<Rt>, Response<Rt>>;
 
@@ -238,8 +238,8 @@ impl<S: Sockets> OsNetwork<S> {
 
     fn connection(&self, peer: &Peer, purpose: Purpose) -> PeerConnection<S::Rt> {
         let mut connections = lock(&self.0.connections);
-        // The store ID is part of the key, because the handshake checks it only once.
-        let key = (format!("{} {}", peer.address, peer.store_id), purpose);
+        // Number and store ID are part of the key, because the handshake checks them only once.
+        let key = (format!("{} {} {}", peer.node, peer.address, peer.store_id), purpose);
         connections.retain(|_, connection| !connection.is_closed());
         let NetworkState { sockets, identity, tls, .. } = &*self.0;
         let open =

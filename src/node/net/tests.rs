@@ -66,6 +66,16 @@ async fn a_request_to_a_member_with_another_store_id_fails() {
 }
 
 #[tokio::test]
+async fn a_new_member_is_reached_at_the_address_of_a_former_one() {
+    let ((one, _), (five, to_five)) = (member(1).await, member(5).await);
+    serve(five, 5);
+    sleep(Duration::from_millis(20)).await;
+    let unknown = |node| Peer { node: NodeId(node), store_id: StoreId(0), ..to_five.clone() };
+    assert!(hello(&one, &unknown(2)).await.is_err());
+    assert!(hello(&one, &unknown(5)).await.is_ok());
+}
+
+#[tokio::test]
 async fn a_closed_port_fails_at_once_and_a_silent_server_after_the_deadline() {
     let (one, _) = member(1).await;
     let gone =
