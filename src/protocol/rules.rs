@@ -144,6 +144,8 @@ rules! {
     stream_only_as_member: StreamAsCopy,
     /// After a start, a member asks the other voters how far they are before it takes part in Raft.
     recall_before_voting: VoteWithoutRecall,
+    /// After a start, a member is promoted only once it knows as much of the epoch as the others.
+    promote_only_after_recall: PromoteWithoutRecall,
     /// The Raft leader sends entries again that a member has acknowledged and lost.
     resend_lost_entries: NeverResendEntries,
     /// Every election begins a new epoch.

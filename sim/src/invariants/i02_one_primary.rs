@@ -4,8 +4,9 @@
 //! **Check.** In all control states that any member has, an epoch has the same elected primary, and
 //! the epoch grows by no more than the number of elections between two states. Only the elected
 //! primary of an epoch acknowledges commits in it. A timeline number is used in one epoch only, and
-//! that timeline has one creator, one start and one history. No timeline in a history begins before
-//! its parent: PostgreSQL would use and send WAL that is not in that history.
+//! that timeline has one creator, one start and one history. It is not created again once it has
+//! commits. No timeline in a history begins before its parent: PostgreSQL would use and send WAL
+//! that is not in that history.
 //!
 //! **Databases.** Once the cluster has recorded the system identifier of its database, no server
 //! becomes primary with another database, and none acknowledges commits with another one in any
@@ -32,6 +33,7 @@ use super::{Findings, Invariant};
 struct TimelineCreation {
     server: NodeId,
     origin: TimelineOrigin,
+    has_commits: bool,
 }
 
 #[derive(Debug)]
@@ -122,6 +124,7 @@ impl OnePrimary {
     }
 
     pub(super) fn acknowledged(&mut self, ack: &Acknowledged, findings: &mut Findings) {
+        self.creations.entry(ack.origin.timeline).and_modify(|it| it.has_commits = true);
         if let Some(database) = self.databases.get(&(ack.server, ack.epoch)).copied() {
             let known = self.system_id.map(|(system_id, _)| system_id).or(self.acknowledged);
             if known.is_some_and(|known| known != database) {
@@ -151,9 +154,9 @@ impl OnePrimary {
         origin: TimelineOrigin,
         findings: &mut Findings,
     ) {
-        let creation = TimelineCreation { server, origin };
+        let creation = TimelineCreation { server, origin, has_commits: false };
         let known = self.creations.entry(origin.timeline).or_insert(creation);
-        if known.server != server || known.origin != origin {
+        if known.server != server || known.origin != origin || known.has_commits {
             findings.add_violation(
                 Invariant::I2,
                 at,

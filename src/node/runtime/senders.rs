@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -36,6 +37,9 @@ const LEADER_PATIENCE: Duration = Duration::from_millis(50);
 /// A process is reported once it was refused for so long. A late request of the member's previous
 /// process is refused, too, and so is the first one if a packet gets lost.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
+/// After so many refusals, a process says that it cannot be reached. The first ones may be due to
+/// a connection from before the boot of its host.
+const EXPLAIN_AFTER_REFUSALS: u32 = 8;
 /// For how long after its last request `status` shows a process that was refused.
 const REPORT_FOR: Duration = Duration::from_mins(1);
 /// The limit on such processes. Further ones are refused without a report.
@@ -69,6 +73,7 @@ pub struct OwnProcess {
     draw: Box<dyn Fn() -> u64 + Send + Sync>,
     sent: Mutex<VecDeque<u64>>,
     standing: Mutex<Standing>,
+    refusals: AtomicU32,
     /// The standing has changed.
     pub(super) changed: Notify,
 }
@@ -81,6 +86,7 @@ impl OwnProcess {
             draw: Box::new(move || entropy.next_u64()),
             sent: Mutex::default(),
             standing: Mutex::new(Standing::Unproven(None)),
+            refusals: AtomicU32::new(0),
             changed: Notify::new(),
         }
     }
@@ -141,12 +147,15 @@ impl OwnProcess {
                  {node} has moved here, or stop this host if it is a copy"
             ),
         };
+        let lasts = self.refusals.fetch_add(1, Ordering::Relaxed) >= EXPLAIN_AFTER_REFUSALS;
         let mut standing = lock(&self.standing);
         *standing = match (&*standing, doubt) {
             (Standing::Member | Standing::Unproven(_), Doubt::Copy) => Standing::Copy(why.clone()),
-            (Standing::Unproven(None), Doubt::NoAnswer) => Standing::Unproven(Some(why.clone())),
+            (Standing::Unproven(None), Doubt::NoAnswer) if lasts => {
+                Standing::Unproven(Some(why.clone()))
+            }
             // One member that cannot dial this one takes back nothing that another has seen.
-            (Standing::Member | Standing::Unproven(Some(_)) | Standing::Copy(_), _) => return why,
+            _ => return why,
         };
         self.changed.notify_one();
         why
@@ -360,7 +369,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::sync::atomic::AtomicU64;
 
     use pg_replica_protocol::ids::StoreId;
 

@@ -33,8 +33,8 @@ const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 /// For how long `status` shows that the store went back.
 const NOTICE_FOR: Duration = Duration::from_hours(1);
 
-const LACKS_ENTRIES: &str = "another member knows a newer epoch than this one, so this one follows \
-    no primary until a Raft leader has sent it; start the members that are down, or restart this \
+const LACKS_ENTRIES: &str = "another member knows more of the primary, so this one waits for a \
+    Raft leader to send it the missing entries; start the members that are down, or restart this \
     node if they are gone for good";
 
 /// The voters that have not answered since the host has booted, and when the wait for them ends.
@@ -47,13 +47,15 @@ pub(super) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let mut boot = context.env.disk().boot_mark(FILE);
     let has_booted = boot.take_if(|boot| Some(&*boot) == raft.boot_mark().as_ref()).is_none();
     context.spawn(ask_voters(context.clone(), has_booted));
-    let (mut told, mut lacks_since) = (None, None);
+    let (mut told, mut waits) = (None, None::<((bool, bool), Moment)>);
     loop {
         let changed = pin!(raft.recall_changed());
         let has_recalled = raft.review_candidacy() && raft.has_recalled_epoch();
         let now = clock.now();
-        lacks_since = (!has_recalled).then(|| lacks_since.unwrap_or(now));
-        let standing = standing(&context, lacks_since.map(|since| now.since(since)));
+        let wait = (has_recalled, raft.is_asking());
+        let since = waits.filter(|(before, _)| *before == wait).map_or(now, |(_, since)| since);
+        waits = Some((wait, since));
+        let standing = standing(&context, now.since(since));
         if told.replace(standing.clone()).as_ref() != Some(&standing) {
             context.send_event(Event::Standing(standing)).await;
         }
@@ -92,14 +94,12 @@ pub(super) fn notice<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Optio
     ))
 }
 
-fn standing<E: NodeEnv>(context: &NodeContext<E>, lacks_for: Option<Duration>) -> Standing {
+fn standing<E: NodeEnv>(context: &NodeContext<E>, waits_for: Duration) -> Standing {
     let raft = &context.raft;
     let standing = context.process.standing();
-    if standing != Standing::Member && context.config.rules.confirm_sender() {
+    let standing = if context.config.rules.confirm_sender() { standing } else { Standing::Member };
+    if matches!(standing, Standing::Copy(_)) || raft.has_recalled_epoch() {
         return standing;
-    }
-    if raft.has_recalled_epoch() {
-        return Standing::Member;
     }
     let why = match &lock(&context.awaited).0 {
         _ if !raft.is_asking() => Some(LACKS_ENTRIES.into()),
@@ -111,7 +111,8 @@ fn standing<E: NodeEnv>(context: &NodeContext<E>, lacks_for: Option<Duration>) -
             silent.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
         )),
     };
-    Standing::Unproven(why.filter(|_| lacks_for >= Some(EXPLAIN_AFTER)))
+    let why = why.filter(|_| waits_for >= EXPLAIN_AFTER);
+    Standing::Recalling(standing.problem().map(Into::into).or(why))
 }
 
 /// Asks the other voters until enough of them have answered, or the time is over. After a boot,

@@ -76,8 +76,11 @@ pub enum Standing {
     /// It may: the others reach it at the member's address, and it knows the newest epoch that the
     /// member can have known before this start.
     Member,
-    /// That is not certain yet. With the reason, once an operator should know it.
+    /// No other member has reached it yet. With the reason, once an operator should know it.
     Unproven(Option<String>),
+    /// Its control state may be from before a restore of its host. With the reason, once an
+    /// operator should know it.
+    Recalling(Option<String>),
     /// Another process is the member. With a sentence for the operator.
     Copy(String),
 }
@@ -87,8 +90,8 @@ impl Standing {
     #[must_use]
     pub fn problem(&self) -> Option<&str> {
         match self {
-            Self::Member | Self::Unproven(None) => None,
-            Self::Unproven(Some(why)) | Self::Copy(why) => Some(why),
+            Self::Member | Self::Unproven(None) | Self::Recalling(None) => None,
+            Self::Unproven(Some(why)) | Self::Recalling(Some(why)) | Self::Copy(why) => Some(why),
         }
     }
 }

@@ -32,8 +32,8 @@ pub struct Progress {
     last: Option<LogId>,
     /// The last entry that is known to be committed.
     committed: Option<LogId>,
-    /// The epoch of the control state, and whether it has ended.
-    epoch: (Epoch, bool),
+    /// The epoch of the control state, whether it has ended, and whether its primary was promoted.
+    epoch: (Epoch, bool, bool),
 }
 
 impl Progress {
@@ -78,12 +78,13 @@ impl<E: NodeEnv> RaftHandle<E> {
     pub fn progress(&self) -> Progress {
         let committed = self.0.raft.metrics().borrow_watched().last_applied;
         let (vote, last) = self.0.store.vote_and_last_entry();
-        let elected = &self.control().elected;
+        let control = self.control();
+        let elected = &control.elected;
         Progress {
             term: vote.map_or(0, |vote| vote.leader_id.term),
             last: last.max(committed),
             committed,
-            epoch: (elected.epoch, elected.primary.is_none()),
+            epoch: (elected.epoch, elected.primary.is_none(), control.primary_is_promoted()),
         }
     }
 
@@ -116,7 +117,7 @@ impl<E: NodeEnv> RaftHandle<E> {
     }
 
     /// Whether this member knows the newest epoch that it may have known. Until then it might
-    /// follow a primary from which it had detached (L5).
+    /// follow a primary from which it had detached (L5), or be promoted twice in one epoch (I2).
     #[must_use]
     pub fn has_recalled_epoch(&self) -> bool {
         let recall = self.recall();

@@ -1,5 +1,8 @@
 //! I3: only the member itself may connect to a primary. A copy of its host would take its
 //! replication slot, and confirm commits that no election ever asks it for.
+//!
+//! I2: a host that was restored may find itself elected and not yet promoted, although it has been
+//! the primary of that epoch since. So it becomes no primary before it knows what the others know.
 
 use crate::postgres::{Process, Side, StartMode, StopMode};
 
@@ -21,6 +24,12 @@ impl Core {
     /// What becomes of the next step if this process may not be the member. A server that streams
     /// already goes on, unless this is known to be a copy: the node may only have restarted.
     pub(super) fn within_standing(&self, next: NextStep) -> NextStep {
+        let is_recalling = matches!(self.agent.standing, Standing::Recalling(_));
+        let promotes = matches!(&next, NextStep::Run(operation) if operation.makes_primary());
+        let creates = matches!(next, NextStep::Run(Operation::Initdb { .. }));
+        if is_recalling && (promotes || creates) && self.rules.promote_only_after_recall() {
+            return NextStep::Nothing;
+        }
         if self.agent.standing == Standing::Member || !self.rules.stream_only_as_member() {
             return next;
         }
