@@ -118,7 +118,8 @@ impl Exchange {
         request: Request,
         deadline: Duration,
     ) -> CallResult {
-        self.call((from, NodeId::default()), to, StoreId::default(), request, sleep(deadline)).await
+        let member = if let Endpoint::Host(node) = from { node } else { NodeId::default() };
+        self.call((from, member), to, StoreId::default(), request, sleep(deadline)).await
     }
 
     async fn call(

@@ -304,9 +304,11 @@ pub(super) fn speaks_for_member<Rt: AsyncRuntime + Send + Sync>(request: &Reques
         | Request::Recall
         | Request::Stamped(..) => true,
         Request::Propose(command) => !matches!(**command, Command::Operate { .. }),
-        Request::Hello | Request::Reports | Request::OperatorRequest(_) | Request::HasSent(_) => {
-            false
-        }
+        Request::Hello
+        | Request::Addresses
+        | Request::Reports
+        | Request::OperatorRequest(_)
+        | Request::HasSent(_) => false,
     }
 }
 

@@ -364,7 +364,8 @@ fn a_crashed_primary_steps_down_and_restarts_as_a_standby() {
     bench.actions.clear();
     bench.sees(1_300, down.clone());
     let commands = bench.commands();
-    let [step_down @ Command::StepDown { why: EndReason::PostgresStopped, .. }] = &commands[..] else {
+    let [step_down @ Command::StepDown { why: EndReason::PostgresStopped, .. }] = &commands[..]
+    else {
         panic!("it does not step down: {commands:?}");
     };
     do_it(&mut control, step_down);
