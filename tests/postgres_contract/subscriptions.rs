@@ -39,6 +39,7 @@ fn a_subscription_confirms_no_row_that_the_standbys_lack() {
         let (publisher, ()) = tokio::join!(publisher, bootstrap_pair(&cluster));
         let (server, wanted) = (cluster.server(1), sync(1, 1, &[2]));
         retry(&cluster, || async { server.set_sync_standbys(&wanted).await }).await;
+        publisher.batch_execute("create table rows (number bigint primary key)").await.unwrap();
         publisher.batch_execute("create publication p for all tables").await.unwrap();
         let (folder, port) = (cluster.instance(3).socket_folder(), cluster.instance(3).port);
         let subscribe = format!(
@@ -47,19 +48,16 @@ fn a_subscription_confirms_no_row_that_the_standbys_lack() {
             folder.display()
         );
         let subscriber = cluster.client(1).await.unwrap();
-        for client in [&publisher, &subscriber] {
-            client.batch_execute("create table rows (number bigint primary key)").await.unwrap();
-        }
         subscriber.batch_execute(&subscribe).await.unwrap();
-        publisher.batch_execute("insert into rows values (1)").await.unwrap();
-        wait_for_rows(&cluster, 2, &[1]).await;
+        publisher.batch_execute("insert into rows values (2)").await.unwrap();
+        wait_for_rows(&cluster, 2, &[1, 2]).await;
 
         server.maintain(&[NodeId(2)].into()).await.unwrap();
         cluster.server(2).stop(StopMode::Immediate).await.unwrap();
-        publisher.batch_execute("insert into rows values (2)").await.unwrap();
+        publisher.batch_execute("insert into rows values (3)").await.unwrap();
         let waits = "select from pg_stat_activity \
              where backend_type like 'logical replication%worker' and wait_event = 'SyncRep'";
         wait_for_result(&subscriber, waits).await;
-        assert_eq!(cluster.rows(1).await, [1]);
+        assert_eq!(cluster.rows(1).await, [1, 2]);
     });
 }
