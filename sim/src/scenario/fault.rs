@@ -1,16 +1,13 @@
-//! All faults and orders that a scenario can contain.
+//! All faults that a scenario can contain.
 //!
 //! A fault says what happens. The plan says when, and the world knows how.
 
 use std::fmt;
 use std::time::Duration;
 
-use pg_replica_protocol::control::{
-    Mode, NO_CANDIDATE_LEFT, OrderOutcome, TOO_FEW_FOR_QUORUM_SYNC,
-};
-use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::NodeId;
 
+use super::order::Order;
 use super::target::{Side, Target};
 use super::text::write_duration;
 
@@ -325,77 +322,6 @@ pub enum SocketFlaw {
     Garbage,
 }
 
-/// An operator's order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Order {
-    /// Make another member the primary without losing data.
-    Switchover {
-        /// The new primary. `None`: the most advanced standby.
-        to: Option<Target>,
-    },
-    /// Let the cluster begin a switchover later, by itself.
-    ScheduleSwitchover {
-        /// The new primary. `None`: the most advanced standby.
-        to: Option<Target>,
-        /// When it begins, counted like the times of events.
-        due: Duration,
-    },
-    /// Cancel the scheduled switchover.
-    CancelSwitchover,
-    /// Replace the primary although it may be alive.
-    Failover {
-        /// The new primary. `None`: the most advanced standby.
-        to: Option<Target>,
-        /// Elect it even if it lacks acknowledged rows.
-        accept_data_loss: bool,
-    },
-    /// Pause automatic failover.
-    Pause,
-    /// Resume automatic failover.
-    Resume,
-    /// Add a host to the cluster.
-    Add {
-        /// Its number.
-        node: NodeId,
-        /// It becomes a witness.
-        witness: bool,
-    },
-    /// Remove a member.
-    Remove {
-        /// The member.
-        target: Target,
-    },
-    /// Change the replication mode.
-    SetMode(Mode),
-    /// Change the length of the lease.
-    SetLease(Duration),
-    /// Change the maximum lag of a new primary, in bytes.
-    SetMaxLag(u64),
-    /// Set a PostgreSQL parameter on all members.
-    SetParameter(String, String),
-    /// Change a member's tags.
-    Tag {
-        /// The member.
-        target: Target,
-        /// Its priority.
-        priority: u32,
-        /// Whether automatic failover never elects it.
-        no_failover: bool,
-        /// Whether commits wait for it only if too few others are connected. `None`: unchanged.
-        no_sync: Option<bool>,
-        /// Whether load balancers send no queries to it. `None`: unchanged.
-        no_load_balance: Option<bool>,
-    },
-    /// Ask one member to restart, reload, reinitialise or purge. This does not go through Raft, so
-    /// it has no ID and I10 does not cover it.
-    Request {
-        /// The member.
-        target: Target,
-        /// What it is to do.
-        request: OperatorRequest,
-    },
-}
-
 impl Fault {
     /// All targets that the fault names.
     #[must_use]
@@ -452,51 +378,6 @@ impl Shape {
             Self::Isolate { target, .. } | Self::PeersOnly { target } => vec![*target],
             Self::OneWay { from, to } => vec![*from, *to],
             Self::Sides(sides) => sides.iter().flat_map(|side| side.members.clone()).collect(),
-        }
-    }
-}
-
-impl Order {
-    /// The order to send after the removal of a replaced member was refused, because too few other
-    /// members may become primary: it allows the new member to.
-    #[must_use]
-    pub fn instead_of_removal(new: NodeId, end: &OrderOutcome) -> Option<Self> {
-        let OrderOutcome::Refused(why) = end else { return None };
-        let for_want_of_others =
-            [TOO_FEW_FOR_QUORUM_SYNC, NO_CANDIDATE_LEFT].iter().any(|known| why.contains(known));
-        let target = Target::Node(new);
-        for_want_of_others.then_some(Self::Tag {
-            target,
-            priority: 1,
-            no_failover: false,
-            no_sync: None,
-            no_load_balance: None,
-        })
-    }
-
-    /// The target that the order names.
-    #[must_use]
-    pub fn target(&self) -> Option<Target> {
-        self.clone().target_mut().copied()
-    }
-
-    /// The same, to replace it by the member that it means now.
-    pub fn target_mut(&mut self) -> Option<&mut Target> {
-        match self {
-            Self::Switchover { to }
-            | Self::ScheduleSwitchover { to, .. }
-            | Self::Failover { to, .. } => to.as_mut(),
-            Self::Remove { target } | Self::Tag { target, .. } | Self::Request { target, .. } => {
-                Some(target)
-            }
-            Self::CancelSwitchover
-            | Self::Pause
-            | Self::Resume
-            | Self::Add { .. }
-            | Self::SetMode(_)
-            | Self::SetLease(_)
-            | Self::SetMaxLag(_)
-            | Self::SetParameter(..) => None,
         }
     }
 }
@@ -676,40 +557,6 @@ impl fmt::Display for DiskFlaw {
             Self::Errors { writes: true, syncs: true } => f.write_str("disk errors"),
             Self::Errors { writes: true, .. } => f.write_str("disk errors on writes"),
             Self::Errors { .. } => f.write_str("disk errors on syncs"),
-        }
-    }
-}
-
-impl fmt::Display for Order {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Switchover { to: None } => f.write_str("switchover"),
-            Self::Switchover { to: Some(to) } => write!(f, "switchover to {to}"),
-            Self::ScheduleSwitchover { to, due } => {
-                write!(f, "{} at {}", Self::Switchover { to: *to }, write_duration(*due))
-            }
-            Self::CancelSwitchover => f.write_str("cancel the scheduled switchover"),
-            Self::Failover { to, accept_data_loss } => {
-                f.write_str("failover")?;
-                to.map_or(Ok(()), |to| write!(f, " to {to}"))?;
-                f.write_str(if *accept_data_loss { ", data loss accepted" } else { "" })
-            }
-            Self::Pause => f.write_str("pause automatic failover"),
-            Self::Resume => f.write_str("resume automatic failover"),
-            Self::Add { node, witness: false } => write!(f, "add {node}"),
-            Self::Add { node, witness: true } => write!(f, "add {node} as witness"),
-            Self::Remove { target } => write!(f, "remove {target}"),
-            Self::SetMode(mode) => write!(f, "change the mode to {mode}"),
-            Self::SetLease(lease) => write!(f, "change the lease to {}", write_duration(*lease)),
-            Self::SetMaxLag(bytes) => write!(f, "change max_lag to {bytes} bytes"),
-            Self::SetParameter(name, value) => write!(f, "set {name} = {value}"),
-            Self::Tag { target, priority, no_failover, no_sync, no_load_balance } => {
-                let barred = if *no_failover { ", no_failover" } else { "" };
-                write!(f, "tag {target} with priority {priority}{barred}")?;
-                no_sync.map_or(Ok(()), |tag| write!(f, ", no_sync {tag}"))?;
-                no_load_balance.map_or(Ok(()), |tag| write!(f, ", no_load_balance {tag}"))
-            }
-            Self::Request { target, request } => write!(f, "{request} {target}"),
         }
     }
 }

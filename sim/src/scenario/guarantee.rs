@@ -9,7 +9,8 @@ use pg_replica_protocol::control::{Mode, Settings};
 
 use crate::invariants::Exemption;
 
-use super::fault::{Fault, Order, PostgresFlaw, Process};
+use super::fault::{Fault, PostgresFlaw, Process};
+use super::order::Order;
 use super::plan::{Cluster, Plan, PlanEvent};
 
 /// Why the guarantee of one writer does not cover this plan. `None`: it covers the plan.

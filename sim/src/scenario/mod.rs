@@ -10,6 +10,7 @@
 
 mod fault;
 mod guarantee;
+mod order;
 mod plan;
 mod read;
 mod read_event;
@@ -23,10 +24,10 @@ mod write;
 use pg_replica_protocol::rules::Mutant;
 
 pub use fault::{
-    Answer, DiskFlaw, Fault, LinkFlaw, Links, Order, Ports, PostgresFlaw, Process, Shape,
-    SocketFlaw,
+    Answer, DiskFlaw, Fault, LinkFlaw, Links, Ports, PostgresFlaw, Process, Shape, SocketFlaw,
 };
 pub use guarantee::outside_guarantee;
+pub use order::Order;
 pub use plan::{
     Bounds, Cluster, EndPrimary, Expect, FORMAT, Overlap, Plan, PlanEvent, Workload, fnv1a,
 };

@@ -10,7 +10,8 @@ use pg_replica_protocol::rules::Mutant;
 
 use crate::record::sometimes::RareState;
 
-use super::fault::{Fault, Order};
+use super::fault::Fault;
+use super::order::Order;
 use super::read::{Document, read};
 use super::write::plan_table;
 

@@ -17,9 +17,10 @@ use pg_replica_protocol::rules::Mutant;
 
 use crate::record::sometimes::RareState;
 
-use super::fault::{Fault, Order};
+use super::fault::Fault;
 use super::guarantee::outside_guarantee;
 use super::mutant_named;
+use super::order::Order;
 use super::plan::{
     Bounds, Cluster, EndPrimary, Expect, FORMAT, Overlap, Plan, PlanEvent, Workload,
 };

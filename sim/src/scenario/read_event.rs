@@ -13,9 +13,9 @@ use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::NodeId;
 
 use super::fault::{
-    Answer, DiskFlaw, Fault, LinkFlaw, Links, Order, Ports, PostgresFlaw, Process, Shape,
-    SocketFlaw,
+    Answer, DiskFlaw, Fault, LinkFlaw, Links, Ports, PostgresFlaw, Process, Shape, SocketFlaw,
 };
+use super::order::Order;
 use super::plan::PlanEvent;
 use super::target::{Side, Target};
 use super::text::{BadInput, Fields, Item, Span, Value, parse_duration};

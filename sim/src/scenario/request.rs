@@ -10,7 +10,7 @@ use pg_replica_protocol::control::MemberChange;
 use pg_replica_protocol::ids::{NodeId, UnixTime};
 use serde_json::json;
 
-use super::fault::Order;
+use super::order::Order;
 use super::target::Target;
 
 impl Order {

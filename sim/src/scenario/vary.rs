@@ -11,8 +11,9 @@ use pg_replica_protocol::ids::NodeId;
 use crate::invariants::GUARD_WAKES_WITHIN;
 use crate::streams::{Concern, Stream, Streams};
 
-use super::fault::{Fault, Order};
+use super::fault::Fault;
 use super::guarantee::short_freeze_may_outlast_lease;
+use super::order::Order;
 use super::plan::{Overlap, Plan, PlanEvent};
 use super::swarm::{Profile, add_if_guaranteed};
 use super::target::Target;

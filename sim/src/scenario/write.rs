@@ -5,8 +5,9 @@ use std::time::Duration;
 use pg_replica_protocol::ha::OperatorRequest;
 use toml::{Table, Value};
 
-use super::fault::{Answer, DiskFlaw, Fault, LinkFlaw, Links, Order, Ports, Shape};
+use super::fault::{Answer, DiskFlaw, Fault, LinkFlaw, Links, Ports, Shape};
 use super::mutant_name;
+use super::order::Order;
 use super::plan::{Cluster, EndPrimary, Expect, FORMAT, Overlap, Plan, PlanEvent, Workload};
 use super::text::write_duration;
 
