@@ -191,13 +191,15 @@ fn a_raised_parameter_does_not_take_effect_by_a_crash_of_the_primary() {
         let primary = cluster.server(1);
         change_parameters(&cluster, 1, &[("max_connections", "150")]).await;
         primary.stop(StopMode::Immediate).await.unwrap();
-        let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
-        primary.start(&mode).await.unwrap();
-        primary.accept_clients().await.unwrap();
+        // A primary that has crashed starts as a standby, and is elected again.
+        primary.start(&StartMode::Standby { upstream: None }).await.unwrap();
+        promote(&cluster, 1, 2).await;
         assert_eq!(primary.observe().await.unwrap().pending_restart, ["max_connections"]);
+        follow(&cluster, 2, 1, 2).await;
         assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
         wait_for_rows(&cluster, 2, &[1, 2]).await;
         primary.stop(StopMode::Fast).await.unwrap();
+        let mode = StartMode::Primary { epoch: Epoch(2), sync: SyncStandbys::default() };
         primary.start(&mode).await.unwrap();
         assert!(primary.observe().await.unwrap().pending_restart.is_empty());
     });
