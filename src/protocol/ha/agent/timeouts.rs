@@ -162,7 +162,9 @@ impl Core {
     /// also the stop that should interrupt it, or this member's part in Raft.
     fn is_step_down_overdue(&self) -> bool {
         let limit = self.control.restart_limit() + STEP_DOWN_LIMIT;
-        is_down_for(limit, &self.agent, self.now)
+        // Before its promotion it keeps trying to start: the Raft leader limits that time.
+        let should_step_down = self.control.primary_is_promoted() || self.agent.running.is_some();
+        should_step_down && is_down_for(limit, &self.agent, self.now)
     }
 
     /// Whether no PostgreSQL process runs: by the last observation, or because a stop has returned
