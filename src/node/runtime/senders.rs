@@ -10,7 +10,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -37,9 +36,6 @@ const LEADER_PATIENCE: Duration = Duration::from_millis(50);
 /// A process is reported once it was refused for so long. A late request of the member's previous
 /// process is refused, too, and so is the first one if a packet gets lost.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
-/// After so many refusals, a process says that it cannot be reached. The first ones may be due to
-/// a connection from before the boot of its host.
-const EXPLAIN_AFTER_REFUSALS: u32 = 8;
 /// For how long after its last request `status` shows a process that was refused.
 const REPORT_FOR: Duration = Duration::from_mins(1);
 /// The limit on such processes. Further ones are refused without a report.
@@ -60,7 +56,10 @@ pub struct Stamp {
 /// Why a member does not believe a sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Doubt {
-    /// Nothing answers at the member's address.
+    /// Nothing has answered at the member's address yet. That is usual just after a boot, because
+    /// the connection from before it has to time out.
+    NoAnswerYet,
+    /// Nothing answers there, and that lasts.
     NoAnswer,
     /// Another process is the member.
     Copy,
@@ -73,7 +72,6 @@ pub struct OwnProcess {
     draw: Box<dyn Fn() -> u64 + Send + Sync>,
     sent: Mutex<VecDeque<u64>>,
     standing: Mutex<Standing>,
-    refusals: AtomicU32,
     /// The standing has changed.
     pub(super) changed: Notify,
 }
@@ -86,7 +84,6 @@ impl OwnProcess {
             draw: Box::new(move || entropy.next_u64()),
             sent: Mutex::default(),
             standing: Mutex::new(Standing::Unproven(None)),
-            refusals: AtomicU32::new(0),
             changed: Notify::new(),
         }
     }
@@ -141,19 +138,17 @@ impl OwnProcess {
                 "this host is a copy of {node}: {by} knows another process as {node}, at \
                  {address}; this one gets no lease, no WAL and no vote, so stop it"
             ),
+            Doubt::NoAnswerYet => format!("{by} has not reached {node} at {address} yet"),
             Doubt::NoAnswer => format!(
                 "{by} cannot reach this process at {address}, the address of {node}, so it gets no \
                  lease, no WAL and no vote; open that port, or run `pg_replica members move` if \
                  {node} has moved here, or stop this host if it is a copy"
             ),
         };
-        let lasts = self.refusals.fetch_add(1, Ordering::Relaxed) >= EXPLAIN_AFTER_REFUSALS;
         let mut standing = lock(&self.standing);
         *standing = match (&*standing, doubt) {
             (Standing::Member | Standing::Unproven(_), Doubt::Copy) => Standing::Copy(why.clone()),
-            (Standing::Unproven(None), Doubt::NoAnswer) if lasts => {
-                Standing::Unproven(Some(why.clone()))
-            }
+            (Standing::Unproven(None), Doubt::NoAnswer) => Standing::Unproven(Some(why.clone())),
             // One member that cannot dial this one takes back nothing that another has seen.
             _ => return why,
         };
@@ -239,9 +234,15 @@ impl Senders {
         let is_twin =
             self.same_process(claim).is_some_and(|it| !it.sources.contains(&claim.source));
         let suspect = self.suspects.get(&(claim.member.node, claim.source.clone()));
-        let was_denied =
-            suspect.is_some_and(|it| it.process == claim.stamp.process && it.doubt == Doubt::Copy);
-        if is_twin || was_denied { Doubt::Copy } else { Doubt::NoAnswer }
+        let suspect = suspect.filter(|it| it.process == claim.stamp.process);
+        let was_denied = suspect.is_some_and(|it| it.doubt == Doubt::Copy);
+        if is_twin || was_denied {
+            Doubt::Copy
+        } else if suspect.is_some_and(Suspect::lasts) {
+            Doubt::NoAnswer
+        } else {
+            Doubt::NoAnswerYet
+        }
     }
 
     fn confirm(&mut self, claim: &Claim) {
@@ -282,7 +283,7 @@ impl Suspect {
                 "a copy of {node} was seen at {source}, and {node} itself is at {address}; the \
                  cluster ignores the copy, so stop it"
             ),
-            Doubt::NoAnswer => format!(
+            Doubt::NoAnswerYet | Doubt::NoAnswer => format!(
                 "a process at {source} claims to be {node}, but {node} does not answer at \
                  {address}; the cluster ignores that process, so open the port, or run `pg_replica \
                  members move` if {node} has moved, or stop the process if it is a copy"
@@ -339,7 +340,7 @@ pub(super) async fn check<E: NodeEnv>(
         Some(false) => Doubt::Copy,
         Some(true) | None => context.senders().doubt_without_answer(&claim),
     };
-    if is_from_leader && doubt == Doubt::NoAnswer {
+    if is_from_leader && doubt != Doubt::Copy {
         return Ok(());
     }
     refuse(context, &claim, doubt);
@@ -371,7 +372,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicU64;
+    use std::sync::atomic::{AtomicU64, Ordering};
 
     use pg_replica_protocol::ids::StoreId;
 
@@ -412,7 +413,17 @@ mod tests {
         assert!(senders.believes(&claim(5, "10.0.0.1")));
         assert!(!senders.believes(&claim(5, "10.0.0.9")));
         assert_eq!(senders.doubt_without_answer(&claim(5, "10.0.0.9")), Doubt::Copy);
-        assert_eq!(senders.doubt_without_answer(&claim(6, "10.0.0.1")), Doubt::NoAnswer);
+    }
+
+    #[test]
+    fn a_process_hears_that_it_cannot_be_reached_only_if_that_lasts() {
+        let (mut senders, booted) = (Senders::default(), claim(6, "10.0.0.1"));
+        for _ in 0..100 {
+            senders.refuse(&booted, Doubt::NoAnswerYet, at(1));
+        }
+        assert_eq!(senders.doubt_without_answer(&booted), Doubt::NoAnswerYet);
+        senders.refuse(&booted, Doubt::NoAnswerYet, at(3));
+        assert_eq!(senders.doubt_without_answer(&booted), Doubt::NoAnswer);
     }
 
     #[test]
