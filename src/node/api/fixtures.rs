@@ -189,7 +189,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         is_vouched_for: true,
         is_replay_stalled: false,
         notices: Vec::new(),
-        awaited_in_vain: [].into(),
+        awaited_voters: [].into(),
         written_history: Default::default(),
     }
 }

@@ -82,7 +82,7 @@ impl<E: NodeEnv> Node<E> {
         report.problem = report.problem.take().or_else(|| self.context.written_history.problem());
         // The core forgets the primary's WAL position in a restart; the Raft store keeps it.
         report.primary_position = report.primary_position.max(self.context.raft.primary_position());
-        report.awaited_in_vain = standing::awaited_in_vain(&self.context);
+        report.awaited_voters = standing::awaited_voters(&self.context);
         report.notices = self.context.senders().notices(sent);
         report.notices.extend(standing::notice(&self.context, sent).map(|it| (report.node, it)));
         self.context.observer.complete(&mut report);

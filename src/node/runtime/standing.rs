@@ -75,7 +75,7 @@ pub(super) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
 }
 
 /// The voters for which this member has just waited as long as an election would.
-pub(super) fn awaited_in_vain<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<NodeId> {
+pub(super) fn awaited_voters<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<NodeId> {
     let now = context.env.clock().now();
     let awaited = lock(&context.awaited).0.clone();
     let just_over = |until: Moment| until <= now && now.since(until) < context.raft.gather_limit();

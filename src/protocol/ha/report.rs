@@ -127,7 +127,7 @@ pub struct Report {
     /// member was seen, or its host went back.
     pub notices: Vec<(NodeId, String)>,
     /// The voters for which it has just waited `gather_ms` after a boot of its host.
-    pub awaited_in_vain: BTreeSet<NodeId>,
+    pub awaited_voters: BTreeSet<NodeId>,
     /// PostgreSQL parameters whose new values need a restart.
     pub pending_restart: Vec<String>,
     /// Whether its node is about to shut down, and PostgreSQL with it.

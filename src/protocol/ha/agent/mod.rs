@@ -336,7 +336,7 @@ impl Agent {
             }),
             problem: None,
             notices: Vec::new(),
-            awaited_in_vain: BTreeSet::new(),
+            awaited_voters: BTreeSet::new(),
             pending_restart: seen.map_or_else(Vec::new, |seen| seen.pending_restart.clone()),
             leaving: false,
             activity: self.activity(now),

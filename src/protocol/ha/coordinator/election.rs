@@ -294,7 +294,7 @@ impl Election<'_> {
         // Raft may have waited for the same members, and the two waits must not add up.
         let was_awaited = |node: &NodeId| {
             !self.alive.contains_key(node)
-                && self.alive.values().any(|report| report.awaited_in_vain.contains(node))
+                && self.alive.values().any(|report| report.awaited_voters.contains(node))
         };
         if missing.iter().all(was_awaited) || self.now.since(self.unpromoted_since) > limit {
             return Ok(missing);

@@ -188,7 +188,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         is_vouched_for: true,
         is_replay_stalled: false,
         notices: Vec::new(),
-        awaited_in_vain: [].into(),
+        awaited_voters: [].into(),
         written_history: Default::default(),
     }
 }
