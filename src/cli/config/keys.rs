@@ -377,9 +377,8 @@ pub(crate) const KEYS: &[Key] = &[
         "settings.restart_ms",
         MS,
         Value("5000"),
-        "How long a crashed primary may take to restart before another member is elected. In \
-         `quorum-sync` mode the limit is never more than 1.5 s, because a failover loses nothing \
-         there.",
+        "How long an election waits for a primary whose PostgreSQL restarts. In `quorum-sync` mode \
+         the limit is never more than 1.5 s, because a failover loses nothing there.",
     ),
     key(
         "settings.promote_ms",
