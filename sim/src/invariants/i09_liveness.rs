@@ -3,10 +3,10 @@
 //!
 //! **Check.** The simulated world says which members have recovered from faults, since when, and
 //! how long the cluster may take. At the end of this time exactly one of them can acknowledge
-//! commits. All others run, stream from it on its timeline, have the cluster's parameters, and had
-//! no lag at least once since this primary exists; the clients do not have to pause for that. The
-//! Raft leader is another member than the primary, so that the next failure of a host affects only
-//! one of them.
+//! commits. Each has the decisions that Raft had made when the faults ended. All others run, stream
+//! from it on its timeline, have the cluster's parameters, and had no lag at least once since this
+//! primary exists; the clients do not have to pause for that. The Raft leader is another member
+//! than the primary, so that the next failure of a host affects only one of them.
 //!
 //! In addition, no member starts more than [`OPERATIONS_MAX`] PostgreSQL operations within a
 //! second, whatever the faults are: failed operations are not repeated without a pause.
@@ -44,13 +44,24 @@ pub(super) struct Liveness {
     reported: bool,
     leader: Option<NodeId>,
     operations: BTreeMap<NodeId, OperationCount>,
+    /// The version of each member's control state.
+    versions: BTreeMap<NodeId, u64>,
+    /// The highest of them when the faults ended.
+    version_when_healed: u64,
 }
 
 impl Liveness {
     /// From now on the cluster has to recover.
     pub(super) fn healed(&mut self, healed: Healed) {
-        let operations = std::mem::take(&mut self.operations);
-        *self = Self { expected: Some(healed), leader: self.leader, operations, ..Self::default() };
+        self.expected = Some(healed);
+        self.version_when_healed = self.versions.values().copied().max().unwrap_or_default();
+        (self.primary, self.recovered_at, self.reported) = (None, None, false);
+        self.caught_up.clear();
+    }
+
+    /// A member has this version of the control state.
+    pub(super) fn control(&mut self, node: NodeId, version: u64) {
+        self.versions.insert(node, version);
     }
 
     /// Sets the current Raft leader.
@@ -131,6 +142,9 @@ impl Liveness {
             let problem = self.problem_of(*node, server, primary);
             first_problem = first_problem.or(problem);
         }
+        let version = |node: &NodeId| self.versions.get(node).copied().unwrap_or_default();
+        let behind = healed.servers.iter().find(|node| version(node) < self.version_when_healed);
+        first_problem = first_problem.or(behind.map(|node| format!("{node} lacks Raft entries")));
         if self.leader == Some(primary.node) && healed.servers.len() > 1 {
             first_problem = first_problem
                 .or(Some(format!("{} is the primary and also the Raft leader", primary.node)));
@@ -225,6 +239,18 @@ mod tests {
         unconfigured.servers[2].configured = false;
         check.check_servers(ms(2_000), &unconfigured, &mut findings);
         assert_violation(&findings, Invariant::I9, "n3 has other parameters than the cluster");
+    }
+
+    #[test]
+    fn a_member_that_streams_and_gets_no_raft_entries_is_reported() {
+        let (mut check, mut findings) = (Liveness::default(), Findings::default());
+        for (node, version) in [(1, 9), (2, 9), (3, 5)] {
+            check.control(NodeId(node), version);
+        }
+        let servers = [1, 2, 3].map(NodeId).into();
+        check.healed(Healed { at: ms(0), within: ms(1_000), servers });
+        check.check_servers(ms(2_000), &recovered(), &mut findings);
+        assert_violation(&findings, Invariant::I9, "n3 lacks Raft entries");
     }
 
     #[test]

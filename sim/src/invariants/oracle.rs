@@ -415,6 +415,7 @@ impl Inner {
         let findings = &mut self.findings;
         self.raft.control(at, node, state, findings);
         self.one_primary.control(at, state, findings);
+        self.liveness.control(node, state.version);
         if state.version <= self.newest.version {
             return;
         }
@@ -492,6 +493,7 @@ mod tests {
         elect(&oracle, 4, 2, 2);
         oracle.fact(became(2, 2, &[1]));
         oracle.fact(Fact::Acknowledged(sync_commit(20, 2, 2, 2)));
+        oracle.control(NodeId(3), &Arc::new(state(4, 2, Some(2))));
         let servers = [2, 3].map(NodeId).into();
         oracle.healed(Healed { at: ms(0), within: ms(50), servers });
         oracle.tick(&WorldView { servers: vec![primary(2, 2), standby(3, 2, 2)] });
