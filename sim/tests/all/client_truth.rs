@@ -38,6 +38,6 @@ fn clients_detect_a_lost_acknowledged_row() {
 
 #[test]
 fn clients_detect_two_writers() {
-    let by = [" times by ", ", when only 2 epochs had acknowledged commits"];
+    let by = [" times by ", ", when only 3 epochs had acknowledged commits"];
     assert_noticed("promote-without-lease", &by);
 }
