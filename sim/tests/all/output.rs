@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 use super::house::{root, said_by_sim, sim};
 
 /// The plan of one of these seeds has a failover without a target, which `sockets` cannot run.
-const SEEDS_OF_BOTH_KINDS: &str = "2..3";
+const SEEDS_OF_BOTH_KINDS: &str = "4..5";
 
 fn begun(arguments: &[&str]) -> Child {
     let mut command = sim(arguments);
