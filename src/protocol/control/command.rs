@@ -260,8 +260,8 @@ pub enum Command {
         reports: BTreeMap<NodeId, Option<WalPosition>>,
         /// Why the former primary cannot acknowledge any more commits.
         proof: FencingProof,
-        /// L6: the members for which the election has waited too long. Only their reports could have
-        /// shown that no disk has lost its last commits.
+        /// L6: the members for which the election has waited too long. Only their reports could
+        /// have shown that no disk has lost its last commits.
         not_gathered: BTreeSet<NodeId>,
     },
     /// The elected member was promoted.

@@ -38,9 +38,9 @@
 //!    more: its PostgreSQL has stopped; or its lease has expired (L4); or too few synchronous
 //!    standbys are left to confirm its commits (L5).
 //! 6. The member with the most WAL is elected: first by the epoch of its newest timeline, then by
-//!    its flush LSN (I3, I4, `coordinator::election`). A disk can be older than it was. So a primary
-//!    that has crashed stands for election, too, and the election does not rely on a member that has
-//!    restarted while others may still come (L6, `agent::continuity`).
+//!    its flush LSN (I3, I4, `coordinator::election`). A disk can be older than it was. So a
+//!    primary that has crashed stands for election, too, and the election does not rely on a member
+//!    that has restarted while others may still come (L6, `agent::continuity`).
 //! 7. The elected primary gets a lease, sets its synchronous standbys and promotes PostgreSQL. Its
 //!    new timeline is recorded in the control state before any standby follows it (I2).
 //! 8. In quorum-sync mode, clients can connect once enough synchronous standbys have the WAL that

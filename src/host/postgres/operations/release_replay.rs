@@ -29,7 +29,7 @@ impl OsPostgres {
                 Some("turned recovery_min_apply_delay off".to_owned())
             }
             ReplayHold::Query => {
-                // To cancel a query is not enough: its transaction keeps its snapshot and its locks.
+                // To cancel a query is not enough: its transaction keeps its snapshot and locks.
                 let ended = client_processes::end_all(&self.instance().data).await;
                 (ended > 0).then(|| format!("ended {ended} sessions of clients"))
             }
