@@ -18,6 +18,7 @@ use pg_replica_protocol::control::{
 };
 use pg_replica_protocol::ha::{
     Action, Ask, Core, Event, HeartbeatReply, OperatorRequest, RaftView, Report, RequestId,
+    Standing,
 };
 use pg_replica_protocol::ids::{
     CommandId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Term, Timeline, UnixTime, WalPosition,
@@ -209,6 +210,7 @@ impl TestNode {
             Self { core: Core::new(NodeId(me), Rules::ALL_KEPT), board, actions: Vec::new() };
         node.step(0, Event::Control(Arc::new(cluster())));
         node.step(0, Event::Started { armed: None });
+        node.step(0, Event::Standing(Standing::Member));
         let view = RaftView { term: Term(4), leader: Some(NodeId(3)), ..RaftView::default() };
         node.step(0, Event::Raft(view));
         node
