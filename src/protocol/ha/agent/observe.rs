@@ -141,7 +141,10 @@ impl Core {
         // I3: an unmanaged directory has lost the epochs of its timelines. It would rank last, and
         // so look as if every other member had all of its commits.
         let has_lost_epochs = self.agent.is_unmanaged() && self.control.has_had_primary();
-        let counts = seen.is_usable() && !has_lost_epochs;
+        // A rewound directory that lacks WAL cannot start without an upstream. It says so, or the
+        // election would wait for its position.
+        let cannot_start = !seen.complete && matches!(seen.process, Process::Down { .. });
+        let counts = seen.is_usable() && !has_lost_epochs && !cannot_start;
         if counts && position.is_none() {
             // Only crash recovery can tell where the WAL of this database ends.
             return;

@@ -299,7 +299,8 @@ fn a_directory_that_lacks_wal_starts_only_with_a_primary_as_upstream() {
     let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
     bench.sees(10, lacking.clone());
     assert_eq!(bench.operations(), []);
-    assert!(bench.reports().iter().all(|report| report.detached.is_none()));
+    let report = bench.core.agent.report(NodeId(2), bench.core.control(), at(10));
+    assert_eq!((report.detached, report.position), (Some(Epoch(1)), None), "nobody has to wait");
     bench.sees(300, Observation { process: Process::Starting, ..lacking });
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
 }
