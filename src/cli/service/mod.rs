@@ -8,8 +8,9 @@ mod logging;
 mod shutdown;
 mod threads;
 
+use std::collections::BTreeSet;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +70,7 @@ pub enum ServiceError {
     /// The main loop failed.
     #[error("{0}")]
     Node(#[from] RunError),
-    /// The signal handlers could not be installed, or PostgreSQL could not be stopped.
+    /// Anything else, for example PostgreSQL could not be stopped.
     #[error("{0}")]
     Process(String),
 }
@@ -81,7 +82,7 @@ pub async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceE
     let mut signals = Signals::listen(with_parent)
         .map_err(|cause| ServiceError::Process(format!("cannot handle signals: {cause}")))?;
     let config = &loaded.config;
-    let instance = loaded.postgres_instance()?;
+    let instance = instance_to_run(&loaded).await?;
     let postgres = match &instance {
         Some(instance) => {
             Some(OsPostgres::new(instance.clone()).map_err(folder(config.home_dir()))?)
@@ -275,6 +276,31 @@ async fn resolve(address: &Address, purpose: &'static str) -> Result<SocketAddr,
     let found: Vec<SocketAddr> = found.collect();
     reachable(address.is_loopback(), &found)
         .map_err(|why| cannot_listen(address, purpose)(io::Error::other(why)))
+}
+
+async fn instance_to_run(loaded: &LoadedConfig) -> Result<Option<PostgresInstance>, ServiceError> {
+    let Some(instance) = loaded.postgres_instance()? else { return Ok(None) };
+    Ok(Some(PostgresInstance { listen: without_names(&instance.listen).await?, ..instance }))
+}
+
+/// PostgreSQL's `listen_addresses`, with the IP addresses of each host name in its place. A server
+/// that starts while DNS is down only warns, and then never listens at that name.
+async fn without_names(listen: &str) -> Result<String, ServiceError> {
+    let mut addresses = BTreeSet::new();
+    for host in listen.split(',').map(str::trim) {
+        if matches!(host, "" | "*" | "localhost") || host.parse::<IpAddr>().is_ok() {
+            addresses.insert(host.to_owned());
+            continue;
+        }
+        let found = lookup_host((host, 0)).await.map_err(|cause| {
+            ServiceError::Process(format!(
+                "cannot listen on {host} for PostgreSQL: {cause}; correct that name in the \
+                 configuration, or add it to /etc/hosts"
+            ))
+        })?;
+        addresses.extend(found.map(|address| address.ip().to_string()));
+    }
+    Ok(Vec::from_iter(addresses).join(", "))
 }
 
 /// The first address that other hosts can reach; any address if the configuration names a loopback
