@@ -145,7 +145,7 @@ impl Demo {
         self.options.duration.is_some_and(|duration| written_for.is_some_and(|age| age >= duration))
     }
 
-    /// Restarts dead nodes, and starts the writers once there is a primary.
+    /// Restarts dead nodes, and starts the writers once the cluster is ready.
     async fn progress(
         &mut self,
         cluster: &mut DemoCluster,
@@ -251,13 +251,18 @@ impl Demo {
     }
 }
 
-/// Creates the role and the database of the demo as soon as there is a primary, and starts writing.
+/// Creates the role and the database of the demo once all standbys stream, and starts writing.
 async fn start_writers(
     cluster: &DemoCluster,
     writers: u32,
     status: Option<&Status>,
 ) -> Option<Writers> {
-    let primary = status?.members.iter().find(|member| member.is_primary)?;
+    let members = &status?.members;
+    let primary = members.iter().find(|member| member.is_primary)?;
+    // Before that, a commit may wait for a standby's first copy, which would look like an outage.
+    if members.iter().any(|member| !member.is_primary && member.state != "streaming") {
+        return None;
+    }
     let (socket, port) = cluster.socket_of(&primary.node)?;
     let (superuser, user) = ((NODE_ROLE, cluster.secret()), cluster.user());
     create_demo_database(&socket, port, superuser, (&user.role, &user.password)).await.ok()?;
