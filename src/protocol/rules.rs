@@ -220,4 +220,6 @@ rules! {
     discount_member_that_went_back: CountMemberThatWentBack,
     /// L6: an election waits for all members, instead of relying on one that has restarted.
     gather_after_restart: ElectWithoutGathering,
+    /// L6: that wait lasts for as long as the crash recovery of a missing member advances.
+    await_recovery: ElectDuringRecovery,
 }

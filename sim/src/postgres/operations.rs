@@ -471,6 +471,12 @@ pub(super) async fn within<T>(span: Duration, future: impl Future<Output = T>) -
     }
 }
 
+/// The progress of work that moves 4 MB per second. Only its growth matters.
+fn progress_by(time: Duration) -> Progress {
+    let done_bytes = u64::try_from(time.as_micros() * 4).unwrap_or(u64::MAX);
+    Progress { done_bytes, total_bytes: None, waits_for_disk: false }
+}
+
 /// What the node observes of the server, whose process is in the state `process`.
 fn observation_of(state: &mut State, process: Process) -> Observation {
     let mut observation = Observation {
@@ -507,6 +513,8 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
     // log.
     let receiver = state.running.as_ref().and_then(|run| run.receiver.as_ref());
     observation.stream_refusal = receiver.and_then(Receiver::stream_refusal);
+    let recovers = process == Process::Starting && state.flaws.has(PostgresFlaw::SlowRecovery);
+    observation.progress = recovers.then(|| progress_by(true_now()));
     let answers = matches!(process, Process::Up | Process::Stopping);
     let Some(run) = state.running.as_mut().filter(|run| answers && run.phase != Phase::Starting)
     else {
@@ -515,9 +523,7 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
     let now = true_now();
     let is_stuck = state.flaws.has(PostgresFlaw::CheckpointerStuck);
     observation.checkpointing = run.checkpoint_ends.is_some_and(|end| now < end || is_stuck);
-    // Only the fact that it changes matters.
-    let done_bytes = if is_stuck { 0 } else { u64::try_from(now.as_micros()).unwrap_or(u64::MAX) };
-    let progress = Progress { done_bytes, total_bytes: None, waits_for_disk: false };
+    let progress = progress_by(if is_stuck { Duration::ZERO } else { now });
     observation.progress = observation.checkpointing.then_some(progress);
     observation.side = run.side;
     // After a restart a standby does not know its flush LSN until it has replayed its own WAL.

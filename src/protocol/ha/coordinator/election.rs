@@ -82,8 +82,8 @@ impl fmt::Display for Obstacle {
             }
             Self::Gathering(nodes) => write!(
                 f,
-                "waiting up to gather_ms for {}: other members have restarted, and their disks may \
-                 have lost the last commits",
+                "waiting for {} to boot (up to gather_ms) and to finish crash recovery: other \
+                 members have restarted, and their disks may have lost the last commits",
                 list(nodes)
             ),
             Self::NoCandidate => f.write_str(
@@ -222,6 +222,8 @@ pub(in crate::ha) struct Election<'a> {
     pub(in crate::ha) electing_since: Moment,
     /// Since when no primary has been promoted.
     pub(in crate::ha) unpromoted_since: Moment,
+    /// When each member that is in crash recovery last made progress with it.
+    pub(in crate::ha) recovering: &'a BTreeMap<NodeId, Moment>,
     /// L4: when the leases of the last epoch that Raft leaders have renewed are over.
     pub(in crate::ha) leases_end: Moment,
     /// The newest WAL position that the last primary has reported to this leader.
@@ -296,7 +298,13 @@ impl Election<'_> {
             !self.alive.contains_key(node)
                 && self.alive.values().any(|report| report.awaited_voters.contains(node))
         };
-        if missing.iter().all(was_awaited) || self.now.since(self.unpromoted_since) > limit {
+        // A member whose crash recovery advances is on its way, however long that takes.
+        let is_overdue = |node: &NodeId| {
+            let progressed = self.recovering.get(node).filter(|_| self.rules.await_recovery());
+            let since = progressed.copied().unwrap_or_default().max(self.unpromoted_since);
+            self.now.since(since) > limit
+        };
+        if missing.iter().all(|node| was_awaited(node) || is_overdue(node)) {
             return Ok(missing);
         }
         Err(Obstacle::Gathering(missing))

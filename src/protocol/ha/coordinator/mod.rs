@@ -5,7 +5,7 @@
 //! a primary that has failed, `service` that of a primary that runs and cannot serve clients,
 //! `election` elects the next one, `sync_standbys` changes the synchronous standbys, and
 //! `raft_members` changes the Raft voters and moves the Raft leader. `takeover` tells whether
-//! another member could take over.
+//! another member could take over, and `recovery` whether a member is worth waiting for.
 //!
 //! The coordinator forgets everything when this member stops being the Raft leader. What must
 //! survive is in the control state.
@@ -13,6 +13,7 @@
 mod election;
 mod failure_detection;
 mod raft_members;
+mod recovery;
 mod service;
 mod sync_standbys;
 mod takeover;
@@ -25,6 +26,7 @@ use crate::ids::{Epoch, Moment, NodeId, Term, WalPosition, millis};
 use crate::postgres::{Process, TimelineOrigin};
 use crate::rules::Rules;
 
+use self::recovery::Recovery;
 use super::event::{Ask, RaftView, RequestId};
 use super::lease::GrantedLeases;
 use super::report::{Report, report_limit};
@@ -54,6 +56,7 @@ struct LastReport {
     at: Moment,
     /// The epoch whose primary it no longer receives WAL from, although it did before.
     lost_stream: Option<Epoch>,
+    recovery: Recovery,
 }
 
 impl LastReport {
@@ -291,7 +294,8 @@ impl Coordinator {
             Some(last) if streams(&last.report) => Some(epoch),
             last => last.and_then(|last| last.lost_stream),
         };
-        let last = LastReport { report, at: now, lost_stream };
+        let recovery = last.map(|last| last.recovery).unwrap_or_default().after(&report, now);
+        let last = LastReport { report, at: now, lost_stream, recovery };
         let heard_at = last.stream_heard_at().filter(|_| streams(&last.report));
         current.received_at = current.received_at.max(heard_at.unwrap_or_default());
         self.last_reports.insert(last.report.node, last);
@@ -385,7 +389,10 @@ impl Coordinator {
             return None;
         }
         let longest = control.longest_lease_wait();
+        let reports = self.last_reports.iter();
+        let recovering = reports.filter_map(|(node, it)| Some((*node, it.recovery.progressed_at?)));
         let election = Election {
+            recovering: &recovering.collect(),
             now,
             control,
             alive: &self.electorate(now, control),

@@ -46,6 +46,7 @@ impl Given {
             alive: &alive,
             electing_since: at(1_000),
             unpromoted_since: at(1_000),
+            recovering: &BTreeMap::new(),
             leases_end: at(self.lease_clear_ms),
             primary_position: self.primary_position,
             failed: &self.failed,

@@ -1,0 +1,44 @@
+//! Whether a member that has no WAL position yet is getting closer to one.
+//!
+//! A crash recovery can take minutes, and an election that needs the member's report waits for it
+//! (L6). But it must not wait for ever, so only new progress counts: a server that keeps crashing
+//! replays the same WAL again, and one that lacks WAL keeps reading the same few pages.
+
+use crate::ha::report::Report;
+use crate::ids::{Moment, WalPosition};
+use crate::postgres::{Process, Side};
+
+/// So many bytes, read or written, count as progress: one WAL file.
+const STEP_BYTES: u64 = 16 << 20;
+
+/// The furthest that a member's recovery has got.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Recovery {
+    /// Known once the server accepts sessions.
+    replayed: Option<WalPosition>,
+    /// Before that, only the kernel can tell.
+    bytes: u64,
+    /// When one of the two last grew.
+    pub(super) progressed_at: Option<Moment>,
+}
+
+impl Recovery {
+    /// The state after this report.
+    pub(super) fn after(self, report: &Report, now: Moment) -> Self {
+        // Not as soon as it has a position: the others' logins to it have failed until just now, so
+        // the election would leave it out as unfit.
+        let is_primary = report.process == Process::Up && report.side == Side::Primary;
+        if is_primary || report.receiver.is_some() {
+            return Self::default();
+        }
+        let progress = report.activity.as_ref().and_then(|activity| activity.progress);
+        let bytes = progress.map_or(0, |progress| progress.done_bytes);
+        if report.replay_lsn > self.replayed {
+            Self { replayed: report.replay_lsn, progressed_at: Some(now), ..self }
+        } else if bytes >= self.bytes.saturating_add(STEP_BYTES) {
+            Self { bytes, progressed_at: Some(now), ..self }
+        } else {
+            self
+        }
+    }
+}
