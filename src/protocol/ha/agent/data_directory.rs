@@ -19,7 +19,7 @@ pub(super) struct DataDirectory {
     /// An immediate stop interrupted a planned one, so only crash recovery can tell where the WAL
     /// ends.
     pub(super) shutdown_interrupted: bool,
-    /// A rewind or a start has failed permanently: only a base backup helps.
+    /// A rewind, a start or the stream has failed permanently: only a base backup helps.
     pub(super) needs_base_backup: bool,
     /// Since when the upstream says that it cannot stream to this server.
     refused_since: Option<Moment>,

@@ -68,6 +68,7 @@ impl Waits {
     /// A base backup has replaced the data directory.
     pub(super) fn note_copy(&mut self) {
         self.copies = self.copies.saturating_add(1);
+        (self.stalled_since, self.has_reconnected) = (None, false);
     }
 
     /// Whether base backups have not helped, so that only an operator may ask for another one.
@@ -135,6 +136,14 @@ impl Core {
             return None;
         }
         let is_due = agent.waits.is_restart_due(stalled_for, RESTART_AFTER);
+        if is_due && agent.waits.restarts > 0 && !agent.waits.has_copied_enough() {
+            // For example, the primary's disk has lost a page of the WAL that this member needs. If
+            // the primary is at fault instead, the copy fails, too, and replaces nothing.
+            if !std::mem::replace(&mut agent.directory.needs_base_backup, true) {
+                actions.push(Action::Log("a restart did not make PostgreSQL stream".into()));
+            }
+            return None;
+        }
         is_due.then(|| self.restart(StopMode::Fast, "it does not stream from the primary", actions))
     }
 

@@ -149,6 +149,23 @@ fn a_standby_that_does_not_stream_is_connected_again_and_then_restarted() {
 }
 
 #[test]
+fn a_standby_that_does_not_stream_after_a_restart_takes_a_base_backup() {
+    let mut bench = following();
+    let mut process = Process::Up;
+    for ms in (200..150_000).step_by(200) {
+        bench.sees(ms, Observation { process, ..standby(100) }).confirmed(ms + 1);
+        match bench.core.agent.operation() {
+            Some(Operation::BaseBackup(_)) => return assert!(ms > 135_000, "too early: {ms}"),
+            Some(Operation::Stop(_)) => process = Process::Down { clean: true },
+            Some(_) => process = Process::Up,
+            None => continue,
+        }
+        finish(&mut bench, ms + 2);
+    }
+    panic!("no base backup: {:?}", bench.operations());
+}
+
+#[test]
 fn a_standby_that_replays_its_backlog_is_left_alone() {
     let mut bench = following();
     for ms in (200..100_000).step_by(200) {
