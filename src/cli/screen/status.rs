@@ -78,7 +78,7 @@ fn can_take_over(member: &MemberStatus) -> String {
     };
     let waiting_for = member.waiting_for.iter().map(|what| format!("waiting for {what}"));
     let mut reasons =
-        member.failover_obstacles.iter().cloned().chain(member.problem.clone()).chain(waiting_for);
+        member.problem.iter().chain(&member.failover_obstacles).cloned().chain(waiting_for);
     let Some(first) = reasons.next() else { return verdict.into() };
     match reasons.count() {
         0 => format!("{verdict}: {first}"),
