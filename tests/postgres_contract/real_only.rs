@@ -1,7 +1,7 @@
 //! Tests of what the simulated server does not have: versions, configuration files, processes.
 
 use std::fs;
-use std::os::unix::fs::chown;
+use std::os::unix::fs::{FileExt, chown};
 use std::os::unix::process::CommandExt;
 use std::pin::pin;
 use std::process::Command;
@@ -576,5 +576,34 @@ fn a_promoted_standby_archives_what_the_former_primary_did_not() {
         assert!(numbers.len() >= 4, "{:?}", archived());
         let has_no_hole = numbers.windows(2).all(|two| two[1] <= two[0] + 1);
         assert!(has_no_hole, "{:?}", archived());
+    });
+}
+
+/// Without an upstream it would wait for that WAL for ever.
+#[test]
+fn a_standby_that_has_lost_wal_below_its_minimum_recovery_point_streams_it_again() {
+    run(2, false, async |cluster| {
+        if cluster.instance(2).installation.to_string() == "PostgreSQL 14" {
+            return;
+        }
+        bootstrap_pair(&cluster).await;
+        let primary = cluster.client(1).await.unwrap();
+        let place = "select file_name, file_offset \
+             from pg_walfile_name_offset(pg_current_wal_insert_lsn() + 20000)";
+        let place = primary.query_one(place, &[]).await.unwrap();
+        primary.batch_execute("create table big as select generate_series(1, 5000)").await.unwrap();
+        assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+        wait_for_rows(&cluster, 2, &[1, 2]).await;
+        let standby = cluster.server(2);
+        standby.stop(StopMode::Fast).await.unwrap();
+        let file = cluster.instance(2).data.join("pg_wal").join(place.get::<_, &str>(0));
+        let file = fs::OpenOptions::new().write(true).open(file).unwrap();
+        file.write_all_at(&[0; 4096], place.get::<_, i32>(1).try_into().unwrap()).unwrap();
+
+        let why = standby.start(&StartMode::Standby { upstream: None }).await.unwrap_err();
+        assert!(why.to_string().contains("has lost WAL"), "{why}");
+        assert!(!standby.observe().await.unwrap().complete);
+        start_with_upstream(&cluster, 2, &upstream(&cluster, 1, 1)).await;
+        wait_for_rows(&cluster, 2, &[1, 2]).await;
     });
 }

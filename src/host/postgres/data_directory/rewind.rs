@@ -72,7 +72,7 @@ pub(crate) async fn rewind(
         run_pg_rewind(instance, source, database, progress).await
     };
     let printed = attempts.count_rewind(rewound.await)?;
-    completeness::set_rewound(&instance.data).map_err(transient)?;
+    completeness::set_inconsistent(&instance.data).map_err(transient)?;
     // It may begin after the point where the histories diverged.
     let archive_slot = instance.data.join("pg_replslot").join(archive::SLOT);
     remove_folder(&archive_slot).map_err(transient)?;

@@ -14,6 +14,7 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::parameters::{self, LIBRARIES};
 use crate::postgres::files::{remove_file, transient};
 use crate::postgres::programs::{classify, error_lines};
+use crate::postgres::wal::completeness::{Missing, missing, set_inconsistent};
 use crate::priority::make_program_usual;
 
 use super::postmaster::{Status, is_running, postmaster};
@@ -109,13 +110,23 @@ async fn wait_until_ready(
         if postmaster(&instance.data).is_some_and(|server| server.status == Status::Ready) {
             break;
         }
-        let is_consistent = || server_log::read_since(&log, log_from).contains(CONSISTENT);
-        if has_no_upstream && (consistent_since.is_some() || is_consistent()) {
+        let is_undecided = has_no_upstream && consistent_since.is_none();
+        let said =
+            if is_undecided { server_log::read_since(&log, log_from) } else { String::new() };
+        if consistent_since.is_some() || said.contains(CONSISTENT) {
             let since = consistent_since.get_or_insert_with(Instant::now);
             accepts_sessions = since.elapsed() < STUCK_AFTER;
             if !accepts_sessions {
                 break;
             }
+        } else if has_run_out_of_wal(&said) && missing(&instance.data) == Missing::Nothing {
+            kill(&instance.data).await;
+            set_inconsistent(&instance.data).map_err(transient)?;
+            return Err(PostgresError::Transient(
+                "the disk has lost WAL that the tables depend on, so the next start streams it \
+                 from the primary"
+                    .into(),
+            ));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -128,6 +139,17 @@ async fn wait_until_ready(
         }));
     }
     Ok(accepts_sessions)
+}
+
+/// Whether the startup process has said twice that it waits for WAL, as PostgreSQL 15 and later do.
+/// A client can begin a line with its user name, but a name is too short for a time and this text.
+fn has_run_out_of_wal(log: &str) -> bool {
+    let says_so = |(time, text): &(&str, &str)| {
+        time.len() > "0000-00-00 00:00:00.000".len()
+            && text.starts_with("startup LOG:  ")
+            && text.contains("waiting for WAL to become available")
+    };
+    log.lines().filter_map(|line| line.split_once("] ")).filter(says_so).count() >= 2
 }
 
 /// Requests a fast shutdown and waits until every process has ended. This has no time limit: the

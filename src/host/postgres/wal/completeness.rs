@@ -1,7 +1,7 @@
 //! Whether a data directory has all the WAL that it needs.
 //!
 //! - After a rewind, it needs what the source wrote during the rewind to become consistent. It has
-//!   to stream that.
+//!   to stream that. The same holds if its disk has lost WAL whose changes are in the tables.
 //! - After a restore from a backup, it lacks commits that are not in the archive. This member may
 //!   have confirmed them before, and another member may rely on that. So it needs everything that
 //!   the primary had when the two first connected.
@@ -45,8 +45,8 @@ pub(crate) fn missing(data: &Path) -> Missing {
     }
 }
 
-/// The directory is about to be rewound.
-pub(crate) fn set_rewound(data: &Path) -> io::Result<()> {
+/// The directory is about to be rewound, or has lost WAL.
+pub(crate) fn set_inconsistent(data: &Path) -> io::Result<()> {
     replace_file(&sibling(data, FILE), b"")
 }
 
@@ -103,7 +103,7 @@ mod tests {
         let connected = note_consistent(&data, lsn(60), lsn(100)).unwrap();
         let behind = note_consistent(&data, lsn(99), lsn(200)).unwrap();
         let caught_up = note_consistent(&data, lsn(100), lsn(300)).unwrap();
-        set_rewound(&data).unwrap();
+        set_inconsistent(&data).unwrap();
         let rewound = (missing(&data), note_consistent(&data, None, None).unwrap());
         fs::remove_dir_all(&folder).unwrap();
         assert_eq!([before, connected, behind], [Missing::RecentCommits; 3]);
