@@ -288,8 +288,14 @@ impl Election<'_> {
             return Ok(BTreeSet::new());
         }
         // A member with more WAL was left out because it is unfit. It is tried again meanwhile.
+        // If a member had WAL and is empty now, its volume may not be mounted yet.
+        let is_emptied = |node: NodeId| {
+            self.control.known_wal.contains_key(&node)
+                && self.alive.get(&node).is_some_and(|report| !report.has_data())
+        };
         let is_missing = |node: &NodeId| {
             positions.get(node).is_none_or(|end| Some(end) > positions.get(&primary))
+                || is_emptied(*node)
         };
         let missing: BTreeSet<NodeId> = self.control.data_members().filter(is_missing).collect();
         let limit = Duration::from_millis(self.control.settings.timing.gather_ms);

@@ -450,3 +450,16 @@ fn of_two_standbys_with_the_same_wal_the_one_with_all_slots_is_elected() {
     assert_eq!(given.elected().0, NodeId(2));
     assert_eq!(Given { user_slots, ..given }.elected().0, NodeId(3));
 }
+
+#[test]
+fn a_member_that_had_wal_and_is_empty_now_is_awaited() {
+    let restarted = |node| Report { is_vouched_for: false, ..detached(node, 100) };
+    let empty = Report { system_id: None, position: None, ..restarted(3) };
+    let reports = vec![restarted(1), restarted(2), empty];
+    let mut given = Given::after_a_failure(3, Mode::QuorumSync, reports);
+    assert!(given.decide().is_ok(), "it is a new member");
+    given.control.known_wal.insert(NodeId(3), position(1, 90));
+    assert_eq!(given.decide().err(), Some(Obstacle::Gathering([NodeId(3)].into())));
+    given.now_ms = 17_000;
+    assert!(given.decide().is_ok());
+}
