@@ -228,7 +228,7 @@ impl MetricsPage<'_> {
         let control = &self.snapshot.control;
         let outage = matches!(control.writes, Writes::Stopped { .. });
         out.flag("pg_replica_outage", "1 while no client can commit.", outage);
-        let forecast = forecast(control, self.reports, self.now).unwrap_or_default();
+        let forecast = forecast(self.snapshot, self.reports, self.now).unwrap_or_default();
         let help = "1 if writes would go on within seconds if the primary failed now; see /status.";
         out.flag("pg_replica_failover_ready", help, forecast.writes_go_on);
         let help = "After about how many seconds writes would go on if the primary failed now.";

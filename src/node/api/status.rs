@@ -274,7 +274,7 @@ pub(super) fn status(snapshot: &Snapshot, reports: &ClusterReports, now: Moment)
         scheduled_switchover: control.scheduled_switchover.as_ref().map(ToString::to_string),
         election_obstacle: reports.election_obstacle.clone().filter(|_| control.has_no_primary()),
         outage: matches!(control.writes, Writes::Stopped { .. }),
-        failover: forecast(control, reports, now),
+        failover: forecast(snapshot, reports, now),
         problem: snapshot.problem.clone(),
         raft_leader_unreachable: reports.leader_unreachable.clone(),
         members: members(snapshot, reports, now),
@@ -284,12 +284,21 @@ pub(super) fn status(snapshot: &Snapshot, reports: &ClusterReports, now: Moment)
 
 /// What would happen if the primary failed now; `None` while there is none.
 pub(super) fn forecast(
-    control: &ControlState,
+    snapshot: &Snapshot,
     reports: &ClusterReports,
     now: Moment,
 ) -> Option<FailoverForecast> {
+    let (control, voters) = (&snapshot.control, &snapshot.raft.voters);
     let primary = control.elected.primary.filter(|_| control.primary_is_promoted())?;
-    Some(match reports.takeover(control, now).forecast() {
+    let takeover = reports.takeover(control, now);
+    // Raft changes its voters some seconds after a member was added or removed.
+    let forecast = match (takeover.forecast(), takeover.too_few_of(voters)) {
+        (Forecast::WritesGoOn(_), Some(why)) if !voters.is_empty() => {
+            Forecast::Obstacles(vec![format!("{why}; the change of the members is not complete")])
+        }
+        (forecast, _) => forecast,
+    };
+    Some(match forecast {
         Forecast::WritesGoOn(after) => FailoverForecast {
             writes_go_on: true,
             expected_ms: Some(millis(after)),

@@ -4,7 +4,7 @@
 //! `status` shows the answer as a forecast. The coordinator uses the same conclusions when it
 //! replaces a primary that cannot serve, and in the election.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::control::{
@@ -112,15 +112,8 @@ impl<'a> Takeover<'a> {
                 ready.len()
             ));
         }
-        let voters = self.control.voters();
-        let is_left = |node: &&NodeId| self.alive.contains_key(node) && !self.is_primary(**node);
-        let left = voters.iter().filter(is_left).count();
-        if left * 2 <= voters.len() {
-            return Some(format!(
-                "only {left} of {} voters would be left, and an election needs a majority; start \
-                 or add another member",
-                voters.len()
-            ));
+        if let Some(why) = self.too_few_of(&self.control.voters()) {
+            return Some(format!("{why}; start or add another member"));
         }
         self.missing_reports(first).map(|missing| missing.to_string()).or_else(|| {
             Some(format!(
@@ -128,6 +121,16 @@ impl<'a> Takeover<'a> {
                  the primary's host",
                 self.doubted(first)?
             ))
+        })
+    }
+
+    /// Why these voters would have no majority without the primary; `None` if they would have one.
+    #[must_use]
+    pub fn too_few_of(&self, voters: &BTreeSet<NodeId>) -> Option<String> {
+        let is_left = |node: &&NodeId| self.alive.contains_key(node) && !self.is_primary(**node);
+        let (left, all) = (voters.iter().filter(is_left).count(), voters.len());
+        (left * 2 <= all).then(|| {
+            format!("only {left} of {all} voters would be left, and an election needs a majority")
         })
     }
 
