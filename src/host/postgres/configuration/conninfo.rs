@@ -19,13 +19,13 @@ pub(crate) fn primary_conninfo(instance: &PostgresInstance, upstream: &Upstream)
 
 /// How PostgreSQL's programs connect to another member's server at `address`, a `host:port`.
 ///
-/// They try the IP address at which the node has just reached that server, so they need no DNS. The
-/// name comes second, for the case that the host gets another address later.
+/// They get the IP address at which the node has just reached that server, so they need no DNS. A
+/// WAL receiver that waits for DNS cannot be stopped, and an election would wait with it.
 pub(crate) fn conninfo(instance: &PostgresInstance, address: &str) -> String {
     let (host, port) = host_and_port(address).unwrap_or((address, 5432));
-    let known = last_ip_address(address).map(|ip| format!("{ip},")).unwrap_or_default();
+    let known = last_ip_address(address).map(|ip| format!(" hostaddr={ip}")).unwrap_or_default();
     format!(
-        "host={known}{host} port={port} user={REPLICATION_ROLE} passfile={} connect_timeout=3 \
+        "host={host}{known} port={port} user={REPLICATION_ROLE} passfile={} connect_timeout=3 \
          keepalives_idle=2 keepalives_interval=1 keepalives_count=3 tcp_user_timeout=5000{}",
         instance.password_file().display(),
         tls_options(instance)
@@ -51,8 +51,7 @@ pub(crate) fn value_of<'a>(conninfo: &'a str, key: &str) -> Option<&'a str> {
 
 /// The host and port in a connection string; `None` if it is empty.
 pub(crate) fn address_in(conninfo: &str) -> Option<(&str, u16)> {
-    let host = value_of(conninfo, "host")?.rsplit(',').next()?;
-    Some((host, value_of(conninfo, "port")?.parse().ok()?))
+    Some((value_of(conninfo, "host")?, value_of(conninfo, "port")?.parse().ok()?))
 }
 
 /// Splits `host:port`. An IPv6 address may be in brackets.
