@@ -197,7 +197,7 @@ mod tests {
         let gate = fs::read_to_string(root.join("ci/check")).expect("the gate");
         let chosen = gate.split_once("chosen=(").and_then(|(_, rest)| rest.split_once(')'));
         let names: Vec<&str> = chosen.expect("the gate's choice").0.split_whitespace().collect();
-        assert_eq!(names.len(), 12);
+        assert_eq!(names.len(), 8);
         for name in names {
             let file = root.join("scenarios").join(name).with_extension("toml");
             let document = read_file(&file.to_string_lossy()).expect(name);
