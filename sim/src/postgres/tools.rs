@@ -58,8 +58,7 @@ pub(super) async fn base_backup(
     let Some((primary, standbys)) = sources.split_last() else {
         return Err(PostgresError::Transient("there is no member to copy".to_owned()));
     };
-    let (mut source, mut start_lsn) =
-        (primary, tool.copy_source(primary, false).await?.flush_lsn());
+    let (mut source, mut start_lsn) = (primary, tool.copy_source(primary, true).await?.flush_lsn());
     for standby in standbys {
         let streams = tool.core.registry.server(standby.node);
         let streams = streams.is_some_and(|standby| standby.streams_from(primary.node));

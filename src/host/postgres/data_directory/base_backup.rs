@@ -43,6 +43,7 @@ pub(crate) async fn base_backup(
     };
     let client = connect_to(instance, &primary.address).await?;
     check_version(instance, primary, &client).await?;
+    check_is_primary(primary, &client).await?;
     let source = tablespaces::of_source(&client).await.map_err(not_begun)?;
     let copy = sibling(&instance.data, "copy");
     remove_unfinished_copy(instance)
@@ -169,6 +170,16 @@ impl Drop for RunningBackup<'_> {
         let folder = self.0.to_owned();
         drop(std::thread::spawn(move || kill_copy_tools(&folder)));
     }
+}
+
+/// L6: a primary's host that was put back to a snapshot runs an old standby for a moment. A copy of
+/// that would replace the newer data here.
+async fn check_is_primary(source: &Upstream, client: &Session) -> Result<(), PostgresError> {
+    let answer = client.row("show in_hot_standby", QUERY_TIMEOUT).await.map_err(not_begun)?;
+    if answer.text(0) == Some("off") {
+        return Ok(());
+    }
+    Err(PostgresError::Transient(format!("cannot copy {}: it is not a primary", source.node)))
 }
 
 /// A copy has the version of its source, and the installed programs could not start it if theirs is
