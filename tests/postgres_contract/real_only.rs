@@ -579,7 +579,7 @@ fn a_promoted_standby_archives_what_the_former_primary_did_not() {
     });
 }
 
-/// Without an upstream it would wait for that WAL for ever.
+/// Only the primary still has that WAL, so a start without an upstream would never end.
 #[test]
 fn a_standby_that_has_lost_wal_below_its_minimum_recovery_point_streams_it_again() {
     run(2, false, async |cluster| {

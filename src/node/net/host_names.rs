@@ -121,7 +121,7 @@ impl HostNames {
         }
     }
 
-    /// The addresses to try, the one that worked last first.
+    /// The addresses to try, beginning with the address of the last successful connection.
     fn addresses(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
         let mut names = lock(&self.names);
         let name = names.entry(address.to_owned()).or_default();

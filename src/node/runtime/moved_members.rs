@@ -1,8 +1,8 @@
 //! Finds members whose hosts have new addresses.
 //!
 //! The addresses are in the control state, and changing them needs a Raft leader. If all hosts have
-//! moved, there is none. So a node also looks for a member where its own configuration file names
-//! it. It uses that address while the recorded one does not answer, and has the record corrected.
+//! moved, no leader can be elected. So if a member does not answer at its recorded address, a node
+//! tries the address in its own configuration file. If that works, it has the record corrected.
 //!
 //! A member never corrects its own record, unless it is the only one: a copy of its host would say
 //! the same about itself.

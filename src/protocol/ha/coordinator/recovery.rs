@@ -1,8 +1,8 @@
 //! Whether a member that has no WAL position yet is getting closer to one.
 //!
 //! A crash recovery can take minutes, and an election that needs the member's report waits for it
-//! (L6). But it must not wait for ever, so only new progress counts: a server that keeps crashing
-//! replays the same WAL again, and one that lacks WAL keeps reading the same few pages.
+//! (L6). The wait has to end if the recovery is stuck, so only new progress counts. A server that
+//! keeps crashing replays the same WAL again. A server that lacks WAL rereads the same few pages.
 
 use crate::ha::report::Report;
 use crate::ids::{Moment, WalPosition};
