@@ -179,7 +179,10 @@ async fn check_is_primary(source: &Upstream, client: &Session) -> Result<(), Pos
     if answer.text(0) == Some("off") {
         return Ok(());
     }
-    Err(PostgresError::Transient(format!("cannot copy {}: it is not a primary", source.node)))
+    Err(PostgresError::Transient(format!(
+        "cannot copy {}: it is not a primary; this node tries again by itself",
+        source.node
+    )))
 }
 
 /// A copy has the version of its source, and the installed programs could not start it if theirs is

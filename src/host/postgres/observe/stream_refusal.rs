@@ -53,10 +53,6 @@ fn refusal_in(log: &str) -> Option<String> {
 }
 
 /// The reason, if this line has such an error.
-///
-/// `log_line_prefix` puts the time and the type of the process at the beginning. A client can put a
-/// line break into its user name, and so begin a line. But a name has 63 bytes at most, which is
-/// too short for all of this, and an `@` follows it.
 fn refusal(line: &str) -> Option<String> {
     const BY_RECEIVER: [&str; 3] = [
         "could not start WAL streaming: ",
@@ -71,19 +67,7 @@ fn refusal(line: &str) -> Option<String> {
         "is not a child of this server's history",
         "is ahead of the WAL flush position of this server",
     ];
-    const TIME: &[u8] = b"0000-00-00 00:00:00.000 ";
-    let time = line.as_bytes().get(..TIME.len())?;
-    let has_time = time.iter().zip(TIME).all(|(byte, like)| match like {
-        b'0' => byte.is_ascii_digit(),
-        _ => byte == like,
-    });
-    let (_, rest) = line.split_once(" [").filter(|_| has_time)?;
-    let error = rest.split_once("] ")?.1.strip_prefix("walreceiver FATAL:  ")?;
-    // With `log_error_verbosity = verbose`, the error's code comes first.
-    let error = match error.split_once(": ") {
-        Some((code, text)) if code.len() == 5 => text,
-        _ => error,
-    };
+    let error = server_log::message_of("walreceiver FATAL", line)?;
     let why = BY_RECEIVER.iter().find_map(|begin| error.strip_prefix(begin))?;
     let why = why.strip_prefix("ERROR:  ")?;
     let is_permanent = PERMANENT.iter().any(|sign| why.contains(sign));

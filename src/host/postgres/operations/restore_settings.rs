@@ -125,8 +125,8 @@ async fn make_subscriptions_wait(client: &Session) -> Result<(), SessionError> {
         let change = format!("update pg_subscription set subsynccommit = 'on' where oid = {oid}");
         client.execute(&change, LOCAL_TIMEOUT).await?;
         tracing::warn!(
-            "changed synchronous_commit of the subscription {name} in the database {database} from \
-             {value} to on: a failover could lose rows that the publisher does not send again. \
+            "changed synchronous_commit of the subscription {name:?} in the database {database:?} \
+             from {value} to on: a failover could lose rows that the publisher does not send again. \
              Create subscriptions WITH (synchronous_commit = on)"
         );
     }

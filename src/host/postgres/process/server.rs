@@ -98,6 +98,8 @@ async fn wait_until_ready(
     has_no_upstream: bool,
 ) -> Result<bool, PostgresError> {
     const CONSISTENT: &str = "consistent recovery state reached";
+    /// PostgreSQL 15 and later repeat this while they wait.
+    const OUT_OF_WAL: &str = "waiting for WAL to become available";
     let log = instance.server_log();
     let mut consistent_since = None;
     let mut accepts_sessions = true;
@@ -113,13 +115,14 @@ async fn wait_until_ready(
         let is_undecided = has_no_upstream && consistent_since.is_none();
         let said =
             if is_undecided { server_log::read_since(&log, log_from) } else { String::new() };
-        if consistent_since.is_some() || said.contains(CONSISTENT) {
+        if consistent_since.is_some() || times_said(&said, CONSISTENT) > 0 {
             let since = consistent_since.get_or_insert_with(Instant::now);
             accepts_sessions = since.elapsed() < STUCK_AFTER;
             if !accepts_sessions {
                 break;
             }
-        } else if has_run_out_of_wal(&said) && missing(&instance.data) == Missing::Nothing {
+        } else if times_said(&said, OUT_OF_WAL) >= 2 && missing(&instance.data) == Missing::Nothing
+        {
             kill(&instance.data).await;
             set_inconsistent(&instance.data).map_err(transient)?;
             return Err(PostgresError::Transient(
@@ -141,15 +144,10 @@ async fn wait_until_ready(
     Ok(accepts_sessions)
 }
 
-/// Whether the startup process has said twice that it waits for WAL, as PostgreSQL 15 and later do.
-/// A client can begin a line with its user name, but a name is too short for a time and this text.
-fn has_run_out_of_wal(log: &str) -> bool {
-    let says_so = |(time, text): &(&str, &str)| {
-        time.len() > "0000-00-00 00:00:00.000".len()
-            && text.starts_with("startup LOG:  ")
-            && text.contains("waiting for WAL to become available")
-    };
-    log.lines().filter_map(|line| line.split_once("] ")).filter(says_so).count() >= 2
+/// How many messages of the startup process in `log` begin with `text`.
+fn times_said(log: &str, text: &str) -> usize {
+    let messages = log.lines().filter_map(|line| server_log::message_of("startup LOG", line));
+    messages.filter(|message| message.starts_with(text)).count()
 }
 
 /// Requests a fast shutdown and waits until every process has ended. This has no time limit: the
@@ -174,5 +172,20 @@ pub(crate) async fn kill(data: &Path) {
 pub(crate) fn reload(data: &Path) {
     if let Some(server) = postmaster(data) {
         let _ = kill_process(server.pid, Signal::HUP);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_cannot_speak_for_the_startup_process() {
+        let text = "consistent recovery state reached";
+        let said =
+            |rest: &str| times_said(&format!("2026-12-22 02:00:00.123 UTC [8] {rest}"), text);
+        assert_eq!(said(&format!("startup LOG:  {text} at 0/3000000")), 1);
+        assert_eq!(said(&format!("not initialized {text}@x FATAL:  starting up")), 0);
+        assert_eq!(said(&format!("not initialized \n[] startup LOG:  {text}@x FATAL:  no")), 0);
     }
 }

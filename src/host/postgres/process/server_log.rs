@@ -92,3 +92,26 @@ pub(crate) fn read_since(log: &Path, from: u64) -> String {
     };
     read().unwrap_or_default()
 }
+
+/// The message, if `author` has written this line. An author is a type of process and a level, such
+/// as `startup LOG`.
+///
+/// Clients can write to the log, too: their queries and names appear in it. `log_line_prefix` puts
+/// the time and the type of the process at the beginning. A client can put a line break into its
+/// user name, and so begin a line. But a name has 63 bytes at most, which is too short for all of
+/// this and a message, and an `@` follows it.
+pub(crate) fn message_of<'a>(author: &str, line: &'a str) -> Option<&'a str> {
+    const TIME: &[u8] = b"0000-00-00 00:00:00.000 ";
+    let time = line.as_bytes().get(..TIME.len())?;
+    let has_time = time.iter().zip(TIME).all(|(byte, like)| match like {
+        b'0' => byte.is_ascii_digit(),
+        _ => byte == like,
+    });
+    let (_, rest) = line.split_once(" [").filter(|_| has_time)?;
+    let message = rest.split_once("] ")?.1.strip_prefix(author)?.strip_prefix(":  ")?;
+    // With `log_error_verbosity = verbose`, the error's code comes first.
+    Some(match message.split_once(": ") {
+        Some((code, text)) if code.len() == 5 => text,
+        _ => message,
+    })
+}
