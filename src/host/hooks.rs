@@ -18,6 +18,7 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
 
+use super::account::SECRET_VARIABLES;
 use super::priority::make_program_usual;
 
 /// How long a hook may take to exit after SIGTERM. Then it gets SIGKILL.
@@ -153,7 +154,8 @@ fn command_for(hook: &Hook, change: &RoleChange) -> Option<Command> {
         .kill_on_drop(true);
     for (key, _) in std::env::vars_os() {
         let name = key.to_string_lossy();
-        if name.starts_with("PG_REPLICA_") && SECRET_WORDS.iter().any(|word| name.contains(word)) {
+        let is_own = name.starts_with("PG_REPLICA_") || SECRET_VARIABLES.contains(&&*name);
+        if is_own && SECRET_WORDS.iter().any(|word| name.contains(word)) {
             command.env_remove(key);
         }
     }

@@ -5,6 +5,7 @@
     reason = "a node gets time, tasks and random numbers from here"
 )]
 
+pub mod account;
 mod clock;
 mod disk;
 mod entropy;

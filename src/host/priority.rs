@@ -2,7 +2,9 @@
 //! still have to renew the lease in time. PostgreSQL and the programs that the node starts keep the
 //! priority that the node was started with.
 
+use std::panic::resume_unwind;
 use std::sync::OnceLock;
+use std::{io, thread};
 
 use rustix::process::{Pid, getpriority_process, setpriority_process};
 
@@ -12,21 +14,25 @@ const RAISED: i32 = -10;
 /// The nice value with which this process was started.
 static USUAL: OnceLock<i32> = OnceLock::new();
 
-/// Raises the priority of the calling thread, if the system grants that.
+/// Raises the priority of the calling thread, if the system grants that. The threads that it starts
+/// inherit the priority, and so does the guard.
 pub fn raise() {
     USUAL.get_or_init(|| getpriority_process(None).unwrap_or_default());
     // Without the permission, the thread keeps its priority.
     let _ = setpriority_process(None, RAISED);
 }
 
-/// Does work at the usual priority. The thread goes on with the node's own work afterwards.
-pub(super) fn at_usual_priority<T>(work: impl FnOnce() -> T) -> T {
-    make_usual(None);
-    let done = work();
-    if USUAL.get().is_some() {
-        raise();
-    }
-    done
+/// Does work at the usual priority. That takes a new thread, because a thread may not be allowed to
+/// raise its priority again.
+pub(super) fn at_usual_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    let lowered = || {
+        make_usual(None);
+        work()
+    };
+    thread::scope(|scope| {
+        let working = thread::Builder::new().spawn_scoped(scope, lowered)?;
+        Ok(working.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
 }
 
 /// Gives a program that was just started the usual priority.

@@ -1,6 +1,7 @@
 //! `pg_replica run`: the node of this host, as the service manager starts it.
 
 use clap::Args;
+use pg_replica_host::priority;
 
 use crate::config::ConfigArgs;
 use crate::error::CliError;
@@ -18,6 +19,8 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn run(self) -> Result<(), CliError> {
+        // Before the program gives up root, which may be what allows it.
+        priority::raise();
         service::run_until_stopped(self.config.load()?, self.with_parent)
     }
 }

@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{ConfigError, LoadedConfig, Overrides, load};
+use super::account::give_up_root;
+use super::files::read_file;
+use super::{ConfigError, LoadedConfig, Overrides};
 
 /// The environment variable that names the configuration file.
 pub(crate) const FILE_VARIABLE: &str = "PG_REPLICA_CONFIG";
@@ -22,11 +24,14 @@ pub(crate) struct ConfigArgs {
 }
 
 impl ConfigArgs {
-    /// Reads and checks the configuration, including environment variables and `--set`.
+    /// Reads and checks the configuration, including environment variables and `--set`. A program
+    /// that runs as root becomes the node's user here, so it must have no other thread yet.
     pub(crate) fn load(&self) -> Result<LoadedConfig, ConfigError> {
         let overrides = Overrides::new(std::env::vars_os(), &self.set)?;
         let variable = || std::env::var_os(FILE_VARIABLE).map(PathBuf::from);
         let file = self.config.clone().or_else(variable);
-        load(file.as_deref(), &overrides)
+        let (file, config, owner) = read_file(file.as_deref(), &overrides)?;
+        give_up_root(&config, owner)?;
+        LoadedConfig::of(file, config)
     }
 }

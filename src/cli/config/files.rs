@@ -6,14 +6,14 @@
 use std::fmt;
 use std::fs::{self, File};
 use std::io::Read;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pg_replica_host::postgres::{Account, Installation, PostgresInstance, ServerTls};
+use pg_replica_host::postgres::{Installation, PostgresInstance, ServerTls};
 use pg_replica_node::certificate_authority::read_secret;
 use pg_replica_node::net::{Certificates, SERVER_SUFFIX, TlsError, check_certificate};
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, access, statx};
 
 use super::entries::Overrides;
 use super::error::{ConfigError, ConfigSource};
@@ -61,8 +61,19 @@ impl fmt::Debug for Secret {
 }
 
 impl LoadedConfig {
+    /// The second half of [`load`]: checks the paths, and reads the files that `config` names.
+    pub(super) fn of(file: PathBuf, config: Config) -> Result<Self, ConfigError> {
+        check::directories(&config, &resolved)?;
+        check_programs(&config)?;
+        check_mount_point(&config)?;
+        check_watchdog(&config)?;
+        let certificates = certificates(&config)?;
+        let (token, secret) = (token(&config)?, secret(&config)?);
+        Ok(Self { file, config, certificates, token, secret })
+    }
+
     /// The configuration for PostgreSQL; `None` for a witness. This searches for PostgreSQL's
-    /// programs and for the user that runs them.
+    /// programs.
     pub fn postgres_instance(&self) -> Result<Option<PostgresInstance>, ConfigError> {
         let (Some(postgres), Some(secret)) = (&self.config.postgres, &self.secret) else {
             return Ok(None);
@@ -71,18 +82,6 @@ impl LoadedConfig {
         let found = Installation::find(postgres.bin_dir.as_deref(), Some(&postgres.data_dir));
         let installation =
             found.map_err(|error| config.error("postgres.bin_dir", error.to_string()))?;
-        let account = rustix::process::geteuid().is_root().then(|| {
-            Account::named(&postgres.user).ok_or_else(|| {
-                config.error(
-                    "postgres.user",
-                    format!(
-                        "PostgreSQL cannot run as root, and the user `{}` does not exist; create \
-                         this user, or name another one",
-                        postgres.user
-                    ),
-                )
-            })
-        });
         let keep_moved_aside = postgres.keep_moved_aside_days;
         let keep_moved_aside = keep_moved_aside.map(|days| Duration::from_hours(24 * days));
         Ok(Some(PostgresInstance {
@@ -94,7 +93,6 @@ impl LoadedConfig {
             listen: postgres.listen.clone(),
             port: postgres.address.port(),
             public_socket_folder: postgres.socket_dir.clone(),
-            account: account.transpose()?,
             secret: secret.0.clone(),
             tls: self.server_tls()?,
             superuser: postgres.superuser.clone(),
@@ -135,34 +133,40 @@ fn of_server(file: &Path) -> PathBuf {
 
 /// Reads the configuration in `file`, or in the first of [`FILES`] that exists.
 pub fn load(file: Option<&Path>, overrides: &Overrides) -> Result<LoadedConfig, ConfigError> {
+    let (file, config, _) = read_file(file, overrides)?;
+    LoadedConfig::of(file, config)
+}
+
+/// The first half of [`load`]: it reads only the file itself. Also returns the file's owner.
+pub(super) fn read_file(
+    file: Option<&Path>,
+    overrides: &Overrides,
+) -> Result<(PathBuf, Config, u32), ConfigError> {
     let file = match file {
         Some(file) => file.to_owned(),
         None => default_file()?,
     };
     let name = file.display().to_string();
-    let text = text_of(&file, FILE_MAX).map_err(|why| {
+    let (text, owner) = text_and_owner(&file).map_err(|why| {
         ConfigError::at(
             ConfigSource::File(name.clone()),
             format!("{why}; `pg_replica init` writes a new one"),
         )
     })?;
-    let config = read(&name, &text, overrides)?;
-    check::directories(&config, &resolved)?;
-    check_programs(&config)?;
-    check_mount_point(&config)?;
-    if let Some(device) = config.watchdog.as_ref().filter(|device| !device.exists()) {
-        return Err(config.error(
-            "guard.watchdog",
-            format!(
-                "`{}` does not exist; load a watchdog driver (`modprobe softdog` needs no special \
-                 hardware), or remove the line",
-                device.display()
-            ),
-        ));
-    }
-    let certificates = certificates(&config)?;
-    let (token, secret) = (token(&config)?, secret(&config)?);
-    Ok(LoadedConfig { file, config, certificates, token, secret })
+    Ok((file, read(&name, &text, overrides)?, owner))
+}
+
+fn check_watchdog(config: &Config) -> Result<(), ConfigError> {
+    let Some(device) = &config.watchdog else { return Ok(()) };
+    let why = if !device.exists() {
+        "does not exist; load a watchdog driver (`modprobe softdog` needs no special hardware)"
+    } else if access(device, Access::WRITE_OK).is_err() {
+        "cannot be written by the node's user; give it to that user with a udev rule"
+    } else {
+        return Ok(());
+    };
+    let why = format!("`{}` {why}, or remove the line", device.display());
+    Err(config.error("guard.watchdog", why))
 }
 
 fn default_file() -> Result<PathBuf, ConfigError> {
@@ -179,20 +183,21 @@ fn default_file() -> Result<PathBuf, ConfigError> {
     })
 }
 
-fn text_of(file: &Path, bytes_max: u64) -> Result<String, String> {
+fn text_and_owner(file: &Path) -> Result<(String, u32), String> {
     let opened =
         File::open(file).map_err(|error| format!("the file cannot be opened ({error})"))?;
-    let mut bytes = Vec::new();
-    let read = opened.take(bytes_max + 1).read_to_end(&mut bytes);
-    read.map_err(|error| format!("the file cannot be read ({error})"))?;
-    if bytes.len() as u64 > bytes_max {
-        return Err(format!("the file is longer than {bytes_max} bytes; name the right file"));
+    let unreadable = |error| format!("the file cannot be read ({error})");
+    let (owner, mut bytes) = (opened.metadata().map_err(unreadable)?.uid(), Vec::new());
+    opened.take(FILE_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    if bytes.len() as u64 > FILE_MAX {
+        return Err(format!("the file is longer than {FILE_MAX} bytes; name the right file"));
     }
-    String::from_utf8(bytes).map_err(|error| {
+    let text = String::from_utf8(bytes).map_err(|error| {
         let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
         format!("line {line} is not UTF-8")
-    })
+    })?;
+    Ok((text, owner))
 }
 
 /// The path with its symbolic links resolved, as far as it exists.
@@ -269,7 +274,7 @@ fn certificates(config: &Config) -> Result<Option<Certificates>, ConfigError> {
 
 fn token(config: &Config) -> Result<Option<Secret>, ConfigError> {
     let Some(file) = &config.api.token_file else { return Ok(None) };
-    let text = text_of(file, FILE_MAX).map_err(|why| {
+    let (text, _) = text_and_owner(file).map_err(|why| {
         config.error(
             "api.token_file",
             format!(

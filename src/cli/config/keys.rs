@@ -280,9 +280,9 @@ pub(crate) const KEYS: &[Key] = &[
         "postgres.user",
         Text,
         Value("\"postgres\""),
-        "Operating system user that runs PostgreSQL if the node runs as root. The node then needs \
-         the capability `CAP_SYS_PTRACE` to see PostgreSQL's processes; a container gets it with \
-         `--cap-add SYS_PTRACE`.",
+        "Operating system user that the node becomes if it is started as root. Its guard and \
+         PostgreSQL run as the same user, who must be able to read the certificates and to write \
+         to `state_dir`.",
     ),
     key(
         "postgres.superuser",

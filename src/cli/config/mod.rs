@@ -8,6 +8,7 @@
 //! The first problem ends the reading, with one sentence that says where the value was set, what is
 //! wrong and what to do.
 
+mod account;
 mod args;
 mod check;
 mod convert;
@@ -53,6 +54,8 @@ pub struct Config {
     pub node: NodeId,
     /// The directory for the node's own files.
     pub state_dir: PathBuf,
+    /// The operating system user that the program becomes if it is started as root.
+    pub user: String,
     /// Whether the node joins an existing cluster. `members` then only gives addresses.
     pub join: bool,
     /// The first members of the cluster.
@@ -127,8 +130,6 @@ pub struct PostgresConfig {
     pub data_dir: PathBuf,
     /// The directory of PostgreSQL's programs; `None` to search for them.
     pub bin_dir: Option<PathBuf>,
-    /// The operating system user that runs PostgreSQL if the node runs as root.
-    pub user: String,
     /// The database role that owns the cluster.
     pub superuser: String,
     /// The file with the password for replication between the members' servers.

@@ -33,6 +33,7 @@ pub fn read(file: &str, text: &str, overrides: &Overrides) -> Result<Config, Con
         tls: tls(&entries)?,
         allow_cleartext: entries.flag("tls.allow_cleartext"),
         postgres: postgres(&entries, me)?,
+        user: entries.required_text("postgres.user")?,
         adopt: adopt(&entries)?,
         wait_for_first_copy: entries.flag("wait_for_first_copy"),
         settings: settings(&entries)?,
@@ -122,7 +123,6 @@ fn postgres(entries: &Entries, me: &MemberConfig) -> Result<Option<PostgresConfi
     Ok(Some(PostgresConfig {
         data_dir: PathBuf::from(entries.required_text("postgres.data_dir")?),
         bin_dir: entries.text("postgres.bin_dir").map(PathBuf::from),
-        user: entries.required_text("postgres.user")?,
         superuser: entries.required_text("postgres.superuser")?,
         secret_file: PathBuf::from(entries.required_text("postgres.secret_file")?),
         listen: entries.text("postgres.listen").unwrap_or_else(|| listen(&address)),

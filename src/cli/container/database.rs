@@ -11,7 +11,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use pg_replica_host::postgres::{Account, remove_file, replace_file};
+use pg_replica_host::account::Account;
+use pg_replica_host::postgres::{remove_file, replace_file};
 
 use crate::config::POSTGRES_PORT;
 
@@ -57,7 +58,7 @@ impl DatabaseOptions {
 
 /// Creates the folders that the server needs, and gives them to its account. The folder above the
 /// data directory changes its owner only if it is the volume, or new: it may be `/var/lib`.
-pub(super) fn give_folders_to(account: Account, data: &Path) -> io::Result<()> {
+pub(super) fn give_folders_to(account: &Account, data: &Path) -> io::Result<()> {
     let parent = data.parent().unwrap_or(data);
     let mut folders = vec![data, Path::new(SOCKET_FOLDER)];
     if !parent.exists() || is_volume(parent) {

@@ -4,11 +4,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use super::CliError;
+use pg_replica_host::account::SECRET_VARIABLES;
 
-/// The variables with secrets. PostgreSQL does not get them.
-pub(super) const SECRETS: [&str; 3] =
-    ["POSTGRES_PASSWORD", "REPLICATION_PASSWORD", "CLUSTER_SECRET"];
+use super::CliError;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Environment(BTreeMap<String, String>);
@@ -47,7 +45,7 @@ impl Environment {
     /// The secrets that are in files.
     pub(super) fn secrets_in_files(&self) -> Result<Vec<(&'static str, String)>, CliError> {
         let in_files =
-            SECRETS.into_iter().filter(|name| self.0.contains_key(&format!("{name}_FILE")));
+            SECRET_VARIABLES.into_iter().filter(|name| self.0.contains_key(&format!("{name}_FILE")));
         let read = |name| Ok(self.text(name)?.map(|value| (name, value)));
         in_files.map(read).filter_map(Result::transpose).collect()
     }

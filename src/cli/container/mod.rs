@@ -22,7 +22,8 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use clap::Args;
-use pg_replica_host::postgres::{Account, Installation};
+use pg_replica_host::account::{Account, SECRET_VARIABLES, hide_memory};
+use pg_replica_host::postgres::Installation;
 use rustix::process::geteuid;
 
 use crate::error::CliError;
@@ -82,7 +83,7 @@ impl Server {
         command.env("PGHOST", SOCKET_FOLDER).env("PGDATA", &self.data).env_remove("PGPASSWORD");
         // After a crash, a start may take hours.
         command.env("PGCTLTIMEOUT", PGCTLTIMEOUT);
-        for secret in environment::SECRETS {
+        for secret in SECRET_VARIABLES {
             command.env_remove(secret);
         }
         command
@@ -115,14 +116,16 @@ impl Container {
             if geteuid().is_root() {
                 let account = Account::named(USER)
                     .ok_or_else(|| CliError::usage(format!("there is no user {USER}")))?;
-                let given = database::give_folders_to(account, &data);
+                let given = database::give_folders_to(&account, &data);
                 given.map_err(failed(&format!("cannot give {} to {USER}", data.display())))?;
                 // Only root may be able to read the files with passwords.
                 for (name, value) in Environment::of_process().secrets_in_files()? {
                     command.env_remove(format!("{name}_FILE")).env(name, value);
                 }
-                command.uid(account.user).gid(account.group).env("HOME", "/var/lib/postgresql");
+                command.env("HOME", "/var/lib/postgresql");
+                account.assume().map_err(failed(&format!("cannot become the user {USER}")))?;
             }
+            hide_memory();
             if is_first_process {
                 command.env(FRESH, "1");
             }

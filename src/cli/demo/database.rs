@@ -1,19 +1,24 @@
 //! The role, database and table that the writers of the demo and of `chaos` use, and an event log
 //! for the example in `src/events/`.
 
+use std::os::unix::net;
 use std::path::Path;
+use std::{io, thread};
 
 use pg_replica_events::migrate;
+use pg_replica_host::account::Account;
 use pg_replica_protocol::postgres::OBSERVE_TIMEOUT;
+use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tokio_postgres::{Client, Config, Error, NoTls};
 
-/// Creates them on a primary, if they do not exist. `superuser` and the new role are each a name
-/// and a password; the connection uses the server's Unix socket in the folder `socket`.
+/// Creates them on a primary, if they do not exist. The connection uses the server's Unix socket in
+/// the folder `socket`. `superuser` is a role that needs no password there, and the account that
+/// has to connect for it, unless that is this one.
 pub async fn create_demo_database(
     socket: &Path,
     port: u16,
-    superuser: (&str, &str),
+    superuser: (&str, Option<&Account>),
     (role, password): (&str, &str),
 ) -> Result<(), String> {
     let is_plain = |text: &str| text.chars().all(|letter| letter.is_ascii_alphanumeric());
@@ -45,12 +50,20 @@ async fn connect(
     socket: &Path,
     port: u16,
     database: &str,
-    (role, password): (&str, &str),
+    (role, account): (&str, Option<&Account>),
 ) -> Result<Client, String> {
+    // The server sees the account of the thread that connects.
+    let open = || {
+        account.map(Account::assume).transpose()?;
+        let stream = net::UnixStream::connect(socket.join(format!(".s.PGSQL.{port}")))?;
+        stream.set_nonblocking(true).map(|()| stream)
+    };
+    let stream: io::Result<_> =
+        thread::scope(|scope| scope.spawn(open).join()).expect("it does not panic");
+    let stream = stream.and_then(UnixStream::from_std).map_err(|why| why.to_string())?;
     let mut config = Config::new();
-    config.host_path(socket).port(port).user(role).password(password).dbname(database);
-    config.connect_timeout(OBSERVE_TIMEOUT);
-    let (client, connection) = config.connect(NoTls).await.map_err(|error| error.to_string())?;
+    let (client, connection) =
+        ask(config.user(role).dbname(database).connect_raw(stream, NoTls)).await?;
     drop(tokio::spawn(connection));
     Ok(client)
 }

@@ -264,7 +264,7 @@ async fn start_writers(
         return None;
     }
     let (socket, port) = cluster.socket_of(&primary.node)?;
-    let (superuser, user) = ((NODE_ROLE, cluster.secret()), cluster.user());
+    let (superuser, user) = ((NODE_ROLE, cluster.account()), cluster.user());
     create_demo_database(&socket, port, superuser, (&user.role, &user.password)).await.ok()?;
     Some(Writers::start(writers, cluster.postgres_servers(), user.clone()))
 }

@@ -2,12 +2,13 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::Duration;
 
+use pg_replica_host::account::Account;
 use pg_replica_host::guard::kill_postgres;
 use pg_replica_host::postgres::Installation;
 use pg_replica_host::{OsEntropy, ports};
@@ -42,8 +43,9 @@ pub(super) struct DemoCluster {
     folder: PathBuf,
     installation: Installation,
     mode: Mode,
+    /// The account that the nodes become; `None` if the demo does not run as root.
+    account: Option<Account>,
     nodes: Vec<Node>,
-    secret: String,
     /// The API token of the cluster.
     token: String,
     user: DemoUser,
@@ -76,10 +78,9 @@ impl DemoCluster {
         remove_folders_of_killed_demos();
         let folder = std::env::temp_dir().join(format!("{FOLDER_PREFIX}{}", std::process::id()));
         let failed = |error: io::Error| format!("cannot create {}: {error}", folder.display());
-        // PostgreSQL may run under another account, which must be able to reach its data directory.
+        // The nodes may run under another account, which must be able to reach their directories.
         DirBuilder::new().mode(0o711).create(&folder).map_err(failed)?;
         let ports = ports::free(MEMBERS * 3).map_err(failed)?;
-        let secret = password();
         let user = DemoUser { role: "demo".into(), password: password() };
         let folders: Vec<PathBuf> =
             (1..=MEMBERS).map(|number| folder.join(format!("n{number}"))).collect();
@@ -88,17 +89,30 @@ impl DemoCluster {
         }
         let lab = if with_lab { Lab::build(&folders) } else { Err("it needs a terminal".into()) };
         let (token, nodes) = (password(), Vec::new());
-        let mut cluster = Self { folder, installation, mode, nodes, secret, token, user, lab };
+        let name = std::env::var("PG_REPLICA_POSTGRES_USER").unwrap_or_else(|_| "postgres".into());
+        let account = Account::named(&name).filter(|_| geteuid().is_root());
+        let mut cluster = Self { folder, installation, account, mode, nodes, token, user, lab };
         let failed = |error: io::Error| format!("cannot start the nodes: {error}");
         cluster.start_nodes(&ports).map_err(failed)?;
         Ok(cluster)
     }
 
     fn start_nodes(&mut self, ports: &[u16]) -> io::Result<()> {
-        write_secret(&self.folder.join("secret"), &self.secret)?;
-        write_secret(&self.token_file(), &self.token)?;
+        let account = self.account.clone();
+        let give_to_nodes = |path: &Path| match &account {
+            Some(account) => chown(path, Some(account.user), Some(account.group)),
+            None => Ok(()),
+        };
+        let secret = password();
+        for (file, text) in [(self.folder.join("secret"), &secret), (self.token_file(), &self.token)]
+        {
+            write_secret(&file, text)?;
+            give_to_nodes(&file)?;
+        }
         for number in 1..=MEMBERS {
             let folder = self.folder.join(format!("n{number}"));
+            fs::create_dir(folder.join("state"))?;
+            give_to_nodes(&folder.join("state"))?;
             fs::write(folder.join("pg_replica.toml"), self.configuration(number, ports))?;
             let host = self.host(number);
             let api = format!("{host}:{}", ports[MEMBERS + number - 1]);
@@ -157,8 +171,8 @@ impl DemoCluster {
         &self.installation
     }
 
-    pub(super) fn secret(&self) -> &str {
-        &self.secret
+    pub(super) fn account(&self) -> Option<&Account> {
+        self.account.as_ref()
     }
 
     pub(super) fn user(&self) -> &DemoUser {

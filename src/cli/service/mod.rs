@@ -60,7 +60,10 @@ pub enum ServiceError {
         cause: io::Error,
     },
     /// A directory cannot be used.
-    #[error("cannot use {}: {cause}", folder.display())]
+    #[error(
+        "cannot use {}: {cause}; the user that runs the node must be able to write there",
+        folder.display()
+    )]
     Folder {
         /// The directory.
         folder: PathBuf,

@@ -1,6 +1,6 @@
 //! The threads of a node.
 
-use pg_replica_host::priority;
+use pg_replica_host::{account, priority};
 use tokio::runtime::Builder;
 
 use crate::config::LoadedConfig;
@@ -11,8 +11,9 @@ pub(crate) fn run_until_stopped(loaded: LoadedConfig, with_parent: bool) -> Resu
     super::install_log(loaded.config.log);
     let mut builder = Builder::new_multi_thread();
     // While one thread waits for a busy disk, the other one renews the lease.
-    builder.worker_threads(2).on_thread_start(priority::raise);
+    builder.worker_threads(2);
     priority::raise();
+    account::hide_memory();
     let runtime = start_runtime(builder)?;
     // The main loop is a task, so that it shares these threads with the tasks that it talks to.
     let node = runtime.spawn(super::run(loaded, with_parent));

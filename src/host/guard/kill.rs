@@ -24,7 +24,6 @@ use rustix::io::Errno;
 use rustix::process::{
     Pid, PidfdFlags, Signal, geteuid, kill_process, pidfd_open, pidfd_send_signal,
 };
-use rustix::thread::{CapabilitySet, capabilities};
 
 /// The names of a server's processes.
 const SERVER_PROGRAMS: &[&str] = &["postgres", "postmaster"];
@@ -192,9 +191,6 @@ fn scan_proc(folder: &Path, names: &[&str]) -> io::Result<Vec<FoundProcess>> {
 ///
 /// Other users choose the names of their processes, and in a namespace also their paths. So their
 /// processes never count, and nothing about them can make this fail.
-///
-/// Root without CAP_SYS_PTRACE cannot see where a process works. If that process has the same owner
-/// as `folder`, it could be the server, so this returns an error.
 fn runs_in(process: &Path, folder: &Path, names: &[&str]) -> io::Result<bool> {
     let Some(name) = read_about(process, "comm")? else { return Ok(false) };
     if !names.contains(&name.trim_end()) {
@@ -206,13 +202,6 @@ fn runs_in(process: &Path, folder: &Path, names: &[&str]) -> io::Result<bool> {
         return Ok(false);
     }
     match fs::read_link(process.join("cwd")) {
-        Err(hidden)
-            if hidden.kind() == io::ErrorKind::PermissionDenied
-                && geteuid().is_root()
-                && user == owner =>
-        {
-            Err(hidden)
-        }
         Err(error) if error.raw_os_error() == Some(Errno::NAMETOOLONG.raw_os_error()) => Ok(false),
         works_in => Ok(ignore_exited(works_in)?.is_some_and(|cwd| cwd == folder)),
     }
@@ -229,21 +218,6 @@ fn user_of(process: &Path) -> io::Result<Option<u32>> {
 fn read_about(process: &Path, file: &str) -> io::Result<Option<String>> {
     let bytes = ignore_exited(fs::read(process.join(file)))?;
     Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
-}
-
-/// Fails if this process cannot see where the server's processes work. Root needs CAP_SYS_PTRACE
-/// for that, which containers and hardened systemd units often remove.
-pub fn check_process_visibility() -> io::Result<()> {
-    let allowed =
-        || Ok::<_, Errno>(capabilities(None)?.effective.contains(CapabilitySet::SYS_PTRACE));
-    if !geteuid().is_root() || allowed()? {
-        return Ok(());
-    }
-    Err(io::Error::other(
-        "root cannot see where PostgreSQL's processes run on this host, so it could not kill them: \
-         give the node the capability CAP_SYS_PTRACE (`--cap-add SYS_PTRACE`, \
-         `CapabilityBoundingSet=`), or run it as the user that owns the data directory",
-    ))
 }
 
 fn parent_of(process: &Path) -> io::Result<Option<i32>> {

@@ -24,8 +24,10 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
+use crate::account::SECRET_VARIABLES;
+
 pub use kill::{
-    check_process_visibility, children, command_line, is_server_process, kill_copy_tools,
+    children, command_line, is_server_process, kill_copy_tools,
     kill_postgres, server_processes,
 };
 pub use process::{GuardPlan, serve};
@@ -104,7 +106,14 @@ impl GuardConnection {
         if let Ok(stream) = UnixStream::connect(&self.plan.socket).await {
             return Ok(BufReader::new(stream));
         }
-        let mut guard = Command::new(&self.program)
+        // This is the node's own program, even if an update has replaced its file, or if the
+        // account may not enter its folder.
+        let mut command = Command::new("/proc/self/exe");
+        for secret in SECRET_VARIABLES {
+            command.env_remove(secret);
+        }
+        let mut guard = command
+            .arg0(&self.program)
             .args(self.plan.arguments())
             .current_dir("/")
             .env_remove("NOTIFY_SOCKET")

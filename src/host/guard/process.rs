@@ -83,6 +83,8 @@ struct GuardProcess {
 pub fn serve(plan: GuardPlan) -> io::Result<()> {
     // A session of its own, so that closing the node's terminal does not end the guard.
     let _ = rustix::process::setsid();
+    // Otherwise the list of processes shows `exe`.
+    let _ = rustix::thread::set_name(c"pg_replica");
     protect_from_memory_pressure();
     let lock = fs::OpenOptions::new()
         .create(true)

@@ -2,13 +2,10 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, fchown};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use pg_replica_protocol::postgres::PostgresError;
-use rustix::fs::{AtFlags, Mode, OFlags, openat, renameat, unlinkat};
-use rustix::io::Errno;
-use rustix::process::geteuid;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{block_in_place, spawn_blocking};
 
@@ -25,48 +22,17 @@ pub(super) fn replace_file_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()>
 }
 
 fn write_and_rename(path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
-    let folder = open_folder(path.parent().unwrap_or(Path::new("/")))?;
-    let (name, new) = (path.file_name().unwrap_or_default(), sibling(path, "new"));
-    let new = new.file_name().unwrap_or_default();
-    // A link to another file may be here. It is not followed, but replaced.
-    match unlinkat(&folder, new, AtFlags::empty()) {
-        Ok(()) | Err(Errno::NOENT) => {}
-        Err(error) => return Err(error.into()),
-    }
-    let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
-    let mut file = fs::File::from(openat(&folder, new, flags, Mode::RUSR | Mode::WUSR)?);
+    let new = sibling(path, "new");
+    // An interrupted attempt may have left it behind.
+    if_it_exists(fs::remove_file(&new))?;
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
     file.write_all(bytes)?;
-    if sync {
-        file.sync_all()?;
+    if !sync {
+        return fs::rename(&new, path);
     }
-    set_owner(&file, &folder.metadata()?)?;
-    renameat(&folder, new, &folder, name)?;
-    if sync { folder.sync_all() } else { Ok(()) }
-}
-
-/// Opens a folder to write in it. The server's account can put a link to another folder in its
-/// place. A node that runs as root follows that link only to a folder of the same account.
-fn open_folder(path: &Path) -> io::Result<fs::File> {
-    let opened = fs::File::open(path)?;
-    let (folder, named) = (opened.metadata()?, fs::symlink_metadata(path)?);
-    let is_link = (folder.dev(), folder.ino()) != (named.dev(), named.ino());
-    if is_link && ![0, folder.uid()].contains(&named.uid()) && geteuid().is_root() {
-        return Err(io::Error::other(format!(
-            "{} is a symbolic link, and not one of root: use the path that it leads to",
-            path.display()
-        )));
-    }
-    Ok(opened)
-}
-
-/// Gives the file to the owner of its folder: the node may run as root, PostgreSQL never does. Only
-/// root can do that. In Kubernetes, the folder of the volume belongs to root, and the node does not
-/// run as root.
-fn set_owner(file: &fs::File, folder: &fs::Metadata) -> io::Result<()> {
-    if geteuid().is_root() && file.metadata()?.uid() != folder.uid() {
-        fchown(file, Some(folder.uid()), Some(folder.gid()))?;
-    }
-    Ok(())
+    file.sync_all()?;
+    fs::rename(&new, path)?;
+    fs::File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
 /// Makes the creation, renaming and removal of files in this folder durable.
@@ -88,7 +54,7 @@ pub(super) async fn sync_file_system(folder: PathBuf) -> io::Result<()> {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let work = move || priority::at_usual_priority(work);
+    let work = move || priority::at_usual_priority(work)?;
     spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
@@ -168,24 +134,5 @@ mod tests {
         let read = [&other, &ours].map(|file| fs::read_to_string(file).unwrap());
         fs::remove_dir_all(&folder).unwrap();
         assert_eq!(read, ["x", "y"]);
-    }
-
-    #[test]
-    fn root_writes_no_file_through_another_users_link() {
-        if !geteuid().is_root() {
-            return;
-        }
-        let folder = std::env::temp_dir().join(format!("pg-links-{}", std::process::id()));
-        let (real, link) = (folder.join("real"), folder.join("link"));
-        fs::create_dir_all(&real).unwrap();
-        std::os::unix::fs::symlink(&real, &link).unwrap();
-        let of_root = replace_file(&link.join("file"), b"x");
-        std::os::unix::fs::lchown(&link, Some(1000), None).unwrap();
-        let of_other = replace_file(&link.join("file"), b"y");
-        let content = fs::read(real.join("file")).unwrap();
-        fs::remove_dir_all(&folder).unwrap();
-        of_root.unwrap();
-        assert!(of_other.unwrap_err().to_string().contains("is a symbolic link"));
-        assert_eq!(content, b"x");
     }
 }

@@ -33,7 +33,7 @@ use pg_replica_protocol::postgres::{
 };
 
 pub use configuration::installation::{Installation, InstallationError};
-pub use configuration::instance::{Account, PostgresInstance, ServerTls};
+pub use configuration::instance::{PostgresInstance, ServerTls};
 pub use configuration::names::NODE_ROLE;
 pub use data_directory::adopt::{Adopted, adopt};
 pub use data_directory::leave_until_copied;

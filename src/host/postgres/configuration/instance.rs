@@ -1,11 +1,9 @@
-//! The PostgreSQL instance that this node manages: its paths, port, account and certificates.
+//! The PostgreSQL instance that this node manages: its paths, port and certificates.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Read};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, lchown};
-use std::os::unix::process::CommandExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -21,7 +19,7 @@ use tokio::net::UnixListener;
 use tokio::process::Command;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use crate::guard::check_process_visibility;
+use crate::account::SECRET_VARIABLES;
 use crate::postgres::files::{remove_file, replace_file};
 
 use super::installation::Installation;
@@ -29,40 +27,6 @@ use super::names::REPLICATION_ROLE;
 
 /// The longest path of a Unix socket that the kernel accepts.
 const SOCKET_PATH_MAX: usize = 107;
-
-/// An account of the operating system. A node that runs as root needs one for PostgreSQL, which
-/// refuses to run as root.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Account {
-    /// The user ID.
-    pub user: u32,
-    /// The ID of the user's group.
-    pub group: u32,
-}
-
-impl Account {
-    /// Looks up the account with this name in `/etc/passwd`.
-    #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        let list = fs::read_to_string("/etc/passwd").ok()?;
-        list.lines().find_map(|line| {
-            let fields: Vec<&str> = line.split(':').collect();
-            match fields[..] {
-                [found, _, user, group, ..] if found == name => {
-                    Some(Self { user: user.parse().ok()?, group: group.parse().ok()? })
-                }
-                _ => None,
-            }
-        })
-    }
-
-    /// Looks up the name of the account with this user ID in `/etc/passwd`.
-    pub(crate) fn name_of(user: u32) -> Option<String> {
-        let list = fs::read_to_string("/etc/passwd").ok()?;
-        let line = list.lines().find(|line| line.split(':').nth(2) == Some(&user.to_string()))?;
-        line.split(':').next().map(ToOwned::to_owned)
-    }
-}
 
 /// The certificates that this member's server and node use to connect to other members' servers.
 #[derive(Clone, Debug)]
@@ -109,8 +73,6 @@ pub struct PostgresInstance {
     pub port: u16,
     /// The folder for a second socket, where programs on this host look for the server.
     pub public_socket_folder: Option<PathBuf>,
-    /// The account that runs PostgreSQL; `None` if the node is not root and both share an account.
-    pub account: Option<Account>,
     /// The password of the node's and the members' roles. It is the same on all members.
     pub secret: String,
     /// The certificates for connections between members; `None` if these are not encrypted.
@@ -141,7 +103,6 @@ impl PostgresInstance {
 
     /// Creates the folders and files that PostgreSQL needs outside of its data directory.
     pub(crate) fn prepare(&self) -> io::Result<()> {
-        check_process_visibility()?;
         let socket = self.socket_file();
         if socket.as_os_str().len() > SOCKET_PATH_MAX {
             return Err(io::Error::other(format!(
@@ -151,10 +112,10 @@ impl PostgresInstance {
             )));
         }
         for folder in [self.home.clone(), self.socket_folder(), self.moved_aside_folder()] {
-            self.make_folder(&folder)?;
+            make_folder(&folder)?;
         }
         if let Some(parent) = self.data.parent().filter(|parent| !parent.exists()) {
-            self.make_folder(parent)?;
+            make_folder(parent)?;
         }
         replace_file(
             &self.password_file(),
@@ -162,32 +123,12 @@ impl PostgresInstance {
         )?;
         let Some(tls) = &self.tls else { return Ok(()) };
         // The server's account may not be allowed to read the node's files, so it gets copies.
-        self.make_folder(&self.tls_folder())?;
+        make_folder(&self.tls_folder())?;
         let sources = [&tls.authority, &tls.certificate, &tls.key];
         for (source, copy) in sources.into_iter().zip(self.tls_files()) {
             replace_file(&copy, &fs::read(source)?)?;
         }
         Ok(())
-    }
-
-    fn make_folder(&self, folder: &Path) -> io::Result<()> {
-        if !folder.exists() {
-            // The server's account needs access to the parent folders, too.
-            if let Some(parent) = folder.parent().filter(|parent| !parent.exists()) {
-                self.make_folder(parent)?;
-            }
-            DirBuilder::new().mode(0o700).create(folder)?;
-        }
-        self.change_owner(folder)
-    }
-
-    /// Gives a file that the node created to the account that runs PostgreSQL. If a link was put in
-    /// its place, only the link changes its owner, not the file that it leads to.
-    pub(crate) fn change_owner(&self, path: &Path) -> io::Result<()> {
-        match self.account {
-            Some(account) => lchown(path, Some(account.user), Some(account.group)),
-            None => Ok(()),
-        }
     }
 
     fn tls_folder(&self) -> PathBuf {
@@ -215,13 +156,11 @@ impl PostgresInstance {
         self.socket_folder().join("api.sock")
     }
 
-    /// Listens on [`Self::api_socket`]. Only the server's account can connect.
+    /// Listens on [`Self::api_socket`]. Only the node's own account can enter its folder.
     pub fn listen_for_sql_functions(&self) -> io::Result<UnixListener> {
         let socket = self.api_socket();
         remove_file(&socket)?;
-        let listener = UnixListener::bind(&socket)?;
-        self.change_owner(&socket)?;
-        Ok(listener)
+        UnixListener::bind(&socket)
     }
 
     /// The `pg_hba.conf` that the node writes.
@@ -252,10 +191,8 @@ impl PostgresInstance {
         self.home.join("aside")
     }
 
-    /// Reads a file that belongs to the server's account. That account may have put a link to a
-    /// file of the node in its place, which the node could read as root.
-    ///
-    /// A missing file is empty: the node must be able to detach and promote the server without it.
+    /// Reads a file of the user. A missing file is empty: the node must be able to detach and
+    /// promote the server without it.
     pub(crate) fn read_text(&self, file: &Path) -> io::Result<String> {
         // A named pipe would block the node.
         let without_waiting = OFlags::NONBLOCK.bits().cast_signed();
@@ -265,16 +202,8 @@ impl PostgresInstance {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
                 Err(why) => return Err(io::Error::other(format!("{}: {why}", file.display()))),
             };
-        let found = opened.metadata()?;
-        if !found.is_file() {
+        if !opened.metadata()?.is_file() {
             return Err(io::Error::other(format!("{} is not a file", file.display())));
-        }
-        if self.account.is_some_and(|account| account.user != found.uid()) {
-            return Err(io::Error::other(format!(
-                "{} belongs to another user than the data directory: give it to the user that runs \
-                 PostgreSQL",
-                file.display()
-            )));
         }
         let mut bytes = Vec::new();
         opened.read_to_end(&mut bytes)?;
@@ -292,22 +221,7 @@ impl PostgresInstance {
         free_bytes(self.data.parent().unwrap_or(&self.data))
     }
 
-    /// Runs a program of the operating system as the server's account, and waits for it. Used for
-    /// paths that this account can change: the node may be root, and must not follow them.
-    pub(crate) fn run_as_account(&self, program: &str, arguments: &[&OsStr]) -> io::Result<()> {
-        let mut command = std::process::Command::new(program);
-        command.args(arguments).current_dir("/").stdin(Stdio::null());
-        if let Some(account) = self.account {
-            command.uid(account.user).gid(account.group);
-        }
-        let output = command.output()?;
-        if output.status.success() {
-            return Ok(());
-        }
-        Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
-    }
-
-    /// One of PostgreSQL's programs, run by the server's account, with messages in English.
+    /// One of PostgreSQL's programs, with messages in English.
     pub(crate) fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.installation.program(program));
         command
@@ -322,8 +236,8 @@ impl PostgresInstance {
             // PostgreSQL would tell systemd that the service is ready or stopping.
             .env_remove("NOTIFY_SOCKET")
             .stdin(Stdio::null());
-        if let Some(account) = self.account {
-            command.uid(account.user).gid(account.group);
+        for secret in SECRET_VARIABLES {
+            command.env_remove(secret);
         }
         command
     }
@@ -331,4 +245,8 @@ impl PostgresInstance {
 
 fn free_bytes(path: &Path) -> u64 {
     rustix::fs::statvfs(path).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+fn make_folder(folder: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)
 }

@@ -99,7 +99,7 @@ pub(super) fn check_stopped(instance: &PostgresInstance) -> Result<(), String> {
         ));
     }
     let owner = fs::metadata(&instance.data).map_err(|why| why.to_string())?.uid();
-    let runs_as = instance.account.map_or_else(|| geteuid().as_raw(), |account| account.user);
+    let runs_as = geteuid().as_raw();
     if owner == runs_as {
         return Ok(());
     }
@@ -151,7 +151,6 @@ fn copy_conf_d(instance: &PostgresInstance, config_dir: &Path) -> io::Result<()>
     }
     let copy = instance.data.join("conf.d");
     fs::create_dir_all(&copy)?;
-    instance.change_owner(&copy)?;
     for entry in fs::read_dir(&folder)? {
         let entry = entry?;
         if entry.path().extension().is_some_and(|extension| extension == "conf") {

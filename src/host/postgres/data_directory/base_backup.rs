@@ -54,7 +54,6 @@ pub(crate) async fn base_backup(
     // This costs a checkpoint, so everything else that could fail comes before it.
     let source = choose_source(instance, primary, &client, standbys).await;
     drop(client);
-    instance.change_owner(&copy).map_err(transient)?;
     fs::set_permissions(&copy, fs::Permissions::from_mode(0o700)).map_err(transient)?;
     let mut command = instance.command("pg_basebackup");
     // pg_basebackup has a second process, which outlives it if it is killed. Both are found by

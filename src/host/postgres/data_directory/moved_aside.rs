@@ -93,10 +93,10 @@ fn delete_one(instance: &PostgresInstance, folder: &Path) -> io::Result<()> {
     for tablespace in tablespaces::used_by(folder).unwrap_or_default() {
         // If an earlier deletion was interrupted, a newer copy may use the same folder.
         if !tablespaces::is_in_use(instance, &tablespace) {
-            tablespaces::delete(instance, &tablespace)?;
+            tablespaces::delete(&tablespace)?;
         }
     }
-    tablespaces::delete_folder(instance, folder)
+    remove_folder(folder)
 }
 
 /// How many bytes everything has that was moved aside. It does not change there, so its size is

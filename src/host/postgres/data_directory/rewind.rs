@@ -1,12 +1,12 @@
 //! Rewinding a diverged data directory to the history of another member (`pg_rewind`).
 
-use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{Observation, PostgresError, RewindReport, Upstream};
 use rustix::fs::syncfs;
+use tokio::process::Command;
 
 use crate::postgres::configuration::conninfo::conninfo;
 use crate::postgres::configuration::instance::PostgresInstance;
@@ -111,13 +111,10 @@ async fn run_pg_rewind(
 ) -> Result<String, PostgresError> {
     /// It prints this when it has read both directories, before it changes the first file.
     const BEGINS_TO_COPY: &str = "need to copy";
-    let of_account = instance.clone();
     // A read-only file would stop it halfway. A file of another user may not, so that is no error.
-    let make_writable = move || {
-        let data = of_account.data.as_os_str();
-        of_account.run_as_account("chmod", &[OsStr::new("-R"), OsStr::new("u+w"), data])
-    };
-    drop(blocking(make_writable).await);
+    let mut make_writable = Command::new("chmod");
+    make_writable.args(["-R", "u+w"]).arg(&instance.data);
+    drop(run(make_writable).await);
     let was_recovered = unfinished_rewind::read(&instance.data).is_some();
     unfinished_rewind::set_changing(&instance.data).map_err(transient)?;
     let mut command = instance.command("pg_rewind");
@@ -218,7 +215,7 @@ fn save_wal(
         let start = start_of_file(file, segment_bytes).unwrap_or_default();
         start < to && from.0 < start.0 + segment_bytes
     });
-    let copied = copy_files(instance, files, &partial);
+    let copied = copy_files(files, &partial);
     if copied.is_err() {
         remove_folder(&partial)?;
     }
@@ -234,16 +231,10 @@ fn start_of_file(file: &Path, segment_bytes: u64) -> Option<Lsn> {
     archive::start_of(file.file_name()?.to_str()?, segment_bytes)
 }
 
-fn copy_files(
-    instance: &PostgresInstance,
-    files: impl Iterator<Item = PathBuf>,
-    to: &Path,
-) -> io::Result<()> {
-    instance.run_as_account("mkdir", &[OsStr::new("--"), to.as_os_str()])?;
+fn copy_files(files: impl Iterator<Item = PathBuf>, to: &Path) -> io::Result<()> {
+    fs::create_dir(to)?;
     for file in files {
-        let copy = to.join(file.file_name().unwrap_or_default());
-        let arguments = [OsStr::new("--"), file.as_os_str(), copy.as_os_str()];
-        instance.run_as_account("cp", &arguments)?;
+        fs::copy(&file, to.join(file.file_name().unwrap_or_default()))?;
     }
     Ok(syncfs(fs::File::open(to)?)?)
 }

@@ -3,11 +3,8 @@
 //! A tablespace lies outside of the data directory, at the same path on every member.
 //! `pg_basebackup` needs an empty folder there. If the old data directory still uses that one, the
 //! copy gets another one inside of it.
-//!
-//! The server's account decides what these paths are, and the node may be root. So everything is
-//! created and deleted as that account.
 
-use std::ffi::OsStr;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -15,7 +12,7 @@ use pg_replica_protocol::postgres::PostgresError;
 use rustix::fs::statvfs;
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::{is_empty, remove_file, replace_file, sync_folder, transient};
+use crate::postgres::files::{is_empty, remove_file, remove_folder, replace_file, sync_folder, transient};
 use crate::postgres::process::session::{Session, SessionError};
 
 use super::SIZE_TIMEOUT;
@@ -95,7 +92,7 @@ pub(super) fn remove_leftovers(instance: &PostgresInstance) -> io::Result<()> {
     // After a power failure the list may be back although the copy was completed.
     let in_use = used_by(&instance.data).unwrap_or_default();
     for folder in unfinished(instance).iter().filter(|folder| !in_use.contains(folder)) {
-        delete(instance, folder)?;
+        delete(folder)?;
     }
     remove_file(&unfinished_file(instance))
 }
@@ -128,9 +125,7 @@ pub(super) fn create(
     let list: String = planned.iter().map(|it| format!("{}\n", it.to.display())).collect();
     replace_file(&unfinished_file(instance), list.as_bytes()).map_err(transient)?;
     for CopiedTablespace { to, .. } in planned {
-        let arguments = ["-p", "-m", "700", "--"].map(OsStr::new).into_iter();
-        let arguments: Vec<&OsStr> = arguments.chain([to.as_os_str()]).collect();
-        instance.run_as_account("mkdir", &arguments).map_err(|why| {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(to).map_err(|why| {
             PostgresError::Transient(format!(
                 "cannot create {} for a tablespace: {why}; create it, and give it to the Linux \
                  user that runs PostgreSQL",
@@ -180,21 +175,13 @@ pub(super) fn contents(tablespace: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Deletes a tablespace, and its folder, unless that is a mount point or has something else.
-pub(super) fn delete(instance: &PostgresInstance, folder: &Path) -> io::Result<()> {
+pub(super) fn delete(folder: &Path) -> io::Result<()> {
     for path in contents(folder)? {
-        delete_folder(instance, &path)?;
+        remove_folder(&path)?;
     }
     // It fails if the folder is still needed.
-    let _ = instance.run_as_account("rmdir", &[OsStr::new("--"), folder.as_os_str()]);
+    let _ = fs::remove_dir(folder);
     Ok(())
-}
-
-/// Deletes a folder with everything in it, but nothing that a link in it leads to.
-pub(super) fn delete_folder(instance: &PostgresInstance, folder: &Path) -> io::Result<()> {
-    instance.run_as_account(
-        "rm",
-        &["-rf", "--"].map(OsStr::new).into_iter().chain([folder.as_os_str()]).collect::<Vec<_>>(),
-    )
 }
 
 /// The folders that the links in `pg_tblspc` lead to.

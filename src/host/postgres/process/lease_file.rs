@@ -13,7 +13,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use pg_replica_node::env::Entropy;
 use pg_replica_protocol::ids::{Epoch, Moment};
-use rustix::fs::OFlags;
 
 use crate::OsEntropy;
 use crate::guard::command_line;
@@ -62,9 +61,7 @@ impl LeaseFile {
         });
         let Some(path) = path else { return Ok(()) };
         let read = || {
-            let no_link = OFlags::NOFOLLOW.bits().cast_signed();
-            let file =
-                OpenOptions::new().read(true).write(true).custom_flags(no_link).open(&path)?;
+            let file = OpenOptions::new().read(true).write(true).open(&path)?;
             let mut epoch = [0; 8];
             file.read_exact_at(&mut epoch, 24)?;
             Ok((file, Epoch(u64::from_ne_bytes(epoch))))
@@ -96,7 +93,6 @@ impl LeaseFile {
             let mut options = OpenOptions::new();
             let file = options.read(true).write(true).create_new(true).mode(0o600).open(&path)?;
             file.set_len(SIZE)?;
-            instance.change_owner(&path)?;
             let opened = OpenFile { file, epoch, lease: (Epoch::default(), Moment::default()) };
             opened.write()?;
             Ok(opened)

@@ -5,7 +5,7 @@
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
@@ -37,11 +37,11 @@ pub(super) fn socket_folders(instance: &PostgresInstance) -> String {
 /// server cannot have a socket there.
 fn prepare(instance: &PostgresInstance, folder: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o755).create(folder) {
-        Ok(()) => instance.change_owner(folder)?,
+        Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) => return Err(error),
     }
-    if !is_writable(instance, folder)? {
+    if access(folder, Access::WRITE_OK | Access::EXEC_OK).is_err() {
         return Err(io::Error::other("the user that runs PostgreSQL may not write there"));
     }
     let lock = folder.join(format!(".s.PGSQL.{}.lock", instance.port));
@@ -61,19 +61,4 @@ fn prepare(instance: &PostgresInstance, folder: &Path) -> io::Result<()> {
         return Err(io::Error::other(why));
     }
     remove_file(&lock)
-}
-
-fn is_writable(instance: &PostgresInstance, folder: &Path) -> io::Result<bool> {
-    let Some(account) = instance.account else {
-        return Ok(access(folder, Access::WRITE_OK | Access::EXEC_OK).is_ok());
-    };
-    let found = fs::metadata(folder)?;
-    let shift = if found.uid() == account.user {
-        6
-    } else if found.gid() == account.group {
-        3
-    } else {
-        0
-    };
-    Ok(found.mode() >> shift & 0o3 == 0o3)
 }

@@ -2,10 +2,7 @@
 
 use std::fs;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-
-use rustix::fs::OFlags;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 
@@ -26,27 +23,9 @@ pub(crate) fn rotate(instance: &PostgresInstance) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens the log for the server. A node that runs as root must not follow a link that the server's
-/// account may have created.
+/// Opens the log for the server.
 pub(crate) fn open(instance: &PostgresInstance) -> io::Result<fs::File> {
-    let path = instance.server_log();
-    let mut options = fs::OpenOptions::new();
-    options.create(true).append(true);
-    if instance.account.is_some() {
-        if path.is_symlink() {
-            let why = format!(
-                "the server log {} is a symbolic link, which is not allowed while the node runs as \
-                 root: remove the link and let your log collector read this file, or run the node \
-                 as the account that runs PostgreSQL",
-                path.display()
-            );
-            return Err(io::Error::other(why));
-        }
-        options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
-    }
-    let log = options.open(&path)?;
-    instance.change_owner(&path)?;
-    Ok(log)
+    fs::OpenOptions::new().create(true).append(true).open(instance.server_log())
 }
 
 /// The length of the log in bytes; 0 if the file does not exist.

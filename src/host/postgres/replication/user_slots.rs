@@ -214,7 +214,6 @@ fn write_state(instance: &PostgresInstance, name: &str, state: &[u8]) -> io::Res
     let new = slots.join(format!("{name}.tmp"));
     remove_folder(&new)?;
     DirBuilder::new().mode(0o700).create(&new)?;
-    instance.change_owner(&new)?;
     replace_file(&new.join(STATE), state)?;
     let folder = slots.join(name);
     remove_folder(&folder)?;

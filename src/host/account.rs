@@ -1,0 +1,58 @@
+//! The Linux account under which the node, its guard and PostgreSQL run.
+//!
+//! A superuser of the database can write every file of that account, and replace any of them by a
+//! link. So nothing here runs as root: a program that was started as root gives that up first.
+
+use std::io;
+use std::process::Command;
+
+use rustix::process::{DumpableBehavior, Gid, Uid, set_dumpable_behavior};
+use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+
+/// Variables that the node may have been started with, and that no program inherits from it.
+pub const SECRET_VARIABLES: [&str; 3] =
+    ["CLUSTER_SECRET", "POSTGRES_PASSWORD", "REPLICATION_PASSWORD"];
+
+/// An account of the operating system.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Account {
+    /// Its name.
+    pub name: String,
+    /// The user ID.
+    pub user: u32,
+    /// The ID of the user's own group.
+    pub group: u32,
+    groups: Vec<u32>,
+}
+
+impl Account {
+    /// Looks up the account with this name or user ID. It asks the program `id`, which also knows
+    /// the accounts of a directory service.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        let ask = |option: &str| {
+            let answer = Command::new("/usr/bin/id").args([option, "--", name]).output().ok()?;
+            let text = String::from_utf8(answer.stdout).ok().filter(|_| answer.status.success());
+            Some(text?.trim().to_owned())
+        };
+        let groups: Vec<u32> = ask("-G")?.split(' ').flat_map(str::parse).collect();
+        let (name, user) = (ask("-un")?, ask("-u")?.parse().ok()?);
+        Some(Self { name, user, group: *groups.first()?, groups })
+    }
+
+    /// Makes the calling thread, and all that it starts, run under this account for good. Needs
+    /// root. Linux keeps the account for each thread, so a program calls this while it has one.
+    pub fn assume(&self) -> io::Result<()> {
+        let (user, group) = (Uid::from_raw(self.user), Gid::from_raw(self.group));
+        let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
+        set_thread_groups(&groups)?;
+        set_thread_res_gid(group, group, group)?;
+        Ok(set_thread_res_uid(user, user, user)?)
+    }
+}
+
+/// Hides the memory and the environment of this process from other processes of its account.
+pub fn hide_memory() {
+    // It fails only for an invalid argument.
+    let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
+}
