@@ -4,18 +4,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pg_replica_host::postgres::ServerTls;
 use pg_replica_host::{OsClock, OsEntropy};
 use pg_replica_node::api::requests::{ApiRequest, order_end};
 use pg_replica_node::api::{OrderEnd, Status};
 use pg_replica_node::env::{Clock, Entropy};
 use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse, read_token};
-use pg_replica_node::net::client_config_for_any_member;
+use pg_replica_node::net::{Pem, TlsError, client_config_for_any_member};
 use pg_replica_protocol::ids::CommandId;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio_rustls::TlsConnector;
 
-use crate::config::{API_PORT, FILE_VARIABLE, FILES, Overrides, read};
+use crate::config::{API_PORT, FILE_VARIABLE, FILES, Overrides, TlsFiles, read};
 use crate::screen::{print_json, print_line};
 
 /// How long a node may take to return a page.
@@ -41,8 +42,8 @@ pub struct ApiArgs {
         value_delimiter = ','
     )]
     pub api: Vec<String>,
-    /// File with the API token (mode 0600). Commands that change something need the token or a
-    /// client certificate.
+    /// File with a token (mode 0600). Commands that change something need a token or a client
+    /// certificate.
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "PG_REPLICA_API_TOKEN_FILE", hide_env_values = true)]
     pub token_file: Option<PathBuf>,
@@ -50,7 +51,7 @@ pub struct ApiArgs {
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "PG_REPLICA_API_CA", hide_env_values = true)]
     pub ca: Option<PathBuf>,
-    /// Client certificate (operator.crt). It replaces the API token.
+    /// Client certificate, such as operator.crt. If there is a token, too, the token counts.
     #[arg(long, global = true, value_name = "FILE")]
     #[arg(env = "PG_REPLICA_API_CERT", hide_env_values = true)]
     pub cert: Option<PathBuf>,
@@ -75,10 +76,20 @@ impl ApiArgs {
         let config = read(&file.display().to_string(), &text, &Overrides::default());
         let Ok(config) = config else { return args };
         args.api = config.api_urls();
-        if let Some(tls) = config.tls {
-            args.ca.get_or_insert(tls.ca);
-            if args.cert.is_none() && std::fs::File::open(&tls.key).is_ok() {
-                (args.cert, args.key) = (Some(tls.cert), Some(tls.key));
+        // A certificate that is derived from a secret exists only as PostgreSQL's copy.
+        let [ca, own, _] = ServerTls::files(&config.home_dir());
+        let tls = config.tls.unwrap_or(TlsFiles { ca, cert: own.clone(), key: own });
+        let is_readable = |file: &PathBuf| std::fs::File::open(file).is_ok();
+        if args.cert.is_none() && is_readable(&tls.key) {
+            (args.cert, args.key) = (Some(tls.cert), Some(tls.key));
+        }
+        args.ca = args.ca.or(Some(tls.ca).filter(is_readable));
+        let has_credential = args.cert.is_some() || args.token_file.is_some();
+        for url in &mut args.api {
+            if args.ca.is_some() && (args.cert.is_some() || !config.allow_cleartext) {
+                *url = url.replace("http://", "https://");
+            } else if !has_credential {
+                *url = url.replace("https://", "http://");
             }
         }
         args
@@ -116,12 +127,14 @@ impl ClientError {
 }
 
 /// The client.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct ApiClient {
     endpoints: Vec<Endpoint>,
     args: ApiArgs,
     /// The user of this program, for the event log.
     sender: String,
+    /// The CAs, certificate and key to use instead of the files in `args`.
+    in_memory: Option<[Pem; 3]>,
 }
 
 /// The API of one node.
@@ -137,7 +150,12 @@ impl ApiClient {
     pub fn new(args: &ApiArgs) -> Self {
         let args = &if args.api.is_empty() { args.on_this_host() } else { args.clone() };
         let endpoints = args.api.iter().map(|address| endpoint(address)).collect();
-        Self { endpoints, args: args.clone(), sender: sender() }
+        Self { endpoints, args: args.clone(), sender: sender(), in_memory: None }
+    }
+
+    /// A client for these addresses, with a certificate that is in no file.
+    pub(crate) fn with_certificate(api: Vec<String>, pem: [Pem; 3]) -> Self {
+        Self { in_memory: Some(pem), ..Self::new(&ApiArgs { api, ..ApiArgs::default() }) }
     }
 
     /// Whether the output must be JSON.
@@ -160,11 +178,12 @@ impl ApiClient {
     /// Gets a page from the first node that responds and reaches the Raft leader; if there is none,
     /// from the first node that responds.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
-        let tls = self.tls()?;
+        let (token, tls) = (self.token()?, self.tls()?);
         let (mut errors, mut isolated) = (Vec::new(), None);
         for endpoint in &self.endpoints {
             let address = &endpoint.address;
-            match self.send(endpoint, tls.as_ref(), HttpRequest::get(path), PAGE_TIMEOUT).await {
+            let request = HttpRequest { token: token.as_deref(), ..HttpRequest::get(path) };
+            match self.send(endpoint, tls.as_ref(), request, PAGE_TIMEOUT).await {
                 Ok(response) if response.status == 200 => {
                     let page: Value = parsed(address, serde_json::from_slice(&response.body))?;
                     if !is_isolated(&page) {
@@ -278,15 +297,22 @@ impl ApiClient {
         let Some(endpoint) = self.endpoints.iter().find(|endpoint| endpoint.tls) else {
             return Ok(None);
         };
-        let Some(ca) = ca else {
-            return Err(ClientError::Usage(format!(
-                "https://{} needs the CA certificate of the cluster: --ca ca.crt",
-                endpoint.address
-            )));
+        let config = match (&self.in_memory, ca) {
+            (Some([ca, cert, key]), _) => client_config_for_any_member(ca, Some((cert, key))),
+            (None, Some(ca)) => {
+                let own = cert.iter().chain(key).map(|file| Pem::read(file));
+                own.collect::<Result<Vec<_>, TlsError>>().and_then(|own| {
+                    client_config_for_any_member(&Pem::read(ca)?, own.first().zip(own.last()))
+                })
+            }
+            (None, None) => {
+                return Err(ClientError::Usage(format!(
+                    "https://{} needs the CA certificate of the cluster: --ca ca.crt",
+                    endpoint.address
+                )));
+            }
         };
-        let own = cert.as_deref().zip(key.as_deref());
-        let config = client_config_for_any_member(ca, own)
-            .map_err(|why| ClientError::Usage(why.to_string()))?;
+        let config = config.map_err(|why| ClientError::Usage(why.to_string()))?;
         Ok(Some(TlsConnector::from(Arc::new(config))))
     }
 
@@ -346,7 +372,7 @@ fn refusal(address: &str, status: u16, body: &[u8]) -> ClientError {
     };
     match status {
         504 => ClientError::Unknown(why),
-        401 => ClientError::Refused(format!("{why}; use --token-file FILE")),
+        401 => ClientError::Refused(format!("{why}; use --cert and --key, or --token-file")),
         _ => ClientError::Refused(why),
     }
 }

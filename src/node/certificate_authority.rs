@@ -1,16 +1,17 @@
 //! The private certificate authority (CA) of a cluster, and the certificates that it signs.
 //!
-//! One folder contains the CA's certificate and key, a certificate and key for every member, for
-//! each member's PostgreSQL server and for the operator, and the password that the servers use
-//! among each other. Existing files are never overwritten, so a member that is added later gets a
-//! certificate of the same CA.
+//! There are two kinds. [`provide`] keeps a CA in a folder, with a certificate and key for every
+//! member and every person. Existing files are never overwritten, so a member that is added later
+//! gets a certificate of the same CA. A [`SharedSecret`] derives the CA instead, and needs no file.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use p256::pkcs8::{EncodePrivateKey, LineEnding};
+use pg_replica_protocol::certificate_names::{DOMAIN, member_name, parse_member_name};
 use pg_replica_protocol::ids::NodeId;
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -19,17 +20,10 @@ use rcgen::{
 use ring::hkdf;
 use rustls::pki_types::ServerName;
 
-use crate::net::{
-    Certificates, SERVER_SUFFIX, TlsError, check_certificate, member_name, read_certificates,
-    server_name, verify_chain,
-};
-
-/// The domain of the members' and the operator's names. Certificates with other names in this
-/// domain cannot be requested.
-const MEMBER_DOMAIN: &str = ".pg-replica";
+use crate::net::{Certificates, Pem, TlsError, verify_chain};
 
 /// The certificates to create.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct CertificatePlan {
     /// The name of the cluster.
     pub cluster: String,
@@ -39,15 +33,14 @@ pub struct CertificatePlan {
     pub hosts: Vec<(Option<NodeId>, String)>,
     /// The folder for the files.
     pub folder: PathBuf,
-    /// A secret from which the CA's key and the password are derived. Members that share it need
-    /// not copy files from each other. `None`: both are random.
-    pub secret: Option<String>,
+    /// People and tools that need a certificate, beside `operator`.
+    pub users: Vec<String>,
 }
 
 /// A file that `provide` has created or found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProvidedFile {
-    /// The certificate (its key is next to it), or the file with the password.
+    /// The certificate. Its key is next to it.
     pub file: PathBuf,
     /// Whether the file already existed.
     pub kept: bool,
@@ -99,6 +92,9 @@ pub enum AuthorityError {
     /// A certificate cannot contain this host.
     #[error("`{0}` is not a host name or address that a certificate can contain; remove it")]
     Host(String),
+    /// A person cannot have this name.
+    #[error("`{0}` cannot be the name of a user; use letters, digits and hyphens, as in `alice`")]
+    User(String),
     /// The cryptographic library returned an error.
     #[error("cannot create a certificate: {0}")]
     Making(#[from] rcgen::Error),
@@ -108,95 +104,80 @@ pub enum AuthorityError {
 pub fn provide(wanted: &CertificatePlan) -> Result<Vec<ProvidedFile>, AuthorityError> {
     let hosts = wanted.hosts.iter().map(|(node, host)| Ok((*node, host_name(host)?)));
     let hosts = hosts.collect::<Result<Vec<_>, AuthorityError>>()?;
+    let users = ["operator"].into_iter().chain(wanted.users.iter().map(String::as_str));
+    let users = users.map(|user| Ok((user, user_name(user, &wanted.cluster)?)));
+    let users = users.collect::<Result<Vec<_>, AuthorityError>>()?;
     let folder = &wanted.folder;
     DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(file_error(folder))?;
     let (issuer, authority) = provide_authority(wanted)?;
     let mut provided = vec![authority];
     for node in &wanted.nodes {
-        let mut names = vec![dns(&member_name(*node, &wanted.cluster))?];
         let own = hosts.iter().filter(|(whose, _)| whose.is_none_or(|whose| whose == *node));
-        names.extend(own.map(|(_, host)| host.clone()));
-        let pair = key_pair_files(folder, &format!("n{}", node.0), || {
-            let purposes =
-                vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-            issue(&issuer, &member_name(*node, &wanted.cluster), names, purposes)
+        let own = own.map(|(_, host)| host.clone()).collect();
+        // On the member's host, the key belongs to root, and the node reads it through its group.
+        let pair = key_pair_files(folder, &node.to_string(), 0o640, || {
+            issue(&issuer, &member_name(*node, &wanted.cluster), own)
         })?;
         if pair.kept {
-            let (ca, certificate) = (folder.join("ca.crt"), &pair.file);
-            Certificates::read(&ca, certificate, &certificate.with_extension("key"))?;
-            check_certificate(&ca, certificate, *node, &wanted.cluster)?;
+            let (ca, key) = (folder.join("ca.crt"), pair.file.with_extension("key"));
+            Certificates::read(&ca, &pair.file, &key)?.check_as_member(*node, &wanted.cluster)?;
         }
         provided.push(pair);
-        let name = server_name(*node, &wanted.cluster);
-        let own = hosts.iter().filter(|(whose, _)| whose.is_none_or(|whose| whose == *node));
-        let names = [dns(&name)?].into_iter().chain(own.map(|(_, host)| host.clone())).collect();
-        provided.push(key_pair_files(folder, &format!("n{}{SERVER_SUFFIX}", node.0), || {
-            let purposes =
-                vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-            issue(&issuer, &name, names, purposes)
-        })?);
     }
-    let operator = format!("operator.{}{MEMBER_DOMAIN}", wanted.cluster);
-    provided.push(key_pair_files(folder, "operator", || {
-        let purposes = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        issue(&issuer, &operator, vec![dns(&operator)?], purposes)
-    })?);
-    provided.push(provide_password(wanted)?);
+    for (user, name) in users {
+        provided.push(key_pair_files(folder, user, 0o600, || issue(&issuer, &name, Vec::new()))?);
+    }
     Ok(provided)
 }
 
-/// Finds or creates the password that the members' PostgreSQL servers use among each other.
-fn provide_password(wanted: &CertificatePlan) -> Result<ProvidedFile, AuthorityError> {
-    let file = wanted.folder.join("secret");
-    let kept = file.exists();
-    if !kept {
-        let text = match &wanted.secret {
-            Some(secret) => {
-                let derived = derive(secret, &wanted.cluster, "password");
-                derived.iter().map(|byte| format!("{byte:02x}")).collect()
-            }
-            None => random_password(),
+fn user_name(user: &str, cluster: &str) -> Result<String, AuthorityError> {
+    let name = format!("{user}.{cluster}{DOMAIN}");
+    let is_plain = user.bytes().all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+    let is_free = user != "ca" && parse_member_name(&name).is_none();
+    let is_valid = is_plain && is_free && ServerName::try_from(name.as_str()).is_ok();
+    if is_valid { Ok(name) } else { Err(AuthorityError::User(user.to_owned())) }
+}
+
+/// A secret that all members have, and from which each derives the same CA. Its holder can issue
+/// any certificate.
+///
+/// While it is being replaced, it has several words. The first one signs, and all are trusted.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SharedSecret(Vec<String>);
+
+impl SharedSecret {
+    /// Refuses a weak secret: everybody who sees a certificate can test guesses.
+    pub fn new(text: &str) -> Result<Self, String> {
+        let is_strong = |word: &str| {
+            let word = word.as_bytes();
+            let repeats = (1..=word.len() / 2).any(|period| word.starts_with(&word[period..]));
+            (32..=128).contains(&word.len()) && BTreeSet::from_iter(word).len() >= 8 && !repeats
         };
-        write_new(&file, &format!("{text}\n"), 0o600).map_err(file_error(&file))?;
+        let words: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
+        if (1..=2).contains(&words.len()) && words.iter().all(|word| is_strong(word)) {
+            return Ok(Self(words));
+        }
+        Err("the secret is too weak: expected 32 to 128 random characters, for example from \
+             `openssl rand -hex 32`"
+            .into())
     }
-    Ok(ProvidedFile { file, kept })
-}
 
-fn random_password() -> String {
-    // It fails only on a system without any generator, where no secret would be safe.
-    let random = || getrandom::u64().expect("the operating system has a random number generator");
-    (0..4).map(|_| format!("{:016x}", random())).collect()
-}
-
-/// Reads the members' password from a file.
-pub fn read_secret(file: &Path) -> io::Result<String> {
-    let text = fs::read_to_string(file)?;
-    let secret = text.trim();
-    let is_valid = (16..=128).contains(&secret.len())
-        && secret.chars().all(|letter| letter.is_ascii_alphanumeric());
-    if !is_valid {
-        return Err(io::Error::other(
-            "not a valid secret: expected one line of 16 to 128 letters and digits",
-        ));
+    /// A new certificate with this name, in memory. It also contains those of `hosts` that it can.
+    pub fn issue(
+        &self,
+        cluster: &str,
+        name: &str,
+        hosts: &[&str],
+    ) -> Result<Certificates, AuthorityError> {
+        let params = authority_params(cluster);
+        let root = |word: &String| Ok(params.self_signed(&derived_key(word, cluster)?)?.pem());
+        let roots = self.0.iter().map(root).collect::<Result<String, AuthorityError>>()?;
+        let issuer = Issuer::new(params, derived_key(&self.0[0], cluster)?);
+        let hosts = hosts.iter().flat_map(|host| host_name(host)).collect();
+        let (certificate, key) = issue(&issuer, name, hosts)?;
+        let pem = |text: String| Pem { file: "the shared secret".into(), text: text.into() };
+        Ok(Certificates::new([roots, certificate.pem(), key.serialize_pem()].map(pem))?)
     }
-    Ok(secret.to_owned())
-}
-
-/// Reads a secret from which a CA can be derived. An attacker who sees a certificate can test
-/// guesses, so it must be longer than a password.
-pub fn read_shared_secret(file: &Path) -> io::Result<String> {
-    const LENGTH_MIN: usize = 32;
-    if fs::metadata(file)?.mode() & 0o077 != 0 {
-        return Err(io::Error::other("other users can read this file; run `chmod 600` on it"));
-    }
-    let secret = read_secret(file)?;
-    if secret.len() < LENGTH_MIN {
-        return Err(io::Error::other(format!(
-            "the secret is too short: expected at least {LENGTH_MIN} random letters and digits, \
-             for example from `openssl rand -hex 32`"
-        )));
-    }
-    Ok(secret)
 }
 
 /// A value that only somebody who knows the secret can compute.
@@ -220,31 +201,32 @@ fn derived_key(secret: &str, cluster: &str) -> Result<KeyPair, AuthorityError> {
     Ok(KeyPair::from_pem(&key.ok_or(rcgen::Error::CouldNotParseKeyPair)?)?)
 }
 
+fn authority_params(cluster: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    // Must not change: certificates name their CA by it.
+    let name = format!("authority of the cluster {cluster}");
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+}
+
 /// Finds or creates the CA.
 fn provide_authority(
     wanted: &CertificatePlan,
 ) -> Result<(Issuer<'static, KeyPair>, ProvidedFile), AuthorityError> {
-    let mut params = CertificateParams::default();
-    // Must not change: certificates name their CA by it.
-    let name = format!("authority of the cluster {}", wanted.cluster);
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let pair = key_pair_files(&wanted.folder, "ca", || {
-        let key = match &wanted.secret {
-            Some(secret) => derived_key(secret, &wanted.cluster)?,
-            None => KeyPair::generate()?,
-        };
+    let params = authority_params(&wanted.cluster);
+    let pair = key_pair_files(&wanted.folder, "ca", 0o600, || {
+        let key = KeyPair::generate()?;
         Ok((params.self_signed(&key)?, key))
     })?;
     let key_file = pair.file.with_extension("key");
     let key = fs::read_to_string(&key_file).map_err(file_error(&key_file))?;
     let issuer = Issuer::new(params, KeyPair::from_pem(&key)?);
     // A test certificate shows whether the key, the name and the existing CA certificate match.
-    let purposes = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let (probe, _) = issue(&issuer, "probe", vec![dns("probe")?], purposes)?;
-    let roots = read_certificates(&pair.file)?;
-    verify_chain(probe.der(), &[], &roots, webpki::KeyUsage::client_auth()).map_err(|error| {
+    let probe = [issue(&issuer, "probe", Vec::new())?.0.der().clone()];
+    let roots = Pem::read(&pair.file)?.certificates()?;
+    verify_chain(&probe, &roots, webpki::KeyUsage::client_auth()).map_err(|error| {
         AuthorityError::ForeignAuthority {
             file: pair.file.clone(),
             cluster: wanted.cluster.clone(),
@@ -255,18 +237,19 @@ fn provide_authority(
 }
 
 /// Creates a certificate and its key. It does not expire in practice: a cluster must not stop
-/// because a date has passed or a clock is wrong. To exclude somebody, create a new CA.
+/// because a date has passed or a clock is wrong.
 fn issue(
     issuer: &Issuer<'static, KeyPair>,
     name: &str,
-    names: Vec<SanType>,
-    purposes: Vec<ExtendedKeyUsagePurpose>,
+    hosts: Vec<SanType>,
 ) -> Result<(Certificate, KeyPair), AuthorityError> {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
-    params.subject_alt_names = names;
+    params.subject_alt_names = [dns(name)?].into_iter().chain(hosts).collect();
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = purposes;
+    let as_server = parse_member_name(name).map(|_| ExtendedKeyUsagePurpose::ServerAuth);
+    params.extended_key_usages = [ExtendedKeyUsagePurpose::ClientAuth].into();
+    params.extended_key_usages.extend(as_server);
     params.use_authority_key_identifier_extension = true;
     let key = KeyPair::generate()?;
     Ok((params.signed_by(&key, issuer)?, key))
@@ -276,6 +259,7 @@ fn issue(
 fn key_pair_files(
     folder: &Path,
     name: &str,
+    key_mode: u32,
     make: impl FnOnce() -> Result<(Certificate, KeyPair), AuthorityError>,
 ) -> Result<ProvidedFile, AuthorityError> {
     let certificate = folder.join(format!("{name}.crt"));
@@ -287,7 +271,7 @@ fn key_pair_files(
         (false, false) => {}
     }
     let (made, its_key) = make()?;
-    write_new(&key, &its_key.serialize_pem(), 0o600).map_err(file_error(&key))?;
+    write_new(&key, &its_key.serialize_pem(), key_mode).map_err(file_error(&key))?;
     write_new(&certificate, &made.pem(), 0o644).map_err(|cause| {
         // A key without its certificate would make the next attempt fail.
         let _ = fs::remove_file(&key);
@@ -299,6 +283,8 @@ fn key_pair_files(
 /// Writes a new file and syncs it. Fails if the file exists.
 fn write_new(file: &Path, text: &str, mode: u32) -> io::Result<()> {
     let mut new = OpenOptions::new().write(true).create_new(true).mode(mode).open(file)?;
+    // Whatever the umask is.
+    new.set_permissions(fs::Permissions::from_mode(mode))?;
     new.write_all(text.as_bytes())?;
     new.sync_all()
 }
@@ -314,7 +300,7 @@ fn host_name(host: &str) -> Result<SanType, AuthorityError> {
     let plain = host.trim_end_matches('.').to_ascii_lowercase();
     match ServerName::try_from(plain.as_str()).map_err(|_| refused())? {
         ServerName::IpAddress(address) => Ok(SanType::IpAddress(address.into())),
-        ServerName::DnsName(_) if plain.ends_with(MEMBER_DOMAIN) => Err(refused()),
+        ServerName::DnsName(_) if plain.ends_with(DOMAIN) => Err(refused()),
         ServerName::DnsName(_) => dns(&plain),
         _ => Err(refused()),
     }
@@ -327,8 +313,6 @@ fn file_error(file: &Path) -> impl FnOnce(io::Error) -> AuthorityError + use<> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
 
     struct Folder(PathBuf);
@@ -346,7 +330,7 @@ mod tests {
                 nodes: nodes.iter().copied().map(NodeId).collect(),
                 hosts: vec![(None, "localhost".into()), (Some(NodeId(1)), "10.0.0.1".into())],
                 folder: self.0.clone(),
-                secret: None,
+                users: vec!["alice".into()],
             }
         }
     }
@@ -357,27 +341,47 @@ mod tests {
         }
     }
 
-    fn read(folder: &Path, node: u64) -> Result<(), TlsError> {
-        let [ca, cert, key] = ["ca.crt".into(), format!("n{node}.crt"), format!("n{node}.key")]
-            .map(|f| folder.join(f));
-        Certificates::read(&ca, &cert, &key)?;
-        check_certificate(&ca, &cert, NodeId(node), "main")
+    fn check(folder: &Path, file: &str, node: u64) -> Result<(), TlsError> {
+        let [ca, cert, key] =
+            ["ca.crt".into(), format!("{file}.crt"), format!("{file}.key")].map(|f| folder.join(f));
+        Certificates::read(&ca, &cert, &key)?.check_as_member(NodeId(node), "main")
     }
 
     #[test]
     fn a_members_certificate_is_valid_for_that_member_only() {
         let folder = Folder::new("authority-members");
         let pairs = provide(&folder.wanted("main", &[1, 2])).unwrap();
-        assert_eq!(pairs.len(), 7);
+        assert_eq!(pairs.len(), 5);
         assert!(pairs.iter().all(|pair| !pair.kept));
-        read(&folder.0, 1).unwrap();
-        read(&folder.0, 2).unwrap();
-        read_secret(&folder.0.join("secret")).unwrap();
-        let (ca, one) = (folder.0.join("ca.crt"), folder.0.join("n1.crt"));
-        let why = check_certificate(&ca, &one, NodeId(2), "main").unwrap_err().to_string();
+        check(&folder.0, "n1", 1).unwrap();
+        check(&folder.0, "n2", 2).unwrap();
+        let why = check(&folder.0, "n1", 2).unwrap_err().to_string();
         assert!(why.contains("not the certificate of this member (n2.main.pg-replica)"), "{why}");
-        // The operator's certificate is valid for no member.
-        assert!(check_certificate(&ca, &folder.0.join("operator.crt"), NodeId(1), "main").is_err());
+        assert!(check(&folder.0, "operator", 1).is_err());
+    }
+
+    #[test]
+    fn a_user_cannot_get_the_name_of_a_member_or_the_files_of_the_ca() {
+        for user in ["n1", "ca", "", "../x", "n1.other", "Alice"] {
+            assert!(user_name(user, "main").is_err(), "{user}");
+        }
+    }
+
+    #[test]
+    fn the_expiry_is_that_of_the_certificate_or_of_its_ca_if_that_comes_first() {
+        let expiry = |of_authority: i32, own: i32| {
+            let (mut params, key) = (authority_params("main"), KeyPair::generate().unwrap());
+            params.not_after = rcgen::date_time_ymd(of_authority, 1, 1);
+            let root = params.self_signed(&key).unwrap().pem();
+            let (mut leaf, own_key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+            leaf.not_after = rcgen::date_time_ymd(own, 1, 1);
+            let leaf = leaf.signed_by(&own_key, &Issuer::new(params, key)).unwrap().pem();
+            let pem = |text: String| Pem { file: String::new(), text: text.into() };
+            let all = Certificates::new([root, leaf, own_key.serialize_pem()].map(pem)).unwrap();
+            all.expiry().unwrap().to_string()
+        };
+        assert!(expiry(2200, 2100).starts_with("2100-01-01"));
+        assert!(expiry(2100, 2200).starts_with("2100-01-01"));
     }
 
     #[test]
@@ -385,7 +389,8 @@ mod tests {
         let folder = Folder::new("authority-hosts");
         provide(&folder.wanted("main", &[1, 2])).unwrap();
         let is_for = |node: u64, host: &str| {
-            let chain = read_certificates(&folder.0.join(format!("n{node}.crt"))).unwrap();
+            let chain = Pem::read(&folder.0.join(format!("n{node}.crt"))).unwrap();
+            let chain = chain.certificates().unwrap();
             let parsed = webpki::EndEntityCert::try_from(&chain[0]).unwrap();
             let name = ServerName::try_from(host.to_owned()).unwrap();
             parsed.verify_is_valid_for_subject_name(&name).is_ok()
@@ -395,37 +400,36 @@ mod tests {
     }
 
     #[test]
-    fn members_with_the_same_secret_trust_each_other_without_exchanging_files() {
-        let folders = [Folder::new("authority-secret-1"), Folder::new("authority-secret-2")];
-        let with = |folder: &Folder, node, secret: &str| {
-            provide(&CertificatePlan {
-                secret: Some(secret.into()),
-                ..folder.wanted("main", &[node])
-            })
+    fn members_trust_each_other_if_one_knows_the_secret_that_the_other_signs_with() {
+        let (old, new) = ("q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp", "Z3bH6nQr0tWc8yEk5MxV2aSj7DgU4oLf");
+        let issue = |text: &str| {
+            let secret = SharedSecret::new(text).unwrap();
+            secret.issue("main", "n1.main.pg-replica", &["db1"]).unwrap().pem()
         };
-        with(&folders[0], 1, "abcdefghijklmnop").unwrap();
-        with(&folders[1], 2, "abcdefghijklmnop").unwrap();
-        let check = |authority: &Folder, member: &Folder, node| {
-            let certificate = member.0.join(format!("n{node}.crt"));
-            check_certificate(&authority.0.join("ca.crt"), &certificate, NodeId(node), "main")
+        let trusts = |verifier: &str, signer: &str| {
+            let ([authority, ..], [_, certificate, key]) = (issue(verifier), issue(signer));
+            let all = Certificates::new([authority, certificate, key]).unwrap();
+            all.check_as_member(NodeId(1), "main").is_ok()
         };
-        check(&folders[0], &folders[1], 2).unwrap();
-        check(&folders[1], &folders[0], 1).unwrap();
-        let password = |folder: &Folder| read_secret(&folder.0.join("secret")).unwrap();
-        assert_eq!(password(&folders[0]), password(&folders[1]));
-        let other = Folder::new("authority-secret-3");
-        with(&other, 2, "abcdefghijklmnoq").unwrap();
-        check(&folders[0], &other, 2).unwrap_err();
-        assert_ne!(password(&folders[0]), password(&other));
+        assert!(trusts(old, old) && !trusts(old, new));
+        assert!(trusts(&format!("{old} {new}"), new) && trusts(old, &format!("{old}\n{new}")));
     }
 
     #[test]
-    fn only_the_owner_can_read_the_keys() {
+    fn a_weak_secret_is_refused() {
+        for weak in ["a".repeat(32), "0123456789abcdef".repeat(2), "q7Lw0cXe5".into(), "".into()] {
+            assert!(SharedSecret::new(&weak).is_err(), "{weak}");
+        }
+    }
+
+    #[test]
+    fn other_users_cannot_read_the_keys() {
         let folder = Folder::new("authority-modes");
         provide(&folder.wanted("main", &[1])).unwrap();
-        for key in ["ca.key", "n1.key", "operator.key", "secret"] {
-            let mode = fs::metadata(folder.0.join(key)).unwrap().permissions().mode();
-            assert_eq!(mode & 0o777, 0o600, "{key}");
+        for (file, mode) in [("", 0o700), ("ca.key", 0o600), ("n1.key", 0o640), ("alice.key", 0o600)]
+        {
+            let found = fs::metadata(folder.0.join(file)).unwrap().permissions().mode();
+            assert_eq!(found & 0o777, mode, "{file}");
         }
     }
 
@@ -436,9 +440,9 @@ mod tests {
         let before = fs::read(folder.0.join("n1.crt")).unwrap();
         let pairs = provide(&folder.wanted("main", &[1, 4])).unwrap();
         let kept: Vec<bool> = pairs.iter().map(|pair| pair.kept).collect();
-        assert_eq!(kept, [true, true, true, false, false, true, true]);
+        assert_eq!(kept, [true, true, false, true, true]);
         assert_eq!(fs::read(folder.0.join("n1.crt")).unwrap(), before);
-        read(&folder.0, 4).unwrap();
+        check(&folder.0, "n4", 4).unwrap();
     }
 
     #[test]

@@ -43,7 +43,7 @@ impl Adopt {
         };
         let data = plan.data.display().to_string();
         let question = format!(
-            "Prepare {data} for cluster {}? This creates two roles and adds a line to \
+            "Prepare {data} for cluster {}? This creates three roles and adds a line to \
              postgresql.conf. From then on, pg_replica starts and stops this PostgreSQL.",
             plan.cluster
         );

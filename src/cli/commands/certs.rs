@@ -1,12 +1,10 @@
-//! `pg_replica certs`: creates the certificate authority (CA) of a cluster, the certificates of its
-//! members, and the password that their PostgreSQL servers use among themselves.
+//! `pg_replica certs`: creates the certificate authority (CA) of a cluster, and the certificates of
+//! its members and of people.
 
 use std::path::PathBuf;
 
 use clap::Args;
-use pg_replica_node::certificate_authority::{
-    AuthorityError, CertificatePlan, provide, read_shared_secret,
-};
+use pg_replica_node::certificate_authority::{AuthorityError, CertificatePlan, provide};
 use pg_replica_protocol::ids::NodeId;
 
 use crate::error::CliError;
@@ -22,7 +20,7 @@ pub(super) struct Certs {
     #[arg(long)]
     cluster: String,
     /// Numbers of the members that need a certificate. Existing certificates are kept.
-    #[arg(long, value_delimiter = ',', required = true, value_name = "N,N,...",
+    #[arg(long, value_delimiter = ',', required_unless_present = "users", value_name = "N,N,...",
           value_parser = clap::value_parser!(u64).range(1..=999_999))]
     nodes: Vec<u64>,
     /// Directory to write the files to.
@@ -33,11 +31,10 @@ pub(super) struct Certs {
     /// `pg_replica` itself does not need them.
     #[arg(long, value_delimiter = ',', value_name = "[N=]HOST,...")]
     hosts: Vec<String>,
-    /// File with a secret of 32 to 128 random letters and digits, from which the authority and the
-    /// password are derived. Instead of copying certificates, you then run this command on every
-    /// member with the same secret.
-    #[arg(long, value_name = "FILE")]
-    secret_file: Option<PathBuf>,
+    /// People or tools that need a certificate of their own, such as alice. It has no rights until
+    /// `pg_replica rights grant` gives it some.
+    #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
+    users: Vec<String>,
 }
 
 impl Certs {
@@ -47,17 +44,12 @@ impl Certs {
         for host in &self.hosts {
             hosts.push(self.host_of_member(host)?);
         }
-        let read = |file: &PathBuf| {
-            read_shared_secret(file)
-                .map_err(|why| CliError::usage(format!("--secret-file {}: {why}", file.display())))
-        };
-        let secret = self.secret_file.as_ref().map(read).transpose()?;
         let wanted = CertificatePlan {
             cluster: self.cluster,
             nodes: self.nodes.into_iter().map(NodeId).collect(),
             hosts,
             folder: self.out,
-            secret,
+            users: self.users,
         };
         let files = provide(&wanted).map_err(|error| match &error {
             AuthorityError::File { .. } | AuthorityError::Making(_) => {
@@ -66,6 +58,7 @@ impl Certs {
             AuthorityError::Half { .. }
             | AuthorityError::Foreign(_)
             | AuthorityError::ForeignAuthority { .. }
+            | AuthorityError::User(_)
             | AuthorityError::Host(_) => CliError::usage(error.to_string()),
         })?;
         for provided in files {
@@ -74,8 +67,8 @@ impl Certs {
         }
         print(
             "The private key of a certificate is in the .key file next to it.\n\
-             Copy to each member: ca.crt, secret, and its own files (n1.* and n1-postgres.*).\n\
-             Operators need ca.crt, operator.crt and operator.key.\n\
+             Copy to each member: ca.crt and its own files (n1.*).\n\
+             People need ca.crt and their own files. operator.crt has the role admin.\n\
              Keep ca.key in a safe place, and not on a member.\n",
         );
         Ok(())

@@ -37,7 +37,7 @@ fn summary(loaded: &LoadedConfig) -> String {
     let peers = &config.me().peers;
     line("Raft", format!("at {peers}, listens on {}", config.peers_listen));
     line("HTTP API", api(config));
-    line("TLS", config.tls.as_ref().map_or("none".into(), ToString::to_string));
+    line("TLS", config.tls.as_ref().map_or("from a secret".into(), ToString::to_string));
     if let Some(postgres) = &config.postgres {
         line("PostgreSQL", format!("{} at {}", postgres.data_dir.display(), postgres.address));
         line("", installation(loaded));
@@ -82,13 +82,8 @@ fn kind(kind: MemberKind) -> &'static str {
 }
 
 fn api(config: &Config) -> String {
-    let credentials = match (&config.tls, &config.api.token_file) {
-        (None, None) => "changes from this host only",
-        (None, Some(_)) => "changes need the token",
-        (Some(_), None) => "changes need a client certificate",
-        (Some(_), Some(_)) => "changes need a client certificate or the token",
-    };
-    format!("listens on {}; {credentials}", config.api.listen)
+    let token = if config.api.token_file.is_some() { "; has a token of its own" } else { "" };
+    format!("listens on {}{token}", config.api.listen)
 }
 
 /// The configuration may be checked on another host than the one that it is for, so a missing

@@ -3,6 +3,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -64,14 +65,19 @@ impl Init {
             CliError::failed(format!("cannot write {output}: {error}"))
         })?;
         let nodes: Vec<String> = config.members.keys().map(|node| node.0.to_string()).collect();
+        let create = match &config.secret_file {
+            Some(file) => format!("(umask 077; openssl rand -hex 32 > {})", file.display()),
+            None => {
+                let (cluster, nodes) = (&config.cluster, nodes.join(","));
+                format!("pg_replica certs --cluster {cluster} --nodes {nodes} --out DIR")
+            }
+        };
         print(&format!(
             "{output} was written. Next steps:\n\
-             1. Create the certificates and the password that it names:\n    \
-             pg_replica certs --cluster {} --nodes {} --out DIR\n\
+             1. Create what it names in [tls], readable for the user that runs the node:\n    \
+             {create}\n\
              2. Check it:\n    \
-             pg_replica check --config {output}\n",
-            config.cluster,
-            nodes.join(",")
+             pg_replica check --config {output}\n"
         ));
         Ok(())
     }
@@ -106,7 +112,7 @@ impl Init {
             nodes: nodes.iter().copied().map(NodeId).collect(),
             hosts: local.chain(own).collect(),
             folder: tls.clone(),
-            secret: None,
+            users: Vec::new(),
         };
         provide(&certificates).map_err(|why| CliError::failed(why.to_string()))?;
         for (node, text) in nodes.iter().zip(&texts) {
@@ -156,10 +162,13 @@ fn write_new(file: &Path, text: &str) -> io::Result<()> {
 fn write_member(folder: &Path, tls: &Path, node: u64, text: &str) -> io::Result<()> {
     let own = folder.join("tls");
     fs::create_dir_all(&own)?;
-    write_new(&folder.join("pg_replica.toml"), text)?;
-    let pairs = [format!("n{node}"), format!("n{node}-postgres")];
-    let pairs = pairs.iter().flat_map(|name| [format!("{name}.crt"), format!("{name}.key")]);
-    for file in pairs.chain(["ca.crt".to_owned(), "secret".to_owned()]) {
+    let file = folder.join("pg_replica.toml");
+    write_new(&file, text)?;
+    // `scp -p` copies these modes. On the host, new files in `tls` then get the node's group.
+    for (path, mode) in [(folder, 0o700), (&own, 0o2755), (&file, 0o644)] {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+    }
+    for file in [format!("n{node}.crt"), format!("n{node}.key"), "ca.crt".to_owned()] {
         // The copy has the same mode.
         fs::copy(tls.join(&file), own.join(&file))?;
     }

@@ -54,7 +54,7 @@ enum CliCommand {
     Adopt(adopt::Adopt),
     /// Replay the WAL archive on a restored backup, for a new cluster or a standby.
     Restore(restore::Restore),
-    /// Create the TLS certificates of a cluster, and the password for replication.
+    /// Create the TLS certificates of a cluster, for its members and for people.
     Certs(certs::Certs),
     /// Kill PostgreSQL when its lease expires. Started automatically by `pg_replica run`.
     #[command(hide = true)]

@@ -67,7 +67,7 @@ pub(super) fn all(config: &Config) -> Checked {
     voters(config)?;
     adoption(config)?;
     addresses(config)?;
-    cleartext(config)?;
+    certificates(config)?;
     directories(config, &|path: &Path| path.to_owned())?;
     socket(config)?;
     timings(config)?;
@@ -165,30 +165,15 @@ fn addresses(config: &Config) -> Checked {
     Ok(())
 }
 
-/// Without certificates, everybody who reaches the port could act as a member.
-fn cleartext(config: &Config) -> Checked {
-    if config.tls.is_some() || config.allow_cleartext {
+fn certificates(config: &Config) -> Checked {
+    if config.tls.is_none() || config.secret_file.is_none() {
         return Ok(());
     }
-    for (key, listen) in
-        [("peers.listen", &config.peers_listen), ("api.listen", &config.api.listen)]
-    {
-        if listen.is_loopback() {
-            continue;
-        }
-        let own_peers = format!("members.{}.peers", config.node.0);
-        let name = if config.entries.has(key) { key } else { &own_peers };
-        return Err(config.error(
-            name,
-            format!(
-                "`{key}` is {listen}, but without certificates a node accepts connections only \
-                 from its own host; create certificates with `pg_replica certs` and set them in \
-                 `[tls]`, or set `allow_cleartext = true` there if you trust everybody in this \
-                 network"
-            ),
-        ));
-    }
-    Ok(())
+    Err(config.error(
+        "tls.secret_file",
+        "the certificates come either from `ca`, `cert` and `key`, or from `secret_file`; remove \
+         one of the two",
+    ))
 }
 
 /// Refuses files inside the data directory, because a new base backup replaces the whole directory.
@@ -203,7 +188,7 @@ pub(super) fn directories(config: &Config, resolve: &dyn Fn(&Path) -> PathBuf) -
         ("tls.cert", tls.map(|tls| &tls.cert)),
         ("tls.key", tls.map(|tls| &tls.key)),
         ("api.token_file", config.api.token_file.as_ref()),
-        ("postgres.secret_file", Some(&postgres.secret_file)),
+        ("tls.secret_file", config.secret_file.as_ref()),
     ];
     for (key, path) in paths {
         let is_inside = |path: &&PathBuf| without_dots(&resolve(path)).starts_with(&data_dir);
@@ -368,13 +353,11 @@ impl Config {
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let listens = [&self.peers_listen, &self.api.listen];
-        if let Some(open) = listens.into_iter().find(|listen| !listen.is_loopback())
-            && self.tls.is_none()
-        {
+        if self.allow_cleartext && !self.api.listen.is_loopback() {
             warnings.push(format!(
-                "allow_cleartext: {open} accepts unencrypted connections; everybody in this \
-                 network can read all data and act as a member"
+                "allow_cleartext: {} accepts tokens without TLS; everybody in this network can \
+                 read and use them",
+                self.api.listen
             ));
         }
         if self.peers_listen.is_loopback() && !self.me().peers.is_loopback() {
@@ -384,7 +367,8 @@ impl Config {
                 self.peers_listen
             ));
         }
-        if self.me().kind == MemberKind::Witness && !self.entries.names_in("postgres").is_empty() {
+        let has_postgres = self.entries.names_in("postgres").iter().any(|name| name != "user");
+        if self.me().kind == MemberKind::Witness && has_postgres {
             warnings.push("this member is a witness, so [postgres] is ignored".into());
         }
         if self.members.len() == 1 && !self.join {

@@ -1,20 +1,20 @@
-//! Reads the configuration file, and the certificates and secrets that it names.
+//! Reads the configuration file, and checks the paths in it.
 //!
-//! This is the only file of `config` that reads the disk. An error names the line of the
-//! configuration in which the file is set.
+//! Only this file and `credentials` read the disk. An error names the line of the configuration in
+//! which the path is set.
 
-use std::fmt;
 use std::fs::{self, File};
 use std::io::Read;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pg_replica_host::postgres::{Installation, PostgresInstance, ServerTls};
-use pg_replica_node::certificate_authority::read_secret;
-use pg_replica_node::net::{Certificates, SERVER_SUFFIX, TlsError, check_certificate};
+use pg_replica_host::account::Account;
+use pg_replica_host::postgres::{Installation, PostgresInstance};
 use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, access, statx};
+use rustix::process::geteuid;
 
+use super::credentials::{Credentials, token};
 use super::entries::Overrides;
 use super::error::{ConfigError, ConfigSource};
 use super::{Config, check, read};
@@ -24,8 +24,6 @@ pub const FILES: [&str; 2] = ["./pg_replica.toml", "/etc/pg_replica/pg_replica.t
 
 /// The longest file that is read, so that a wrong path does not fill the memory.
 const FILE_MAX: u64 = 1 << 20;
-/// The shortest token. A shorter one could be guessed.
-const TOKEN_MIN: usize = 16;
 
 /// A valid configuration, with the contents of the files that it names.
 pub struct LoadedConfig {
@@ -33,31 +31,10 @@ pub struct LoadedConfig {
     pub file: PathBuf,
     /// The configuration.
     pub config: Config,
-    /// The certificates; `None` if none are configured.
-    pub certificates: Option<Certificates>,
-    /// The token of the HTTP interface; `None` if none is configured.
-    pub token: Option<Secret>,
-    /// The password for replication between the members' servers; `None` for a witness.
-    pub secret: Option<Secret>,
-}
-
-/// A token or password. It is never printed.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Secret(String);
-
-impl Secret {
-    /// Whether `guess` is the secret. The time that this takes reveals at most the length.
-    #[must_use]
-    pub fn is(&self, guess: &str) -> bool {
-        let pairs = self.0.bytes().zip(guess.bytes());
-        self.0.len() == guess.len() && pairs.fold(0, |wrong, (a, b)| wrong | (a ^ b)) == 0
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(…)")
-    }
+    /// The certificates.
+    pub credentials: Credentials,
+    /// The hash of the token in `api.token_file`; `None` if there is none.
+    pub token_hash: Option<String>,
 }
 
 impl LoadedConfig {
@@ -67,21 +44,23 @@ impl LoadedConfig {
         check_programs(&config)?;
         check_mount_point(&config)?;
         check_watchdog(&config)?;
-        let certificates = certificates(&config)?;
-        let (token, secret) = (token(&config)?, secret(&config)?);
-        Ok(Self { file, config, certificates, token, secret })
+        let (credentials, token_hash) = (Credentials::read(&config, None)?, token(&config)?);
+        Ok(Self { file, config, credentials, token_hash })
     }
 
     /// The configuration for PostgreSQL; `None` for a witness. This searches for PostgreSQL's
     /// programs.
     pub fn postgres_instance(&self) -> Result<Option<PostgresInstance>, ConfigError> {
-        let (Some(postgres), Some(secret)) = (&self.config.postgres, &self.secret) else {
-            return Ok(None);
-        };
+        let Some(postgres) = &self.config.postgres else { return Ok(None) };
         let config = &self.config;
         let found = Installation::find(postgres.bin_dir.as_deref(), Some(&postgres.data_dir));
         let installation =
             found.map_err(|error| config.error("postgres.bin_dir", error.to_string()))?;
+        let user = geteuid().as_raw();
+        let account = Account::named(&user.to_string()).ok_or_else(|| {
+            let why = format!("the user {user} has no name, which PostgreSQL needs; create it");
+            config.error("postgres.user", why)
+        })?;
         let keep_moved_aside = postgres.keep_moved_aside_days;
         let keep_moved_aside = keep_moved_aside.map(|days| Duration::from_hours(24 * days));
         Ok(Some(PostgresInstance {
@@ -93,42 +72,16 @@ impl LoadedConfig {
             listen: postgres.listen.clone(),
             port: postgres.address.port(),
             public_socket_folder: postgres.socket_dir.clone(),
-            secret: secret.0.clone(),
-            tls: self.server_tls()?,
+            user: account.name,
+            tls: self.credentials.tls.clone(),
             superuser: postgres.superuser.clone(),
             keep_moved_aside,
             initdb_options: postgres.initdb_options.clone(),
             hba: postgres.hba.clone(),
             parameters: postgres.parameters.clone(),
+            locks_programs: postgres.lock_programs,
         }))
     }
-
-    fn server_tls(&self) -> Result<Option<ServerTls>, ConfigError> {
-        let Some(files) = &self.config.tls else { return Ok(None) };
-        let [cert, key] = [&files.cert, &files.key].map(|file| of_server(file));
-        let (cert, key) = if cert.exists() && key.exists() {
-            (cert, key)
-        } else {
-            tracing::warn!(
-                "PostgreSQL uses the certificate of this member, so everybody who can read \
-                 PostgreSQL's files can change the cluster. Run `pg_replica certs` again where \
-                 ca.key is, copy the new certificate and key to {} and {}, and restart the node",
-                cert.display(),
-                key.display()
-            );
-            (files.cert.clone(), files.key.clone())
-        };
-        ServerTls::new(&files.ca, &cert, &key)
-            .map(Some)
-            .map_err(|error| self.config.error("tls.cert", error.to_string()))
-    }
-}
-
-/// The file for the PostgreSQL server that belongs to this one of the member: `n1-postgres.crt`.
-fn of_server(file: &Path) -> PathBuf {
-    let [stem, extension] = [file.file_stem(), file.extension()]
-        .map(|part| part.unwrap_or_default().to_string_lossy().into_owned());
-    file.with_file_name(format!("{stem}{SERVER_SUFFIX}.{extension}"))
 }
 
 /// Reads the configuration in `file`, or in the first of [`FILES`] that exists.
@@ -183,7 +136,7 @@ fn default_file() -> Result<PathBuf, ConfigError> {
     })
 }
 
-fn text_and_owner(file: &Path) -> Result<(String, u32), String> {
+pub(super) fn text_and_owner(file: &Path) -> Result<(String, u32), String> {
     let opened =
         File::open(file).map_err(|error| format!("the file cannot be opened ({error})"))?;
     let unreadable = |error| format!("the file cannot be read ({error})");
@@ -249,89 +202,17 @@ fn is_mount_point(path: &Path) -> bool {
     status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
-fn certificates(config: &Config) -> Result<Option<Certificates>, ConfigError> {
-    let Some(files) = &config.tls else { return Ok(None) };
-    let refusal = |error: TlsError| {
-        let named = |path: &Path| path.display().to_string();
-        let key = match &error {
-            TlsError::File { file, .. } if *file == named(&files.ca) => "tls.ca",
-            TlsError::File { file, .. } if *file == named(&files.key) => "tls.key",
-            TlsError::File { .. } | TlsError::Mismatch(_) => "tls.cert",
-        };
-        config.error(
-            key,
-            format!(
-                "{error}; `pg_replica certs --cluster {} --nodes {}` creates certificates",
-                config.cluster, config.node.0
-            ),
-        )
-    };
-    let certificates = Certificates::read(&files.ca, &files.cert, &files.key).map_err(refusal)?;
-    check_certificate(&files.ca, &files.cert, config.node, &config.cluster).map_err(refusal)?;
-    check_permissions(&files.key).map_err(|why| config.error("tls.key", why))?;
-    Ok(Some(certificates))
-}
-
-fn token(config: &Config) -> Result<Option<Secret>, ConfigError> {
-    let Some(file) = &config.api.token_file else { return Ok(None) };
-    let (text, _) = text_and_owner(file).map_err(|why| {
-        config.error(
-            "api.token_file",
-            format!(
-                "{}: {why}; create a token with `openssl rand -hex 32 > FILE && chmod 600 FILE`",
-                file.display()
-            ),
-        )
-    })?;
-    let token = text.trim();
-    if token.len() < TOKEN_MIN || token.contains(|letter: char| !letter.is_ascii_graphic()) {
-        return Err(config.error(
-            "api.token_file",
-            format!(
-                "{} does not contain a valid token, which is one line of {TOKEN_MIN} or more \
-                 letters and digits; create one with `openssl rand -hex 32`",
-                file.display()
-            ),
-        ));
-    }
-    check_permissions(file).map_err(|why| config.error("api.token_file", why))?;
-    Ok(Some(Secret(token.to_owned())))
-}
-
-fn secret(config: &Config) -> Result<Option<Secret>, ConfigError> {
-    let Some(postgres) = &config.postgres else { return Ok(None) };
-    let file = &postgres.secret_file;
-    let secret = read_secret(file).map_err(|error| {
-        config.error(
-            "postgres.secret_file",
-            format!(
-                "{}: {error}; create the password with `pg_replica certs` or `openssl rand -hex \
-                 32`, and copy the file to every member",
-                file.display()
-            ),
-        )
-    })?;
-    check_permissions(file).map_err(|why| config.error("postgres.secret_file", why))?;
-    Ok(Some(Secret(secret)))
-}
-
-/// Refuses a file with a secret that every user of the host can read or write.
-fn check_permissions(file: &Path) -> Result<(), String> {
-    let mode = fs::metadata(file).map(|found| found.permissions().mode()).unwrap_or_default();
-    if mode & 0o007 == 0 {
-        return Ok(());
-    }
-    Err(format!("every user of this host can access {}; run `chmod 600 {0}`", file.display()))
-}
-
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
+    use std::os::unix::fs::{PermissionsExt, symlink};
 
+    use pg_replica_node::api::token_hash;
     use pg_replica_node::certificate_authority::{CertificatePlan, provide};
     use pg_replica_protocol::ids::NodeId;
 
     use super::*;
+
+    const SECRET: &str = "q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp\n";
 
     struct Folder(PathBuf);
 
@@ -341,7 +222,7 @@ mod tests {
             let _ = fs::remove_dir_all(&folder);
             fs::create_dir_all(folder.join("data")).unwrap();
             let folder = Self(folder);
-            folder.write("secret", "0123456789abcdef\n", 0o600);
+            folder.write("secret", SECRET, 0o600);
             folder
         }
 
@@ -356,10 +237,11 @@ mod tests {
 
         /// Loads a configuration of member 1 that ends with these lines. `@` stands for the folder.
         fn load(&self, lines: &str) -> Result<LoadedConfig, ConfigError> {
+            let secret = if lines.starts_with("tls") { "" } else { "tls.secret_file = \"@/secret\"" };
             let text = format!(
                 "cluster = \"main\"\nnode = 1\nstate_dir = \"@/state\"\n\
                  members.1 = {{ peers = \"127.0.0.1:1\", postgres = \"127.0.0.1:2\" }}\n\
-                 postgres.data_dir = \"@/data\"\npostgres.secret_file = \"@/secret\"\n{lines}\n"
+                 postgres.data_dir = \"@/data\"\n{secret}\n{lines}\n"
             );
             self.write("node.toml", text.replace('@', &self.0.display().to_string()), 0o644);
             load(Some(&self.path("node.toml")), &Overrides::default())
@@ -390,7 +272,7 @@ mod tests {
             nodes: vec![NodeId(1), NodeId(2)],
             hosts: Vec::new(),
             folder: folder.path("t"),
-            secret: None,
+            users: Vec::new(),
         };
         provide(&wanted).unwrap();
     }
@@ -416,7 +298,7 @@ mod tests {
         let folder = Folder::new("tls");
         folder.assert_refused(TLS, 7, &["n1.crt", "`pg_replica certs --cluster main --nodes 1`"]);
         certificates_for(&folder, "main");
-        assert!(folder.load(TLS).unwrap().certificates.is_some());
+        assert!(folder.load(TLS).is_ok());
         let other = TLS.replace("n1", "n2");
         folder.assert_refused(&other, 7, &["n2.crt", "n1.main.pg-replica"]);
         folder.assert_refused(&TLS.replace("n1.key", "n2.key"), 7, &["`pg_replica certs"]);
@@ -439,7 +321,7 @@ mod tests {
         certificates_for(&folder, "main");
         let key = folder.path("t/n1.key");
         fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
-        folder.assert_refused(TLS, 7, &["every user of this host", "chmod 600"]);
+        folder.assert_refused(TLS, 7, &["every user of this host", "chmod o="]);
         let line = "api.token_file = \"@/token\"";
         folder.assert_refused(line, 7, &["token", "cannot be opened", "openssl rand"]);
         folder.write("token", "0123456789abcdef\n", 0o644);
@@ -447,16 +329,13 @@ mod tests {
         folder.write("token", "short\n", 0o600);
         folder.assert_refused(line, 7, &["does not contain a valid token"]);
         folder.write("token", "0123456789abcdef\n", 0o640);
-        let token = folder.load(line).unwrap().token.unwrap();
-        assert!(token.is("0123456789abcdef") && !token.is("0123456789abcdeF") && !token.is(""));
-        assert!(!format!("{token:?}").contains("0123"));
+        assert_eq!(folder.load(line).unwrap().token_hash, Some(token_hash("0123456789abcdef")));
     }
 
     #[test]
     fn the_plan_for_postgresql_has_the_values_of_the_file() {
         let folder = Folder::new("plan");
         let loaded = folder.load("postgres.parameters.work_mem = \"8MB\"").unwrap();
-        assert!(loaded.secret.as_ref().unwrap().is("0123456789abcdef"));
         // The test also runs on hosts without PostgreSQL.
         match loaded.postgres_instance() {
             Ok(plan) => {
@@ -474,14 +353,27 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_unprotected_password_file_is_refused() {
+    fn a_missing_weak_or_unprotected_secret_is_refused() {
         let folder = Folder::new("password");
-        folder.write("secret", "0123456789abcdef\n", 0o604);
+        folder.write("secret", SECRET, 0o604);
         folder.assert_refused("", 6, &["every user of this host"]);
-        folder.write("secret", "geheim\n", 0o600);
-        folder.assert_refused("", 6, &["`pg_replica certs`"]);
+        folder.write("secret", "a".repeat(32), 0o600);
+        folder.assert_refused("", 6, &["too weak", "openssl rand"]);
         fs::remove_file(folder.path("secret")).unwrap();
-        folder.assert_refused("", 6, &["No such file", "copy the file to every member"]);
+        folder.assert_refused("", 6, &["No such file"]);
+    }
+
+    #[test]
+    fn the_certificate_changes_only_if_the_secret_does() {
+        let folder = Folder::new("renewed");
+        let LoadedConfig { config, mut credentials, .. } = folder.load("").unwrap();
+        let mut renew = || {
+            let new = Credentials::read(&config, Some(&credentials)).unwrap();
+            credentials.replace(new)
+        };
+        assert!(!renew());
+        folder.write("secret", format!("{SECRET}Z3bH6nQr0tWc8yEk5MxV2aSj7DgU4oLf"), 0o600);
+        assert_eq!([renew(), renew()], [true, false]);
     }
 
     #[test]

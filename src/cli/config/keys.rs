@@ -92,9 +92,8 @@ pub(crate) const SECTIONS: &[(&str, &str)] = &[
     ("api", "The HTTP interface for load balancers, metrics and the `pg_replica` commands."),
     (
         "tls",
-        "Certificates for the connections between members and for the HTTP interface. `pg_replica \
-         certs` creates them. Without certificates the node accepts only connections from its own \
-         host.",
+        "Certificates for the connections between members and for the HTTP interface. Either name \
+         the files that `pg_replica certs` has created, or a `secret_file`.",
     ),
     ("postgres", "The PostgreSQL server of this member. A witness has none."),
     (
@@ -209,22 +208,27 @@ pub(crate) const KEYS: &[Key] = &[
         "api.token_file",
         Path,
         Optional("\"/etc/pg_replica/token\""),
-        "File with a token. HTTP clients may send it instead of a certificate when they change \
-         something.",
+        "File with a token that has the role `admin` on this node. `pg_replica rights` creates \
+         tokens with fewer rights, which all nodes accept.",
+    ),
+    key(
+        "api.hosts",
+        Lines,
+        Value("[]"),
+        "Further DNS names of this host, such as `db1.example.org`. Without TLS, the node shows \
+         its pages only under names that it knows.",
     ),
     key(
         "tls.ca",
         Path,
         Optional("\"/etc/pg_replica/tls/ca.crt\""),
-        "Certificate of the cluster's own certificate authority (CA). No other CA is trusted.",
+        "Certificates of the certificate authorities (CAs) that the node trusts, one or several.",
     ),
     key(
         "tls.cert",
         Path,
         Optional("\"/etc/pg_replica/tls/n1.crt\""),
-        "Certificate of this member. PostgreSQL has a certificate of its own in the same folder: \
-         `n1-postgres.crt`, with the key `n1-postgres.key`. If these files are missing, it uses \
-         this one.",
+        "Certificate of this member. The node reads the three files again when they change.",
     ),
     key(
         "tls.key",
@@ -233,12 +237,18 @@ pub(crate) const KEYS: &[Key] = &[
         "Private key of this member's certificate.",
     ),
     key(
+        "tls.secret_file",
+        Path,
+        Optional("\"/etc/pg_replica/tls/secret\""),
+        "Instead of those three: file with a secret from `openssl rand -hex 32`, the same on all \
+         members. Each member derives the CA and its own certificate from it.",
+    ),
+    key(
         "tls.allow_cleartext",
         Flag,
         Value("false"),
-        "Set it to `true` to accept connections from other hosts although the node has no \
-         certificates. These connections are not encrypted. Use this only in a network that you \
-         trust.",
+        "Set it to `true` to accept tokens from other hosts over plain HTTP. Use this only in a \
+         network that you trust.",
     ),
     key(
         "postgres.data_dir",
@@ -246,13 +256,6 @@ pub(crate) const KEYS: &[Key] = &[
         Optional("\"/var/lib/postgresql/main\""),
         "PostgreSQL's data directory. Required unless this member is a witness. It must not be a \
          mount point, because a new base backup replaces the whole directory.",
-    ),
-    key(
-        "postgres.secret_file",
-        Path,
-        Optional("\"/etc/pg_replica/tls/secret\""),
-        "File with the password for replication between the members' servers, the same on all of \
-         them. Required unless this member is a witness.",
     ),
     key(
         "postgres.listen",
@@ -304,6 +307,32 @@ pub(crate) const KEYS: &[Key] = &[
         Value("[]"),
         "Lines for `pg_hba.conf`, which say which clients may connect. They come before the lines \
          that the data directory already has.",
+    ),
+    key(
+        "postgres.tls_cert",
+        Path,
+        Optional("\"/etc/pg_replica/tls/postgres.crt\""),
+        "Certificate that PostgreSQL shows to its clients. It must also contain this member's \
+         name. Default: the certificate of this member.",
+    ),
+    key(
+        "postgres.tls_key",
+        Path,
+        Optional("\"/etc/pg_replica/tls/postgres.key\""),
+        "Private key of that certificate.",
+    ),
+    key(
+        "postgres.tls_ca",
+        Path,
+        Optional("\"/etc/pg_replica/tls/postgres-ca.crt\""),
+        "Certificate of the CA that has signed it, the same on all members.",
+    ),
+    key(
+        "postgres.lock_programs",
+        Flag,
+        Value("false"),
+        "Set it to `true` if only this file may set the parameters that run programs or load \
+         libraries, such as `archive_command`. This host then ignores the cluster's values.",
     ),
     key(
         "postgres.keep_moved_aside_days",

@@ -12,6 +12,7 @@ mod account;
 mod args;
 mod check;
 mod convert;
+mod credentials;
 mod entries;
 mod error;
 mod files;
@@ -30,9 +31,11 @@ use pg_replica_protocol::control::{MemberKind, Settings};
 use pg_replica_protocol::ids::{NodeId, SystemId};
 
 pub(crate) use args::{ConfigArgs, FILE_VARIABLE};
+pub use credentials::Credentials;
+pub(crate) use credentials::read_secret;
 pub use entries::Overrides;
 pub use error::{ConfigError, ConfigSource};
-pub use files::{FILES, LoadedConfig, Secret, load};
+pub use files::{FILES, LoadedConfig, load};
 pub use pg_replica_protocol::address::Address;
 pub use read::read;
 pub use template::{TemplateInput, template};
@@ -64,9 +67,11 @@ pub struct Config {
     pub peers_listen: Address,
     /// The HTTP interface.
     pub api: ApiConfig,
-    /// The certificates; `None` if connections are not encrypted.
+    /// The certificates; `None` if they are derived from a secret.
     pub tls: Option<TlsFiles>,
-    /// Whether other hosts may connect although there are no certificates.
+    /// The file with that secret; `None` if it is in the environment, or not needed.
+    pub secret_file: Option<PathBuf>,
+    /// Whether other hosts may send tokens without TLS.
     pub allow_cleartext: bool,
     /// The system identifier of the existing database on which the cluster is created; `None` for a
     /// new database.
@@ -110,9 +115,11 @@ pub struct ApiConfig {
     pub listen: Address,
     /// The file with the token that clients may send instead of a certificate.
     pub token_file: Option<PathBuf>,
+    /// Further names under which browsers may ask for pages.
+    pub hosts: Vec<String>,
 }
 
-/// The files of this member's certificate.
+/// The files of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
     /// The certificate of the cluster's certificate authority (CA).
@@ -132,8 +139,10 @@ pub struct PostgresConfig {
     pub bin_dir: Option<PathBuf>,
     /// The database role that owns the cluster.
     pub superuser: String,
-    /// The file with the password for replication between the members' servers.
-    pub secret_file: PathBuf,
+    /// The certificate that PostgreSQL shows to its clients; `None` if it is the member's.
+    pub tls: Option<TlsFiles>,
+    /// Whether only this file may set the parameters that run programs.
+    pub lock_programs: bool,
     /// The value of `listen_addresses`.
     pub listen: String,
     /// Options of `initdb` for a new database.
@@ -219,7 +228,7 @@ impl Config {
         let own = if listen.is_unspecified() { at(self.me()) } else { listen.clone() };
         let others = self.members.iter().filter(|(node, _)| **node != self.node);
         let all = std::iter::once(own).chain(others.map(|(_, member)| at(member)));
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let scheme = if self.allow_cleartext { "http" } else { "https" };
         all.map(|address| format!("{scheme}://{address}")).collect()
     }
 

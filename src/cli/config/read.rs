@@ -29,8 +29,10 @@ pub fn read(file: &str, text: &str, overrides: &Overrides) -> Result<Config, Con
         api: ApiConfig {
             listen: address(&entries, "api.listen").unwrap_or_else(|| me.peers.at_port(API_PORT)),
             token_file: entries.text("api.token_file").map(PathBuf::from),
+            hosts: entries.lines("api.hosts"),
         },
-        tls: tls(&entries)?,
+        tls: tls(&entries, "tls.")?,
+        secret_file: entries.text("tls.secret_file").map(PathBuf::from),
         allow_cleartext: entries.flag("tls.allow_cleartext"),
         postgres: postgres(&entries, me)?,
         user: entries.required_text("postgres.user")?,
@@ -105,13 +107,13 @@ fn number_u32(entries: &Entries, name: &str) -> u32 {
     entries.number(name).and_then(|number| u32::try_from(number).ok()).unwrap_or_default()
 }
 
-fn tls(entries: &Entries) -> Result<Option<TlsFiles>, ConfigError> {
-    let names = ["tls.ca", "tls.cert", "tls.key"];
+fn tls(entries: &Entries, prefix: &str) -> Result<Option<TlsFiles>, ConfigError> {
+    let names = ["ca", "cert", "key"].map(|name| format!("{prefix}{name}"));
     if !names.iter().any(|name| entries.has(name)) {
         return Ok(None);
     }
     let need = |name: &str| entries.required_text(name).map(PathBuf::from);
-    Ok(Some(TlsFiles { ca: need(names[0])?, cert: need(names[1])?, key: need(names[2])? }))
+    Ok(Some(TlsFiles { ca: need(&names[0])?, cert: need(&names[1])?, key: need(&names[2])? }))
 }
 
 fn postgres(entries: &Entries, me: &MemberConfig) -> Result<Option<PostgresConfig>, ConfigError> {
@@ -124,7 +126,8 @@ fn postgres(entries: &Entries, me: &MemberConfig) -> Result<Option<PostgresConfi
         data_dir: PathBuf::from(entries.required_text("postgres.data_dir")?),
         bin_dir: entries.text("postgres.bin_dir").map(PathBuf::from),
         superuser: entries.required_text("postgres.superuser")?,
-        secret_file: PathBuf::from(entries.required_text("postgres.secret_file")?),
+        tls: tls(entries, "postgres.tls_")?,
+        lock_programs: entries.flag("postgres.lock_programs"),
         listen: entries.text("postgres.listen").unwrap_or_else(|| listen(&address)),
         socket_dir: entries.text("postgres.socket_dir").map(PathBuf::from),
         address,

@@ -86,13 +86,13 @@ impl TemplateInput {
         if let Some(mode) = self.mode {
             values.insert("settings.mode".into(), format!("\"{mode}\""));
         }
-        values.insert("postgres.secret_file".into(), "\"/etc/pg_replica/tls/secret\"".into());
         if self.joins() {
             values.insert("join".into(), "true".into());
         }
         if self.hosts.is_empty() {
             let port = super::API_PORT.saturating_add(u16::try_from(*node).unwrap_or_default());
             values.insert("api.listen".into(), format!("\"127.0.0.1:{port}\""));
+            values.insert("tls.secret_file".into(), "\"/etc/pg_replica/tls/secret\"".into());
         } else {
             for (key, file) in [("ca", "ca.crt".into()), ("cert", format!("n{node}.crt"))] {
                 values.insert(format!("tls.{key}"), format!("\"/etc/pg_replica/tls/{file}\""));

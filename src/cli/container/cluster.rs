@@ -5,7 +5,8 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use pg_replica_host::postgres::{replace_file, sibling};
+use pg_replica_host::postgres::sibling;
+use pg_replica_node::certificate_authority::SharedSecret;
 use pg_replica_protocol::control::Timing;
 use serde_json::Value;
 
@@ -24,6 +25,8 @@ pub(super) fn start(server: &Server, environment: &Environment) -> Result<(), Cl
     let meaning = "random letters and digits, the same for all members, for example from \
                    `openssl rand -hex 32`";
     let secret = environment.required("CLUSTER_SECRET", meaning)?;
+    let secret = SharedSecret::new(&secret)
+        .map_err(|why| CliError::usage(format!("CLUSTER_SECRET: {why}")))?;
     check_parent(&server.data)?;
     let mut in_container = configuration(server)?;
     let state = sibling(&server.data, "pg_replica");
@@ -31,7 +34,7 @@ pub(super) fn start(server: &Server, environment: &Environment) -> Result<(), Cl
     let mut is_first_primary = false;
     if !state.join("pg_replica.toml").exists() {
         let volume = Volume::of(server)?;
-        match first_start::find_out(&hosts, volume)? {
+        match first_start::find_out(&hosts, volume, &secret)? {
             FirstStart::FirstPrimary => {
                 prepare_first_primary(server, volume, environment)?;
                 is_first_primary = true;
@@ -43,10 +46,7 @@ pub(super) fn start(server: &Server, environment: &Environment) -> Result<(), Cl
             }
         }
     }
-    replacement::finish(hosts, state)?;
-    let secret_file = sibling(&server.data, "cluster_secret");
-    replace_file(&secret_file, secret.as_bytes())
-        .map_err(failed(&format!("cannot write {}", secret_file.display())))?;
+    replacement::finish(hosts, state, &secret)?;
     let programs = server.programs.program("postgres");
     let member = TakeOver {
         data_dir: server.data.clone(),
@@ -56,7 +56,7 @@ pub(super) fn start(server: &Server, environment: &Environment) -> Result<(), Cl
         port: POSTGRES_PORT,
         node,
         peers: members,
-        secret_file: secret_file.display().to_string(),
+        secret_file: String::new(),
         raft_port: PEERS_PORT,
         failover_timeout_ms: Timing::default().lease_ms,
         mode: environment.text_or("CLUSTER_MODE", "quorum-sync")?,

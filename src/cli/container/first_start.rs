@@ -3,7 +3,7 @@
 //!
 //! An empty volume does not tell which, so the container asks the others. Silence is no answer: the
 //! silent one may have the only copy of the data. While a container waits, it tells the others what
-//! its own volume holds.
+//! its own volume holds. Both sides prove that they have the cluster's secret.
 
 use std::fs::File;
 use std::io::Read;
@@ -14,17 +14,23 @@ use axum::Router;
 use axum::http::StatusCode;
 use futures_util::future::join_all;
 use pg_replica_node::api::Status;
+use pg_replica_node::certificate_authority::SharedSecret;
 use pg_replica_node::http::{self, HttpRequest};
+use pg_replica_node::net::Certificates;
 use pg_replica_node::sockets::Tcp;
+use pg_replica_protocol::certificate_names::{member_name, operator_name};
+use pg_replica_protocol::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 use tokio::time::sleep;
+use tokio_rustls::TlsConnector;
 
 use crate::config::{API_PORT, PEERS_PORT};
 use crate::error::start_runtime;
 
 use super::replacement::is_lost_member_of;
+use super::take_over::{CLUSTER, connector};
 use super::{CliError, Server, database, failed, say};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -103,10 +109,8 @@ impl Hosts {
     }
 
     /// The status as the Raft leader has it; `None` if no leader answers.
-    pub(super) fn status_of_leader(&self) -> Option<Status> {
-        let runtime = start_runtime(Builder::new_current_thread()).ok()?;
-        let all = self.all.iter().map(String::as_str);
-        status_of_leader(&runtime.block_on(ask(all))).cloned()
+    pub(super) async fn status_of_leader(&self, tls: &TlsConnector) -> Option<Status> {
+        status_of_leader(&ask(self.all.iter().map(String::as_str), tls).await).cloned()
     }
 
     /// The first of this host's numbers that the cluster has not used. Of three hosts, the second
@@ -118,7 +122,13 @@ impl Hosts {
 }
 
 /// Asks the other containers until their answers are enough. That has no time limit.
-pub(super) fn find_out(hosts: &Hosts, own: Volume) -> Result<FirstStart, CliError> {
+pub(super) fn find_out(
+    hosts: &Hosts,
+    own: Volume,
+    secret: &SharedSecret,
+) -> Result<FirstStart, CliError> {
+    let as_server = issue(secret, &member_name(NodeId(hosts.position), CLUSTER))?;
+    let tls = connector(&as_operator(secret)?)?;
     start_runtime(Builder::new_current_thread())?.block_on(async {
         let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, API_PORT)).await;
         let listener = listener.map_err(failed(&format!("cannot listen on port {API_PORT}")))?;
@@ -126,10 +136,10 @@ pub(super) fn find_out(hosts: &Hosts, own: Volume) -> Result<FirstStart, CliErro
         let answer = (StatusCode::SERVICE_UNAVAILABLE, answer.expect("it has no map with keys"));
         let router = Router::new().fallback(async move || answer);
         // It ends with the runtime, before the node needs the port.
-        drop(tokio::spawn(http::serve::<Tcp>(listener, router, None)));
+        drop(tokio::spawn(http::serve::<Tcp>(listener, router, Some(as_server))));
         let mut said = String::new();
         loop {
-            match decide(hosts, own, &ask(hosts.others()).await) {
+            match decide(hosts, own, &ask(hosts.others(), &tls).await) {
                 Ok(start) => return Ok(start),
                 Err(why) if why == said => {}
                 Err(why) => {
@@ -142,11 +152,20 @@ pub(super) fn find_out(hosts: &Hosts, own: Volume) -> Result<FirstStart, CliErro
     })
 }
 
+/// The certificate with which a container that is no member yet talks to the cluster.
+pub(super) fn as_operator(secret: &SharedSecret) -> Result<Certificates, CliError> {
+    issue(secret, &operator_name(CLUSTER))
+}
+
+fn issue(secret: &SharedSecret, name: &str) -> Result<Certificates, CliError> {
+    secret.issue(CLUSTER, name, &[]).map_err(|why| CliError::failed(why.to_string()))
+}
+
 /// The answers of these hosts; `None` for a silent one.
-async fn ask(hosts: impl Iterator<Item = &str>) -> Vec<Option<Answer>> {
+async fn ask(hosts: impl Iterator<Item = &str>, tls: &TlsConnector) -> Vec<Option<Answer>> {
     let ask = async |host: &str| {
         let request = HttpRequest::get("/status");
-        let answer = request.send(&format!("{host}:{API_PORT}"), None, TIMEOUT).await.ok()?;
+        let answer = request.send(&format!("{host}:{API_PORT}"), Some(tls), TIMEOUT).await.ok()?;
         serde_json::from_slice(&answer.body).ok()
     };
     join_all(hosts.map(ask)).await
@@ -175,14 +194,14 @@ fn decide(hosts: &Hosts, own: Volume, answers: &[Option<Answer>]) -> Result<Firs
     if hosts.position > 1 {
         return match answers.first() {
             Some(Some(Answer::Node(first))) if first.node == "n1" => Ok(FirstStart::Standby),
-            _ => Err(format!("{} has not begun the cluster yet; its log says why", hosts.all[0])),
+            _ => Err(format!("{} has not begun the cluster yet, or has another CLUSTER_SECRET; see its log", hosts.all[0])),
         };
     }
     for (host, answer) in others() {
         let Some(answer) = answer else {
             return Err(format!(
                 "{host} does not answer on port {API_PORT}, and may have the data; a new cluster \
-                 begins only when all of CLUSTER_MEMBERS run"
+                 begins only when all of CLUSTER_MEMBERS run with the same CLUSTER_SECRET"
             ));
         };
         match (answer, own) {

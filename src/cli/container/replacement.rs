@@ -5,17 +5,24 @@
 //! the container may be restarted meanwhile.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::thread::{sleep, spawn};
+use std::thread::spawn;
 use std::time::Duration;
 use std::{fs, io};
 
 use pg_replica_host::postgres::{remove_file, replace_file};
+use pg_replica_node::api::requests::{AddMember, ApiRequest, ChangeMember, RemoveMember};
 use pg_replica_node::api::{MemberStatus, Status};
+use pg_replica_node::certificate_authority::SharedSecret;
+use pg_replica_protocol::control::MemberChange;
+use tokio::runtime::Builder;
+use tokio::time::sleep;
 
+use crate::client::ApiClient;
 use crate::config::{API_PORT, PEERS_PORT, POSTGRES_PORT};
+use crate::error::start_runtime;
 
-use super::first_start::Hosts;
+use super::first_start::{Hosts, as_operator};
+use super::take_over::connector;
 use super::{CliError, failed, say};
 
 const PAUSE: Duration = Duration::from_secs(1);
@@ -46,7 +53,7 @@ fn lost_host(member: &MemberStatus, host: &str) -> String {
 
 /// Changes the members in the background, as soon as the node of this container runs. Does nothing
 /// if this container replaces no member.
-pub(super) fn finish(hosts: Hosts, state: PathBuf) -> Result<(), CliError> {
+pub(super) fn finish(hosts: Hosts, state: PathBuf, secret: &SharedSecret) -> Result<(), CliError> {
     let new = match fs::read_to_string(state.join(FILE)) {
         Ok(name) => name,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -54,14 +61,17 @@ pub(super) fn finish(hosts: Hosts, state: PathBuf) -> Result<(), CliError> {
             return Err(failed(&format!("cannot read {}", state.join(FILE).display()))(error));
         }
     };
-    let program = std::env::current_exe().map_err(failed("cannot find this program"))?;
-    drop(spawn(move || {
+    let certificates = as_operator(secret)?;
+    let apis = hosts.others().map(|host| format!("https://{host}:{API_PORT}")).collect();
+    let (client, tls) =
+        (ApiClient::with_certificate(apis, certificates.pem()), connector(&certificates)?);
+    let replace = async move {
         let mut last_failure = String::new();
         loop {
-            let failure = match hosts.status_of_leader() {
+            let failure = match hosts.status_of_leader(&tls).await {
                 None => Some("the Raft leader does not answer".to_owned()),
                 Some(status) => match next_step(&status, hosts.own(), &new) {
-                    Some(step) => run(&program, &hosts, &state.join("tls"), &new, &step).err(),
+                    Some(step) => client.send_order(step).await.err().map(|why| why.to_string()),
                     None => break,
                 },
             };
@@ -69,54 +79,30 @@ pub(super) fn finish(hosts: Hosts, state: PathBuf) -> Result<(), CliError> {
                 say(&format!("{new} cannot replace the lost member yet: {why}"));
                 last_failure = why;
             }
-            sleep(PAUSE);
+            sleep(PAUSE).await;
         }
         say(&format!("{new} has replaced the lost member"));
         let _ = remove_file(&state.join(FILE));
-    }));
+    };
+    let runtime = start_runtime(Builder::new_current_thread())?;
+    drop(spawn(move || runtime.block_on(replace)));
     Ok(())
 }
 
-/// The next `pg_replica members …`; `None` if everything is done. A new member needs an address of
-/// its own, so the lost one gives it up first.
-fn next_step(status: &Status, host: &str, new: &str) -> Option<Vec<String>> {
-    let addresses = |host: &str| {
-        let [node, server] = [PEERS_PORT, POSTGRES_PORT].map(|port| format!("{host}:{port}"));
-        ["--address".to_owned(), node, "--postgres".to_owned(), server]
-    };
-    let step = |words: &[&str], more: &[String]| {
-        words.iter().map(|word| (*word).to_owned()).chain(more.iter().cloned()).collect()
-    };
+/// The next order; `None` if everything is done. A new member needs an address of its own, so the
+/// lost one gives it up first.
+fn next_step(status: &Status, host: &str, new: &str) -> Option<ApiRequest> {
     if status.member(new).is_some() {
         let lost = status.members.iter().find(|member| is_lost_member_of(member, host))?;
-        return Some(step(&["remove", &lost.node, "--yes"], &[]));
+        return Some(RemoveMember(lost.node.clone()).into());
     }
-    let address = format!("{host}:{PEERS_PORT}");
-    Some(match status.members.iter().find(|member| member.address == address) {
-        Some(old) => step(&["move", &old.node, "--force"], &addresses(&lost_host(old, host))),
-        None => step(&["add", new], &addresses(host)),
-    })
-}
-
-/// Runs `pg_replica members` through the other members. An error has its last line.
-fn run(
-    program: &Path,
-    hosts: &Hosts,
-    tls: &Path,
-    new: &str,
-    arguments: &[String],
-) -> Result<(), String> {
-    let apis: Vec<String> =
-        hosts.others().map(|host| format!("https://{host}:{API_PORT}")).collect();
-    let mut command = Command::new(program);
-    command.arg("members").args(arguments).args(["--api", &apis.join(",")]);
-    command.arg("--ca").arg(tls.join("ca.crt"));
-    command.arg("--cert").arg(tls.join(format!("{new}.crt")));
-    command.arg("--key").arg(tls.join(format!("{new}.key")));
-    let output = command.stdin(Stdio::null()).output().map_err(|why| why.to_string())?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(said.lines().last().unwrap_or("no message").to_owned())
+    let addresses = |host: &str| [PEERS_PORT, POSTGRES_PORT].map(|port| format!("{host}:{port}"));
+    let [address, postgres] = addresses(host);
+    let Some(old) = status.members.iter().find(|member| member.address == address) else {
+        let (node, postgres) = (new.to_owned(), Some(postgres));
+        return Some(AddMember { node, address, postgres, ..AddMember::default() }.into());
+    };
+    let [address, postgres] = addresses(&lost_host(old, host)).map(Some);
+    let change = MemberChange { address, postgres, ..MemberChange::default() };
+    Some(ChangeMember { node: old.node.clone(), change, force: true }.into())
 }

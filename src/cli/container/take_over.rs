@@ -14,21 +14,22 @@ use std::{fs, io};
 use clap::Args;
 use pg_replica_host::OsClock;
 use pg_replica_host::postgres::{adopt, leave_until_copied, replace_file, sibling};
-use pg_replica_node::certificate_authority::{CertificatePlan, provide, read_shared_secret};
 use pg_replica_node::env::Clock;
 use pg_replica_node::http::HttpRequest;
-use pg_replica_node::net::client_config_for_any_member;
-use pg_replica_protocol::ids::{NodeId, SystemId};
+use pg_replica_node::net::{Certificates, client_config_for_any_member};
+use pg_replica_protocol::ids::SystemId;
 use serde_json::Value;
 use tokio::runtime::Builder;
 use tokio_rustls::TlsConnector;
 
-use crate::config::{API_PORT, ConfigArgs, LogConfig, LogFormat, LogLevel, Overrides, load, read};
+use crate::config::{
+    API_PORT, ConfigArgs, LogConfig, LogFormat, LogLevel, Overrides, load, read, read_secret,
+};
 use crate::error::{CliError, start_runtime};
 use crate::service;
 
 /// The name of a cluster that is configured in `postgresql.conf`.
-const CLUSTER: &str = "main";
+pub(super) const CLUSTER: &str = "main";
 /// How often the other members are asked for the database that the cluster begins with.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -112,9 +113,11 @@ impl TakeOver {
                 self.peers.iter().filter(|host| !host.is_empty()).count()
             )));
         }
-        let secret = read_shared_secret(Path::new(&self.secret_file)).map_err(|why| {
-            in_settings(format!("pg_replica.secret_file = '{}': {why}", self.secret_file))
-        })?;
+        if self.in_container.is_none() {
+            read_secret(Path::new(&self.secret_file)).map_err(|why| {
+                in_settings(format!("pg_replica.secret_file = '{}': {why}", self.secret_file))
+            })?;
+        }
         fs::create_dir_all(state).map_err(|why| {
             CliError::failed(format!(
                 "cannot create {}: {why}. The user of PostgreSQL must be able to write into the \
@@ -122,22 +125,9 @@ impl TakeOver {
                 state.display()
             ))
         })?;
-        let tls = state.join("tls");
-        let text = self.configuration(state, &tls, None);
+        let text = self.configuration(state, None);
         read(&file.display().to_string(), &text, &Overrides::default())
             .map_err(|why| in_settings(why.what))?;
-        let certificates = CertificatePlan {
-            cluster: CLUSTER.into(),
-            nodes: vec![NodeId(self.number())],
-            hosts: vec![(None, "localhost".into()), (None, self.own_host().to_owned())],
-            folder: tls.clone(),
-            secret: Some(secret),
-        };
-        // An interrupted attempt may have left some of the certificates.
-        if tls.exists() {
-            fs::remove_dir_all(&tls).map_err(cannot_write(&tls))?;
-        }
-        provide(&certificates).map_err(|why| CliError::failed(why.to_string()))?;
         // The file gets its final name when the member's database is ready.
         let unfinished = sibling(file, "unfinished");
         let write = |text: &str| {
@@ -146,8 +136,8 @@ impl TakeOver {
         write(&text)?;
         if self.joins_as().is_none() {
             let runtime = start_runtime(Builder::new_current_thread())?;
-            let system_id = runtime.block_on(self.find_database(&unfinished, &tls))?;
-            write(&self.configuration(state, &tls, Some(system_id)))?;
+            let system_id = runtime.block_on(self.find_database(&unfinished))?;
+            write(&self.configuration(state, Some(system_id)))?;
         }
         fs::rename(&unfinished, file).map_err(cannot_write(file))?;
         let source = self.source();
@@ -183,7 +173,7 @@ impl TakeOver {
     }
 
     /// The configuration file.
-    fn configuration(&self, state: &Path, tls: &Path, adopt: Option<SystemId>) -> String {
+    fn configuration(&self, state: &Path, adopt: Option<SystemId>) -> String {
         let quoted = |path: &Path| Value::from(path.display().to_string());
         let Self { raft_port, port, .. } = self;
         let node = self.number();
@@ -212,14 +202,9 @@ impl TakeOver {
                 [raft_port, port].map(|port| Value::from(format!("{host}:{port}")));
             let _ = write!(text, "\n[members.{number}]\npeers = {peers}\npostgres = {postgres}\n");
         }
-        let names = [
-            ("ca", "ca.crt".into()),
-            ("cert", format!("n{node}.crt")),
-            ("key", format!("n{node}.key")),
-        ];
-        text.push_str("\n[tls]\n");
-        for (key, name) in names {
-            let _ = writeln!(text, "{key} = {}", quoted(&tls.join(name)));
+        // A container keeps the secret out of its volume.
+        if self.in_container.is_none() {
+            let _ = writeln!(text, "\n[tls]\nsecret_file = {}", Value::from(&*self.secret_file));
         }
         let in_container = self.in_container.as_ref();
         let listen: BTreeSet<&str> = self
@@ -233,11 +218,10 @@ impl TakeOver {
             if listen.contains("*") { vec!["*"] } else { listen.into_iter().collect() };
         let _ = write!(
             text,
-            "\n[postgres]\ndata_dir = {}\nbin_dir = {}\nsecret_file = {}\nlisten = {}\n{}\
+            "\n[postgres]\ndata_dir = {}\nbin_dir = {}\nlisten = {}\n{}\
              \n[settings]\nmode = {}\nlease_ms = {}\n{}",
             quoted(&self.data_dir),
             quoted(&self.bin_dir),
-            quoted(&tls.join("secret")),
             Value::from(listen.join(", ")),
             in_container.map(|it| it.postgres.as_str()).unwrap_or_default(),
             Value::from(self.mode.as_str()),
@@ -248,7 +232,7 @@ impl TakeOver {
     }
 
     /// The database that the cluster begins with: this member's own, or that of another one.
-    async fn find_database(&self, file: &Path, tls: &Path) -> Result<SystemId, CliError> {
+    async fn find_database(&self, file: &Path) -> Result<SystemId, CliError> {
         let loaded = load(Some(file), &Overrides::default())?;
         let instance = loaded.postgres_instance()?.expect("every member has a PostgreSQL here");
         if self.bootstrap {
@@ -258,11 +242,7 @@ impl TakeOver {
             return Ok(adopted.system_id);
         }
         leave_until_copied(&instance).await.map_err(CliError::failed)?;
-        let own =
-            [format!("n{}.crt", self.node), format!("n{}.key", self.node)].map(|it| tls.join(it));
-        let client = client_config_for_any_member(&tls.join("ca.crt"), Some((&own[0], &own[1])))
-            .map_err(|why| CliError::failed(why.to_string()))?;
-        let connector = TlsConnector::from(std::sync::Arc::new(client));
+        let connector = connector(&instance.tls.member)?;
         let others: Vec<&str> =
             self.peers.iter().map(String::as_str).filter(|host| *host != self.own_host()).collect();
         tracing::info!(
@@ -280,6 +260,14 @@ impl TakeOver {
             OsClock.sleep_until(OsClock.now() + ASK_INTERVAL).await;
         }
     }
+}
+
+/// A TLS client with these certificates, for any member.
+pub(super) fn connector(certificates: &Certificates) -> Result<TlsConnector, CliError> {
+    let [authority, certificate, key] = certificates.pem();
+    let client = client_config_for_any_member(&authority, Some((&certificate, &key)));
+    let client = client.map_err(|why| CliError::failed(why.to_string()))?;
+    Ok(TlsConnector::from(std::sync::Arc::new(client)))
 }
 
 /// The system identifier of a member's database; `None` if the member does not respond or has no

@@ -153,8 +153,8 @@ impl DemoCluster {
         let (api, role, host) = (ports[MEMBERS + number - 1], &self.user.role, self.host(number));
         text += &format!(
             "\n[api]\nlisten = \"{host}:{api}\"\ntoken_file = \"{folder}/token\"\n\n\
-             [tls]\nallow_cleartext = true\n\n[postgres]\n\
-             data_dir = \"{folder}/n{number}/state/data\"\nsecret_file = \"{folder}/secret\"\n\
+             [tls]\nallow_cleartext = true\nsecret_file = \"{folder}/secret\"\n\n[postgres]\n\
+             data_dir = \"{folder}/n{number}/state/data\"\n\
              hba = [\"host {role} {role} samenet scram-sha-256\"]\n\n\
              [postgres.parameters]\nshared_buffers = \"32MB\"\n\
              dynamic_shared_memory_type = \"mmap\"\n\n\

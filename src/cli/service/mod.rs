@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods, reason = "a node in production uses real time and tasks")]
 
 mod logging;
+mod logins;
 mod shutdown;
 mod threads;
 
@@ -15,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica_host::guard::OsGuard;
+use pg_replica_host::guard::{GuardPlan, OsGuard};
 use pg_replica_host::hooks::{self, Hook};
 use pg_replica_host::postgres::{Installation, OsPostgres, PostgresInstance};
 use pg_replica_host::{OsClock, OsDisk, OsEntropy, OsEnv};
@@ -24,7 +25,7 @@ use pg_replica_node::api::{
 };
 use pg_replica_node::env::Clock;
 use pg_replica_node::http;
-use pg_replica_node::net::{Certificates, OsNetwork};
+use pg_replica_node::net::OsNetwork;
 use pg_replica_node::runtime::{self, RunError};
 use pg_replica_node::sockets::{Local, Tcp};
 use sd_notify::NotifyState;
@@ -93,17 +94,12 @@ pub async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceE
         None => None,
     };
     let disk = OsDisk::new(&config.store_dir()).map_err(folder(config.store_dir()))?;
-    let guard = match config.guard_plan() {
-        Some(mut plan) => {
-            plan.with_node = with_parent;
-            let program =
-                std::env::current_exe().map_err(folder(PathBuf::from("/proc/self/exe")))?;
-            Some(OsGuard::new(&program, plan))
-        }
-        None => None,
-    };
+    let program = std::env::current_exe().map_err(folder(PathBuf::from("/proc/self/exe")))?;
+    let plan = config.guard_plan().map(|plan| GuardPlan { with_node: with_parent, ..plan });
+    let guard = plan.map(|plan| OsGuard::new(&program, plan));
     let peers = resolve(&config.peers_listen, PEERS).await?;
-    let network = OsNetwork::bind(config.identity(), peers, loaded.certificates.clone())
+    let tls = &loaded.credentials.tls.member;
+    let network = OsNetwork::bind(config.identity(), peers, tls.clone())
         .await
         .map_err(cannot_listen(&config.peers_listen, PEERS))?;
     let api_address = resolve(&config.api.listen, HTTP_API).await?;
@@ -118,11 +114,12 @@ pub async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceE
     let backend = Arc::new(backend.with_history_reader(postgres.clone().map(history_reader)));
     let router = api::router(board.clone(), backend.clone(), access(&loaded));
     if let (Some(instance), Some(postgres)) = (&instance, &postgres) {
-        spawn_upkeep(postgres);
+        spawn_upkeep(postgres, &board);
         serve_sql_functions(instance, board.clone(), backend.clone())?;
     }
-    let tls = loaded.certificates.as_ref().map(Certificates::acceptor_for_any_client);
-    let http_server = tokio::spawn(http::serve::<Tcp>(api_listener, router, tls));
+    let (own, in_use) = (config.clone(), loaded.credentials.clone());
+    drop(tokio::spawn(logins::renew_certificates(own, in_use, board.clone(), postgres.clone())));
+    let http_server = tokio::spawn(http::serve::<Tcp>(api_listener, router, Some(tls.clone())));
     let (hooks, no_more_changes) = (hooks(config), CancellationToken::new());
     // At the shutdown the hooks may still run for one role change, and then run for the last one.
     let hooks_timeout = 2 * hooks.iter().map(|hook| hook.limit).sum::<Duration>();
@@ -195,7 +192,7 @@ fn serve_sql_functions(
     backend: Arc<dyn Backend>,
 ) -> Result<(), ServiceError> {
     let listener = instance.listen_for_sql_functions().map_err(folder(instance.socket_folder()))?;
-    let router = api::router(board, backend, Access::default());
+    let router = api::router(board, backend, Access::ForDatabase);
     drop(tokio::spawn(http::serve::<Local>(listener, router, None)));
     Ok(())
 }
@@ -211,13 +208,8 @@ fn log_start(config: &Config, installation: Option<&Installation>) {
         "starting {node} of cluster {cluster}: {postgres}, Raft on {peers_listen}, HTTP API on {}",
         config.api.listen
     );
-    if config.tls.is_none() {
-        let risk = if config.allow_cleartext {
-            "anybody on the network can read and change it"
-        } else {
-            "only members on this host can connect"
-        };
-        tracing::warn!(%node, "no TLS: traffic between members is not encrypted; {risk}");
+    for warning in config.warnings() {
+        tracing::warn!(%node, "{warning}");
     }
     if let Some(installed) = installation.filter(|installed| !installed.has_extension()) {
         tracing::warn!(
@@ -229,7 +221,8 @@ fn log_start(config: &Config, installation: Option<&Installation>) {
 }
 
 /// Starts the tasks that look after PostgreSQL beside the node's loop.
-fn spawn_upkeep(postgres: &OsPostgres) {
+fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>) {
+    drop(tokio::spawn(logins::follow_members(board.clone(), postgres.clone())));
     drop(tokio::spawn(shutdown::reload_on_hangup(postgres.clone())));
     drop(tokio::spawn(postgres.clone().watch_disk_space()));
 }
@@ -250,9 +243,13 @@ fn history_reader(postgres: OsPostgres) -> HistoryReader {
 }
 
 fn access(loaded: &LoadedConfig) -> Access {
-    let token = loaded.token.clone();
-    let token = token.map(|token| Arc::new(move |shown: &str| token.is(shown)) as _);
-    Access { token, certificates: loaded.certificates.is_some() }
+    let config = &loaded.config;
+    let own = [&config.api.listen, &config.me().peers].map(|at| at.host().to_owned());
+    Access::ForNetwork {
+        token_hash: loaded.token_hash.clone(),
+        allows_cleartext: config.allow_cleartext,
+        hosts: config.api.hosts.iter().cloned().chain(own).collect(),
+    }
 }
 
 fn hooks(config: &Config) -> Vec<Hook> {

@@ -9,7 +9,7 @@ use pg_replica_host::OsClock;
 use pg_replica_host::postgres::OsPostgres;
 use pg_replica_node::api::{Backend, OrderEnd, StatusBoard};
 use pg_replica_node::env::{Clock, Postgres};
-use pg_replica_protocol::control::Order;
+use pg_replica_protocol::control::{Credential, Order};
 use pg_replica_protocol::ha::{Report, Role};
 use pg_replica_protocol::postgres::{Process, Progress, StopMode};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -159,7 +159,7 @@ pub(super) async fn reload_on_hangup(postgres: OsPostgres) {
 async fn switch_over(board: &StatusBoard, backend: &dyn Backend) -> bool {
     let node = board.snapshot().node;
     tracing::info!(%node, "shutting down: {node} is the primary and switches over first");
-    let by = Some(format!("{node}, which is shutting down"));
+    let by = Some(Credential::Node(format!("{node}, which is shutting down")).into());
     let order = backend.execute_order(backend.new_order_id(), Order::Switchover { to: None }, by);
     let end = tokio::select! {
         end = order => end,

@@ -33,8 +33,9 @@ use pg_replica_protocol::postgres::{
 };
 
 pub use configuration::installation::{Installation, InstallationError};
-pub use configuration::instance::{PostgresInstance, ServerTls};
+pub use configuration::instance::PostgresInstance;
 pub use configuration::names::NODE_ROLE;
+pub use configuration::tls::ServerTls;
 pub use data_directory::adopt::{Adopted, adopt};
 pub use data_directory::leave_until_copied;
 pub use data_directory::restore::{Purpose, restore};

@@ -91,7 +91,7 @@ impl<'a> HttpRequest<'a> {
         match tls {
             None => send_on::<S::Rt>(stream, request, address, deadline).await,
             Some(connector) => {
-                // The connector accepts any certificate of the cluster, whatever name it contains.
+                // The connector accepts the certificate of any member.
                 let name =
                     ServerName::try_from("node").map_err(|error| not_sent(error.to_string()))?;
                 let handshake = connector.connect(name, stream);

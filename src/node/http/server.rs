@@ -15,11 +15,10 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use openraft_rt::AsyncRuntime;
-use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsAcceptor;
 
 use crate::api::Caller;
+use crate::net::{Certificates, names_in};
 
 use super::super::connection_slots::{ConnectionSlot, ConnectionSlots};
 use super::super::sockets::{Socket, Sockets, with_timeout};
@@ -45,7 +44,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 ///
 /// If `tls` is given, clients may use TLS or clear text on the same port, so that the health checks
 /// of a load balancer need no certificate.
-pub async fn serve<S: Sockets>(listener: S::Listener, router: Router, tls: Option<TlsAcceptor>) {
+pub async fn serve<S: Sockets>(listener: S::Listener, router: Router, tls: Option<Certificates>) {
     let slots = ConnectionSlots::new(CONNECTIONS_MAX);
     loop {
         let (stream, from) = match S::accept(&listener).await {
@@ -82,38 +81,30 @@ async fn handle_connection<S: Sockets>(
     stream: S::Stream,
     from: IpAddr,
     router: Router,
-    tls: Option<TlsAcceptor>,
+    tls: Option<Certificates>,
     slot: &ConnectionSlot,
 ) -> io::Result<()> {
     // Only a process on this host can connect to one of its addresses from the same address.
     let own = stream.local_address()?.to_canonical();
     let from = from.to_canonical();
     let loopback = from.is_loopback() || from == own;
+    let caller = Caller { address: Some(from), loopback, ..Caller::default() };
     let mut first = [0];
     let peeked = match &tls {
         Some(_) => with_timeout::<S::Rt, _>(HEADER_TIMEOUT, stream.peek(&mut first)).await??,
         None => 0,
     };
     match tls.filter(|_| peeked > 0 && first[0] == TLS_HANDSHAKE_RECORD) {
-        Some(acceptor) => {
-            let stream =
-                with_timeout::<S::Rt, _>(HEADER_TIMEOUT, acceptor.accept(stream)).await??;
-            let certificate = certificate_name(stream.get_ref().1.peer_certificates());
-            let caller = Caller { loopback, encrypted: true, certificate };
+        Some(tls) => {
+            let accepting = tls.now().any_client.accept(stream);
+            let stream = with_timeout::<S::Rt, _>(HEADER_TIMEOUT, accepting).await??;
+            // The TLS handshake has verified the certificate.
+            let names = names_in(stream.get_ref().1.peer_certificates().unwrap_or_default());
+            let caller = Caller { encrypted: true, names, ..caller };
             serve_http::<S::Rt>(stream, caller, router, slot).await
         }
-        None => {
-            serve_http::<S::Rt>(stream, Caller { loopback, ..Caller::default() }, router, slot)
-                .await
-        }
+        None => serve_http::<S::Rt>(stream, caller, router, slot).await,
     }
-}
-
-/// The name in the client's certificate. The TLS handshake has already verified the certificate.
-fn certificate_name(shown: Option<&[CertificateDer<'_>]>) -> Option<String> {
-    let shown = webpki::EndEntityCert::try_from(shown?.first()?).ok()?;
-    let name = shown.valid_dns_names().next().unwrap_or("without a name").to_owned();
-    Some(name)
 }
 
 async fn serve_http<Rt: AsyncRuntime>(

@@ -18,7 +18,7 @@ use crate::env::{NetworkError, Peer};
 
 use super::super::sockets::{Sockets, with_timeout};
 use super::frame::{Frames, decode, encode};
-use super::tls::Certificates;
+use super::tls::{Certificates, Loaded};
 use super::{
     Envelope, HANDSHAKE_TIMEOUT, Handshake, HandshakeReply, Identity, OLDEST_PROTOCOL, PROTOCOL,
     PeerWarnings, Request, Response,
@@ -56,7 +56,7 @@ impl<Rt: AsyncRuntime + Send + Sync> PeerConnection<Rt> {
     pub(super) fn open<S: Sockets<Rt = Rt>>(
         sockets: S,
         identity: Identity,
-        tls: Option<Certificates>,
+        tls: Certificates,
         peer: Peer,
     ) -> Self {
         let (calls, waiting) = mpsc::channel(QUEUED_CALLS_MAX);
@@ -104,7 +104,7 @@ impl<Rt: AsyncRuntime + Send + Sync> Clone for PeerConnection<Rt> {
 struct ConnectionTask<S: Sockets> {
     sockets: S,
     identity: Identity,
-    tls: Option<Certificates>,
+    tls: Certificates,
     peer: Peer,
     waiting: mpsc::Receiver<Call<S::Rt>>,
     warnings: PeerWarnings<InstantOf<S>>,
@@ -114,13 +114,15 @@ impl<S: Sockets> ConnectionTask<S> {
     async fn run(mut self) {
         while let Ok(Some(call)) = with_timeout::<S::Rt, _>(IDLE_TIMEOUT, self.waiting.recv()).await
         {
-            if call.answer.is_closed() {
-                continue;
-            }
-            match with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, self.connect()).await {
-                Ok(Ok(stream)) => self.run_connection(stream, call).await,
-                Ok(Err(error)) => self.fail_waiting_calls(call, error),
-                Err(_) => self.fail_waiting_calls(call, NetworkError::Unreachable(self.peer.node)),
+            let mut next = Some(call).filter(|call| !call.answer.is_closed());
+            while let Some(call) = next.take() {
+                let tls = self.tls.now();
+                let unreachable = NetworkError::Unreachable(self.peer.node);
+                match with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, self.connect(&tls)).await {
+                    Ok(Ok(stream)) => next = self.run_connection(stream, &tls, call).await,
+                    Ok(Err(error)) => self.fail_waiting_calls(call, error),
+                    Err(_) => self.fail_waiting_calls(call, unreachable),
+                }
             }
         }
     }
@@ -137,24 +139,19 @@ impl<S: Sockets> ConnectionTask<S> {
         format!("{} at {}", self.peer.node, self.peer.address)
     }
 
-    async fn connect(&self) -> Result<Framed<Box<dyn Duplex>, Frames>, NetworkError> {
+    async fn connect(&self, tls: &Loaded) -> Result<Framed<Box<dyn Duplex>, Frames>, NetworkError> {
         let unreachable = |why: io::Error| {
             tracing::debug!("cannot connect to {}: {why}", self.peer_name());
             NetworkError::Unreachable(self.peer.node)
         };
         let stream = self.sockets.connect(&self.peer.address).await.map_err(unreachable)?;
-        let stream: Box<dyn Duplex> = match &self.tls {
-            None => Box::new(stream),
-            Some(tls) => {
-                let connecting = tls.connect(stream, self.peer.node, &self.identity.cluster);
-                let connected = connecting.await.inspect_err(|why| {
-                    let own = self.identity.node;
-                    let problem = format!("TLS handshake with {own} failed: {why}; retrying");
-                    self.warnings.warn(&self.peer_name(), &problem);
-                });
-                Box::new(connected.map_err(unreachable)?)
-            }
-        };
+        let connecting = tls.connect(stream, self.peer.node, &self.identity.cluster);
+        let connected = connecting.await.inspect_err(|why| {
+            let own = self.identity.node;
+            let problem = format!("TLS handshake with {own} failed: {why}; retrying");
+            self.warnings.warn(&self.peer_name(), &problem);
+        });
+        let stream: Box<dyn Duplex> = Box::new(connected.map_err(unreachable)?);
         let mut framed = Framed::new(stream, Frames::new());
         let handshake = Handshake {
             oldest_protocol: OLDEST_PROTOCOL,
@@ -190,11 +187,13 @@ impl<S: Sockets> ConnectionTask<S> {
     }
 
     /// Sends requests and returns responses, until the connection fails or is unused for too long.
+    /// After a change of the certificates, it ends between two requests, and returns the next one.
     async fn run_connection(
         &mut self,
         mut stream: Framed<Box<dyn Duplex>, Frames>,
+        opened_with: &Arc<Loaded>,
         first: Call<S::Rt>,
-    ) {
+    ) -> Option<Call<S::Rt>> {
         let mut pending: BTreeMap<u64, oneshot::Sender<CallResult<S::Rt>>> = BTreeMap::new();
         let mut next = Some(first);
         let mut heard = InstantOf::<S>::now();
@@ -206,7 +205,7 @@ impl<S: Sockets> ConnectionTask<S> {
                 pending.insert(id, answer);
                 let sent = with_timeout::<S::Rt, _>(SILENCE_TIMEOUT, stream.send(frame)).await;
                 if !matches!(sent, Ok(Ok(()))) {
-                    return;
+                    return None;
                 }
             }
             pending.retain(|_, answer| !answer.is_closed());
@@ -214,17 +213,20 @@ impl<S: Sockets> ConnectionTask<S> {
             tokio::select! {
                 biased;
                 frame = S::Rt::timeout_at(limit, stream.next()) => {
-                    let Ok(Some(Ok(frame))) = frame else { return };
-                    let Ok(Envelope { id, body }) = decode(&frame) else { return };
+                    let Ok(Some(Ok(frame))) = frame else { return None };
+                    let Ok(Envelope { id, body }) = decode(&frame) else { return None };
                     heard = InstantOf::<S>::now();
                     if let Some(answer) = pending.remove(&id) {
                         let _ = answer.send(Ok(body));
                     }
                 }
-                call = self.waiting.recv() => match call {
-                    Some(call) => next = Some(call),
-                    None => return,
-                },
+                call = self.waiting.recv() => {
+                    let is_outdated = || !Arc::ptr_eq(opened_with, &self.tls.now());
+                    if call.is_none() || (pending.is_empty() && is_outdated()) {
+                        return call;
+                    }
+                    next = call;
+                }
             }
         }
     }

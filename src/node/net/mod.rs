@@ -1,5 +1,4 @@
-//! The network between members: JSON messages over TCP, with mutual TLS if certificates are
-//! configured.
+//! The network between members: JSON messages over TCP, with mutual TLS.
 //!
 //! A connection starts with a handshake. Both sides send their range of protocol versions, cluster,
 //! member number and store ID. If something does not match, the server sends the reason and closes
@@ -36,11 +35,8 @@ use crate::sockets::{Sockets, Tcp};
 
 use client::PeerConnection;
 pub use frame::FRAME_MAX;
-pub use tls::{
-    Certificates, SERVER_SUFFIX, TlsError, check_certificate, client_config_for_any_member,
-    member_name, server_name,
-};
-pub(crate) use tls::{read_certificates, verify_chain};
+pub use tls::{Certificates, Pem, TlsError, client_config_for_any_member};
+pub(crate) use tls::{names_in, verify_chain};
 
 /// The newest version of the protocol between members that this program speaks.
 ///
@@ -184,7 +180,7 @@ type IncomingRequest<Rt> = Incoming<Request<Rt>, Response<Rt>>;
 struct NetworkState<S: Sockets> {
     sockets: S,
     identity: Identity,
-    tls: Option<Certificates>,
+    tls: Certificates,
     connections: Mutex<PeerConnections<S::Rt>>,
     arrivals: tokio::sync::Mutex<mpsc::Receiver<IncomingRequest<S::Rt>>>,
     store_id: OnceLock<StoreId>,
@@ -202,12 +198,11 @@ impl<S: Sockets> fmt::Debug for OsNetwork<S> {
 }
 
 impl OsNetwork {
-    /// Listens on `listen`. Without certificates, members communicate in clear text. Needs a
-    /// running Tokio runtime.
+    /// Listens on `listen`. Needs a running Tokio runtime.
     pub async fn bind(
         identity: Identity,
         listen: SocketAddr,
-        tls: Option<Certificates>,
+        tls: Certificates,
     ) -> io::Result<Self> {
         Ok(Self::on(Tcp, TcpListener::bind(listen).await?, identity, tls))
     }
@@ -219,7 +214,7 @@ impl<S: Sockets> OsNetwork<S> {
         sockets: S,
         listener: S::Listener,
         identity: Identity,
-        tls: Option<Certificates>,
+        tls: Certificates,
     ) -> Self {
         let (inbox, arrivals) = mpsc::channel(INBOX_MAX);
         let network = Self(Arc::new(NetworkState {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
 use openraft_rt::AsyncRuntime;
+use pg_replica_protocol::certificate_names::member_name;
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::codec::Framed;
@@ -18,7 +19,7 @@ use super::super::connection_slots::{ConnectionSlot, ConnectionSlots};
 use super::super::sockets::{Socket, Sockets, with_timeout};
 use super::client::Duplex;
 use super::frame::{Frames, decode, encode};
-use super::tls::{is_certificate_of, peer_certificate};
+use super::tls::{Certificates, Chain, Loaded, names_in};
 use super::{
     Envelope, HANDSHAKE_TIMEOUT, Handshake, HandshakeReply, IncomingRequest, NetworkState,
     OLDEST_PROTOCOL, PROTOCOL, ProtocolVersions,
@@ -35,6 +36,25 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 type Inbox<Rt> = mpsc::Sender<IncomingRequest<Rt>>;
 type Stream = Framed<Box<dyn Duplex>, Frames>;
+
+/// The client of a connection.
+struct Client {
+    node: NodeId,
+    /// Its IP address.
+    source: String,
+    certificate: Chain,
+    tls: Certificates,
+    /// The CAs with which its certificate was last checked.
+    checked_with: Arc<Loaded>,
+}
+
+impl Client {
+    /// An open connection must not outlive the trust in its CA.
+    fn is_still_trusted(&mut self) -> bool {
+        let before = std::mem::replace(&mut self.checked_with, self.tls.now());
+        Arc::ptr_eq(&before, &self.checked_with) || self.checked_with.trusts(&self.certificate)
+    }
+}
 
 /// Accepts connections until the network is dropped.
 pub(super) async fn listen<S: Sockets>(
@@ -86,54 +106,39 @@ async fn serve_connection<S: Sockets>(
     inbox: Inbox<S::Rt>,
     slot: &ConnectionSlot,
 ) -> io::Result<()> {
-    let source = stream.peer_address()?.to_string();
     let accepted =
         with_timeout::<S::Rt, _>(HANDSHAKE_TIMEOUT, handshake(stream, network)).await??;
-    let Some((stream, from)) = accepted else { return Ok(()) };
+    let Some((stream, client)) = accepted else { return Ok(()) };
     slot.mark_identified();
-    serve_requests::<S::Rt>(stream, from, &source, inbox).await
+    serve_requests::<S::Rt>(stream, client, inbox).await
 }
 
-/// Performs the handshake. Returns the connection and the client's member number, or `None` if the
-/// client was refused.
+/// Performs the handshake. Returns `None` if the client was refused.
 async fn handshake<S: Sockets>(
     stream: S::Stream,
     network: &Weak<NetworkState<S>>,
-) -> io::Result<Option<(Stream, NodeId)>> {
+) -> io::Result<Option<(Stream, Client)>> {
     let Some(network) = network.upgrade() else { return Ok(None) };
-    let cluster = &network.identity.cluster;
-    let mut certificate_is_of: Box<dyn Fn(NodeId) -> bool + Send> = Box::new(|_| true);
-    let stream: Box<dyn Duplex> = match &network.tls {
-        None => Box::new(stream),
-        Some(tls) => {
-            let from = stream.peer_address()?.to_string();
-            let stream = tls.accept(stream).await.inspect_err(|why| {
-                let own = network.identity.node;
-                let problem = format!("{own} refused its connection: TLS handshake failed: {why}");
-                network.warnings.warn(&from, &problem);
-            })?;
-            let (certificate, own) = (peer_certificate(&stream), cluster.clone());
-            certificate_is_of = Box::new(move |node| {
-                certificate.as_ref().is_some_and(|c| is_certificate_of(c, node, &own))
-            });
-            Box::new(stream)
-        }
-    };
-    let mut stream = Framed::new(stream, Frames::new());
+    let (source, checked_with) = (stream.peer_address()?.to_string(), network.tls.now());
+    let own = network.identity.node;
+    let (stream, certificate) = checked_with.accept(stream).await.inspect_err(|why| {
+        let problem = format!("{own} refused its connection: TLS handshake failed: {why}");
+        network.warnings.warn(&source, &problem);
+    })?;
+    let mut stream: Stream = Framed::new(Box::new(stream), Frames::new());
     let Some(frame) = stream.next().await else { return Ok(None) };
-    let (from, reply) = check_handshake(&frame?, &network, &*certificate_is_of)?;
+    let (from, reply) = check_handshake(&frame?, &network, &names_in(&certificate))?;
     let accepted = matches!(reply, HandshakeReply::Accepted(_));
-    let peer = from.map_or("a member with another version".to_owned(), |node| node.to_string());
     match &reply {
         HandshakeReply::Refused(why) => {
-            let own = network.identity.node;
-            network.warnings.warn(&peer, &format!("{own} refused its connection: {why}"));
+            network.warnings.warn(&source, &format!("{own} refused its connection: {why}"));
         }
-        HandshakeReply::Accepted(_) => network.warnings.clear(&peer),
+        HandshakeReply::Accepted(_) => network.warnings.clear(&source),
         HandshakeReply::WrongStoreId(_) => {}
     }
     stream.send(encode(&reply)?).await?;
-    Ok(from.filter(|_| accepted).map(|from| (stream, from)))
+    let client = |node| Client { node, source, certificate, tls: network.tls.clone(), checked_with };
+    Ok(from.filter(|_| accepted).map(|from| (stream, client(from))))
 }
 
 /// Checks a client's handshake. Returns the client's member number, if the versions match, and the
@@ -141,7 +146,7 @@ async fn handshake<S: Sockets>(
 fn check_handshake<S: Sockets>(
     frame: &[u8],
     network: &NetworkState<S>,
-    certificate_is_of: &dyn Fn(NodeId) -> bool,
+    certified_names: &[String],
 ) -> io::Result<(Option<NodeId>, HandshakeReply)> {
     let identity = &network.identity;
     let ProtocolVersions { oldest_protocol, newest_protocol } = decode(frame)?;
@@ -157,10 +162,10 @@ fn check_handshake<S: Sockets>(
     let handshake: Handshake = decode(frame)?;
     let reply = match network.store_id.get() {
         _ if handshake.cluster != identity.cluster => HandshakeReply::Refused(format!(
-            "{} belongs to the cluster {}, and {} to {}",
-            handshake.from, handshake.cluster, identity.node, identity.cluster
+            "{} belongs to the cluster {:.60}, and {} to {}",
+            handshake.from, handshake.cluster.escape_debug().to_string(), identity.node, identity.cluster
         )),
-        _ if !certificate_is_of(handshake.from) => {
+        _ if !certified_names.contains(&member_name(handshake.from, &identity.cluster)) => {
             HandshakeReply::Refused(format!("the certificate is not that of {}", handshake.from))
         }
         None => HandshakeReply::Refused(format!("{} is still starting", identity.node)),
@@ -181,8 +186,7 @@ fn check_handshake<S: Sockets>(
 /// Reads requests and writes the responses as they become ready.
 async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
     stream: Stream,
-    from: NodeId,
-    source_address: &str,
+    mut client: Client,
     inbox: Inbox<Rt>,
 ) -> io::Result<()> {
     let (mut sink, mut source) = stream.split();
@@ -197,7 +201,9 @@ async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
             frame = with_timeout::<Rt, _>(SILENCE_TIMEOUT, source.next()),
                 if room.available_permits() > 0 =>
             {
-                let Some(frame) = frame? else { return Ok(()) };
+                let Some(frame) = frame?.filter(|_| client.is_still_trusted()) else {
+                    return Ok(());
+                };
                 let Envelope { id, body } = decode::<Envelope<Request<Rt>>>(&frame?)?;
                 let permit = room.clone().try_acquire_owned().map_err(io::Error::other)?;
                 let answers = answers.clone();
@@ -209,7 +215,7 @@ async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
                     drop(permit);
                 });
                 // If the inbox is full, the request is dropped and its caller times out.
-                let source = source_address.to_owned();
+                let (from, source) = (client.node, client.source.clone());
                 let _ = inbox.try_send(Incoming { from, source, request: body, reply });
             }
         }

@@ -1,14 +1,16 @@
-//! TLS: the certificates of the members and how they are checked.
+//! TLS: certificates, and how they are checked.
 //!
-//! Every cluster has its own certificate authority (CA). A member's certificate contains the
-//! member's name, such as `n2.CLUSTER.pg-replica`, so no member can pretend to be another one. The
-//! operator's certificate contains no member's name.
+//! A certificate proves a name, and no more: the CA may be that of a whole company. A member's
+//! certificate contains the member's name, such as `n2.main.pg-replica`. What a name may do is in
+//! the control state.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::{fs, io};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use std::{fmt, fs, io};
 
-use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::certificate_names::{member_name, parse_member_name};
+use pg_replica_protocol::ids::{self, NodeId};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
@@ -17,6 +19,12 @@ use rustls::server::{ClientCertVerifierBuilder, WebPkiClientVerifier};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use webpki::{EndEntityCert, KeyUsage};
+
+use super::lock;
+
+/// A certificate, followed by those of the CAs between it and a root.
+pub(crate) type Chain = Vec<CertificateDer<'static>>;
 
 /// Why certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -34,66 +42,167 @@ pub enum TlsError {
     Mismatch(String),
 }
 
-/// A member's certificate and key, ready for use, with the certificate of the cluster's CA.
+/// Certificates or a key in PEM format.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Pem {
+    /// Where they come from, for errors.
+    pub file: String,
+    /// The text.
+    pub text: Vec<u8>,
+}
+
+impl Pem {
+    /// Reads a file.
+    pub fn read(path: &Path) -> Result<Self, TlsError> {
+        let pem = Self { file: path.display().to_string(), text: Vec::new() };
+        match fs::read(path) {
+            Ok(text) => Ok(Self { text, ..pem }),
+            Err(error) => Err(pem.error(format!("cannot be read: {error}"))),
+        }
+    }
+
+    /// At least one certificate.
+    pub(crate) fn certificates(&self) -> Result<Chain, TlsError> {
+        let read: Result<Chain, _> = CertificateDer::pem_slice_iter(&self.text).collect();
+        let read = read.map_err(|error| self.error(format!("is not a PEM file: {error}")))?;
+        if read.is_empty() { Err(self.error("contains no certificate".into())) } else { Ok(read) }
+    }
+
+    fn key(&self) -> Result<PrivateKeyDer<'static>, TlsError> {
+        let key = PrivateKeyDer::from_pem_slice(&self.text);
+        key.map_err(|error| self.error(format!("contains no private key: {error}")))
+    }
+
+    fn error(&self, why: String) -> TlsError {
+        TlsError::File { file: self.file.clone(), why }
+    }
+}
+
+/// A certificate and its key, ready for use, with the CAs that are trusted. Clones share them, also
+/// after [`Certificates::replace`].
 #[derive(Clone)]
-pub struct Certificates {
-    acceptor: TlsAcceptor,
-    optional_auth_acceptor: TlsAcceptor,
+pub struct Certificates(Arc<Mutex<Arc<Loaded>>>);
+
+/// What [`Certificates`] contain at one moment.
+pub(crate) struct Loaded {
+    /// The CAs, the certificate, and its key.
+    pem: [Pem; 3],
+    roots: Chain,
+    chain: Chain,
+    members_only: TlsAcceptor,
+    pub(crate) any_client: TlsAcceptor,
     connector: TlsConnector,
+}
+
+impl fmt::Debug for Certificates {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Certificates({})", self.now().pem[1].file)
+    }
 }
 
 impl Certificates {
     /// Reads the certificates and the key from PEM files.
     pub fn read(authority: &Path, certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        let chain = read_certificates(certificate)?;
-        let key_der = read_private_key(key)?;
-        let mut roots = RootCertStore::empty();
-        for root in read_certificates(authority)? {
-            roots.add(root).map_err(|error| file_error(authority, error.to_string()))?;
+        Self::new([Pem::read(authority)?, Pem::read(certificate)?, Pem::read(key)?])
+    }
+
+    /// Takes the CAs, a certificate, and its key.
+    pub fn new(pem: [Pem; 3]) -> Result<Self, TlsError> {
+        let (chain, key, roots) = (pem[1].certificates()?, pem[2].key()?, pem[0].certificates()?);
+        let mut store = RootCertStore::empty();
+        for root in &roots {
+            store.add(root.clone()).map_err(|error| pem[0].error(error.to_string()))?;
         }
-        let mismatch = |error: rustls::Error| TlsError::Mismatch(error.to_string());
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let roots = Arc::new(roots);
+        let (provider, store) = (provider(), Arc::new(store));
         let asking =
-            || WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+            || WebPkiClientVerifier::builder_with_provider(store.clone(), provider.clone());
         let listening = |verifier: ClientCertVerifierBuilder| {
-            let verifier = verifier.build().map_err(|e| TlsError::Mismatch(e.to_string()))?;
             let server = ServerConfig::builder_with_provider(provider.clone())
                 .with_safe_default_protocol_versions()
                 .map_err(mismatch)?
-                .with_client_cert_verifier(verifier)
-                .with_single_cert(chain.clone(), key_der.clone_key())
+                .with_client_cert_verifier(verifier.build().map_err(mismatch)?)
+                .with_single_cert(chain.clone(), key.clone_key())
                 .map_err(mismatch)?;
             Ok(TlsAcceptor::from(Arc::new(server)))
         };
-        let (acceptor, optional_auth_acceptor) =
+        let (members_only, any_client) =
             (listening(asking())?, listening(asking().allow_unauthenticated())?);
         let client = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(mismatch)?
-            .with_root_certificates(roots)
-            .with_client_auth_cert(chain, key_der)
+            .with_root_certificates(store)
+            .with_client_auth_cert(chain.clone(), key)
             .map_err(mismatch)?;
-        Ok(Self {
-            acceptor,
-            optional_auth_acceptor,
-            connector: TlsConnector::from(Arc::new(client)),
-        })
+        let connector = TlsConnector::from(Arc::new(client));
+        let loaded = Loaded { pem, roots, chain, members_only, any_client, connector };
+        Ok(Self(Arc::new(Mutex::new(Arc::new(loaded)))))
     }
 
-    /// An acceptor for clients with or without a certificate.
+    /// From now on these are the same as `new`. Returns whether that is a change.
+    pub fn replace(&self, new: &Self) -> bool {
+        let (new, mut present) = (new.now(), lock(&self.0));
+        let differs = new.pem != present.pem;
+        if differs {
+            *present = new;
+        }
+        differs
+    }
+
+    /// The CAs, the certificate, and its key.
     #[must_use]
-    pub fn acceptor_for_any_client(&self) -> TlsAcceptor {
-        self.optional_auth_acceptor.clone()
+    pub fn pem(&self) -> [Pem; 3] {
+        self.now().pem.clone()
     }
 
-    /// Performs the server's side of the TLS handshake. The client must have a certificate of the
-    /// CA.
-    pub(super) async fn accept<S>(&self, stream: S) -> io::Result<TlsStream<S>>
+    /// Checks what clients will check: a CA has signed the certificate, it is valid today, and it
+    /// has the name of this member.
+    pub fn check_as_server(&self, node: NodeId, cluster: &str) -> Result<(), TlsError> {
+        let (loaded, name) = (self.now(), member_name(node, cluster));
+        loaded.check(KeyUsage::server_auth())?;
+        if names_in(&loaded.chain).contains(&name) {
+            return Ok(());
+        }
+        Err(loaded.pem[1].error(format!("is not the certificate of this member ({name})")))
+    }
+
+    /// The same, and what the other members will check when this one connects to them.
+    pub fn check_as_member(&self, node: NodeId, cluster: &str) -> Result<(), TlsError> {
+        self.check_as_server(node, cluster)?;
+        let (loaded, name) = (self.now(), member_name(node, cluster));
+        loaded.check(KeyUsage::client_auth())?;
+        let parsed = EndEntityCert::try_from(&loaded.chain[0]).map_err(mismatch)?;
+        if parsed.subject().windows(name.len()).any(|part| part == name.as_bytes()) {
+            return Ok(());
+        }
+        Err(loaded.pem[1].error(format!("needs the common name {name}, which PostgreSQL checks")))
+    }
+
+    /// When the certificate expires, or the CA that has signed it.
+    #[must_use]
+    pub fn expiry(&self) -> Option<ids::UnixTime> {
+        let Loaded { chain, roots, .. } = &*self.now();
+        let has_signed = |root: &&CertificateDer<'static>| {
+            verify_chain(chain, std::slice::from_ref(root), KeyUsage::server_auth()).is_ok()
+        };
+        let of_authority = roots.iter().filter(has_signed).filter_map(expiry_of).max();
+        chain.iter().filter_map(expiry_of).chain(of_authority).min()
+    }
+
+    pub(crate) fn now(&self) -> Arc<Loaded> {
+        lock(&self.0).clone()
+    }
+}
+
+impl Loaded {
+    /// Performs the server's side of the TLS handshake, and returns the client's certificate, which
+    /// a CA has signed.
+    pub(super) async fn accept<S>(&self, stream: S) -> io::Result<(TlsStream<S>, Chain)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        self.acceptor.accept(stream).await.map(TlsStream::Server)
+        let stream = self.members_only.accept(stream).await?;
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        Ok((TlsStream::Server(stream), chain))
     }
 
     /// Performs the client's side of the TLS handshake. The server must be `node` of `cluster`.
@@ -109,36 +218,41 @@ impl Certificates {
         let name = ServerName::try_from(member_name(node, cluster)).map_err(io::Error::other)?;
         self.connector.connect(name, stream).await.map(TlsStream::Client)
     }
+
+    /// Whether a client with this certificate would be accepted today.
+    pub(super) fn trusts(&self, chain: &Chain) -> bool {
+        verify_chain(chain, &self.roots, KeyUsage::client_auth()).is_ok()
+    }
+
+    fn check(&self, usage: KeyUsage) -> Result<(), TlsError> {
+        let [authority, certificate, _] = &self.pem;
+        verify_chain(&self.chain, &self.roots, usage).map_err(|error| {
+            let authority = &authority.file;
+            certificate.error(format!("is not valid for the CA certificate {authority}: {error}"))
+        })
+    }
 }
 
-/// A TLS client configuration that accepts any member of the cluster as the server. For callers
-/// that do not know which member answers at an address.
+/// A TLS client that accepts any member as the server, for callers that do not know which member
+/// answers at an address. `own` is the client's certificate and key.
 pub fn client_config_for_any_member(
-    authority: &Path,
-    own: Option<(&Path, &Path)>,
+    authority: &Pem,
+    own: Option<(&Pem, &Pem)>,
 ) -> Result<ClientConfig, TlsError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mismatch = |error: rustls::Error| TlsError::Mismatch(error.to_string());
-    let verifier =
-        AnyMemberVerifier { roots: read_certificates(authority)?, provider: provider.clone() };
-    let config = ClientConfig::builder_with_provider(provider)
+    let verifier = AnyMemberVerifier { roots: authority.certificates()?, provider: provider() };
+    let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(mismatch)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
-    match own {
-        None => Ok(config.with_no_client_auth()),
-        Some((certificate, key)) => {
-            let chain = read_certificates(certificate)?;
-            config.with_client_auth_cert(chain, read_private_key(key)?).map_err(mismatch)
-        }
-    }
+    let Some((certificate, key)) = own else { return Ok(config.with_no_client_auth()) };
+    config.with_client_auth_cert(certificate.certificates()?, key.key()?).map_err(mismatch)
 }
 
-/// Accepts every server certificate that the CA has signed, whatever name it contains.
+/// Accepts a server certificate that a CA has signed, if it has the name of a member.
 #[derive(Debug)]
 struct AnyMemberVerifier {
-    roots: Vec<CertificateDer<'static>>,
+    roots: Chain,
     provider: Arc<CryptoProvider>,
 }
 
@@ -151,11 +265,15 @@ impl ServerCertVerifier for AnyMemberVerifier {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        verify_chain(shown, between, &self.roots, webpki::KeyUsage::server_auth())
-            .map(|()| ServerCertVerified::assertion())
-            .map_err(|error| {
-                rustls::Error::General(format!("not signed by the cluster's CA: {error}"))
-            })
+        let chain: Vec<_> = [shown].into_iter().chain(between).cloned().collect();
+        let why = match verify_chain(&chain, &self.roots, KeyUsage::server_auth()) {
+            Err(error) => format!("not signed by the cluster's CA: {error}"),
+            Ok(()) if names_in(&chain).iter().any(|name| parse_member_name(name).is_some()) => {
+                return Ok(ServerCertVerified::assertion());
+            }
+            Ok(()) => "the server's certificate is not that of a member".into(),
+        };
+        Err(rustls::Error::General(why))
     }
 
     fn verify_tls12_signature(
@@ -183,106 +301,47 @@ impl ServerCertVerifier for AnyMemberVerifier {
     }
 }
 
-/// The name in the certificate of a member.
-#[must_use]
-pub fn member_name(node: NodeId, cluster: &str) -> String {
-    format!("n{}.{cluster}.pg-replica", node.0)
-}
-
-/// What the name of a server's certificate file has after that of its member: `n1-postgres.crt`.
-pub const SERVER_SUFFIX: &str = "-postgres";
-
-/// The name in the certificate of a member's PostgreSQL server. It is no member's name, so
-/// somebody who can read the server's files cannot act as a member.
-#[must_use]
-pub fn server_name(node: NodeId, cluster: &str) -> String {
-    format!("postgres.{}", member_name(node, cluster))
-}
-
-/// The certificate of the other side. The TLS handshake has already verified that the CA signed it.
-pub(super) fn peer_certificate<S>(stream: &TlsStream<S>) -> Option<CertificateDer<'static>> {
-    let (_, session) = stream.get_ref();
-    session.peer_certificates()?.first().map(|shown| shown.clone().into_owned())
-}
-
-/// Whether this is the certificate of `node`.
-pub(super) fn is_certificate_of(shown: &CertificateDer<'_>, node: NodeId, cluster: &str) -> bool {
-    let Ok(certificate) = webpki::EndEntityCert::try_from(shown) else { return false };
-    let Ok(name) = ServerName::try_from(member_name(node, cluster)) else { return false };
-    certificate.verify_is_valid_for_subject_name(&name).is_ok()
-}
-
-/// Checks a certificate file in the same way as the other members will: it must be the certificate
-/// of `node`, signed by this CA, and valid today.
-pub fn check_certificate(
-    authority: &Path,
-    certificate: &Path,
-    node: NodeId,
-    cluster: &str,
-) -> Result<(), TlsError> {
-    let chain = read_certificates(certificate)?;
-    let roots = read_certificates(authority)?;
-    let (shown, between) = chain.split_first().expect("`read_certificates` returns at least one");
-    for usage in [webpki::KeyUsage::server_auth(), webpki::KeyUsage::client_auth()] {
-        verify_chain(shown, between, &roots, usage).map_err(|error| {
-            let authority = authority.display();
-            file_error(
-                certificate,
-                format!("is not valid for the CA certificate {authority}: {error}"),
-            )
-        })?;
-    }
-    if !is_certificate_of(shown, node, cluster) {
-        let name = member_name(node, cluster);
-        return Err(file_error(
-            certificate,
-            format!("is not the certificate of this member ({name})"),
-        ));
-    }
-    Ok(())
+/// The DNS names in a certificate.
+pub(crate) fn names_in(chain: &[CertificateDer<'_>]) -> Vec<String> {
+    let parsed = chain.first().and_then(|shown| EndEntityCert::try_from(shown).ok());
+    parsed.iter().flat_map(EndEntityCert::valid_dns_names).map(str::to_ascii_lowercase).collect()
 }
 
 /// Checks that one of the CA certificates `roots` has signed this certificate, and that it is valid
 /// today and for this usage.
 pub(crate) fn verify_chain(
-    shown: &CertificateDer<'_>,
-    between: &[CertificateDer<'_>],
+    chain: &[CertificateDer<'_>],
     roots: &[CertificateDer<'_>],
-    usage: webpki::KeyUsage,
+    usage: KeyUsage,
 ) -> Result<(), webpki::Error> {
+    verify_at(chain, roots, usage, UnixTime::now())
+}
+
+fn verify_at(
+    chain: &[CertificateDer<'_>],
+    roots: &[CertificateDer<'_>],
+    usage: KeyUsage,
+    time: UnixTime,
+) -> Result<(), webpki::Error> {
+    let (shown, between) = chain.split_first().ok_or(webpki::Error::BadDer)?;
     let anchors: Result<Vec<_>, _> = roots.iter().map(webpki::anchor_from_trusted_cert).collect();
-    webpki::EndEntityCert::try_from(shown)?
-        .verify_for_usage(
-            webpki::ALL_VERIFICATION_ALGS,
-            &anchors?,
-            between,
-            UnixTime::now(),
-            usage,
-            None,
-            None,
-        )
-        .map(|_| ())
+    let (shown, algorithms) = (EndEntityCert::try_from(shown)?, webpki::ALL_VERIFICATION_ALGS);
+    shown.verify_for_usage(algorithms, &anchors?, between, time, usage, None, None).map(drop)
 }
 
-fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_slice(&read_file(file)?)
-        .map_err(|error| file_error(file, format!("contains no private key: {error}")))
+/// The library tells this only in the error about a certificate that has expired.
+fn expiry_of(certificate: &CertificateDer<'_>) -> Option<ids::UnixTime> {
+    let end_of_time = UnixTime::since_unix_epoch(Duration::MAX);
+    let chain = std::slice::from_ref(certificate);
+    let error = verify_at(chain, &[], KeyUsage::server_auth(), end_of_time).err()?;
+    let webpki::Error::CertExpired { not_after, .. } = error else { return None };
+    Some(ids::UnixTime(not_after.as_secs().saturating_mul(1_000)))
 }
 
-fn read_file(file: &Path) -> Result<Vec<u8>, TlsError> {
-    fs::read(file).map_err(|error| file_error(file, format!("cannot be read: {error}")))
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Reads the certificates of a PEM file, at least one.
-pub(crate) fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read_file(file)?).collect();
-    let read = read.map_err(|error| file_error(file, format!("is not a PEM file: {error}")))?;
-    if read.is_empty() {
-        return Err(file_error(file, "contains no certificate".into()));
-    }
-    Ok(read)
-}
-
-fn file_error(file: &Path, why: String) -> TlsError {
-    TlsError::File { file: file.display().to_string(), why }
+fn mismatch(error: impl fmt::Display) -> TlsError {
+    TlsError::Mismatch(error.to_string())
 }

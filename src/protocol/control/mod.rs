@@ -31,7 +31,7 @@ pub use history::{ClusterEvent, HistoryEntry};
 pub use members::{NO_CANDIDATE_LEFT, TOO_FEW_FOR_QUORUM_SYNC};
 pub use orders::NO_SWITCHOVER_SCHEDULED;
 pub use outage::Writes;
-pub use parameters::{OWN_PARAMETERS, check_parameter, is_own_parameter};
+pub use parameters::{HIDDEN_VALUE, OWN_PARAMETERS, check_parameter, is_own_parameter, runs_programs};
 pub use settings::{Mode, Settings, SettingsChange, Timing};
 pub use snapshot::{FORMAT, SnapshotError, decode, encode};
 pub use state::{

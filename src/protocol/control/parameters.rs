@@ -44,6 +44,10 @@ pub const OWN_PARAMETERS: &[&str] = &[
     "recovery_target_xid",
     "restart_after_crash",
     "restore_command",
+    "ssl",
+    "ssl_ca_file",
+    "ssl_cert_file",
+    "ssl_key_file",
     "synchronous_commit",
     "synchronous_standby_names",
     "unix_socket_directories",
@@ -56,6 +60,17 @@ pub const OWN_PARAMETERS: &[&str] = &[
 pub fn is_own_parameter(name: &str) -> bool {
     OWN_PARAMETERS.contains(&name.to_ascii_lowercase().as_str())
 }
+
+/// Whether the value of this parameter can make PostgreSQL run a program or load a library.
+#[must_use]
+pub fn runs_programs(name: &str) -> bool {
+    const ENDINGS: [&str; 6] =
+        ["command", "_library", "_libraries", "_path", "_provider", "_destdir"];
+    ENDINGS.iter().any(|ending| name.to_ascii_lowercase().ends_with(ending))
+}
+
+/// What callers who may not see the value of a parameter get instead.
+pub const HIDDEN_VALUE: &str = "(hidden)";
 
 /// Words that make PostgreSQL read another file, which could set anything.
 const DIRECTIVES: [&str; 3] = ["include", "include_dir", "include_if_exists"];
@@ -99,6 +114,9 @@ pub fn check_parameter(name: &str, value: &str) -> Result<(), String> {
         return Err(format!(
             "{name} must be one line of at most {TEXT_BYTES_MAX} bytes, without control characters"
         ));
+    }
+    if value == HIDDEN_VALUE {
+        return Err(format!("{HIDDEN_VALUE} is not the value of {name}; read it as an admin"));
     }
     if name == "wal_level" && value.eq_ignore_ascii_case("minimal") {
         return Err("standbys cannot replicate with `minimal`; write `replica` or `logical`".into());

@@ -1,10 +1,16 @@
 //! Connection strings (`primary_conninfo`) and the addresses in them.
 
 use pg_replica_node::net::host_names::last_ip_address;
+use pg_replica_protocol::certificate_names::member_name;
 use pg_replica_protocol::postgres::{Upstream, WAL_SENDER_TIMEOUT};
 
 use super::instance::PostgresInstance;
 use super::names::{REPLICATION_ROLE, application_name};
+use super::tls::ServerTls;
+
+/// The key under which a connection string keeps the host of the member's recorded address. It has
+/// an effect only with Kerberos.
+const HOST: &str = "krbsrvname";
 
 /// `primary_conninfo` for this member's standby. It sets `wal_sender_timeout` for this connection
 /// only: a subscriber or a backup may be silent for longer.
@@ -12,35 +18,27 @@ pub(crate) fn primary_conninfo(instance: &PostgresInstance, upstream: &Upstream)
     let name = application_name(instance.node, upstream.epoch);
     format!(
         "{} application_name={name} options=-cwal_sender_timeout={}ms",
-        conninfo(instance, &upstream.address),
+        conninfo(instance, upstream),
         WAL_SENDER_TIMEOUT.as_millis()
     )
 }
 
-/// How PostgreSQL's programs connect to another member's server at `address`, a `host:port`.
+/// How PostgreSQL's programs connect to another member's server.
 ///
 /// They get the IP address at which the node has just reached that server, so they need no DNS. A
-/// WAL receiver that waits for DNS cannot be stopped, and an election would wait with it.
-pub(crate) fn conninfo(instance: &PostgresInstance, address: &str) -> String {
-    let (host, port) = host_and_port(address).unwrap_or((address, 5432));
-    let known = last_ip_address(address).map(|ip| format!(" hostaddr={ip}")).unwrap_or_default();
+/// WAL receiver that waits for DNS cannot be stopped, and an election would wait with it. `host` is
+/// then only the name that the server's certificate must have.
+pub(crate) fn conninfo(instance: &PostgresInstance, upstream: &Upstream) -> String {
+    let (host, port) = host_and_port(&upstream.address).unwrap_or((&upstream.address, 5432));
+    let ip = last_ip_address(&upstream.address).map_or(host.to_owned(), |ip| ip.to_string());
+    let name = member_name(upstream.node, &instance.cluster);
+    let [authority, own, _] = ServerTls::files(&instance.home);
+    let (authority, own) = (authority.display(), own.display());
     format!(
-        "host={host}{known} port={port} user={REPLICATION_ROLE} passfile={} connect_timeout=3 \
-         keepalives_idle=2 keepalives_interval=1 keepalives_count=3 tcp_user_timeout=5000{}",
-        instance.password_file().display(),
-        tls_options(instance)
-    )
-}
-
-/// Any certificate of the cluster's authority is accepted, whatever host name it contains.
-fn tls_options(instance: &PostgresInstance) -> String {
-    if instance.tls.is_none() {
-        return String::new();
-    }
-    let [authority, certificate, key] = instance.tls_files().map(|file| file.display().to_string());
-    format!(
-        " sslmode=verify-ca sslrootcert={authority} sslcert={certificate} sslkey={key} \
-         gssencmode=disable"
+        "host={name} hostaddr={ip} port={port} {HOST}={host} user={REPLICATION_ROLE} \
+         connect_timeout=3 keepalives_idle=2 keepalives_interval=1 keepalives_count=3 \
+         tcp_user_timeout=5000 sslmode=verify-full sslrootcert={authority} sslcert={own} \
+         sslkey={own} gssencmode=disable"
     )
 }
 
@@ -51,7 +49,7 @@ pub(crate) fn value_of<'a>(conninfo: &'a str, key: &str) -> Option<&'a str> {
 
 /// The host and port in a connection string; `None` if it is empty.
 pub(crate) fn address_in(conninfo: &str) -> Option<(&str, u16)> {
-    Some((value_of(conninfo, "host")?, value_of(conninfo, "port")?.parse().ok()?))
+    Some((value_of(conninfo, HOST)?, value_of(conninfo, "port")?.parse().ok()?))
 }
 
 /// Splits `host:port`. An IPv6 address may be in brackets.

@@ -1,58 +1,26 @@
 //! The PostgreSQL instance that this node manages: its paths, port and certificates.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, OpenOptions};
+use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use pg_replica_node::net::{TlsError, client_config_for_any_member};
 use pg_replica_protocol::ids::NodeId;
-use ring::hmac;
 use rustix::fs::OFlags;
-use rustls::ClientConfig;
 use tokio::net::UnixListener;
 use tokio::process::Command;
-use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::account::SECRET_VARIABLES;
-use crate::postgres::files::{remove_file, replace_file};
+use crate::postgres::files::remove_file;
 
 use super::installation::Installation;
-use super::names::REPLICATION_ROLE;
+use super::tls::ServerTls;
 
 /// The longest path of a Unix socket that the kernel accepts.
 const SOCKET_PATH_MAX: usize = 107;
-
-/// The certificates that this member's server and node use to connect to other members' servers.
-#[derive(Clone, Debug)]
-pub struct ServerTls {
-    authority: PathBuf,
-    certificate: PathBuf,
-    key: PathBuf,
-    client: ClientConfig,
-}
-
-impl ServerTls {
-    /// The member has one certificate for its node and its server.
-    pub fn new(authority: &Path, certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        Ok(Self {
-            authority: authority.to_owned(),
-            certificate: certificate.to_owned(),
-            key: key.to_owned(),
-            client: client_config_for_any_member(authority, Some((certificate, key)))?,
-        })
-    }
-
-    /// For the node's own connections to another member's server.
-    pub(crate) fn connector(&self) -> MakeRustlsConnect {
-        MakeRustlsConnect::new(self.client.clone())
-    }
-}
 
 /// What the node has to know about the PostgreSQL instance that it manages.
 #[derive(Clone, Debug)]
@@ -65,7 +33,7 @@ pub struct PostgresInstance {
     pub installation: Installation,
     /// The data directory. The node also writes to its parent folder: base backups are made there.
     pub data: PathBuf,
-    /// The folder for the socket, the password file, the server log, and what was moved aside.
+    /// The folder for the socket, the certificates, the server log, and what was moved aside.
     pub home: PathBuf,
     /// `listen_addresses`.
     pub listen: String,
@@ -73,10 +41,10 @@ pub struct PostgresInstance {
     pub port: u16,
     /// The folder for a second socket, where programs on this host look for the server.
     pub public_socket_folder: Option<PathBuf>,
-    /// The password of the node's and the members' roles. It is the same on all members.
-    pub secret: String,
-    /// The certificates for connections between members; `None` if these are not encrypted.
-    pub tls: Option<ServerTls>,
+    /// The name of the Linux user who runs the node and PostgreSQL.
+    pub user: String,
+    /// The certificates.
+    pub tls: ServerTls,
     /// The role that owns a new database cluster.
     pub superuser: String,
     /// Further options of `initdb`.
@@ -88,19 +56,11 @@ pub struct PostgresInstance {
     pub keep_moved_aside: Option<Duration>,
     /// Server parameters that apply until the cluster has set its own.
     pub parameters: BTreeMap<String, String>,
+    /// Whether the parameters that run programs keep these values, whatever the cluster sets.
+    pub locks_programs: bool,
 }
 
 impl PostgresInstance {
-    /// The password of one of the nodes' roles. Without TLS, somebody who poses as a server can ask
-    /// a member for the password of its role. That one must not reveal those of the superusers.
-    pub(crate) fn password_of(&self, role: &str) -> String {
-        if role != REPLICATION_ROLE {
-            return self.secret.clone();
-        }
-        let key = hmac::Key::new(hmac::HMAC_SHA256, self.secret.as_bytes());
-        URL_SAFE_NO_PAD.encode(hmac::sign(&key, role.as_bytes()))
-    }
-
     /// Creates the folders and files that PostgreSQL needs outside of its data directory.
     pub(crate) fn prepare(&self) -> io::Result<()> {
         let socket = self.socket_file();
@@ -117,27 +77,8 @@ impl PostgresInstance {
         if let Some(parent) = self.data.parent().filter(|parent| !parent.exists()) {
             make_folder(parent)?;
         }
-        replace_file(
-            &self.password_file(),
-            format!("*:*:*:*:{}\n", self.password_of(REPLICATION_ROLE)).as_bytes(),
-        )?;
-        let Some(tls) = &self.tls else { return Ok(()) };
-        // The server's account may not be allowed to read the node's files, so it gets copies.
-        make_folder(&self.tls_folder())?;
-        let sources = [&tls.authority, &tls.certificate, &tls.key];
-        for (source, copy) in sources.into_iter().zip(self.tls_files()) {
-            replace_file(&copy, &fs::read(source)?)?;
-        }
-        Ok(())
-    }
-
-    fn tls_folder(&self) -> PathBuf {
-        self.home.join("tls")
-    }
-
-    /// The server's copies of the authority's certificate, the member's certificate, and its key.
-    pub(crate) fn tls_files(&self) -> [PathBuf; 3] {
-        ["ca.crt", "server.crt", "server.key"].map(|name| self.tls_folder().join(name))
+        make_folder(&self.home.join("tls"))?;
+        self.write_tls_files()
     }
 
     /// The folder of the server's Unix socket.
@@ -171,12 +112,6 @@ impl PostgresInstance {
     /// The `pg_ident.conf` that the node writes.
     pub(crate) fn ident_file(&self) -> PathBuf {
         self.home.join("ident.conf")
-    }
-
-    /// The file with the password for PostgreSQL's programs. The password is never in arguments,
-    /// which other users can read, and never in a log.
-    pub(crate) fn password_file(&self) -> PathBuf {
-        self.home.join("pgpass")
     }
 
     /// The server log.
@@ -227,7 +162,6 @@ impl PostgresInstance {
         command
             .current_dir("/")
             .env("LC_ALL", "C")
-            .env("PGPASSFILE", self.password_file())
             .env_remove("PGDATA")
             .env_remove("PGHOST")
             .env_remove("PGPORT")

@@ -9,3 +9,4 @@ pub(super) mod names;
 pub(super) mod parameters;
 pub(super) mod settings;
 pub(super) mod sync_standby_names;
+pub(super) mod tls;

@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use std::{fs, io};
 
 use futures_util::future::join_all;
+use pg_replica_protocol::control::runs_programs;
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::files::{replace_file, transient};
-use crate::postgres::programs::run;
+use crate::postgres::programs::{run, run_with};
 
 use super::instance::PostgresInstance;
+use super::settings::quoted;
 
 /// The parameters that PostgreSQL has.
 #[derive(Clone, Debug, Default)]
@@ -29,7 +31,20 @@ const PROVEN: &str = "parameters.proven.json";
 
 /// The parameters that were saved last. If their file is missing or damaged, the proven ones.
 pub(crate) fn load(instance: &PostgresInstance) -> io::Result<BTreeMap<String, String>> {
-    read(instance, WANTED)?.map_or_else(|| load_proven(instance), Ok)
+    let saved = read(instance, WANTED)?.map_or_else(|| load_proven(instance), Ok)?;
+    Ok(allowed(instance, saved))
+}
+
+/// What this host takes of the cluster's parameters.
+pub(crate) fn allowed(
+    instance: &PostgresInstance,
+    mut parameters: BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
+    if instance.locks_programs {
+        parameters.retain(|name, _| !runs_programs(name));
+        parameters.extend(instance.parameters.clone().into_iter().filter(|it| runs_programs(&it.0)));
+    }
+    parameters
 }
 
 /// The parameters that a server last ran with, or else those of the node's configuration.
@@ -83,21 +98,25 @@ pub(crate) async fn check(
     instance: &PostgresInstance,
     parameters: &BTreeMap<String, String>,
 ) -> Result<(), PostgresError> {
-    if parameters.is_empty() || !instance.data.join("PG_VERSION").exists() {
+    if parameters.is_empty() {
         return Ok(());
     }
-    let command = || {
-        let mut command = instance.command("postgres");
-        command.arg("-D").arg(&instance.data).args(["-C", "cluster_name"]);
-        command
+    // In a file, because every user of the host can read a command line.
+    let folder = tempfile::tempdir_in(instance.socket_folder()).map_err(transient)?;
+    let lines = parameters.iter().map(|(name, value)| format!("{name} = {}\n", quoted(value)));
+    let file = folder.path().join("postgresql.conf");
+    fs::write(file, lines.collect::<String>()).map_err(transient)?;
+    let mut command = instance.command("postgres");
+    command.arg("-D").arg(folder.path()).args(["-C", "cluster_name"]);
+    let mut reasons = Vec::new();
+    let note_reason = |line: &str| {
+        let reason = ["LOG:  ", "DETAIL:  ", "HINT:  "].iter().find_map(|it| line.split_once(it));
+        reasons.extend(reason.and_then(|(_, why)| Some(why.split(" in file ").next()?.to_owned())));
+        false
     };
-    let mut with_parameters = command();
-    for (name, value) in parameters {
-        with_parameters.args(["-c", &format!("{name}={value}")]);
-    }
-    match run(with_parameters).await {
-        // If PostgreSQL fails without them as well, they may be the correction.
-        Err(why) if run(command()).await.is_ok() => Err(PostgresError::Permanent(why.to_string())),
+    match run_with(command, note_reason).await {
+        Err(_) if !reasons.is_empty() => Err(PostgresError::Permanent(reasons.join("; "))),
+        // If PostgreSQL cannot even read them, that is not their fault.
         Ok(_) | Err(_) => Ok(()),
     }
 }

@@ -19,13 +19,10 @@ use super::instance::PostgresInstance;
 use super::names::slot_name;
 use super::parameters::{self, LIBRARIES};
 use super::sync_standby_names::SyncStandbyNames;
+use super::tls::ServerTls;
 
 /// The file's name, in the data directory.
 pub(crate) const FILE: &str = "pg_replica.conf";
-
-/// Parameters that only the node sets if members use TLS. The three files are in the order of
-/// [`PostgresInstance::tls_files`].
-const OWNED_WITH_TLS: [&str; 4] = ["ssl", "ssl_ca_file", "ssl_cert_file", "ssl_key_file"];
 
 /// Parameters that are always empty. A directory that was once recovered to a point in time still
 /// has a recovery target, and with one its server would never become primary. And a detached
@@ -137,6 +134,7 @@ pub(crate) fn write(instance: &PostgresInstance, settings: &ServerSettings) -> i
     let mut managed = managed_names(instance)?;
     managed.extend(settings.no_apply_delay.then(|| APPLY_DELAY.to_owned()));
     remove_managed(instance, &managed)?;
+    instance.write_tls_files()?;
     hba::write(instance, settings.accepts_clients)?;
     let text = text(instance, settings)?;
     replace_file(&instance.data.join(FILE), text.as_bytes())
@@ -170,8 +168,7 @@ const COMMIT_FENCE: &str = "pg_replica.commit_fence";
 
 /// The parameters that no other file may set: those that the node owns, and those of the cluster.
 pub(crate) fn managed_names(instance: &PostgresInstance) -> io::Result<BTreeSet<String>> {
-    let with_tls = OWNED_WITH_TLS.iter().filter(|_| instance.tls.is_some());
-    let own = OWN_PARAMETERS.iter().chain([&COMMIT_FENCE]).chain(with_tls);
+    let own = OWN_PARAMETERS.iter().chain([&COMMIT_FENCE]);
     let cluster = parameters::load(instance)?.into_keys().filter(|name| name != LIBRARIES);
     Ok(own.map(|name| (*name).to_owned()).chain(cluster).collect())
 }
@@ -196,10 +193,6 @@ fn text(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<St
     all.extend(settings.no_apply_delay.then(|| (APPLY_DELAY, "0".to_owned())));
     all.insert(RELOAD_ID, settings.reload_id.to_string());
     all.extend(EMPTY.map(|name| (name, String::new())));
-    if instance.tls.is_some() {
-        let files = instance.tls_files().map(|file| file.display().to_string());
-        all.extend(OWNED_WITH_TLS.into_iter().zip(["on".to_owned()].into_iter().chain(files)));
-    }
     all.extend(settings.replication(instance));
     let mut text = String::from("# Written by pg_replica, which overwrites changes.\n");
     for (name, value) in all {
@@ -209,12 +202,18 @@ fn text(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<St
 }
 
 /// A value in the syntax of PostgreSQL's configuration files. No value can end its line.
-fn quoted(value: &str) -> String {
+pub(super) fn quoted(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n"))
 }
 
-fn owned(instance: &PostgresInstance) -> [(&'static str, String); 18] {
+fn owned(instance: &PostgresInstance) -> [(&'static str, String); 22] {
+    let [authority, _, own] = ServerTls::files(&instance.home).map(|it| it.display().to_string());
     [
+        // Members log in to each other with their certificates.
+        ("ssl", "on".into()),
+        ("ssl_ca_file", authority),
+        ("ssl_cert_file", own.clone()),
+        ("ssl_key_file", own),
         // A commit that was acknowledged is on the disk.
         ("fsync", "on".into()),
         ("full_page_writes", "on".into()),

@@ -59,7 +59,7 @@ pub(crate) async fn base_backup(
     // pg_basebackup has a second process, which outlives it if it is killed. Both are found by
     // their working directory.
     command.current_dir(&copy).arg("-D").arg(&copy);
-    command.args(["-d", &conninfo(instance, &source.address), "-X", "stream", "-c", "fast"]);
+    command.args(["-d", &conninfo(instance, source), "-X", "stream", "-c", "fast"]);
     command.arg("--no-password");
     tablespaces::create(instance, &tablespaces)?;
     for CopiedTablespace { from, to } in &tablespaces {

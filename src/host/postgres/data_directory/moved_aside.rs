@@ -12,6 +12,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::files::remove_folder;
 
 use super::tablespaces;
 

@@ -121,7 +121,7 @@ async fn run_pg_rewind(
     // If the node is killed, the next one finds the program by its working directory. That must not
     // be the data directory: pg_rewind runs `postgres -V`, which would look like a server there.
     command.current_dir(&instance.home);
-    let source_server = format!("{} dbname={database}", conninfo(instance, &source.address));
+    let source_server = format!("{} dbname={database}", conninfo(instance, source));
     command.arg("-D").arg(&instance.data).args(["--source-server", &source_server]);
     let mut has_begun = false;
     let result = progress.run(command, |line| has_begun |= line.contains(BEGINS_TO_COPY)).await;

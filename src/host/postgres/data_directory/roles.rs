@@ -3,14 +3,10 @@
 //! They are replicated like all other roles, so one statement of an administrator, or one restored
 //! dump, changes them on every member. The primary's node takes such changes back.
 
-use std::num::NonZeroU32;
 use std::path::Path;
 use std::process::Stdio;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use pg_replica_protocol::postgres::PostgresError;
-use ring::{digest, hmac, pbkdf2};
 use tokio::io::AsyncWriteExt;
 
 use crate::postgres::configuration::instance::PostgresInstance;
@@ -36,8 +32,6 @@ pub(crate) struct Roles {
 
 struct Role {
     name: &'static str,
-    /// Its password, as PostgreSQL stores it.
-    verifier: String,
     is_superuser: bool,
     member_of: Vec<&'static str>,
     settings: Vec<(&'static str, &'static str)>,
@@ -45,10 +39,8 @@ struct Role {
 
 impl Roles {
     pub(crate) fn of(instance: &PostgresInstance) -> Self {
-        let verifier_of = |name| verifier(&instance.password_of(name), &instance.cluster);
         let superuser = |name| Role {
             name,
-            verifier: verifier_of(name),
             is_superuser: true,
             member_of: Vec::new(),
             settings: Vec::new(),
@@ -59,8 +51,7 @@ impl Roles {
         // override these settings at its login. `ALTER ROLE` cannot set an empty list.
         let mut settings = vec![("session_preload_libraries", "plpgsql")];
         settings.extend((instance.installation.major() >= 17).then_some(("event_triggers", "off")));
-        let (name, verifier) = (REPLICATION_ROLE, verifier_of(REPLICATION_ROLE));
-        let of_members = Role { name, verifier, is_superuser: false, member_of, settings };
+        let of_members = Role { name: REPLICATION_ROLE, is_superuser: false, member_of, settings };
         Self { all: [superuser(NODE_ROLE), superuser(SPARE_ROLE), of_members] }
     }
 
@@ -78,11 +69,9 @@ impl Roles {
 
 impl Role {
     async fn restore(&self, client: &Session) -> Result<(), SessionError> {
-        let Self { name, verifier, .. } = self;
+        let name = self.name;
         let create = match client.rows(&self.check(), LOCAL_TIMEOUT).await?.first() {
-            Some(found) if found.is_true(0) && found.text(1) == Some(verifier.as_str()) => {
-                return Ok(());
-            }
+            Some(found) if found.is_true(0) => return Ok(()),
             Some(_) => String::new(),
             None => format!("create role {name};\n"),
         };
@@ -93,7 +82,7 @@ impl Role {
         Ok(())
     }
 
-    /// The query for whether the role is as [`Self::statements`] make it, and for its password.
+    /// The query for whether the role is as [`Self::statements`] make it.
     fn check(&self) -> String {
         let Self { name, is_superuser, .. } = self;
         let member_of =
@@ -106,39 +95,24 @@ impl Role {
         });
         format!(
             "select rolcanlogin and rolreplication and rolsuper >= {is_superuser} \
-             and rolconnlimit = -1 and coalesce(rolvaliduntil, 'infinity') = 'infinity'{}, \
-             rolpassword from pg_authid where rolname = '{name}'",
+             and rolconnlimit = -1 and rolpassword is null{} \
+             from pg_authid where rolname = '{name}'",
             member_of.chain(settings).collect::<String>()
         )
     }
 
     fn statements(&self) -> String {
-        let Self { name, verifier, .. } = self;
+        let name = self.name;
         let superuser = if self.is_superuser { "superuser" } else { "" };
         let attributes = format!(
             "alter role {name} {superuser} login replication inherit connection limit -1 \
-             valid until 'infinity' password '{verifier}';\n"
+             password null;\n"
         );
         let member_of = self.member_of.iter().map(|it| format!("grant {it} to {name};\n"));
         let set =
             |(parameter, value): &_| format!("alter role {name} set {parameter} = {value};\n");
         [attributes].into_iter().chain(member_of).chain(self.settings.iter().map(set)).collect()
     }
-}
-
-/// The password in the form in which PostgreSQL stores it (SCRAM-SHA-256, RFC 5802). The salt is
-/// the same on all members, so that each can tell whether the stored password is right. And no
-/// statement contains the secret: others can see statements.
-fn verifier(secret: &str, cluster: &str) -> String {
-    const ROUNDS: NonZeroU32 = NonZeroU32::new(4096).expect("it is not zero");
-    let salt = digest::digest(&digest::SHA256, format!("pg_replica {cluster}").as_bytes());
-    let (salt, mut salted) = (&salt.as_ref()[..16], [0; 32]);
-    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ROUNDS, salt, secret.as_bytes(), &mut salted);
-    let key = |name: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &salted), name);
-    let stored = digest::digest(&digest::SHA256, key(b"Client Key").as_ref());
-    let [salt, stored, server] =
-        [salt, stored.as_ref(), key(b"Server Key").as_ref()].map(|bytes| STANDARD.encode(bytes));
-    format!("SCRAM-SHA-256${ROUNDS}:{salt}${stored}:{server}")
 }
 
 /// Gives the members the rights that they lack in the database of this session with a primary.
@@ -166,9 +140,8 @@ fn grants(database: &str) -> String {
     )
 }
 
-/// Creates the roles in the stopped database cluster at `data`, or gives existing ones the password
-/// and rights that they need. Uses single-user mode, in which nobody else can connect. The SQL goes
-/// through a pipe, because other users can read a program's arguments.
+/// Creates the roles in the stopped database cluster at `data`, or gives existing ones the rights
+/// that they need. Uses single-user mode, in which nobody else can connect.
 pub(super) async fn create_roles(
     instance: &PostgresInstance,
     data: &Path,
@@ -177,7 +150,7 @@ pub(super) async fn create_roles(
     command
         .args(["--single", "-j", "-D"])
         .arg(data)
-        .args(["-c", "log_statement=none", "-c", "log_min_error_statement=panic", DATABASES[0]])
+        .arg(DATABASES[0])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())

@@ -27,6 +27,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
 use pg_replica_node::env::Entropy;
+use pg_replica_protocol::control::runs_programs;
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId};
 use pg_replica_protocol::postgres::{
     ArchiveState, Observation, PostgresError, Process, Side, SyncStandbys,
@@ -37,6 +38,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::OsEntropy;
 use crate::guard::kill_postgres;
 
+use super::configuration::hba;
 use super::configuration::instance::PostgresInstance;
 use super::configuration::parameters::{self, ClusterParameters};
 use super::configuration::settings::{self, ServerSettings};
@@ -142,10 +144,27 @@ impl OsPostgres {
     /// server read them. Does nothing while no server runs: its start does the same.
     pub async fn reload(&self) -> Result<(), PostgresError> {
         let operation = async {
+            hba::try_maps_of_user_again(self.instance()).map_err(transient)?;
             let runs = postmaster(&self.instance().data).is_some();
             if runs { self.write_settings_again() } else { Ok(()) }
         };
         self.run(operation).await
+    }
+
+    /// Lets only these members log in to the server. It does not wait for other operations, which
+    /// may be waiting for such a login.
+    pub fn set_members(&self, members: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
+        let is_changed = hba::set_members(self.instance(), members).map_err(transient)?;
+        if is_changed { self.write_logins_again() } else { Ok(()) }
+    }
+
+    /// Gives the server the present certificates and members. Without a server, its start does.
+    pub fn write_logins_again(&self) -> Result<(), PostgresError> {
+        let (instance, settings) = (self.instance(), lock(&self.0.settings));
+        instance.write_tls_files().map_err(transient)?;
+        hba::write(instance, settings.accepts_clients).map_err(transient)?;
+        server::reload(&instance.data);
+        Ok(())
     }
 
     /// Keeps the ID: an operation may be waiting until PostgreSQL has read it.
@@ -161,6 +180,13 @@ impl OsPostgres {
         &self,
         changes: &BTreeMap<String, Option<String>>,
     ) -> Result<(), String> {
+        let is_locked = |name: &&String| self.instance().locks_programs && runs_programs(name);
+        if let Some(name) = changes.keys().find(is_locked) {
+            return Err(format!(
+                "{name} can run programs, and this host has postgres.lock_programs; set it in the \
+                 configuration file of each host"
+            ));
+        }
         let new = changes.clone().into_iter();
         let new = new.filter_map(|(name, value)| Some((name, value?))).collect();
         parameters::check(self.instance(), &new).await.map_err(|why| why.to_string())?;

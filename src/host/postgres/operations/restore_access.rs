@@ -1,8 +1,11 @@
 //! Taking back changes to the roles and grants that the nodes need.
 
+use std::collections::BTreeSet;
+
+use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::PostgresError;
 
-use crate::postgres::configuration::names::{DATABASES, TEMPLATE};
+use crate::postgres::configuration::names::{DATABASES, REPLICATION_ROLE, TEMPLATE};
 use crate::postgres::data_directory::roles::restore_grants;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect};
 
@@ -25,6 +28,25 @@ impl OsPostgres {
             return self.create_event_log().await;
         }
         Ok(restore_grants(&client).await?)
+    }
+
+    /// A removed member cannot log in any more, but it may still have a session.
+    pub(super) async fn end_sessions_of_former_members(
+        &self,
+        client: &Session,
+        members: &BTreeSet<NodeId>,
+    ) -> Result<(), PostgresError> {
+        let members = Vec::from_iter(members.iter().map(ToString::to_string)).join(",");
+        let former = format!(
+            "select pid from pg_stat_get_activity(null) \
+             where usesysid = to_regrole('{REPLICATION_ROLE}') \
+             and substring(ssl_client_dn from 'CN=(n[0-9]+)[.]') <> all('{{{members}}}')"
+        );
+        let ended = client.end_processes(&former).await?;
+        if ended > 0 {
+            tracing::info!("ended {ended} sessions of hosts that are not members any more");
+        }
+        Ok(())
     }
 
     /// For a server that has just become a primary: the standbys cannot wait for the next

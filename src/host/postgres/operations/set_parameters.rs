@@ -23,8 +23,9 @@ impl OsPostgres {
         if let Some((_, why)) = refused.filter(|(refused, _)| refused == values) {
             return Err(PostgresError::Permanent(why));
         }
-        parameters::check(instance, values).await?;
-        parameters::check_libraries(instance, values).await.map_err(PostgresError::Permanent)?;
+        let allowed = parameters::allowed(instance, values.clone());
+        parameters::check(instance, &allowed).await?;
+        parameters::check_libraries(instance, &allowed).await.map_err(PostgresError::Permanent)?;
         parameters::save(instance, values).map_err(transient)?;
         let reload_id = self.change_settings(|_| {})?;
         let mut pending_restart = Vec::new();

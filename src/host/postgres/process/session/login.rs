@@ -21,9 +21,10 @@ use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, NoTls};
 
 use crate::postgres::configuration::conninfo::host_and_port;
+use crate::postgres::configuration::hba;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
-use crate::postgres::process::POLL_INTERVAL;
+use crate::postgres::process::{POLL_INTERVAL, server};
 
 use super::unfinished_logins::{has_room_for_node, make_room};
 use super::walsender_stream::{Replication, WalsenderStream, WalsenderTls};
@@ -35,6 +36,9 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A local login that takes longer may be waiting for a lock on its database, which is being
 /// dropped or renamed. The node then tries the next database at the same time.
 const DATABASE_PATIENCE: Duration = Duration::from_millis(250);
+
+/// How long a refused login waits for the server to read its files again.
+const RELOAD_PAUSE: Duration = Duration::from_millis(100);
 
 /// These take precedence over what users have set for the server, a database or a role.
 ///
@@ -183,12 +187,23 @@ async fn connect_locally(
             "too many earlier sessions of the node still hang".into(),
         ));
     }
+    let mut has_reloaded = false;
     loop {
         let why = match connect_locally_as(instance, NODE_ROLE, database, options).await {
             Err(why) => why,
             session => return session,
         };
-        let SessionError::Refused(code, _) = &why else { return Err(why) };
+        let SessionError::Refused(code, text) = &why else { return Err(why) };
+        if text.contains("Peer authentication failed") {
+            // The first time, the server may only have read its files while they were written.
+            if std::mem::replace(&mut has_reloaded, true) {
+                let left_out = hba::leave_out_maps_of_user(instance);
+                left_out.map_err(|error| SessionError::Failed(error.to_string()))?;
+            }
+            server::reload(&instance.data);
+            sleep(RELOAD_PAUSE).await;
+            continue;
+        }
         if is_about_role(code) || *code == SqlState::INSUFFICIENT_PRIVILEGE {
             return connect_locally_as(instance, SPARE_ROLE, database, options).await;
         }
@@ -242,11 +257,9 @@ async fn connect_as_member(
     let stream = host_names::connect(&address).await.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;
     keep_alive(&stream).map_err(|error| failed(error.into()))?;
-    let Some(tls) = &instance.tls else {
-        return open(config, database, WalsenderStream::new(stream, replication), NoTls).await;
-    };
     config.ssl_mode(SslMode::Require);
-    let tls = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls.connector(), host);
+    let mut tls = instance.tls.connector().map_err(|why| SessionError::Failed(why.to_string()))?;
+    let tls = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls, host);
     let tls = tls.map_err(|error| SessionError::Failed(error.to_string()))?;
     open(config, database, stream, WalsenderTls(tls, replication)).await
 }
@@ -266,7 +279,6 @@ fn config(instance: &PostgresInstance, role: &str, options: &str) -> Config {
     let mut config = Config::new();
     config
         .user(role)
-        .password(instance.password_of(role))
         .options(format!("{OPTIONS} {newer} {options}"));
     config
 }

@@ -1,0 +1,157 @@
+//! Reads the certificates, the secret and the token that the configuration names.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use pg_replica_host::postgres::ServerTls;
+use pg_replica_node::api::token_hash;
+use pg_replica_node::certificate_authority::SharedSecret;
+use pg_replica_node::net::{Certificates, TlsError};
+use pg_replica_protocol::certificate_names::member_name;
+
+use super::files::text_and_owner;
+use super::{Config, ConfigError, TlsFiles};
+
+/// The shortest token. A shorter one could be guessed.
+const TOKEN_MIN: usize = 16;
+
+/// What the files contain at one moment.
+#[derive(Clone)]
+pub struct Credentials {
+    /// The certificates.
+    pub tls: ServerTls,
+    /// The secret from which they were derived; `None` if they are files.
+    secret: Option<SharedSecret>,
+}
+
+impl Credentials {
+    /// Reads and checks them. If the secret is that of `before`, its certificate is kept.
+    pub fn read(config: &Config, before: Option<&Self>) -> Result<Self, ConfigError> {
+        let (node, cluster) = (config.node, &config.cluster);
+        let (member, secret) = match &config.tls {
+            Some(files) => {
+                let check = |read: &Certificates| read.check_as_member(node, cluster);
+                (from_files(config, files, "tls.", check)?, None)
+            }
+            None => {
+                let secret = secret(config)?;
+                let member = match before.filter(|it| it.secret.as_ref() == Some(&secret)) {
+                    Some(before) => before.tls.member.clone(),
+                    None => derive(config, &secret)?,
+                };
+                (member, Some(secret))
+            }
+        };
+        let server = match config.postgres.as_ref().and_then(|postgres| postgres.tls.as_ref()) {
+            Some(files) => {
+                let check = |read: &Certificates| read.check_as_server(node, cluster);
+                from_files(config, files, "postgres.tls_", check)?
+            }
+            None => member.clone(),
+        };
+        Ok(Self { tls: ServerTls { member, server }, secret })
+    }
+
+    /// Puts `new` into use, wherever these are in use. Returns whether that is a change.
+    pub fn replace(&mut self, new: Self) -> bool {
+        self.secret = new.secret;
+        self.tls.member.replace(&new.tls.member) | self.tls.server.replace(&new.tls.server)
+    }
+}
+
+/// Reads a file with a shared secret.
+pub(crate) fn read_secret(file: &Path) -> Result<SharedSecret, String> {
+    let (text, _) = text_and_owner(file)?;
+    check_permissions(file)?;
+    SharedSecret::new(&text)
+}
+
+/// The hash of the token in `api.token_file`.
+pub(super) fn token(config: &Config) -> Result<Option<String>, ConfigError> {
+    let Some(file) = &config.api.token_file else { return Ok(None) };
+    let error = |why: String| config.error("api.token_file", why);
+    let (text, _) = text_and_owner(file).map_err(|why| {
+        error(format!(
+            "{}: {why}; create a token with `openssl rand -hex 32 > FILE && chmod 600 FILE`, and \
+             give the file to the user {}",
+            file.display(),
+            config.user
+        ))
+    })?;
+    let token = text.trim();
+    if token.len() < TOKEN_MIN || token.contains(|letter: char| !letter.is_ascii_graphic()) {
+        return Err(error(format!(
+            "{} does not contain a valid token, which is one line of {TOKEN_MIN} or more letters \
+             and digits; create one with `openssl rand -hex 32`",
+            file.display()
+        )));
+    }
+    check_permissions(file).map_err(error)?;
+    Ok(Some(token_hash(token)))
+}
+
+fn from_files(
+    config: &Config,
+    files: &TlsFiles,
+    prefix: &str,
+    check: impl FnOnce(&Certificates) -> Result<(), TlsError>,
+) -> Result<Certificates, ConfigError> {
+    let refusal = |error: TlsError| {
+        let named = [("ca", &files.ca), ("key", &files.key)].into_iter().find(|(_, path)| {
+            matches!(&error, TlsError::File { file, .. } if Path::new(file) == *path)
+        });
+        let (key, path) = named.unwrap_or(("cert", &files.cert));
+        let (cluster, user, shown) = (&config.cluster, &config.user, path.display());
+        let remedy = if path.exists() && fs::File::open(path).is_err() {
+            format!("run `chgrp {user} {shown} && chmod 640 {shown}`")
+        } else {
+            let node = config.node.0;
+            format!("`pg_replica certs --cluster {cluster} --nodes {node}` creates certificates")
+        };
+        config.error(&format!("{prefix}{key}"), format!("{error}; {remedy}"))
+    };
+    let certificates = Certificates::read(&files.ca, &files.cert, &files.key).map_err(refusal)?;
+    check(&certificates).map_err(refusal)?;
+    check_permissions(&files.key).map_err(|why| config.error(&format!("{prefix}key"), why))?;
+    Ok(certificates)
+}
+
+/// The secret of `tls.secret_file`. A container has it in its environment instead.
+fn secret(config: &Config) -> Result<SharedSecret, ConfigError> {
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let in_file = |file: &Path, read: Result<SharedSecret, String>| {
+        read.map_err(|why| format!("{}: {why}", file.display()))
+    };
+    let secret = if let Some(file) = &config.secret_file {
+        in_file(file, read_secret(file))
+    } else if let Some(text) = variable("CLUSTER_SECRET") {
+        SharedSecret::new(&text)
+    } else if let Some(file) = variable("CLUSTER_SECRET_FILE") {
+        // The engine chooses the mode of this file, and the container has no other user.
+        let file = Path::new(&file);
+        in_file(file, text_and_owner(file).and_then(|(text, _)| SharedSecret::new(&text)))
+    } else {
+        Err("members need certificates: set `ca`, `cert` and `key` in `[tls]`, or `secret_file`"
+            .into())
+    };
+    secret.map_err(|why| config.error("tls.secret_file", why))
+}
+
+fn derive(config: &Config, secret: &SharedSecret) -> Result<Certificates, ConfigError> {
+    let me = config.me();
+    let own = me.postgres.iter().chain([&me.peers]).map(|address| address.host());
+    let more = config.api.hosts.iter().map(String::as_str);
+    let hosts: Vec<&str> = own.chain(more).chain(["localhost"]).collect();
+    let issued = secret.issue(&config.cluster, &member_name(config.node, &config.cluster), &hosts);
+    issued.map_err(|why| config.error("tls.secret_file", why.to_string()))
+}
+
+/// Refuses a file with a secret that every user of the host can read or write.
+fn check_permissions(file: &Path) -> Result<(), String> {
+    let mode = fs::metadata(file).map(|found| found.permissions().mode()).unwrap_or_default();
+    if mode & 0o007 == 0 {
+        return Ok(());
+    }
+    Err(format!("every user of this host can access {}; run `chmod o= {0}`", file.display()))
+}

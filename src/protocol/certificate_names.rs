@@ -1,0 +1,26 @@
+//! The names in the certificates of a cluster.
+
+use crate::ids::NodeId;
+
+/// How the names of members end, and those that `pg_replica certs` gives to people.
+pub const DOMAIN: &str = ".pg-replica";
+
+/// The name of a member: `n2.main.pg-replica`.
+#[must_use]
+pub fn member_name(node: NodeId, cluster: &str) -> String {
+    format!("{node}.{cluster}{DOMAIN}")
+}
+
+/// The name of the first administrator.
+#[must_use]
+pub fn operator_name(cluster: &str) -> String {
+    format!("operator.{cluster}{DOMAIN}")
+}
+
+/// The member and its cluster, if this is the name of a member.
+#[must_use]
+pub fn parse_member_name(name: &str) -> Option<(NodeId, &str)> {
+    let (node, cluster) = name.strip_suffix(DOMAIN)?.split_once('.')?;
+    let node = node.parse().ok()?;
+    (member_name(node, cluster) == name).then_some((node, cluster))
+}
