@@ -134,6 +134,16 @@ http() (
     timeout 2 cat <&3
 )
 
+# Sends the first messages of the member n2 and an order to the port for nodes, without TLS, and prints the answer.
+pose_as_member() (
+    exec 3<>"/dev/tcp/$ADDRESS/7400"
+    for text in '{"oldest_protocol":1,"newest_protocol":99,"cluster":"chaos","from":2,"store_id":0}' \
+        '{"id":1,"body":{"Propose":{"Operate":{"id":1,"order":"Pause","by":null}}}}'; do
+        printf "\\x00\\x00\\x00\\x$(printf %02x "${#text}")%s" "$text" >&3
+    done
+    timeout 1 cat <&3 || true
+)
+
 # Fails unless the member's health check says 200 in nine of ten attempts, as a load balancer would need.
 stays_healthy() {
     local bad=0 count

@@ -192,7 +192,7 @@ impl ApiClient {
                     isolated = isolated.or(Some((address, page)));
                 }
                 // This node cannot tell now, and another one may.
-                Ok(response) if response.status == 503 => {
+                Ok(response) if [409, 503].contains(&response.status) => {
                     errors.push(refusal(address, response.status, &response.body).to_string());
                 }
                 Ok(response) if isolated.is_none() => {

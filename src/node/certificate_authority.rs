@@ -426,7 +426,8 @@ mod tests {
     fn other_users_cannot_read_the_keys() {
         let folder = Folder::new("authority-modes");
         provide(&folder.wanted("main", &[1])).unwrap();
-        for (file, mode) in [("", 0o700), ("ca.key", 0o600), ("n1.key", 0o640), ("alice.key", 0o600)]
+        for (file, mode) in
+            [("", 0o700), ("ca.key", 0o600), ("n1.key", 0o640), ("alice.key", 0o600)]
         {
             let found = fs::metadata(folder.0.join(file)).unwrap().permissions().mode();
             assert_eq!(found & 0o777, mode, "{file}");

@@ -15,5 +15,6 @@ pub mod env;
 pub mod event_log;
 pub mod http;
 pub mod net;
+mod refusal_log;
 pub mod runtime;
 pub mod sockets;

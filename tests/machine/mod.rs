@@ -1,7 +1,8 @@
 //! For tests that need a real host: PostgreSQL's programs, a user to run them, and free ports.
 
+use pg_replica_host::account::Account;
 use pg_replica_host::ports;
-use pg_replica_host::postgres::{Account, Installation};
+use pg_replica_host::postgres::Installation;
 
 /// PostgreSQL's programs; `None` if the test has to be skipped. `.cargo/with-postgres` sets
 /// `WITHOUT_POSTGRES` if it cannot provide a server with the extension.
@@ -16,7 +17,7 @@ pub(crate) fn installation() -> Option<Installation> {
     Some(found.unwrap_or_else(|why| panic!("{why}; WITHOUT_POSTGRES=1 skips these tests")))
 }
 
-/// The user that runs PostgreSQL if the test itself runs as root, which PostgreSQL refuses to do.
+/// The user that runs the nodes and PostgreSQL if the test itself runs as root.
 pub(crate) fn account() -> Option<Account> {
     let is_root = rustix::process::geteuid().is_root();
     // The nodes read the same variable. `.cargo/with-postgres` sets it if there is no `postgres`.

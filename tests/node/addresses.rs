@@ -33,7 +33,7 @@ impl<'a> Nodes<'a> {
                 format!("state_dir={state}"),
                 format!("api.listen=127.0.0.1:{api}"),
                 format!("postgres.data_dir={state}/data"),
-                format!("postgres.secret_file={secret}"),
+                format!("tls.secret_file={secret}"),
             ];
             for (member, [node, postgres, _]) in (1..).zip(ports) {
                 settings.push(format!("members.{member}.peers=127.0.0.1:{node}"));

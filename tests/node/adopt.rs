@@ -1,16 +1,16 @@
 //! Tests of `pg_replica adopt`, with a real database that existed before the cluster.
 
 use std::fs;
-use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
+use pg_replica_host::account::Account;
 use pg_replica_host::guard::kill_postgres;
-use pg_replica_host::postgres::{Account, Installation};
+use pg_replica_host::postgres::Installation;
 
-use super::folder::Folder;
+use super::folder::{Folder, give_to_nodes};
 use super::machine::{account, free_ports, installation};
 use super::{output_text, within};
 
@@ -38,7 +38,7 @@ impl Drop for ExistingDatabase {
 impl ExistingDatabase {
     fn new(name: &str) -> Option<Self> {
         let installation = installation()?;
-        let folder = Folder::writable_for_all(&format!("adopt-{name}"));
+        let folder = Folder::new(&format!("adopt-{name}"));
         folder.secret();
         let [port] = free_ports();
         let database = Self { folder, installation, account: account(), port, node: None };
@@ -55,7 +55,7 @@ impl ExistingDatabase {
     fn tool(&self, program: &str, arguments: &[&str]) -> String {
         let mut command = Command::new(self.installation.program(program));
         command.args(arguments).current_dir("/").stdin(Stdio::null());
-        if let Some(account) = self.account {
+        if let Some(account) = &self.account {
             command.uid(account.user).gid(account.group);
         }
         let output = command.output().expect("the program is part of the package");
@@ -99,7 +99,7 @@ impl ExistingDatabase {
             format!("members.1.peers=127.0.0.1:{peers}"),
             format!("members.1.postgres=127.0.0.1:{}", self.port),
             format!("postgres.data_dir={}", path("data")),
-            format!("postgres.secret_file={}", path("secret")),
+            format!("tls.secret_file={}", path("secret")),
             format!("api.listen=127.0.0.1:{api}"),
         ] {
             command.args(["--set", &setting]);
@@ -222,9 +222,7 @@ fn a_backup_is_restored_to_a_point_in_time_and_becomes_a_new_cluster() {
     let Some(mut database) = ExistingDatabase::new("restore") else { return };
     let archive = database.folder.path("archive");
     fs::create_dir_all(&archive).expect("it can be created");
-    if let Some(account) = database.account {
-        chown(&archive, Some(account.user), Some(account.group)).expect("this is root");
-    }
+    give_to_nodes(archive.as_ref());
     let file = database.data().join("postgresql.conf");
     let own = fs::read_to_string(&file).expect("it was made");
     let command = documented("parameters.archive_command='f=", "'\n").replace("/archive", &archive);

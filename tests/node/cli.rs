@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
-use super::folder::Folder;
+use super::folder::{Folder, give_to_nodes};
 use super::output_text;
 
 fn run(arguments: &[&str]) -> Output {
@@ -179,6 +179,7 @@ fn the_certificates_of_certs_are_accepted_by_check() {
     let make = ["certs", "--cluster", "main", "--out", &certs, "--nodes"];
     let made = run(&[&make[..], &["1,2", "--hosts", "1=db1.example.org,10.0.0.9"]].concat());
     assert!(made.status.success(), "{}", output_text(&made));
+    give_to_nodes(certs.as_ref());
     let after = run(&["check", "--config", &file]);
     assert!(after.status.success(), "{}", output_text(&after));
     let later = run(&[&make[..], &["1,3"]].concat());
@@ -189,7 +190,7 @@ fn the_certificates_of_certs_are_accepted_by_check() {
     );
     let mode =
         fs::metadata(folder.path("tls/n3.key")).expect("the key exists").permissions().mode();
-    assert_eq!(mode & 0o777, 0o600);
+    assert_eq!(mode & 0o777, 0o640);
     let wrong = run(&[&make[..], &["1", "--hosts", "7=db7"]].concat());
     assert_eq!(wrong.status.code(), Some(2));
 }

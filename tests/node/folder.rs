@@ -1,15 +1,18 @@
 //! A temporary directory for one test, deleted when the test ends.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
+use pg_replica_host::account::Account;
 use rustix::fs::{StatVfsMountFlags, statvfs};
+
+use super::machine::account;
 
 /// Enough space for three small members with their WAL.
 const CLUSTER_BYTES: u64 = 1 << 30;
 
-/// The directory. Other accounts can enter it, because PostgreSQL may run under another account.
+/// The directory. It belongs to the account that runs the nodes.
 pub(crate) struct Folder(PathBuf);
 
 impl Folder {
@@ -32,14 +35,8 @@ impl Folder {
         let folder = parent.join(format!("pg_replica-test-{name}-{}", std::process::id()));
         let _ = fs::remove_dir_all(&folder);
         fs::create_dir_all(&folder).expect("a temporary directory can be created");
+        give_to_nodes(&folder);
         Self(folder)
-    }
-
-    /// A directory that every account can write to.
-    pub(crate) fn writable_for_all(name: &str) -> Self {
-        let folder = Self::new(name);
-        set_mode(&folder.0, 0o777);
-        folder
     }
 
     pub(crate) fn root(&self) -> &Path {
@@ -55,11 +52,12 @@ impl Folder {
         fs::read_dir(&self.0).expect("the directory exists").next().is_none()
     }
 
-    /// Creates the file with the password of the PostgreSQL servers, and returns its path.
+    /// Creates the file with the members' secret, and returns its path. It is also their token.
     pub(crate) fn secret(&self) -> String {
         let secret = self.path("secret");
-        fs::write(&secret, "0123456789abcdef\n").expect("it can be written");
-        set_mode(Path::new(&secret), 0o600);
+        fs::write(&secret, "q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp\n").expect("it can be written");
+        fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).expect("it is ours");
+        give_to_nodes(Path::new(&secret));
         secret
     }
 }
@@ -70,6 +68,13 @@ impl Drop for Folder {
     }
 }
 
-fn set_mode(path: &Path, mode: u32) {
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("it is ours");
+/// Gives a file, or a folder with everything in it, to the account that runs the nodes.
+pub(crate) fn give_to_nodes(path: &Path) {
+    fn give(path: &Path, account: &Account) {
+        lchown(path, Some(account.user), Some(account.group)).expect("this is root");
+        for entry in fs::read_dir(path).into_iter().flatten().flatten() {
+            give(&entry.path(), account);
+        }
+    }
+    account().inspect(|account| give(path, account));
 }

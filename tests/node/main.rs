@@ -12,6 +12,7 @@ mod plugin;
 mod restored;
 mod run;
 mod runner;
+mod security;
 
 use std::process::{Command, Output};
 use std::thread::sleep;

@@ -2,15 +2,16 @@
 //! functions of the extension.
 
 use std::fs::{self, File};
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use pg_replica_host::OsEntropy;
+use pg_replica_host::account::Account;
 use pg_replica_host::guard::{kill_postgres, server_processes};
-use pg_replica_host::postgres::{Account, Installation};
+use pg_replica_host::postgres::Installation;
 use pg_replica_node::env::Entropy;
 
 use super::folder::Folder;
@@ -46,7 +47,7 @@ impl Cluster {
     /// Creates the databases and their settings.
     fn new() -> Option<Self> {
         let installation = installation()?;
-        let folder = Folder::writable_for_all("plugin");
+        let folder = Folder::new("plugin");
         let account = account();
         let random = OsEntropy.next_u64().to_ne_bytes();
         let network = format!("127.{}.{}", random[0], random[1]);
@@ -58,12 +59,6 @@ impl Cluster {
         fs::copy(env!("CARGO_BIN_EXE_pg_replica"), &program).expect("it was built");
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("it is ours");
         let secret = cluster.folder.secret();
-        fs::write(&secret, "0123456789abcdefghijklmnopqrstuv\n").expect("it can be written");
-        if let Some(account) = account {
-            for path in [Path::new(&secret), cluster.folder.root()] {
-                chown(path, Some(account.user), Some(account.group)).expect("this is root");
-            }
-        }
         let peers = [1, 2, 3].map(|number| cluster.host(number)).join(", ");
         for number in 1..=3 {
             let data = cluster.data(number).display().to_string();
@@ -96,7 +91,7 @@ impl Cluster {
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(self.installation.program(program));
         command.args(arguments).current_dir("/").stdin(Stdio::null());
-        if let Some(account) = self.account {
+        if let Some(account) = &self.account {
             command.uid(account.user).gid(account.group);
         }
         command
@@ -179,6 +174,8 @@ fn servers_that_a_service_manager_starts_form_a_cluster_with_sql_functions() {
     let order = cluster.psql(1, "select replica.switchover('n2')");
     let outcome = format!("select outcome from replica.orders() where id = {order}");
     cluster.wait_for(3, &outcome, "done");
+    let author = format!("select ordered_by from replica.orders() where id = {order}");
+    assert_eq!(cluster.psql(3, &author), "database role \"postgres\"");
     cluster.wait_for(2, "insert into kept values (2) returning number", "2");
     let refused = output_text(&cluster.try_psql(2, "select replica.switchover('n9')"));
     assert!(refused.contains("n9 is not a member"), "{refused}");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::folder::Folder;
+use super::folder::{Folder, give_to_nodes};
 use super::machine::{free_ports, installation};
 use super::{output_text, within};
 
@@ -41,6 +41,8 @@ impl Hosts {
         let mut settings = vec![
             format!("node={}", host.min(3)),
             format!("state_dir={state}"),
+            format!("tls.secret_file={}", self.secret),
+            format!("api.token_file={}", self.secret),
             format!("api.listen={}", self.api(host)),
             format!("members.1.peers={}", self.addresses[0]),
             format!("members.1.postgres={}", self.addresses[8]),
@@ -51,7 +53,6 @@ impl Hosts {
         ];
         if host == 1 {
             settings.push(format!("postgres.data_dir={state}/data"));
-            settings.push(format!("postgres.secret_file={}", self.secret));
         }
         let mut command = super::program(["run", "--config", "/dev/null", "--set", "cluster=c"]);
         command.args(settings.iter().flat_map(|setting| ["--set", setting]));
@@ -62,7 +63,11 @@ impl Hosts {
 
     fn command(&self, host: usize, name: &str) -> String {
         let api = format!("http://{}", self.api(host));
-        output_text(&super::program([name, "--api", &api]).output().expect("it runs"))
+        output_text(
+            &super::program([name, "--api", &api, "--token-file", &self.secret])
+                .output()
+                .expect("it runs"),
+        )
     }
 
     fn await_log(&self, host: usize, text: &str) {
@@ -80,6 +85,7 @@ impl Hosts {
         let [from, to] = [from, to].map(|folder| self.folder.root().join(folder).join("raft"));
         fs::create_dir_all(&to).expect("the folder is ours");
         fs::copy(from.join(STORE), to.join(STORE)).expect("the store exists");
+        give_to_nodes(to.parent().expect("it has one"));
     }
 }
 

@@ -110,7 +110,7 @@ fn a_node_that_cannot_start_says_why() {
             format!("members.1.peers={peers}"),
             "members.1.postgres=127.0.0.1:5499".to_owned(),
             format!("postgres.data_dir={}", folder.path("state/data")),
-            format!("postgres.secret_file={secret}"),
+            format!("tls.secret_file={secret}"),
         ]
     };
     let (code, text) = run(&member(&taken));
@@ -146,7 +146,7 @@ fn nodes_that_shut_down_together_leave_no_postgres_and_no_guard() {
             set(format!("state_dir={}", state.display()));
             set(format!("api.listen={}", ports[5 + number]));
             set(format!("postgres.data_dir={}", state.join("data").display()));
-            set(format!("postgres.secret_file={secret}"));
+            set(format!("tls.secret_file={secret}"));
             for member in 1..=3 {
                 set(format!("members.{member}.peers={}", ports[member - 1]));
                 set(format!("members.{member}.postgres={}", ports[member + 2]));

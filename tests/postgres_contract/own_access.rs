@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::Epoch;
-use pg_replica_protocol::postgres::{Process, StartMode, StopMode, SyncStandbys};
+use pg_replica_protocol::postgres::{Check, Process, StartMode, StopMode, SyncStandbys};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -98,6 +98,44 @@ fn a_server_restarts_although_roles_and_databases_were_damaged() {
             server.accept_clients().await.unwrap();
             assert_eq!(server.observe().await.unwrap().process, Process::Up, "{statements:?}");
         }
+    });
+}
+
+/// PostgreSQL ignores all maps then, also those of the node and of the members.
+#[test]
+fn an_invalid_line_in_pg_ident_conf_locks_nobody_out() {
+    run(2, false, async |cluster| {
+        bootstrap_pair(&cluster).await;
+        let (primary, standby) = (cluster.server(1), cluster.server(2));
+        std::fs::write(cluster.instance(1).data.join("pg_ident.conf"), "half a-line\n").unwrap();
+        for server in [&standby, &primary] {
+            server.stop(StopMode::Fast).await.unwrap();
+        }
+        let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
+        retry(&cluster, || primary.start(&mode)).await;
+        start_with_upstream(&cluster, 2, &upstream(&cluster, 1, 1)).await;
+    });
+}
+
+#[test]
+fn a_certificate_of_the_ca_logs_in_only_while_it_is_that_of_a_member() {
+    run(2, false, async |cluster| {
+        bootstrap_pair(&cluster).await;
+        let (primary, login) = (cluster.server(1), Check::Login(NodeId(1), cluster.address(1)));
+        cluster.server(2).check(&login).await.unwrap();
+        let only_first = [NodeId(1)].into();
+        primary.update_logins(&only_first).unwrap();
+        let client = cluster.client(1).await.unwrap();
+        for _ in 0..50 {
+            // It also fails to drop the slot while that is in use.
+            drop(primary.maintain(&[].into()).await);
+            if client.query("select from pg_stat_ssl where ssl", &[]).await.unwrap().is_empty() {
+                let refused = cluster.server(2).check(&login).await.unwrap_err();
+                return assert!(format!("{refused:?}").contains("certificate"), "{refused:?}");
+            }
+            cluster.sleep(WRITE_TIMEOUT / 20).await;
+        }
+        panic!("the removed member still has a session");
     });
 }
 

@@ -3,19 +3,21 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::future::Future;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use pg_replica_host::OsClock;
+use pg_replica_host::account::Account;
 use pg_replica_host::guard::{command_line, kill_postgres, server_processes};
 use pg_replica_host::postgres::{OsPostgres, PostgresInstance, ServerTls};
 use pg_replica_node::certificate_authority::{CertificatePlan, provide};
 use pg_replica_node::env::{Clock, Postgres};
+use pg_replica_node::net::Certificates;
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, Timeline};
 use pg_replica_protocol::postgres::{Side, StopMode, timeline_of_promotion};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::{Value, json};
 use sim::postgres::InterruptedPromotion;
 use tokio::io::copy_bidirectional;
@@ -97,11 +99,11 @@ fn history_file(instance: &PostgresInstance, timeline: Timeline) -> PathBuf {
     instance.data.join("pg_wal").join(format!("{:08X}.history", timeline.0))
 }
 
-/// The servers use TLS between each other here. Those of the demo do not.
 fn certificates(folder: &Path, node: u64) -> ServerTls {
     let file = |name: String| folder.join("tls").join(name);
     let (own, key) = (file(format!("n{node}.crt")), file(format!("n{node}.key")));
-    ServerTls::new(&file("ca.crt".into()), &own, &key).expect("the certificates were created")
+    let member = Certificates::read(&file("ca.crt".into()), &own, &key).expect("they were created");
+    ServerTls { server: member.clone(), member }
 }
 
 /// Sends a signal to the postmaster and all its children, and returns them.
@@ -130,17 +132,19 @@ where
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let Some(installation) = installation() else { return };
     assert!(!commit_fence || installation.has_extension(), "no extension: see docs/testing.md");
+    // Only this thread, and what it starts.
+    account().inspect(|account| account.assume().unwrap());
+    let user = Account::named(&geteuid().as_raw().to_string()).expect("the user has a name").name;
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
     let folder = PathBuf::from(format!("/tmp/pg-contract-{}-{number}", std::process::id()));
     fs::create_dir(&folder).unwrap();
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).unwrap();
-    let account = account();
     let wanted = CertificatePlan {
         cluster: "contract".into(),
         nodes: (1..=hosts).map(NodeId).collect(),
         hosts: Vec::new(),
         folder: folder.join("tls"),
-        secret: None,
+        users: Vec::new(),
     };
     provide(&wanted).expect("certificates can be created");
     let mut parameters: BTreeMap<String, String> =
@@ -161,16 +165,18 @@ where
                 listen: "127.0.0.1".into(),
                 port,
                 public_socket_folder: None,
-                account,
-                secret: "notasecretbutlongenough".into(),
-                tls: Some(certificates(&folder, node)),
+                user: user.clone(),
+                tls: certificates(&folder, node),
+                locks_programs: false,
                 superuser: "postgres".into(),
                 hba: vec!["local all postgres,app trust".into()],
                 initdb_options: Vec::new(),
                 keep_moved_aside: None,
                 parameters: parameters.clone(),
             };
-            (instance.clone(), OsPostgres::new(instance).unwrap())
+            let server = OsPostgres::new(instance.clone()).unwrap();
+            server.update_logins(&wanted.nodes.iter().copied().collect()).unwrap();
+            (instance, server)
         });
         let (servers, relays) = (servers.collect(), BTreeMap::new());
         case(RealCluster { folder: folder.clone(), servers, relays }).await;
@@ -186,13 +192,6 @@ impl RealCluster {
     pub(crate) fn restart_node_with_hba(&mut self, node: u64, line: &str) {
         self.servers[usize::try_from(node - 1).unwrap()].0.hba = vec![line.into()];
         self.restart_node(node);
-    }
-
-    /// Writes a file of the data directory, which has to belong to the server's account.
-    pub(crate) fn write_file(&self, node: u64, path: &Path, bytes: &[u8]) {
-        fs::write(path, bytes).unwrap();
-        let owner = fs::metadata(&self.instance(node).data).unwrap();
-        chown(path, Some(owner.uid()), Some(owner.gid())).unwrap();
     }
 
     /// Connects as a client; `None` if the server refuses.
@@ -298,7 +297,7 @@ impl TestCluster for RealCluster {
             server.promote(epoch).await.unwrap();
         }
         server.stop(StopMode::Immediate).await.unwrap();
-        let write_file = |path: &Path, bytes: &[u8]| self.write_file(node, path, bytes);
+        let write_file = |path: &Path, bytes: &[u8]| fs::write(path, bytes).unwrap();
         let next = timeline_of_promotion(&seen.history, epoch);
         let timelines = instance.data.join("pg_replica.timelines");
         let mut content: Value = serde_json::from_slice(&fs::read(&timelines).unwrap()).unwrap();
@@ -329,7 +328,7 @@ impl TestCluster for RealCluster {
     async fn receive_history(&self, node: u64, from: u64) {
         let newest = self.server(from).observe().await.unwrap().history.last().unwrap().timeline;
         let history = |node: u64| history_file(self.instance(node), newest);
-        self.write_file(node, &history(node), &fs::read(history(from)).unwrap());
+        fs::write(&history(node), &fs::read(history(from)).unwrap()).unwrap();
         // The standby looks for new WAL and history files every 200 ms.
         sleep(Duration::from_secs(1)).await;
     }
@@ -339,7 +338,7 @@ impl TestCluster for RealCluster {
         let file = |node| wal_file(self.instance(node), newest.timeline, newest.start_lsn);
         let (complete, offset) = file(from);
         let incomplete = truncated(fs::read(complete).unwrap(), offset / 2);
-        self.write_file(node, &file(node).0, &incomplete);
+        fs::write(&file(node).0, &incomplete).unwrap();
         self.receive_history(node, from).await;
     }
 
@@ -399,7 +398,7 @@ impl TestCluster for RealCluster {
         // The source lists this file, and then cannot read it.
         let file = self.instance(source).data.join("unreadable");
         if broken {
-            self.write_file(source, &file, b"x");
+            fs::write(&file, b"x").unwrap();
         }
         let mode = if broken { 0 } else { 0o600 };
         fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();

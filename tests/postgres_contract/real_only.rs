@@ -1,8 +1,7 @@
 //! Tests of what the simulated server does not have: versions, configuration files, processes.
 
 use std::fs;
-use std::os::unix::fs::{FileExt, chown};
-use std::os::unix::process::CommandExt;
+use std::os::unix::fs::FileExt;
 use std::pin::pin;
 use std::process::Command;
 use std::time::Duration;
@@ -213,17 +212,11 @@ fn a_stale_lock_file_does_not_prevent_a_start() {
         bootstrap(&cluster, 1, SyncStandbys::default()).await;
         cluster.server(1).stop(StopMode::Immediate).await.unwrap();
         let instance = cluster.instance(1);
-        let Some(account) = instance.account else { return };
-        let mut other = std::process::Command::new("sleep")
-            .arg("60")
-            .uid(account.user)
-            .gid(account.group)
-            .spawn()
-            .unwrap();
+        let mut other = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let lock = instance.data.join("postmaster.pid");
         let stale = fs::read_to_string(&lock).unwrap_or_else(|_| "0\n/\n0\n0\n\n\n".into());
         let (_, rest) = stale.split_once('\n').unwrap();
-        cluster.write_file(1, &lock, format!("{}\n{rest}", other.id()).as_bytes());
+        fs::write(&lock, format!("{}\n{rest}", other.id()).as_bytes()).unwrap();
         let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
         let started = cluster.server(1).start(&mode).await;
         other.kill().unwrap();
@@ -297,7 +290,7 @@ fn a_parameter_that_only_the_node_may_set_is_restored() {
         run_sql(&cluster, 1, "alter system set random_page_cost = 2").await;
         let main = cluster.instance(1).data.join("postgresql.conf");
         let text = fs::read_to_string(&main).unwrap() + "full_page_writes = off\n";
-        cluster.write_file(1, &main, text.as_bytes());
+        fs::write(&main, text.as_bytes()).unwrap();
         run_sql(&cluster, 1, "select pg_reload_conf()").await;
         server.maintain(&[].into()).await.unwrap();
         let shown = async || {
@@ -414,9 +407,6 @@ fn a_database_with_a_tablespace_can_be_copied_again_and_purged() {
         let (primary, standby) = (cluster.instance(1).home.join("fast disk"), cluster.server(2));
         for folder in [&primary, &usual] {
             fs::create_dir(folder).unwrap();
-            cluster.instance(1).account.inspect(|account| {
-                chown(folder, Some(account.user), Some(account.group)).unwrap();
-            });
         }
         standby.stop(StopMode::Fast).await.unwrap();
         run_sql(&cluster, 1, &format!("create tablespace fast location '{}'", primary.display()))
@@ -554,9 +544,6 @@ fn a_promoted_standby_archives_what_the_former_primary_did_not() {
         cluster.server(1).stop(StopMode::Immediate).await.unwrap();
 
         fs::create_dir(&folder).unwrap();
-        if let Some(account) = cluster.instance(1).account {
-            chown(&folder, Some(account.user), Some(account.group)).unwrap();
-        }
         cluster.server(2).detach().await.unwrap();
         promote(&cluster, 2, 2).await;
         cluster.server(2).accept_clients().await.unwrap();

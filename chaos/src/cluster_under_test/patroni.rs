@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use axum::http::Method;
-use pg_replica_host::postgres::Account;
+use pg_replica_host::account::Account;
 use pg_replica_node::http::HttpRequest;
 use pg_replica_protocol::control::{Mode, OrderOutcome};
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
@@ -59,7 +59,8 @@ pub(super) struct PatroniCluster {
     program: PathBuf,
     timing: PatroniTiming,
     setup: ClusterSetup,
-    account: Account,
+    /// The user and the group that run Patroni.
+    account: (u32, u32),
 }
 
 impl PatroniCluster {
@@ -73,7 +74,7 @@ impl PatroniCluster {
             writer: person("chaos"),
             superuser: person("postgres"),
         };
-        let account = Account::named("postgres").unwrap_or(Account { user: 0, group: 0 });
+        let account = Account::named("postgres").map_or((0, 0), |it| (it.user, it.group));
         Self { program: program.to_owned(), timing, setup, account }
     }
 
@@ -162,8 +163,8 @@ impl PatroniCluster {
         command
             .current_dir("/")
             .env("HOME", "/")
-            .uid(self.account.user)
-            .gid(self.account.group)
+            .uid(self.account.0)
+            .gid(self.account.1)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -172,7 +173,7 @@ impl PatroniCluster {
     }
 
     fn chown_to_server(&self, path: &Path) -> io::Result<()> {
-        chown(path, Some(self.account.user), Some(self.account.group))
+        chown(path, Some(self.account.0), Some(self.account.1))
     }
 }
 

@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use pg_replica_cli::demo::create_demo_database;
-use pg_replica_host::postgres::Account;
+use pg_replica_host::account::Account;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use sim::nemesis;
 use sim::record::plan_time::PlanTime;
@@ -239,10 +239,11 @@ impl World {
         let (store, data) = (self.cluster.state_dir(node), self.cluster.data_dir(node));
         let server = data.parent().unwrap_or(&data);
         let disks = Disks::make(&store, server)?;
-        // The node creates this folder with the same owner.
         let none = || io::Error::other("the account `postgres` does not exist");
         let account = Account::named("postgres").ok_or_else(none)?;
-        chown(server, Some(account.user), Some(account.group))?;
+        for folder in [&store, server] {
+            chown(folder, Some(account.user), Some(account.group))?;
+        }
         Ok(disks)
     }
 
@@ -376,7 +377,7 @@ impl World {
     async fn create_tables(&self, primary: NodeId) -> Result<(), String> {
         let socket = self.cluster.socket(primary);
         let ClusterSetup { writer, superuser, .. } = self.cluster.setup();
-        let superuser_role = (superuser.role.as_str(), superuser.password.as_str());
+        let superuser_role = (superuser.role.as_str(), None);
         let client_role = (writer.role.as_str(), writer.password.as_str());
         create_demo_database(&socket.0, socket.1, superuser_role, client_role).await?;
         let session = sql::PostgresSession::at(&socket, superuser, &writer.role).await?;

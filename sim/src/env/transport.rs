@@ -118,7 +118,8 @@ impl Exchange {
         request: Request,
         deadline: Duration,
     ) -> CallResult {
-        let member = if let Endpoint::Host(node) = from { node } else { NodeId::default() };
+        // A node passes on what it was asked over HTTP in its own name.
+        let member = if let Endpoint::Host(node) = from { node } else { to };
         self.call((from, member), to, StoreId::default(), request, sleep(deadline)).await
     }
 

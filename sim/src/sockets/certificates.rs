@@ -67,7 +67,7 @@ fn made_in(target: &Path, members: u64) -> io::Result<PathBuf> {
         nodes: (1..=members).map(NodeId).collect(),
         hosts: Vec::new(),
         folder: own.clone(),
-        secret: None,
+        users: Vec::new(),
     };
     provide(&wanted).map_err(io::Error::other)?;
     // Renaming makes the folder appear complete, even if two processes do this at the same time.

@@ -8,7 +8,7 @@ use futures_util::future::{Either, select};
 use pg_replica_node::api::{self, Access, Backend, ClusterClient, StatusBoard};
 use pg_replica_node::env::Env;
 use pg_replica_node::http;
-use pg_replica_node::net::{Certificates, Identity, OsNetwork, client_config_for_any_member};
+use pg_replica_node::net::{Certificates, Identity, OsNetwork, Pem, client_config_for_any_member};
 use pg_replica_node::runtime::{Observer, RunError, run};
 use pg_replica_node::sockets::Sockets;
 use pg_replica_protocol::control::{Applied, Command};
@@ -55,16 +55,16 @@ pub(super) async fn run_full_node<S: Sockets>(
     let (host, node) = (&member.host, member.config.node);
     let certificates = member_certificates(&format!("n{}", node.0));
     let identity = Identity { node, cluster: CLUSTER.into() };
-    let network = OsNetwork::on(sockets, peers, identity, Some(certificates.clone()));
+    let network = OsNetwork::on(sockets, peers, identity, certificates.clone());
 
     let clock = host.clock().clone();
     let board = status_board(&member);
     let entropy = host.streams().stream(Concern::Node(host.node()));
     let operator = Arc::new(ClusterClient::new(board.clone(), network.clone(), clock, entropy));
-    let access = Access { token: None, certificates: true };
+    let access =
+        Access::ForNetwork { token_hash: None, allows_cleartext: false, hosts: Vec::new() };
     let router = api::router(board.clone(), operator.clone(), access);
-    let acceptor = certificates.acceptor_for_any_client();
-    let serving = engine::spawn(http::serve::<S>(http, router, Some(acceptor)));
+    let serving = engine::spawn(http::serve::<S>(http, router, Some(certificates)));
 
     let postgres = SimPostgres::new(member.server.clone());
     let env: SimEnv<_, _, S::Rt> = host.env_over(network, postgres, member.guard.clone());
@@ -131,7 +131,8 @@ fn member_certificates(name: &str) -> Certificates {
 /// The operator's TLS configuration for the members' HTTP interfaces.
 pub(super) fn operator_tls() -> TlsConnector {
     let folder = certificate_folder();
-    let (certificate, key) = (folder.join("operator.crt"), folder.join("operator.key"));
-    let config = client_config_for_any_member(&folder.join("ca.crt"), Some((&certificate, &key)));
+    let read = |name| Pem::read(&folder.join(name)).expect("the operator has a certificate");
+    let [authority, certificate, key] = ["ca.crt", "operator.crt", "operator.key"].map(read);
+    let config = client_config_for_any_member(&authority, Some((&certificate, &key)));
     TlsConnector::from(Arc::new(config.expect("the operator has a certificate")))
 }

@@ -10,7 +10,7 @@ use super::Cli;
 pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ("See what the cluster does", &["status", "explain", "history"]),
     ("Change the primary", &["switchover", "failover", "pause", "resume"]),
-    ("Change the cluster", &["config", "members"]),
+    ("Change the cluster", &["config", "members", "rights"]),
     ("Maintain one member", &["restart", "reload", "reinit", "purge"]),
     ("Set up a member", &["init", "certs", "check", "adopt", "restore", "run", "container"]),
     ("Other commands", &["demo", "event-log", "version", "help"]),

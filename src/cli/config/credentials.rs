@@ -98,9 +98,9 @@ fn from_files(
     check: impl FnOnce(&Certificates) -> Result<(), TlsError>,
 ) -> Result<Certificates, ConfigError> {
     let refusal = |error: TlsError| {
-        let named = [("ca", &files.ca), ("key", &files.key)].into_iter().find(|(_, path)| {
-            matches!(&error, TlsError::File { file, .. } if Path::new(file) == *path)
-        });
+        let named = [("ca", &files.ca), ("key", &files.key)].into_iter().find(
+            |(_, path)| matches!(&error, TlsError::File { file, .. } if Path::new(file) == *path),
+        );
         let (key, path) = named.unwrap_or(("cert", &files.cert));
         let (cluster, user, shown) = (&config.cluster, &config.user, path.display());
         let remedy = if path.exists() && fs::File::open(path).is_err() {

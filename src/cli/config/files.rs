@@ -237,7 +237,8 @@ mod tests {
 
         /// Loads a configuration of member 1 that ends with these lines. `@` stands for the folder.
         fn load(&self, lines: &str) -> Result<LoadedConfig, ConfigError> {
-            let secret = if lines.starts_with("tls") { "" } else { "tls.secret_file = \"@/secret\"" };
+            let secret =
+                if lines.starts_with("tls") { "" } else { "tls.secret_file = \"@/secret\"" };
             let text = format!(
                 "cluster = \"main\"\nnode = 1\nstate_dir = \"@/state\"\n\
                  members.1 = {{ peers = \"127.0.0.1:1\", postgres = \"127.0.0.1:2\" }}\n\

@@ -44,8 +44,9 @@ impl Environment {
 
     /// The secrets that are in files.
     pub(super) fn secrets_in_files(&self) -> Result<Vec<(&'static str, String)>, CliError> {
-        let in_files =
-            SECRET_VARIABLES.into_iter().filter(|name| self.0.contains_key(&format!("{name}_FILE")));
+        let in_files = SECRET_VARIABLES
+            .into_iter()
+            .filter(|name| self.0.contains_key(&format!("{name}_FILE")));
         let read = |name| Ok(self.text(name)?.map(|value| (name, value)));
         in_files.map(read).filter_map(Result::transpose).collect()
     }

@@ -194,7 +194,10 @@ fn decide(hosts: &Hosts, own: Volume, answers: &[Option<Answer>]) -> Result<Firs
     if hosts.position > 1 {
         return match answers.first() {
             Some(Some(Answer::Node(first))) if first.node == "n1" => Ok(FirstStart::Standby),
-            _ => Err(format!("{} has not begun the cluster yet, or has another CLUSTER_SECRET; see its log", hosts.all[0])),
+            _ => Err(format!(
+                "{} has not begun the cluster yet, or has another CLUSTER_SECRET; see its log",
+                hosts.all[0]
+            )),
         };
     }
     for (host, answer) in others() {

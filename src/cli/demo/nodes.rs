@@ -104,7 +104,8 @@ impl DemoCluster {
             None => Ok(()),
         };
         let secret = password();
-        for (file, text) in [(self.folder.join("secret"), &secret), (self.token_file(), &self.token)]
+        for (file, text) in
+            [(self.folder.join("secret"), &secret), (self.token_file(), &self.token)]
         {
             write_secret(&file, text)?;
             give_to_nodes(&file)?;

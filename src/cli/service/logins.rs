@@ -11,7 +11,7 @@ use pg_replica_node::api::StatusBoard;
 use pg_replica_node::env::Clock;
 use pg_replica_protocol::ids::{NodeId, UnixTime};
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::config::{Config, Credentials};
 
@@ -23,22 +23,22 @@ const FILES_INTERVAL: Duration = Duration::from_secs(2);
 const WARNING_DAYS: u64 = 30;
 const DAY_MS: u64 = 86_400_000;
 
-/// Tells PostgreSQL about every change of the members.
-pub(super) async fn follow_members(board: Arc<StatusBoard>, postgres: OsPostgres) {
-    // A node that has just started knows no members, and its server keeps the last ones.
-    let (mut told, mut has_failed) = (BTreeSet::new(), false);
+/// Gives PostgreSQL the members and the certificates: at once if the members change, and otherwise
+/// as often as the certificates are read. That also restores files that somebody has deleted.
+pub(super) async fn update_postgres(board: Arc<StatusBoard>, postgres: OsPostgres) {
+    let (mut told, mut told_at, mut has_failed) = (BTreeSet::new(), Instant::now(), false);
     loop {
         let members: BTreeSet<NodeId> = board.snapshot().control.data_members().collect();
-        if members != told {
-            let (postgres, new) = (postgres.clone(), members.clone());
-            let Ok(result) = spawn_blocking(move || postgres.set_members(&new)).await else {
+        // A node that has just started knows no members, and its server keeps the last ones.
+        if !members.is_empty() && (members != told || told_at.elapsed() >= FILES_INTERVAL) {
+            (told, told_at) = (members.clone(), Instant::now());
+            let postgres = postgres.clone();
+            let Ok(result) = spawn_blocking(move || postgres.update_logins(&members)).await else {
                 return;
             };
             let had_failed = std::mem::replace(&mut has_failed, result.is_err());
-            match result {
-                Ok(()) => told = members,
-                Err(_) if had_failed => {}
-                Err(why) => tracing::warn!("cannot tell PostgreSQL the members: {why}; retrying"),
+            if let Some(why) = result.err().filter(|_| !had_failed) {
+                tracing::warn!("cannot tell PostgreSQL who may log in: {why}; retrying");
             }
         }
         sleep(MEMBERS_INTERVAL).await;
@@ -51,31 +51,23 @@ pub(super) async fn renew_certificates(
     config: Config,
     mut in_use: Credentials,
     board: Arc<StatusBoard>,
-    postgres: Option<OsPostgres>,
 ) {
-    let (config, mut last_problem, mut is_untold) = (Arc::new(config), None, false);
+    let (config, mut last_problem) = (Arc::new(config), None);
     loop {
         let (config, before) = (config.clone(), in_use.clone());
         let Ok(read) = spawn_blocking(move || Credentials::read(&config, Some(&before))).await
         else {
             return;
         };
-        let mut problem = read.as_ref().err().map(|bad| bad.what.clone());
+        let problem = read.as_ref().err().map(|bad| bad.what.clone());
         if read.is_ok_and(|new| in_use.replace(new)) {
             tracing::info!("the certificates have changed; new connections use the new ones");
-            is_untold = true;
-        }
-        if let Some(postgres) = postgres.clone().filter(|_| is_untold) {
-            let Ok(told) = spawn_blocking(move || postgres.write_logins_again()).await else {
-                return;
-            };
-            is_untold = told.is_err();
-            problem = problem.or(told.err().map(|why| why.to_string()));
         }
         if let Some(why) = problem.as_ref().filter(|_| problem != last_problem) {
             tracing::warn!("keeping the certificates that are in use: {why}");
         }
-        let expiry = [&in_use.tls.member, &in_use.tls.server].into_iter().flat_map(|it| it.expiry());
+        let expiry =
+            [&in_use.tls.member, &in_use.tls.server].into_iter().flat_map(|it| it.expiry());
         let expiry = expiry.min();
         let unusable = "the files of its certificates cannot be used, so its node would not start \
                         again; its log says why";

@@ -118,7 +118,7 @@ pub async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceE
         serve_sql_functions(instance, board.clone(), backend.clone())?;
     }
     let (own, in_use) = (config.clone(), loaded.credentials.clone());
-    drop(tokio::spawn(logins::renew_certificates(own, in_use, board.clone(), postgres.clone())));
+    drop(tokio::spawn(logins::renew_certificates(own, in_use, board.clone())));
     let http_server = tokio::spawn(http::serve::<Tcp>(api_listener, router, Some(tls.clone())));
     let (hooks, no_more_changes) = (hooks(config), CancellationToken::new());
     // At the shutdown the hooks may still run for one role change, and then run for the last one.
@@ -222,7 +222,7 @@ fn log_start(config: &Config, installation: Option<&Installation>) {
 
 /// Starts the tasks that look after PostgreSQL beside the node's loop.
 fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>) {
-    drop(tokio::spawn(logins::follow_members(board.clone(), postgres.clone())));
+    drop(tokio::spawn(logins::update_postgres(board.clone(), postgres.clone())));
     drop(tokio::spawn(shutdown::reload_on_hangup(postgres.clone())));
     drop(tokio::spawn(postgres.clone().watch_disk_space()));
 }

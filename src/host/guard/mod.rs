@@ -27,8 +27,7 @@ use tokio::time::{sleep, timeout};
 use crate::account::SECRET_VARIABLES;
 
 pub use kill::{
-    children, command_line, is_server_process, kill_copy_tools,
-    kill_postgres, server_processes,
+    children, command_line, is_server_process, kill_copy_tools, kill_postgres, server_processes,
 };
 pub use process::{GuardPlan, serve};
 use protocol::{GuardReply, GuardRequest};

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use pg_replica_protocol::control::{Applied, Command, ControlState, OrderOutcome};
 use pg_replica_protocol::ha::{Action, Core, Event, Lease, Operation, RaftView, Report, Role};
-use pg_replica_protocol::ids::{CommandId, Epoch, Moment, NodeId};
+use pg_replica_protocol::ids::{CommandId, Epoch, Moment, NodeId, UnixTime};
 use pg_replica_protocol::postgres::Observation;
 use pg_replica_protocol::rules::Rules;
 use tokio::sync::broadcast;
@@ -61,6 +61,10 @@ pub struct Snapshot {
     pub reports: Option<Arc<BTreeMap<NodeId, (Report, Moment)>>>,
     /// Why no primary can be elected. `None` unless this member is the Raft leader.
     pub election_obstacle: Option<String>,
+    /// When this member's certificate expires; `None` if that is not known.
+    pub certificate_expiry: Option<UnixTime>,
+    /// What an operator should know about its certificates.
+    pub certificate_notice: Option<String>,
     /// The rules that the health checks follow; only simulations break one.
     pub rules: Rules,
 }
@@ -101,6 +105,8 @@ impl StatusBoard {
             own_report: None,
             reports: None,
             election_obstacle: None,
+            certificate_expiry: None,
+            certificate_notice: None,
             rules: Rules::ALL_KEPT,
         };
         let state = BoardState { snapshot: Arc::new(snapshot), counters: Counters::default() };
@@ -119,6 +125,13 @@ impl StatusBoard {
     /// From now on this member reports that its node is about to shut down.
     pub fn announce_leaving(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
+    }
+
+    /// Sets what the pages say about this member's certificates.
+    pub fn set_certificate(&self, expiry: Option<UnixTime>, notice: Option<String>) {
+        let mut state = self.lock();
+        let snapshot = Arc::make_mut(&mut state.snapshot);
+        (snapshot.certificate_expiry, snapshot.certificate_notice) = (expiry, notice);
     }
 
     /// The same board with other rules for its health checks.
@@ -248,6 +261,7 @@ impl Observer for StatusBoard {
         report.api.clone_from(&self.api_address);
         // The core does not know every problem, for example that the event log cannot be written.
         let snapshot = &mut self.lock().snapshot;
+        report.notices.extend(snapshot.certificate_notice.clone().map(|it| (snapshot.node, it)));
         if let Some((own, at)) = snapshot.own_report.clone()
             && (own.problem != report.problem || own.notices != report.notices)
         {

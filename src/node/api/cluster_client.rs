@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use openraft_rt::AsyncRuntime;
-use pg_replica_protocol::control::{Applied, Command, Order, OrderOutcome, SettingsChange};
+use pg_replica_protocol::control::{Applied, Author, Command, Order, OrderOutcome, SettingsChange};
 use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId, UnixTime};
 use serde_json::Value;
@@ -105,14 +105,14 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         id: CommandId,
         order: Order,
-        by: Option<String>,
+        by: Option<Author>,
     ) -> BoxFuture<'_, OrderEnd>;
     /// Sends an order to the Raft leader and waits until the cluster has accepted it.
     fn begin_order(
         &self,
         id: CommandId,
         order: Order,
-        by: Option<String>,
+        by: Option<Author>,
     ) -> BoxFuture<'_, OrderEnd>;
     /// Asks the Raft leader for the members' last reports. An error says why it did not respond.
     fn reports(&self) -> BoxFuture<'_, Result<LeaderReports, String>>;
@@ -286,12 +286,13 @@ where
         &self,
         id: CommandId,
         order: Order,
-        by: Option<String>,
+        by: Option<Author>,
         pending: Option<OrderEnd>,
     ) -> OrderEnd {
+        let of = by.as_ref().map(|by| format!(" of {by}")).unwrap_or_default();
         let command = Command::Operate { id, order: order.clone(), by };
         let end = self.send_until_settled(id, &command, pending).await;
-        tracing::info!(id = id.0, "order `{order}`: {end}");
+        tracing::info!(id = id.0, "order `{order}`{of}: {end}");
         self.board.count_order(end.label());
         end
     }
@@ -384,7 +385,7 @@ where
         &self,
         id: CommandId,
         order: Order,
-        by: Option<String>,
+        by: Option<Author>,
     ) -> BoxFuture<'_, OrderEnd> {
         self.send_and_log(id, order, by, None).boxed()
     }
@@ -393,7 +394,7 @@ where
         &self,
         id: CommandId,
         order: Order,
-        by: Option<String>,
+        by: Option<Author>,
     ) -> BoxFuture<'_, OrderEnd> {
         self.send_and_log(id, order, by, Some(OrderEnd::InProgress)).boxed()
     }

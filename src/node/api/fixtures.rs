@@ -13,8 +13,8 @@ use axum::response::Response;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use pg_replica_protocol::control::{
-    Applied, Command, ControlState, FencingProof, Member, MemberKind, MemberTags, Mode, Order,
-    Settings, SettingsChange,
+    Applied, Author, Command, ControlState, FencingProof, Member, MemberKind, MemberTags, Mode,
+    Order, Settings, SettingsChange,
 };
 use pg_replica_protocol::ha::{
     Action, Ask, Core, Event, HeartbeatReply, OperatorRequest, RaftView, Report, RequestId,
@@ -32,7 +32,9 @@ use tokio::net::TcpListener;
 use tower::ServiceExt;
 
 use crate::api::{Access, Backend, Caller, LeaderReports, OrderEnd, StatusBoard, router};
+use crate::certificate_authority::SharedSecret;
 use crate::http::serve;
+use crate::net::Certificates;
 use crate::runtime::Observer;
 use crate::runtime::wire::MemberReport;
 use crate::sockets::Tcp;
@@ -354,7 +356,7 @@ impl Backend for FakeBackend {
         &self,
         id: CommandId,
         order: Order,
-        _by: Option<String>,
+        _by: Option<Author>,
     ) -> BoxFuture<'_, OrderEnd> {
         self.orders.lock().unwrap().push((id, order));
         let end = self.end.lock().unwrap().clone();
@@ -365,7 +367,7 @@ impl Backend for FakeBackend {
         &self,
         id: CommandId,
         order: Order,
-        _by: Option<String>,
+        _by: Option<Author>,
     ) -> BoxFuture<'_, OrderEnd> {
         self.orders.lock().unwrap().push((id, order));
         async { OrderEnd::InProgress }.boxed()
@@ -430,7 +432,7 @@ pub struct TestApi {
 
 impl TestApi {
     pub fn new(node: &TestNode, ms: u64) -> Self {
-        Self::with(node, ms, Access::default())
+        Self::with(node, ms, Access::ForDatabase)
     }
 
     pub fn with(node: &TestNode, ms: u64, access: Access) -> Self {
@@ -477,4 +479,10 @@ pub async fn serve_here(router: Router) -> String {
     let address = listener.local_addr().unwrap().to_string();
     drop(tokio::spawn(serve::<Tcp>(listener, router, None)));
     address
+}
+
+/// A certificate with this name. Those for the same `authority` have the same CA.
+pub fn certificates_of(name: &str, authority: &str) -> Certificates {
+    let secret = SharedSecret::new("q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp").unwrap();
+    secret.issue(authority, name, &[]).unwrap()
 }

@@ -104,6 +104,9 @@ impl MetricsPage<'_> {
         self.raft(&mut out);
         self.counters(&mut out);
         self.operation_counters(&mut out);
+        let help = "When this member's certificate or its CA expires, in seconds since 1970.";
+        let expiry = self.snapshot.certificate_expiry.map(|at| at.0 / 1_000);
+        out.optional("pg_replica_certificate_expiry_timestamp_seconds", help, expiry);
         out.text
     }
 

@@ -8,6 +8,7 @@
 //! * The pages (`health`, `status`, `patroni`, `metrics`) are pure functions of that state and the
 //!   current time.
 //! * An order is sent to the Raft leader through the [`Backend`], as a command like any other.
+//! * Every endpoint has a row in one table, with the role that it needs (`rights`).
 //! * Clients build their orders with [`requests`].
 //!
 //! This module opens no socket: `http` serves the [`router`].
@@ -28,6 +29,7 @@ mod patroni;
 mod reports;
 pub mod requests;
 mod response;
+mod rights;
 mod role_change;
 mod schedule;
 mod settings;
@@ -37,14 +39,15 @@ pub(crate) mod tests;
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, StatusCode, Uri};
-use axum::middleware::{self, Next};
+use axum::handler::Handler;
+use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodRouter, get, patch, post};
+use axum::routing::{MethodFilter, MethodRouter, on};
+use axum::{Extension, Router};
 
-pub use access::{Access, Caller, TokenCheck};
+pub use access::{Access, Caller, token_hash};
 pub use board::{BY_SNAPSHOT, Snapshot, StatusBoard};
 pub use cluster_client::{
     Backend, ClusterClient, HistoryReader, LeaderReports, NO_LEADER_ACCEPTED, OrderEnd,
@@ -57,7 +60,9 @@ pub use status::{
     ASYNC_WITHOUT_FENCE, FailoverForecast, MemberStatus, Status, bytes_text, duration_text,
 };
 
-use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::control::{AccessRole, Author, OperatorRequest};
+
+use crate::refusal_log::RefusalLog;
 
 use health::{HealthCheck, HealthFilter, LagKind};
 use history::HistoryCache;
@@ -73,6 +78,7 @@ struct ApiState {
     report_cache: ReportCache,
     history_cache: HistoryCache,
     access: Access,
+    refusals: RefusalLog,
 }
 
 type Shared = Arc<ApiState>;
@@ -107,61 +113,76 @@ const CHECKS: [(&str, HealthCheck); 19] = [
     ("/readiness", HealthCheck::Readiness),
 ];
 
+/// A row of the table of endpoints.
+struct Route {
+    method: Method,
+    path: &'static str,
+    /// The lowest role that may send any request there. An order may need a higher one.
+    needs: AccessRole,
+    handler: MethodRouter<Shared>,
+}
+
 /// All endpoints. The transport adds a [`Caller`] to every request.
 pub fn router(board: Arc<StatusBoard>, backend: Arc<dyn Backend>, access: Access) -> Router {
-    let (report_cache, history_cache) = (ReportCache::default(), HistoryCache::default());
-    let api = Arc::new(ApiState { board, backend, report_cache, history_cache, access });
-    let mut router = Router::new();
-    for (path, check) in CHECKS {
-        router = router.route(path, health_route(check));
-    }
-    router
-        .route("/patroni", get(patroni_page))
-        .route("/cluster", get(cluster_page))
-        .route("/history", get(history_page))
-        .route("/events", get(history::events))
-        .route("/audit", get(history::audit))
-        .route("/orders", get(orders_page))
-        .route("/config", get(config_page))
-        .route("/metrics", get(metrics_page))
-        .route("/status", get(status_page))
-        .merge(orders_router(&api))
-        .fallback(not_found)
-        .method_not_allowed_fallback(method_not_allowed)
-        .with_state(api)
-}
-
-fn orders_router(api: &Shared) -> Router<Shared> {
-    Router::new()
-        .route("/config", patch(orders::configure))
-        .route("/switchover", post(orders::switchover).delete(orders::cancel_switchover))
-        .route("/failover", post(orders::failover))
-        .route("/members", post(orders::add_member))
-        .route("/members/{node}", patch(orders::tag_member).delete(orders::remove_member))
-        .merge(operator_route(OperatorRequest::Restart))
-        .merge(operator_route(OperatorRequest::Reload))
-        .merge(operator_route(OperatorRequest::Reinitialise))
-        .merge(operator_route(OperatorRequest::Purge))
-        .route_layer(middleware::from_fn_with_state(api.clone(), check_access))
-}
-
-fn operator_route(request: OperatorRequest) -> Router<Shared> {
-    let handler = move |State(api): State<Shared>, fields: RequestFields| {
-        orders::operator_request(api, request, fields)
+    let (report_cache, history_cache, refusals) = Default::default();
+    let api = Arc::new(ApiState { board, backend, report_cache, history_cache, access, refusals });
+    let checked = |router: Router<Shared>, Route { path, needs, handler, .. }| {
+        let check = from_fn_with_state((api.clone(), needs), rights::check);
+        router.route(path, handler.route_layer(check))
     };
-    Router::new().route(requests::path_of(request), post(handler))
+    let router = routes().into_iter().fold(Router::new(), checked);
+    router.fallback(not_found).method_not_allowed_fallback(method_not_allowed).with_state(api)
 }
 
-async fn check_access(State(api): State<Shared>, request: Request, next: Next) -> Response {
-    let caller = request.extensions().get::<Caller>();
-    match api.access.may_change(request.headers(), caller) {
-        Ok(()) => next.run(request).await,
-        Err(error) => {
-            let (method, path) = (request.method(), request.uri().path());
-            tracing::warn!("refused {method} {path}: {}", error.message);
-            error.into_response()
-        }
-    }
+/// The method and the path of every endpoint.
+#[must_use]
+pub fn endpoints() -> Vec<(Method, &'static str)> {
+    routes().into_iter().map(|route| (route.method, route.path)).collect()
+}
+
+fn routes() -> Vec<Route> {
+    use AccessRole::{Admin, Operator, Viewer};
+    use OperatorRequest::{Purge, Reinitialise, Reload, Restart};
+    let mut routes = vec![
+        route(Method::GET, "/whoami", AccessRole::None, rights::whoami),
+        route(Method::GET, "/patroni", Viewer, patroni_page),
+        route(Method::GET, "/cluster", Viewer, cluster_page),
+        route(Method::GET, "/history", Viewer, history_page),
+        route(Method::GET, "/events", Viewer, history::events),
+        route(Method::GET, "/audit", Viewer, history::audit),
+        route(Method::GET, "/orders", Viewer, orders_page),
+        route(Method::GET, "/config", Viewer, config_page),
+        route(Method::GET, "/metrics", Viewer, metrics_page),
+        route(Method::GET, "/status", Viewer, status_page),
+        route(Method::PATCH, "/config", Operator, orders::configure),
+        route(Method::POST, "/switchover", Operator, orders::switchover),
+        route(Method::DELETE, "/switchover", Operator, orders::cancel_switchover),
+        route(Method::POST, "/failover", Operator, orders::failover),
+        route(Method::POST, "/members", Admin, orders::add_member),
+        route(Method::PATCH, "/members/{node}", Admin, orders::tag_member),
+        route(Method::DELETE, "/members/{node}", Admin, orders::remove_member),
+        route(Method::GET, "/rights", Admin, rights::list),
+        route(Method::POST, "/rights", Admin, rights::grant),
+        route(Method::DELETE, "/rights/{name}", Admin, rights::revoke),
+    ];
+    routes.extend([Restart, Reload, Reinitialise, Purge].map(|request| {
+        let handler = move |State(api): State<Shared>, fields: RequestFields| {
+            orders::operator_request(api, request, fields)
+        };
+        route(Method::POST, requests::path_of(request), request.needs(), handler)
+    }));
+    routes.extend(CHECKS.into_iter().flat_map(health_routes));
+    routes
+}
+
+fn route<T: 'static>(
+    method: Method,
+    path: &'static str,
+    needs: AccessRole,
+    handler: impl Handler<T, Shared>,
+) -> Route {
+    let filter = MethodFilter::try_from(method.clone()).expect("the table has only usual methods");
+    Route { method, path, needs, handler: on(filter, handler) }
 }
 
 async fn not_found(uri: Uri) -> ApiError {
@@ -175,7 +196,7 @@ async fn method_not_allowed(request: Request) -> ApiError {
 }
 
 /// `HEAD` and `OPTIONS` get the status code of `GET`, without a body.
-fn health_route(check: HealthCheck) -> MethodRouter<Shared> {
+fn health_routes((path, check): (&'static str, HealthCheck)) -> [Route; 2] {
     let with_body = move |State(api): State<Shared>, headers: HeaderMap, uri: Uri| async move {
         let answer = health_check(&api, check, &uri).await;
         if uri.path() == "/" && page::is_wanted(&headers) {
@@ -189,7 +210,10 @@ fn health_route(check: HealthCheck) -> MethodRouter<Shared> {
         *response.status_mut() = parts.status;
         response
     };
-    get(with_body).options(code_only)
+    [
+        route(Method::GET, path, AccessRole::None, with_body),
+        route(Method::OPTIONS, path, AccessRole::None, code_only),
+    ]
 }
 
 async fn health_check(api: &ApiState, check: HealthCheck, uri: &Uri) -> Response {
@@ -256,8 +280,10 @@ async fn orders_page(State(api): State<Shared>) -> Response {
     json_response(StatusCode::OK, &orders::page(&api.board.snapshot().control))
 }
 
-async fn config_page(State(api): State<Shared>) -> Response {
-    json_response(StatusCode::OK, &settings::show(&api.board.snapshot().control.settings))
+async fn config_page(State(api): State<Shared>, by: Extension<Author>) -> Response {
+    let control = &api.board.snapshot().control;
+    let with_values = control.role_of(&by.credential) == AccessRole::Admin;
+    json_response(StatusCode::OK, &settings::show(&control.settings, with_values))
 }
 
 async fn metrics_page(State(api): State<Shared>) -> Response {

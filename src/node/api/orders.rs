@@ -1,22 +1,24 @@
 //! Requests that change the cluster. A valid request becomes an order, and the response says how
 //! the order ended.
 
+use std::time::Duration;
+
 use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequest, Path, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::{
-    ControlState, Member, MemberChange, MemberKind, MemberTags, NO_SWITCHOVER_SCHEDULED, Order,
+    Author, ControlState, Credential, Member, MemberChange, MemberKind, MemberTags,
+    NO_SWITCHOVER_SCHEDULED, Order, OrderOutcome,
 };
 use pg_replica_protocol::ha::{OperatorRequest, Report, Takeover};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 use serde_json::{Map, Value, json};
 
-use super::access::{clean_name, sender};
 use super::cluster_client::{Backend, OrderEnd};
 use super::response::{ApiError, ErrorCode, json_response};
-use super::{ApiState, Shared, settings};
+use super::{ApiState, Shared, rights, settings};
 
 /// The largest accepted body: enough for settings with a few hundred parameters.
 const BODY_MAX: usize = 64 << 10;
@@ -26,8 +28,15 @@ impl FromRequest<Shared> for RequestFields {
 
     /// Reads the JSON object in the body.
     async fn from_request(request: Request, _: &Shared) -> Result<Self, ApiError> {
-        let sender = sender(request.headers(), request.extensions().get());
-        Ok(Self { fields: json_object(request.into_body()).await?, sender })
+        let mut by = request.extensions().get().cloned().unwrap_or(Author::from(Credential::None));
+        let mut fields = json_object(request.into_body()).await?;
+        // The SQL functions name the role that calls them. For all others the field is unknown.
+        if let Credential::DatabaseRole(role) = &mut by.credential
+            && let Some(Value::String(name)) = fields.remove("by")
+        {
+            *role = name;
+        }
+        Ok(Self { fields, by })
     }
 }
 
@@ -52,21 +61,19 @@ const ORDER_ID_END: u64 = 1 << 53;
 
 /// How an order is sent.
 #[derive(Clone)]
-struct Delivery {
+pub(super) struct Delivery {
     /// The client's ID, which lets it repeat the order safely, or a new one.
     id: CommandId,
     /// Whether the response comes after the order has ended, and not after it was accepted.
     wait: bool,
-    /// Who gives the order, as far as that is known.
-    by: Option<String>,
+    by: Author,
 }
 
 /// A request that changes something.
 pub(super) struct RequestFields {
     /// The fields of the body. Each is taken out when it is read; the rest are unknown fields.
     fields: Map<String, Value>,
-    /// Who sent it, as far as that is known.
-    sender: Option<String>,
+    by: Author,
 }
 
 impl RequestFields {
@@ -103,7 +110,7 @@ impl RequestFields {
         }
     }
 
-    fn text(&mut self, key: &str) -> Result<Option<String>, ApiError> {
+    pub(super) fn text(&mut self, key: &str) -> Result<Option<String>, ApiError> {
         match self.fields.remove(key) {
             None | Some(Value::Null) => Ok(None),
             Some(Value::String(text)) if !text.is_empty() => Ok(Some(text)),
@@ -114,18 +121,15 @@ impl RequestFields {
     }
 
     /// What every order can have: an ID, and whether the client waits for the outcome.
-    fn delivery(&mut self, backend: &dyn Backend) -> Result<Delivery, ApiError> {
+    pub(super) fn delivery(&mut self, backend: &dyn Backend) -> Result<Delivery, ApiError> {
         let id = self.number("id")?.map_or_else(|| backend.new_order_id(), CommandId);
         if id.0 >= ORDER_ID_END {
             return Err(ApiError::bad_request(format!("id must be below {ORDER_ID_END} (2^53)")));
         }
-        // The SQL functions name the role that calls them.
-        let named = self.text("by")?.and_then(|name| clean_name(&name));
-        let by = named.or_else(|| self.sender.clone());
-        Ok(Delivery { id, wait: self.flag("wait")?.unwrap_or(true), by })
+        Ok(Delivery { id, wait: self.flag("wait")?.unwrap_or(true), by: self.by.clone() })
     }
 
-    fn reject_unknown(self) -> Result<(), ApiError> {
+    pub(super) fn reject_unknown(self) -> Result<(), ApiError> {
         match self.fields.into_iter().next() {
             None => Ok(()),
             Some((key, _)) if ["schedule", "scheduled_at"].contains(&key.as_str()) => {
@@ -310,14 +314,43 @@ pub(super) async fn operator_request(
     // These requests do not go through Raft, so the ID has no effect. Patroni's `force` has none
     // either.
     let _ = (fields.number("id")?, fields.flag("force")?);
+    let by = fields.by.clone();
     fields.reject_unknown()?;
-    match api.backend.operator_request(node, operator_request).await {
+    tracing::info!("{by} requests: {operator_request} {node}");
+    let end = api.backend.operator_request(node, operator_request).await;
+    record_request(&api, by, node, operator_request, end.clone()).await;
+    match end {
         OrderEnd::Done(what) => Ok(json_response(StatusCode::OK, &json!({ "message": what }))),
         OrderEnd::InProgress => Ok(json_response(StatusCode::ACCEPTED, &json!({}))),
         OrderEnd::Refused(why) | OrderEnd::NotAccepted(why) => {
             Err(ApiError::new(ErrorCode::Refused, why))
         }
         OrderEnd::Unknown(why) => Err(ApiError::new(ErrorCode::OutcomeUnknown, why)),
+    }
+}
+
+/// Adds a request to the history. Without a Raft leader, only the log has it: an operator must be
+/// able to repair a cluster that has none.
+async fn record_request(
+    api: &ApiState,
+    by: Author,
+    node: NodeId,
+    request: OperatorRequest,
+    end: OrderEnd,
+) {
+    const LEADER_SILENCE_MAX: Duration = Duration::from_secs(2);
+    let outcome = match end {
+        OrderEnd::Done(what) => OrderOutcome::Done(what),
+        OrderEnd::InProgress => OrderOutcome::Done(String::new()),
+        OrderEnd::Refused(why) | OrderEnd::NotAccepted(why) => OrderOutcome::Refused(why),
+        OrderEnd::Unknown(why) => OrderOutcome::Unknown(why),
+    };
+    let answered_at = api.board.snapshot().leader_answered_at;
+    if answered_at.is_some_and(|at| api.backend.now().since(at) < LEADER_SILENCE_MAX) {
+        let order = Order::RecordRequest { node, request, outcome };
+        api.backend.begin_order(api.backend.new_order_id(), order, Some(by)).await;
+    } else {
+        tracing::warn!("the history lacks `{request} {node}` of {by}: no Raft leader answers");
     }
 }
 
@@ -368,6 +401,8 @@ pub(super) async fn configure(
     }
     let order = settings::order(&fields.fields, &present).map_err(ApiError::bad_request)?;
     if let Order::Configure(change) = &order {
+        // The check starts PostgreSQL with these values.
+        rights::require(&api, order.needs(), &delivery.by)?;
         api.backend.check_settings(change.clone()).await.map_err(ApiError::bad_request)?;
     }
     execute(&api, delivery, order).await
@@ -486,8 +521,13 @@ fn priority(fields: &mut RequestFields) -> Result<Option<u32>, ApiError> {
 }
 
 /// Sends the order and responds with its outcome.
-async fn execute(api: &ApiState, delivery: Delivery, order: Order) -> Result<Response, ApiError> {
-    let Delivery { id, wait, by } = delivery;
+pub(super) async fn execute(
+    api: &ApiState,
+    delivery: Delivery,
+    order: Order,
+) -> Result<Response, ApiError> {
+    rights::require(api, order.needs(), &delivery.by)?;
+    let (id, wait, by) = (delivery.id, delivery.wait, Some(delivery.by));
     let end = if wait {
         api.backend.execute_order(id, order, by).await
     } else {

@@ -5,7 +5,7 @@
 //! as `n2`, because the node checks the names.
 
 use axum::http::{Method, StatusCode};
-use pg_replica_protocol::control::MemberChange;
+use pg_replica_protocol::control::{AccessRole, MemberChange};
 use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::CommandId;
 use serde::Serialize;
@@ -99,6 +99,21 @@ pub struct ChangeMember {
 #[derive(Clone, Debug)]
 pub struct RemoveMember(pub String);
 
+/// Gives a role to a certificate's name, to a token, or to `anybody`.
+#[derive(Clone, Debug, Serialize)]
+pub struct GrantRole {
+    /// The name.
+    pub name: String,
+    /// The role.
+    pub role: AccessRole,
+    /// The hash of the token; `None` for a certificate.
+    pub token_sha256: Option<String>,
+}
+
+/// Takes the role away from this name, which becomes a part of the path.
+#[derive(Clone, Debug)]
+pub struct RevokeRole(pub String);
+
 /// Asks one member to restart, reload, reinitialise or purge. This does not go through Raft.
 #[derive(Clone, Debug)]
 pub struct MemberRequest {
@@ -153,6 +168,18 @@ impl From<ChangeMember> for ApiRequest {
 impl From<RemoveMember> for ApiRequest {
     fn from(RemoveMember(node): RemoveMember) -> Self {
         Self::new(Method::DELETE, &format!("/members/{node}"), Value::Null)
+    }
+}
+
+impl From<GrantRole> for ApiRequest {
+    fn from(request: GrantRole) -> Self {
+        Self::new(Method::POST, "/rights", json!(request))
+    }
+}
+
+impl From<RevokeRole> for ApiRequest {
+    fn from(RevokeRole(name): RevokeRole) -> Self {
+        Self::new(Method::DELETE, &format!("/rights/{name}"), Value::Null)
     }
 }
 

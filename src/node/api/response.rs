@@ -79,6 +79,7 @@ impl IntoResponse for ApiError {
             let value = HeaderValue::from_static("Bearer");
             response.headers_mut().insert(header::WWW_AUTHENTICATE, value);
         }
+        response.extensions_mut().insert(self);
         response
     }
 }

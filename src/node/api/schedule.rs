@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use pg_replica_protocol::control::Order;
+use pg_replica_protocol::control::{Author, Credential, Order};
 
 use crate::env::Clock;
 
@@ -41,8 +41,8 @@ pub async fn begin_scheduled_switchovers(
     }
 }
 
-fn by() -> Option<String> {
-    Some("the schedule".into())
+fn by() -> Option<Author> {
+    Some(Credential::Node("the schedule".into()).into())
 }
 
 fn order_that_is_due(snapshot: &Snapshot, wall_ms: u64) -> Option<Order> {

@@ -4,12 +4,16 @@
 //! operator must not believe in a setting that has no effect.
 
 use pg_replica_protocol::control::{
-    Mode, Order, Settings, SettingsChange, Timing, check_parameter,
+    HIDDEN_VALUE, Mode, Order, Settings, SettingsChange, Timing, check_parameter,
 };
 use serde_json::{Map, Value, json};
 
-/// The settings as JSON.
-pub(super) fn show(settings: &Settings) -> Value {
+/// The settings as JSON. The value of a parameter may contain a password.
+pub(super) fn show(settings: &Settings, with_values: bool) -> Value {
+    let mut parameters = settings.parameters.clone();
+    if !with_values {
+        parameters.values_mut().for_each(|value| HIDDEN_VALUE.clone_into(value));
+    }
     let synchronous = match settings.mode {
         Mode::Async => Value::Bool(false),
         Mode::QuorumSync => "quorum".into(),
@@ -23,7 +27,7 @@ pub(super) fn show(settings: &Settings) -> Value {
         "pause": settings.paused,
         "timing": settings.timing,
         "longest_lease_ms": settings.longest_lease_ms,
-        "postgresql": { "parameters": settings.parameters },
+        "postgresql": { "parameters": parameters },
     })
 }
 

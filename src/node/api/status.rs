@@ -132,7 +132,8 @@ pub struct MemberStatus {
     pub waiting_for: Vec<String>,
     /// Why it cannot do what the cluster state requires.
     pub problem: Option<String>,
-    /// What else an operator should know: a copy of its host was seen, or its host went back.
+    /// What else an operator should know: a copy of its host was seen, its host went back, or its
+    /// certificate expires soon.
     pub notices: Vec<String>,
     /// What its node does to PostgreSQL, and how far it is, such as
     /// `taking a base backup (412.0 GB of 980.0 GB, about 40 min left)`.

@@ -8,15 +8,13 @@ use axum::Router;
 use axum::extract::Request;
 use axum::http::Method;
 use axum::routing::get;
-use pg_replica_protocol::ids::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 
 use crate::api::Caller;
-use crate::api::fixtures::serve_here;
-use crate::certificate_authority::{CertificatePlan, provide};
-use crate::net::{Certificates, client_config_for_any_member};
+use crate::api::fixtures::{certificates_of, serve_here};
+use crate::net::client_config_for_any_member;
 use crate::sockets::Tcp;
 
 use super::*;
@@ -25,7 +23,8 @@ const SECOND: Duration = Duration::from_secs(1);
 
 async fn describe_caller(request: Request) -> String {
     let caller = request.extensions().get::<Caller>().expect("a caller");
-    let Caller { loopback, encrypted, certificate } = caller;
+    let Caller { loopback, encrypted, names, .. } = caller;
+    let certificate = names.first();
     format!("loopback: {loopback}, encrypted: {encrypted}, certificate: {certificate:?}")
 }
 
@@ -107,84 +106,39 @@ async fn http_1_0_without_a_host_header_is_answered_and_garbage_is_not() {
     assert!(answer.starts_with("HTTP/1.0 200") && answer.ends_with("\r\n\r\n"), "{answer}");
 }
 
-/// The certificates of a cluster, in a temporary folder.
-struct TestCertificates(std::path::PathBuf);
-
-impl TestCertificates {
-    fn new(name: &str) -> Self {
-        let folder = std::env::temp_dir().join(format!("http-{name}-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&folder);
-        let wanted = CertificatePlan {
-            cluster: "main".into(),
-            nodes: [NodeId(1)].into(),
-            hosts: Vec::new(),
-            folder: folder.clone(),
-            secret: None,
-        };
-        provide(&wanted).unwrap();
-        Self(folder)
-    }
-
-    fn file(&self, name: &str) -> std::path::PathBuf {
-        self.0.join(name)
-    }
-
-    fn connector(&self, own: Option<&str>) -> TlsConnector {
-        let own = own.map(|n| (self.file(&format!("{n}.crt")), self.file(&format!("{n}.key"))));
-        let own = own.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path()));
-        let config = client_config_for_any_member(&self.file("ca.crt"), own).unwrap();
-        TlsConnector::from(std::sync::Arc::new(config))
-    }
+/// A client that trusts this CA, and has a certificate with the name `own`.
+fn connector(authority: &str, own: Option<&str>) -> TlsConnector {
+    let [authority, certificate, key] = certificates_of(own.unwrap_or("x"), authority).pem();
+    let config = client_config_for_any_member(&authority, own.map(|_| (&certificate, &key)));
+    TlsConnector::from(std::sync::Arc::new(config.unwrap()))
 }
 
-impl Drop for TestCertificates {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
+async fn serve_as(name: &str) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let router = Router::new().route("/who", get(describe_caller));
+    drop(tokio::spawn(serve::<Tcp>(listener, router, Some(certificates_of(name, "main")))));
+    address
 }
 
 #[tokio::test]
 async fn with_tls_client_and_server_identify_each_other_by_their_certificates() {
-    let authority = TestCertificates::new("own");
-    let (ca, cert, key) =
-        (authority.file("ca.crt"), authority.file("n1.crt"), authority.file("n1.key"));
-    let certificates = Certificates::read(&ca, &cert, &key).unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let router = Router::new().route("/who", get(describe_caller));
-    drop(tokio::spawn(serve::<Tcp>(
-        listener,
-        router,
-        Some(certificates.acceptor_for_any_client()),
-    )));
+    let address = serve_as("n1.main.pg-replica").await;
     let request = || HttpRequest::get("/who");
     let caller_seen = async |tls: Option<&TlsConnector>| {
         let answer = request().send(&address, tls, SECOND).await.unwrap();
         String::from_utf8(answer.body).unwrap()
     };
     assert!(caller_seen(None).await.contains("encrypted: false, certificate: None"));
-    assert!(
-        caller_seen(Some(&authority.connector(None)))
-            .await
-            .contains("encrypted: true, certificate: None")
-    );
-    let operator = caller_seen(Some(&authority.connector(Some("operator")))).await;
-    assert!(operator.contains("certificate: Some(\"operator.main.pg-replica\")"), "{operator}");
+    let anonymous = connector("main", None);
+    assert!(caller_seen(Some(&anonymous)).await.contains("encrypted: true, certificate: None"));
+    let alice = caller_seen(Some(&connector("main", Some("alice.example.org")))).await;
+    assert!(alice.contains("certificate: Some(\"alice.example.org\")"), "{alice}");
 
-    let other = TestCertificates::new("other");
-    let other_cluster = request().send(&address, Some(&other.connector(None)), SECOND).await;
+    let other_cluster = request().send(&address, Some(&connector("other", None)), SECOND).await;
     assert!(matches!(&other_cluster, Err(HttpError::NotSent(why)) if why.contains("CA")));
-    // The operator's certificate is for clients only, so no server can use it.
-    let (cert, key) = (authority.file("operator.crt"), authority.file("operator.key"));
-    let certificates = Certificates::read(&ca, &cert, &key).unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let impostor = listener.local_addr().unwrap().to_string();
-    drop(tokio::spawn(serve::<Tcp>(
-        listener,
-        Router::new(),
-        Some(certificates.acceptor_for_any_client()),
-    )));
-    let refused = request().send(&impostor, Some(&authority.connector(None)), SECOND).await;
+    let impostor = serve_as("printer.example.org").await;
+    let refused = request().send(&impostor, Some(&anonymous), SECOND).await;
     assert!(matches!(refused, Err(HttpError::NotSent(_))), "{refused:?}");
     // A client that stops during the TLS handshake does not delay others.
     let mut stalled = TcpStream::connect(&address).await.unwrap();

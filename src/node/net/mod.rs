@@ -210,12 +210,7 @@ impl OsNetwork {
 
 impl<S: Sockets> OsNetwork<S> {
     /// The same, over any kind of connection and with an open listener.
-    pub fn on(
-        sockets: S,
-        listener: S::Listener,
-        identity: Identity,
-        tls: Certificates,
-    ) -> Self {
+    pub fn on(sockets: S, listener: S::Listener, identity: Identity, tls: Certificates) -> Self {
         let (inbox, arrivals) = mpsc::channel(INBOX_MAX);
         let network = Self(Arc::new(NetworkState {
             sockets,

@@ -137,7 +137,8 @@ async fn handshake<S: Sockets>(
         HandshakeReply::WrongStoreId(_) => {}
     }
     stream.send(encode(&reply)?).await?;
-    let client = |node| Client { node, source, certificate, tls: network.tls.clone(), checked_with };
+    let client =
+        |node| Client { node, source, certificate, tls: network.tls.clone(), checked_with };
     Ok(from.filter(|_| accepted).map(|from| (stream, client(from))))
 }
 
@@ -163,7 +164,10 @@ fn check_handshake<S: Sockets>(
     let reply = match network.store_id.get() {
         _ if handshake.cluster != identity.cluster => HandshakeReply::Refused(format!(
             "{} belongs to the cluster {:.60}, and {} to {}",
-            handshake.from, handshake.cluster.escape_debug().to_string(), identity.node, identity.cluster
+            handshake.from,
+            handshake.cluster.escape_debug().to_string(),
+            identity.node,
+            identity.cluster
         )),
         _ if !certified_names.contains(&member_name(handshake.from, &identity.cluster)) => {
             HandshakeReply::Refused(format!("the certificate is not that of {}", handshake.from))

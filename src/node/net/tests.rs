@@ -9,6 +9,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
 
+use crate::api::fixtures::certificates_of;
+
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -17,10 +19,14 @@ fn identity(node: u64) -> Identity {
     Identity { node: NodeId(node), cluster: "test".into() }
 }
 
+fn tls(node: u64) -> Certificates {
+    certificates_of(&format!("n{node}.test.pg-replica"), "test")
+}
+
 async fn member(node: u64) -> (OsNetwork, Peer) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let network = OsNetwork::on(Tcp, listener, identity(node), None);
+    let network = OsNetwork::on(Tcp, listener, identity(node), tls(node));
     (network, Peer { node: NodeId(node), address, store_id: StoreId(node) })
 }
 
@@ -127,7 +133,8 @@ async fn reply_to(first: &impl Serialize) -> HandshakeReply {
     serve(two, 2);
     sleep(Duration::from_millis(20)).await;
     let body = serde_json::to_vec(first).unwrap();
-    let mut stream = TcpStream::connect(&to_two.address).await.unwrap();
+    let stream = TcpStream::connect(&to_two.address).await.unwrap();
+    let mut stream = tls(1).now().connect(stream, NodeId(2), "test").await.unwrap();
     stream.write_u32(u32::try_from(body.len()).unwrap()).await.unwrap();
     stream.write_all(&body).await.unwrap();
     let mut reply = vec![0; stream.read_u32().await.unwrap() as usize];
@@ -149,6 +156,7 @@ async fn a_client_of_another_cluster_or_protocol_version_gets_the_reason() {
     let own = format!("of the protocol, and n2 speaks versions {OLDEST_PROTOCOL} to {PROTOCOL}");
     let cases = [
         (json!(other_cluster), "belongs to the cluster other"),
+        (json!(Handshake { from: NodeId(3), ..handshake(0, PROTOCOL) }), "not that of n3"),
         (json!(handshake(PROTOCOL + 1, PROTOCOL + 2)), &own),
         (json!(handshake(0, OLDEST_PROTOCOL - 1)), &own),
         // Only the range is common to all versions.
@@ -168,7 +176,7 @@ async fn a_restarted_member_is_reached_again() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let peer = Peer { node: NodeId(2), address: address.to_string(), store_id: StoreId(2) };
-    let before = OsNetwork::on(Tcp, listener, identity(2), None);
+    let before = OsNetwork::on(Tcp, listener, identity(2), tls(2));
     let serving = tokio::spawn({
         let before = before.clone();
         async move {
@@ -189,10 +197,22 @@ async fn a_restarted_member_is_reached_again() {
             Err(_) => sleep(Duration::from_millis(20)).await,
         }
     };
-    serve(OsNetwork::on(Tcp, again, identity(2), None), 2);
+    serve(OsNetwork::on(Tcp, again, identity(2), tls(2)), 2);
     let began = Instant::now();
     while hello(&one, &peer).await.is_err() {
         assert!(began.elapsed() < SECOND * 10, "the restarted member was never reached");
         sleep(Duration::from_millis(50)).await;
     }
+}
+
+#[tokio::test]
+async fn an_open_connection_ends_when_its_ca_is_no_longer_trusted() {
+    let ((one, _), (two, to_two)) = (member(1).await, member(2).await);
+    let in_use = two.0.tls.clone();
+    serve(two, 2);
+    sleep(Duration::from_millis(20)).await;
+    assert!(hello(&one, &to_two).await.is_ok());
+    assert!(in_use.replace(&tls(2)) && hello(&one, &to_two).await.is_ok(), "the same CA");
+    in_use.replace(&certificates_of("n2.test.pg-replica", "another CA"));
+    assert!(hello(&one, &to_two).await.is_err());
 }

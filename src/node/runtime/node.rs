@@ -14,6 +14,7 @@ use pg_replica_protocol::ids::{Moment, NodeId, StoreId, Term};
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::env::{Clock, Guard, NetworkError, Peer, ReplyTo};
+use crate::refusal_log::RefusalLog;
 
 use super::bootstrap::{self, BootstrapError};
 use super::config::NodeConfig;
@@ -92,6 +93,7 @@ pub(super) struct NodeContext<E: NodeEnv> {
     pub(super) observer: Arc<dyn Observer>,
     pub(super) written_history: WrittenHistory,
     pub(super) process: Arc<OwnProcess>,
+    pub(super) refusals: RefusalLog,
     senders: Mutex<Senders>,
     pub(super) awaited: Mutex<standing::Awaited>,
     /// Is closed when the node ends, which stops all tasks. It never has a permit.
@@ -202,6 +204,7 @@ pub async fn run<E: NodeEnv>(
         observer,
         written_history: WrittenHistory::default(),
         process,
+        refusals: RefusalLog::default(),
         senders: Mutex::default(),
         awaited: Mutex::default(),
         ended,

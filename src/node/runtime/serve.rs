@@ -9,9 +9,10 @@ use pg_replica_protocol::control::Command;
 use pg_replica_protocol::ha::{Ask, HeartbeatReply, Report};
 use pg_replica_protocol::ids::NodeId;
 
-use crate::env::{Incoming, Network, ReplyTo};
+use crate::env::{Clock, Incoming, Network, ReplyTo};
 
 use super::NodeEnv;
+use super::admission::PeerKind;
 use super::execute::{pass_heartbeat_to_loop, promise_lease, submit_for_caller};
 use super::node::{NodeContext, NodeInput};
 use super::senders::{self, Claim};
@@ -33,6 +34,12 @@ pub(super) async fn serve<E: NodeEnv>(context: Arc<NodeContext<E>>) {
 
 async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E>) {
     let Incoming { from, source, request, reply } = incoming;
+    let term = || context.raft.term();
+    if let Err(why) = PeerKind::of(&context, from).admits(from, &request, term) {
+        let line = format!("refused a request of {from} at {source}: {why}");
+        context.refusals.write(context.env.clock().now(), line.clone());
+        return reply.send(Response::Refused(line));
+    }
     let request = match open(&context, from, source, request).await {
         Ok(request) => request,
         Err(refusal) => return reply.send(*refusal),
@@ -43,11 +50,6 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E
         Request::Recall => {
             let version_seen = context.senders().version_of(from);
             reply.send(Response::Recalled { progress: context.raft.progress(), version_seen });
-        }
-        Request::Heartbeat { report, relayed, .. }
-            if !may_report(&context, from, &report, relayed) =>
-        {
-            reply.send(Response::Refused(format!("{from} cannot report for {}", report.node)));
         }
         Request::Heartbeat { report, ask, promise: true, .. } => {
             reply.send(Response::Heartbeat(promise_lease(&context, &report, ask)));
@@ -67,9 +69,6 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E
         }
         // If the loop has ended, the caller's request times out.
         Request::Reports => drop(context.inbox.send(NodeInput::Reports { reply }).await),
-        Request::OperatorRequest(_) if !context.raft.control().members.contains_key(&from) => {
-            reply.send(Response::Refused(format!("{from} is not a member of this cluster")));
-        }
         Request::OperatorRequest(operator_request) => {
             drop(context.inbox.send(NodeInput::OperatorRequest { operator_request, reply }).await)
         }
@@ -106,16 +105,6 @@ async fn open<E: NodeEnv>(
     }
 }
 
-/// Members report for themselves. A relayed report may come from any member.
-fn may_report<E: NodeEnv>(
-    context: &NodeContext<E>,
-    from: NodeId,
-    report: &Report,
-    relayed: bool,
-) -> bool {
-    if relayed { context.raft.control().members.contains_key(&from) } else { report.node == from }
-}
-
 async fn heartbeat<E: NodeEnv>(
     context: &NodeContext<E>,
     report: Box<Report>,
@@ -137,26 +126,20 @@ async fn heartbeat<E: NodeEnv>(
     reply.send(Response::Heartbeat(answer));
 }
 
-/// Handles a proposed command. Members may propose any command; they know the leader and ask it
-/// directly. Others, such as an operator's command line, may ask any member, and may only send
-/// orders.
+/// Handles a proposed command. Other members know the leader and ask it directly. An order from
+/// this node's own host is passed on to the leader.
 async fn propose<E: NodeEnv>(
     context: &NodeContext<E>,
     from: NodeId,
     command: Command,
 ) -> Response<E::Rt> {
-    let is_member = context.raft.control().members.contains_key(&from);
-    if !is_member && !matches!(command, Command::Operate { .. }) {
-        return Response::Refused(format!(
-            "{from} is not a member of this cluster and may only send orders"
-        ));
-    }
-    if !is_member && !context.config.rules.answer_every_order() {
+    let is_own_order = from == context.config.node && matches!(command, Command::Operate { .. });
+    if is_own_order && !context.config.rules.answer_every_order() {
         return Response::Refused(
             "the outcome is unknown; send the order again with the same ID".into(),
         );
     }
-    submit_for_caller(context, command, !is_member).await
+    submit_for_caller(context, command, is_own_order).await
 }
 
 async fn hello<E: NodeEnv>(context: &NodeContext<E>) -> Response<E::Rt> {

@@ -100,7 +100,7 @@ impl ControlState {
             }
             Command::WritesResumed { epoch, up_ms } => self.writes_resumed(*epoch, *up_ms),
             Command::Operate { id, order, by } => {
-                return self.operate(*id, order, by.as_deref(), at, rules);
+                return self.operate(*id, order, by.as_ref(), at, rules);
             }
             Command::EndHandover { id, outcome } => self.end_handover(*id, outcome),
         };
@@ -130,6 +130,7 @@ impl ControlState {
         }
         check_bootstrap(members, settings)?;
         cluster.clone_into(&mut self.cluster);
+        self.grant_first_roles();
         self.members = members.clone();
         self.join_order = members.keys().copied().collect();
         self.settings = settings.clone();

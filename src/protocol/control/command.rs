@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 
+use super::rights::{Author, Grant};
 use super::settings::{Settings, SettingsChange};
 use super::state::{Member, MemberKind, OrderOutcome, ToMember};
 
@@ -81,6 +82,31 @@ impl fmt::Display for FencingProof {
     }
 }
 
+/// What an operator may request for the PostgreSQL of one member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OperatorRequest {
+    /// Restart it.
+    Restart,
+    /// Reload its configuration.
+    Reload,
+    /// Replace its data directory by a base backup of the primary.
+    Reinitialise,
+    /// Delete the data directories and WAL that were moved aside.
+    Purge,
+}
+
+impl fmt::Display for OperatorRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Restart => "restart",
+            Self::Reload => "reload",
+            Self::Reinitialise => "reinitialise",
+            Self::Purge => "purge",
+        })
+    }
+}
+
 /// What an operator may order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
@@ -139,6 +165,27 @@ pub enum Order {
         node: NodeId,
         /// The changes.
         change: MemberChange,
+    },
+    /// Give a certificate, a token or everybody a role, instead of the one that it has.
+    Grant {
+        /// Its name.
+        name: String,
+        /// The role.
+        grant: Grant,
+    },
+    /// Take that role away.
+    Revoke {
+        /// The name that was given the role.
+        name: String,
+    },
+    /// Record a request that went to one member directly, because it must work without Raft.
+    RecordRequest {
+        /// The member.
+        node: NodeId,
+        /// What it was asked to do.
+        request: OperatorRequest,
+        /// Its answer.
+        outcome: OrderOutcome,
     },
 }
 
@@ -205,6 +252,11 @@ impl fmt::Display for Order {
                 write!(f, "begin the switchover that order {} scheduled", scheduled.0)
             }
             Self::ChangeMember { node, change } => write!(f, "change {node}: {change}"),
+            Self::Grant { name, grant } => {
+                write!(f, "grant the role {} to {}", grant.role, name.escape_debug())
+            }
+            Self::Revoke { name } => write!(f, "revoke the role of {}", name.escape_debug()),
+            Self::RecordRequest { node, request, .. } => write!(f, "{request} {node}"),
         }
     }
 }
@@ -347,8 +399,8 @@ pub enum Command {
         id: CommandId,
         /// The order.
         order: Order,
-        /// Who gave it, as far as that is known.
-        by: Option<String>,
+        /// Who gave it; `None` if that is not known.
+        by: Option<Author>,
     },
     /// Gives up a switchover or failover that did not finish in time.
     EndHandover {

@@ -18,6 +18,7 @@ mod members;
 mod orders;
 mod outage;
 mod parameters;
+mod rights;
 mod settings;
 mod snapshot;
 mod state;
@@ -25,13 +26,18 @@ mod state;
 mod tests;
 
 pub use apply::Applied;
-pub use command::{Command, EndReason, FencingProof, LogEntry, MemberChange, Order};
+pub use command::{
+    Command, EndReason, FencingProof, LogEntry, MemberChange, OperatorRequest, Order,
+};
 pub use evidence::{MissingEvidence, holds_without, missing_evidence};
 pub use history::{ClusterEvent, HistoryEntry};
 pub use members::{NO_CANDIDATE_LEFT, TOO_FEW_FOR_QUORUM_SYNC};
 pub use orders::NO_SWITCHOVER_SCHEDULED;
 pub use outage::Writes;
-pub use parameters::{HIDDEN_VALUE, OWN_PARAMETERS, check_parameter, is_own_parameter, runs_programs};
+pub use parameters::{
+    HIDDEN_VALUE, OWN_PARAMETERS, check_parameter, is_own_parameter, runs_programs,
+};
+pub use rights::{ANYBODY, AccessRole, Author, Credential, Grant};
 pub use settings::{Mode, Settings, SettingsChange, Timing};
 pub use snapshot::{FORMAT, SnapshotError, decode, encode};
 pub use state::{

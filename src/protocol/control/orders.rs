@@ -12,6 +12,7 @@ use super::command::{EndReason, Order};
 use super::history::ClusterEvent;
 use super::members::TOO_FEW_FOR_QUORUM_SYNC;
 use super::parameters::change_parameters;
+use super::rights::Author;
 use super::settings::{Mode, SettingsChange};
 use super::state::{
     ControlState, Handover, HandoverKind, MemberKind, ORDERS_MAX, OrderOutcome, OrderRecord,
@@ -40,7 +41,7 @@ impl ControlState {
         &mut self,
         id: CommandId,
         order: &Order,
-        by: Option<&str>,
+        by: Option<&Author>,
         at: UnixTime,
         rules: Rules,
     ) -> Applied {
@@ -56,7 +57,30 @@ impl ControlState {
                 id.0
             ));
         }
-        let result = match order {
+        let allowed = by.map_or(Ok(()), |by| self.require(order.needs(), &by.credential));
+        let result = allowed.and_then(|()| self.carry_out(id, order, rules));
+        let outcome = match &result {
+            Ok(outcome) => outcome.clone(),
+            Err(why) => OrderOutcome::Refused(why.clone()),
+        };
+        let record =
+            OrderRecord { id, order: order.clone(), by: by.map(Author::to_string), outcome };
+        self.note_order(&record);
+        self.version += 1;
+        self.remember_order(record, at);
+        match result {
+            Ok(_) => Applied::Done,
+            Err(why) => Applied::Refused(why),
+        }
+    }
+
+    fn carry_out(
+        &mut self,
+        id: CommandId,
+        order: &Order,
+        rules: Rules,
+    ) -> Result<OrderOutcome, Refusal> {
+        match order {
             Order::Switchover { to } => self.begin_handover(id, HandoverKind::Switchover, *to),
             Order::Failover { to, accept_data_loss } => self.begin_handover(
                 id,
@@ -76,18 +100,9 @@ impl ControlState {
                 self.begin_scheduled_switchover(id, *scheduled)
             }
             Order::ChangeMember { node, change } => self.change_member(*node, change),
-        };
-        let outcome = match &result {
-            Ok(outcome) => outcome.clone(),
-            Err(why) => OrderOutcome::Refused(why.clone()),
-        };
-        let record = OrderRecord { id, order: order.clone(), by: by.map(str::to_owned), outcome };
-        self.note_order(&record);
-        self.version += 1;
-        self.remember_order(record, at);
-        match result {
-            Ok(_) => Applied::Done,
-            Err(why) => Applied::Refused(why),
+            Order::Grant { name, grant } => self.grant(name, grant),
+            Order::Revoke { name } => self.revoke(name),
+            Order::RecordRequest { outcome, .. } => Ok(outcome.clone()),
         }
     }
 

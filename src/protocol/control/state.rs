@@ -14,6 +14,7 @@ use crate::postgres::{SyncStandbys, TimelineOrigin};
 use super::command::{EndReason, Order};
 use super::history::HistoryEntry;
 use super::outage::Writes;
+use super::rights::Grant;
 
 /// How many orders are kept with their outcomes. An older order is answered with "unknown".
 pub(super) const ORDERS_MAX: usize = 64;
@@ -284,6 +285,8 @@ pub struct ControlState {
     pub removed_members: BTreeSet<NodeId>,
     /// The cluster's settings.
     pub settings: Settings,
+    /// The roles of certificates and tokens, by their names.
+    pub grants: BTreeMap<String, Grant>,
     /// The elected primary.
     pub elected: ElectedPrimary,
     /// Whether clients can commit, as far as the history says.

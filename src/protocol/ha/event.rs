@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::control::OperatorRequest;
 use crate::control::{Applied, ControlState};
 use crate::ha::GuardDeadline;
 use crate::ids::{ActionId, Epoch, Moment, NodeId, Term};
@@ -18,31 +19,6 @@ use super::report::Report;
 /// core's answer finds its way back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
-
-/// What an operator may request for the PostgreSQL of one member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum OperatorRequest {
-    /// Restart it.
-    Restart,
-    /// Reload its configuration.
-    Reload,
-    /// Replace its data directory by a base backup of the primary.
-    Reinitialise,
-    /// Delete the data directories and WAL that were moved aside.
-    Purge,
-}
-
-impl fmt::Display for OperatorRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Restart => "restart",
-            Self::Reload => "reload",
-            Self::Reinitialise => "reinitialise",
-            Self::Purge => "purge",
-        })
-    }
-}
 
 /// How many Raft log entries a member may lack and still become a voter or the leader: about as
 /// many as a busy leader has in flight. A voter that lacks more would weaken its quorum.

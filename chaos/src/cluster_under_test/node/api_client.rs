@@ -47,8 +47,10 @@ pub(super) async fn view(node: NodeId) -> Option<ClusterView> {
 }
 
 /// The PostgreSQL parameters in the settings that a member has applied.
-pub(super) async fn parameters(node: NodeId) -> Option<BTreeMap<String, String>> {
-    let page: Value = page(node, "/config", STATUS_TIMEOUT).await?;
+pub(super) async fn parameters(node: NodeId, token: &str) -> Option<BTreeMap<String, String>> {
+    let request = HttpRequest { token: Some(token), ..HttpRequest::get("/config") };
+    let answer = request.send(&NodeCluster::api(node), None, STATUS_TIMEOUT).await.ok()?;
+    let page: Value = serde_json::from_slice(&answer.body).ok()?;
     serde_json::from_value(page["postgresql"]["parameters"].clone()).ok()
 }
 

@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use pg_replica_host::OsEntropy;
+use pg_replica_host::account::Account;
 use pg_replica_node::env::Entropy;
 use pg_replica_protocol::control::OrderOutcome;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
@@ -124,14 +125,14 @@ impl NodeCluster {
         let _ = write!(
             text,
             "\n[api]\nlisten = \"{own}:{API}\"\ntoken_file = \"{root}/token\"\n\
-             \n[tls]\nallow_cleartext = true\n"
+             \n[tls]\nallow_cleartext = true\nsecret_file = \"{root}/secret\"\n"
         );
         if !witness(node) {
             let (role, bin) = (&self.setup.writer.role, Programs::of(&self.folder(node)));
             let _ = write!(
                 text,
                 "\n[postgres]\ndata_dir = \"{data}\"\n\
-                 secret_file = \"{root}/secret\"\nbin_dir = \"{}\"\n\
+                 bin_dir = \"{}\"\n\
                  hba = [\"host all {role} 10.77.0.0/16 trust\", \"local {role} {role} trust\", \
                  \"local all {superuser} trust\", \"local replication {superuser} trust\"]\n\
                  \n[postgres.parameters]\nshared_buffers = \"32MB\"\n\
@@ -166,10 +167,20 @@ impl NodeCluster {
 
 impl ClusterUnderTest for NodeCluster {
     fn prepare_host(&self, node: NodeId, joining: bool) -> io::Result<()> {
-        write_private(&self.setup.folder.join("secret"), &self.setup.superuser.password)?;
-        write_private(&self.setup.folder.join("token"), &self.token)?;
+        let none = || io::Error::other("the account `postgres` does not exist");
+        let account = Account::named("postgres").ok_or_else(none)?;
         let folder = self.folder(node);
         DirBuilder::new().recursive(true).mode(0o711).create(&folder)?;
+        let (secret, token) = (self.setup.folder.join("secret"), self.setup.folder.join("token"));
+        write_private(&secret, &self.setup.superuser.password)?;
+        write_private(&token, &self.token)?;
+        let (state, server) = (self.state_dir(node), self.server(node));
+        for folder in [&state, &server] {
+            DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        }
+        for path in [secret, token, state, server] {
+            chown(path, Some(account.user), Some(account.group))?;
+        }
         Programs::of(&folder).install()?;
         fs::write(folder.join("pg_replica.toml"), self.configuration(node, joining))
     }
@@ -233,7 +244,7 @@ impl ClusterUnderTest for NodeCluster {
     }
 
     fn parameters(&self, node: NodeId) -> BoxFuture<'_, Option<BTreeMap<String, String>>> {
-        Box::pin(api_client::parameters(node))
+        Box::pin(api_client::parameters(node, &self.token))
     }
 
     fn send_order<'a>(
@@ -277,7 +288,10 @@ fn empty(folder: &Path) -> io::Result<()> {
 }
 
 fn write_private(path: &Path, text: &str) -> io::Result<()> {
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    // The nodes that run already read it all the time.
+    if path.exists() {
+        return Ok(());
+    }
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     writeln!(file, "{text}")
 }

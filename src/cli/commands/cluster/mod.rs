@@ -12,6 +12,7 @@ mod members;
 mod operator_request;
 mod pause;
 mod restart;
+mod rights;
 mod status;
 mod switchover;
 #[cfg(test)]
@@ -61,6 +62,9 @@ pub(crate) enum CliCommand {
     Config(config::ConfigArgs),
     /// Show, add, tag or remove members.
     Members(members::MembersArgs),
+    /// Show, grant or revoke the roles of people and tools.
+    #[command(after_help = rights::ROLES)]
+    Rights(rights::RightsArgs),
     /// Explain whether a member can take over, and what it is waiting for.
     Explain(explain::ExplainArgs),
 }
@@ -80,6 +84,7 @@ pub(super) async fn run(subcommand: CliCommand) -> Result<(), ClientError> {
         CliCommand::Purge(args) => operator_request::purge(&args).await,
         CliCommand::Config(args) => config::run(&args, &ApiClient::new(&args.api)).await,
         CliCommand::Members(args) => members::run(&args, &ApiClient::new(&args.api)).await,
+        CliCommand::Rights(args) => rights::run(&args, &ApiClient::new(&args.api)).await,
         CliCommand::Explain(args) => explain::run(&args, &ApiClient::new(&args.api)).await,
     }
 }

@@ -114,7 +114,6 @@ fn a_missing_key_is_reported_with_the_line_to_add() {
         .text("an empty file", "")
         .replace("cluster = \"main\"\n", "")
         .replace("data_dir = \"/var/lib/postgresql/main\"\n", "")
-        .replace("secret_file = \"/etc/pg_replica/secret\"\n", "")
         .replace("peers = \"127.0.0.1:7402\"\n", "")
         .replace("postgres = \"127.0.0.1:5434\"\n", "")
         .append("[tls]\nca = \"/t/ca.crt\"");
@@ -148,8 +147,8 @@ fn a_wrong_list_of_members_is_refused() {
         .text(
             "adopt with join = true",
             &format!(
-                "{top}join = true\nadopt = \"7\"\npostgres = {{ data_dir = \"/d\", secret_file = \
-                 \"/p\" }}\nmembers.4 = {{ peers = \"127.0.0.1:1\", postgres = \"127.0.0.1:2\" }}\n"
+                "{top}join = true\nadopt = \"7\"\npostgres = {{ data_dir = \"/d\" }}\n\
+                 members.4 = {{ peers = \"127.0.0.1:1\", postgres = \"127.0.0.1:2\" }}\n"
             ),
         );
     insta::assert_snapshot!(errors.0);

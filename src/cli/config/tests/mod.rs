@@ -32,7 +32,6 @@ peers = "127.0.0.1:7403"
 
 [postgres]
 data_dir = "/var/lib/postgresql/main"
-secret_file = "/etc/pg_replica/secret"
 hba = ["host all all 10.0.0.0/8 scram-sha-256"]
 
 [postgres.parameters]
@@ -76,7 +75,7 @@ fn every_value_of_a_file_is_read() {
     assert_eq!((three.kind, three.postgres.clone()), (MemberKind::Witness, None));
     let postgres = config.postgres.unwrap();
     assert_eq!(postgres.address.to_string(), "127.0.0.1:5433");
-    assert_eq!((postgres.user.as_str(), postgres.superuser.as_str()), ("postgres", "postgres"));
+    assert_eq!((config.user.as_str(), postgres.superuser.as_str()), ("postgres", "postgres"));
     assert_eq!(postgres.hba.len(), 1);
     let parameters: Vec<(&str, &str)> =
         postgres.parameters.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
@@ -143,7 +142,7 @@ fn a_node_that_joins_lists_only_itself_and_bootstraps_nothing() {
         state_dir = "/s"
         join = true
         members.4 = { peers = "127.0.0.1:7404", postgres = "127.0.0.1:5436" }
-        postgres = { data_dir = "/d", secret_file = "/p" }
+        postgres = { data_dir = "/d" }
     "#;
     let config = read_text(text).unwrap();
     assert!(config.node_config().initial_members.is_empty());
@@ -202,7 +201,7 @@ fn a_configuration_may_consist_of_variables_alone() {
         ("PG_REPLICA_MEMBERS_1_PEERS", "127.0.0.1:7401"),
         ("PG_REPLICA_MEMBERS_1_POSTGRES", "127.0.0.1:5433"),
         ("PG_REPLICA_POSTGRES_DATA_DIR", "/d"),
-        ("PG_REPLICA_POSTGRES_SECRET_FILE", "/p"),
+        ("PG_REPLICA_TLS_SECRET_FILE", "/p"),
     ];
     let config = read("/dev/null", "", &overrides(&variables, &[]).unwrap()).unwrap();
     assert!(config.warnings()[0].contains("tolerates no failure"));
@@ -220,11 +219,11 @@ fn variables_of_commands_hooks_and_kubernetes_are_ignored() {
 }
 
 #[test]
-fn unencrypted_connections_from_other_hosts_cause_a_warning() {
+fn tokens_without_tls_from_other_hosts_cause_a_warning() {
     let text = VALID.replace("127.0.0.1:7401", "10.0.0.1:7401");
     let text = format!("{text}\n[tls]\nallow_cleartext = true\n");
     let warnings = read_text(&text).unwrap().warnings();
-    assert!(warnings[0].contains("10.0.0.1:7401 accepts unencrypted connections"), "{warnings:?}");
+    assert!(warnings[0].contains("10.0.0.1:8008 accepts tokens without TLS"), "{warnings:?}");
     let config = format!("{text}[peers]\nlisten = \"127.0.0.1:7401\"\n");
     let warnings = read_text(&config).unwrap().warnings();
     assert!(warnings.iter().any(|warning| warning.contains("listens only at 127.0.0.1:7401")));

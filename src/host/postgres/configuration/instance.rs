@@ -77,8 +77,7 @@ impl PostgresInstance {
         if let Some(parent) = self.data.parent().filter(|parent| !parent.exists()) {
             make_folder(parent)?;
         }
-        make_folder(&self.home.join("tls"))?;
-        self.write_tls_files()
+        self.write_tls_files().map(drop)
     }
 
     /// The folder of the server's Unix socket.
@@ -181,6 +180,6 @@ fn free_bytes(path: &Path) -> u64 {
     rustix::fs::statvfs(path).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-fn make_folder(folder: &Path) -> io::Result<()> {
+pub(super) fn make_folder(folder: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)
 }

@@ -42,7 +42,8 @@ pub(crate) fn allowed(
 ) -> BTreeMap<String, String> {
     if instance.locks_programs {
         parameters.retain(|name, _| !runs_programs(name));
-        parameters.extend(instance.parameters.clone().into_iter().filter(|it| runs_programs(&it.0)));
+        parameters
+            .extend(instance.parameters.clone().into_iter().filter(|it| runs_programs(&it.0)));
     }
     parameters
 }

@@ -11,7 +11,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::postgres::files::replace_file;
 
-use super::instance::PostgresInstance;
+use super::instance::{PostgresInstance, make_folder};
 
 /// The certificates of a member with data.
 #[derive(Clone, Debug)]
@@ -47,20 +47,23 @@ impl ServerTls {
 }
 
 impl PostgresInstance {
-    /// Writes the copies that are missing or differ. PostgreSQL reads them when it starts or
-    /// reloads.
-    pub(crate) fn write_tls_files(&self) -> io::Result<()> {
+    /// Writes the copies that are missing or differ, and returns whether there were any.
+    /// PostgreSQL reads them when it starts or reloads.
+    pub(crate) fn write_tls_files(&self) -> io::Result<bool> {
         let with_key = |certificates: &Certificates| {
             let [_, certificate, key] = certificates.pem();
             [certificate.text, key.text].join(&b'\n')
         };
         let tls = &self.tls;
         let texts = [tls.authorities().text, with_key(&tls.member), with_key(&tls.server)];
+        let mut has_written = false;
         for (file, text) in ServerTls::files(&self.home).iter().zip(texts) {
             if !fs::read(file).is_ok_and(|present| present == text) {
+                make_folder(&self.home.join("tls"))?;
                 replace_file(file, &text)?;
+                has_written = true;
             }
         }
-        Ok(())
+        Ok(has_written)
     }
 }

@@ -39,12 +39,8 @@ struct Role {
 
 impl Roles {
     pub(crate) fn of(instance: &PostgresInstance) -> Self {
-        let superuser = |name| Role {
-            name,
-            is_superuser: true,
-            member_of: Vec::new(),
-            settings: Vec::new(),
-        };
+        let superuser =
+            |name| Role { name, is_superuser: true, member_of: Vec::new(), settings: Vec::new() };
         let mut member_of = vec!["pg_read_all_stats", "pg_signal_backend"];
         member_of.extend(instance.installation.has_checkpoint_role().then_some("pg_checkpoint"));
         // A missing library or a login trigger could refuse the role, and only a superuser may

@@ -12,7 +12,9 @@ use pg_replica_protocol::postgres::PostgresError;
 use rustix::fs::statvfs;
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::{is_empty, remove_file, remove_folder, replace_file, sync_folder, transient};
+use crate::postgres::files::{
+    is_empty, remove_file, remove_folder, replace_file, sync_folder, transient,
+};
 use crate::postgres::process::session::{Session, SessionError};
 
 use super::SIZE_TIMEOUT;

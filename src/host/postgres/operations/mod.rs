@@ -151,20 +151,19 @@ impl OsPostgres {
         self.run(operation).await
     }
 
-    /// Lets only these members log in to the server. It does not wait for other operations, which
-    /// may be waiting for such a login.
-    pub fn set_members(&self, members: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
-        let is_changed = hba::set_members(self.instance(), members).map_err(transient)?;
-        if is_changed { self.write_logins_again() } else { Ok(()) }
-    }
-
-    /// Gives the server the present certificates and members. Without a server, its start does.
-    pub fn write_logins_again(&self) -> Result<(), PostgresError> {
+    /// Gives the server the present certificates, and lets only these members log in. It does not
+    /// wait for other operations, which may be waiting for such a login.
+    pub fn update_logins(&self, members: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
         let (instance, settings) = (self.instance(), lock(&self.0.settings));
-        instance.write_tls_files().map_err(transient)?;
-        hba::write(instance, settings.accepts_clients).map_err(transient)?;
-        server::reload(&instance.data);
-        Ok(())
+        let update = || {
+            let has_news = instance.write_tls_files()? | hba::set_members(instance, members)?;
+            if has_news {
+                hba::write(instance, settings.accepts_clients)?;
+                server::reload(&instance.data);
+            }
+            Ok(())
+        };
+        update().map_err(transient)
     }
 
     /// Keeps the ID: an operation may be waiting until PostgreSQL has read it.

@@ -44,16 +44,17 @@ impl OsPostgres {
                 remove_file(&signal).map_err(transient)?;
                 settings.sync = SyncStandbyNames::of(sync);
             }
-            StartMode::Standby { upstream } => {
+            StartMode::Standby { .. } => {
                 replace_file(&signal, b"").map_err(transient)?;
                 settings.accepts_clients =
                     standby_sync.as_ref().is_none_or(SyncStandbyNames::is_async);
-                settings.set_upstream(instance, upstream.as_ref());
             }
         }
         let mut upstream_history = None;
         if let StartMode::Standby { upstream: Some(upstream) } = mode {
             let info = self.0.upstream_queries.info(instance, upstream).await?;
+            // After those queries, because they find its IP address.
+            settings.set_upstream(instance, Some(upstream));
             upstream_history.clone_from(&info.history);
             upstream_is_async = info.is_async;
             let seen = self.observation().await?;

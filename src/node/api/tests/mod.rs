@@ -6,3 +6,4 @@ mod cluster_client;
 mod orders;
 mod pages;
 mod requests;
+mod rights;

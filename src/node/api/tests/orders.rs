@@ -1,9 +1,8 @@
-//! Orders over HTTP: what is accepted, from whom, and the responses.
+//! Orders over HTTP: what is accepted, and the responses.
 
 use std::sync::Arc;
 
-use axum::body::Body;
-use axum::http::{Method, Request, StatusCode};
+use axum::http::{Method, StatusCode};
 use pg_replica_protocol::control::{
     Command, MemberChange, MemberKind, Mode, NO_SWITCHOVER_SCHEDULED, Order,
 };
@@ -12,7 +11,7 @@ use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 use pg_replica_protocol::postgres::Observation;
 use serde_json::json;
 
-use crate::api::{Access, Caller, OrderEnd};
+use crate::api::OrderEnd;
 
 use crate::api::fixtures::{TestApi, TestNode, apply, cluster, primary, report, standby};
 
@@ -224,42 +223,4 @@ async fn settings_and_members_are_changed_by_orders() {
     assert_eq!(ordered.next(), Some(Order::RemoveMember { node: NodeId(3) }));
     let (status, _) = api.request(Method::PATCH, "/members/n9", "{}").await;
     assert_eq!(status, StatusCode::NOT_FOUND);
-}
-
-fn order_from(caller: Option<Caller>, token: Option<&str>) -> Request<Body> {
-    let mut request = Request::post("/switchover").body(Body::empty()).unwrap();
-    if let Some(caller) = caller {
-        request.extensions_mut().insert(caller);
-    }
-    if let Some(token) = token {
-        let value = format!("Bearer {token}").parse().unwrap();
-        request.headers_mut().insert("authorization", value);
-    }
-    request
-}
-
-#[tokio::test]
-async fn health_checks_need_no_token_and_changes_do() {
-    let node = TestNode::primary();
-    let other_host = || Some(Caller::default());
-    let same_host = || Some(Caller { loopback: true, ..Caller::default() });
-    let open = TestApi::new(&node, 1_001);
-    assert_eq!(open.send(order_from(other_host(), None)).await.0, StatusCode::FORBIDDEN);
-    assert_eq!(open.send(order_from(None, None)).await.0, StatusCode::FORBIDDEN);
-    assert_eq!(open.send(order_from(same_host(), None)).await.0, StatusCode::OK);
-
-    let closed = TestApi::with(&node, 1_001, Access::with_token("open sesame"));
-    assert_eq!(closed.send(order_from(same_host(), None)).await.0, StatusCode::UNAUTHORIZED);
-    assert_eq!(
-        closed.send(order_from(same_host(), Some("open"))).await.0,
-        StatusCode::UNAUTHORIZED
-    );
-    assert_eq!(closed.send(order_from(other_host(), Some("open sesame"))).await.0, StatusCode::OK);
-    assert_eq!(closed.code("/primary").await, 200);
-    assert_eq!(closed.backend.ordered().len(), 1);
-    for path in ["/failover", "/restart", "/reinitialize", "/reload", "/members"] {
-        assert_eq!(closed.post(path, "").await.0, StatusCode::UNAUTHORIZED, "{path}");
-    }
-    assert_eq!(closed.request(Method::PATCH, "/config", "{}").await.0, StatusCode::UNAUTHORIZED);
-    assert_eq!(closed.request(Method::DELETE, "/members/n3", "").await.0, StatusCode::UNAUTHORIZED);
 }

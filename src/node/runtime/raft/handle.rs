@@ -404,6 +404,19 @@ impl<E: NodeEnv> RaftHandle<E> {
         view(&self.0.raft.metrics().borrow_watched(), &self.0.refusing.borrow_watched())
     }
 
+    /// The current term.
+    #[must_use]
+    pub fn term(&self) -> Term {
+        Term(self.0.raft.metrics().borrow_watched().current_term)
+    }
+
+    /// Whether this member has heard from a Raft leader within an election timeout, or is one.
+    #[must_use]
+    pub fn has_live_leader(&self) -> bool {
+        let timeout = Duration::from_millis(self.0.options.election_max_ms);
+        self.0.leader_contact.silence().is_some_and(|silence| silence < timeout)
+    }
+
     /// All nodes of the current Raft membership, voters and learners.
     #[must_use]
     pub fn nodes(&self) -> BTreeMap<NodeId, RaftNode> {

@@ -1,7 +1,9 @@
 //! The history: its numbers and times, and when entries are dropped.
 
 use super::fixtures::*;
-use crate::control::{ClusterEvent, Command, ControlState, Mode, Order, SettingsChange};
+use crate::control::{
+    ClusterEvent, Command, ControlState, Credential, Mode, Order, SettingsChange,
+};
 use crate::ids::{CommandId, UnixTime};
 use crate::rules::Rules;
 
@@ -17,8 +19,8 @@ fn set_max_lag(control: &mut ControlState, id: u64) {
 #[test]
 fn every_entry_has_a_number_and_the_time_of_its_command() {
     let mut control = with_primary();
-    let pause =
-        Command::Operate { id: CommandId(5), order: Order::Pause, by: Some("alice".into()) };
+    let by = Some(Credential::Node("alice".into()).into());
+    let pause = Command::Operate { id: CommandId(5), order: Order::Pause, by };
     control.apply(&pause, UnixTime(77), Rules::ALL_KEPT);
     let entries: Vec<_> = control.history.iter().collect();
     assert!(entries.windows(2).all(|pair| pair[0].number < pair[1].number));

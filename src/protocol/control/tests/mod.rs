@@ -5,6 +5,7 @@ mod fixtures;
 mod history;
 mod members;
 mod orders;
+mod rights;
 mod sync;
 mod texts;
 mod timelines;

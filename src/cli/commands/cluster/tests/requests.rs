@@ -114,7 +114,7 @@ const CLOSED_PORT: &str = "127.0.0.1:1";
 
 #[tokio::test]
 async fn a_page_comes_from_the_first_node_that_responds() {
-    let (address, _) = node(Access::default()).await;
+    let (address, _) = node(Access::ForDatabase).await;
     let pasted = format!("http://{address}/");
     let status: Status = client(&[CLOSED_PORT, &pasted], None).get("/status").await.unwrap();
     assert_eq!((status.node.as_str(), status.primary.as_deref()), ("n2", Some("n1")));
@@ -128,7 +128,7 @@ async fn a_page_comes_from_the_first_node_that_responds() {
 async fn a_frozen_node_is_skipped() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let frozen = listener.local_addr().unwrap().to_string();
-    let (address, backend) = node(Access::default()).await;
+    let (address, backend) = node(Access::ForDatabase).await;
     let client = client(&[&frozen, &address], None);
     let began = OsClock.now();
     let status: Status = client.get("/status").await.unwrap();
@@ -142,7 +142,7 @@ async fn a_frozen_node_is_skipped() {
 #[tokio::test]
 async fn an_order_has_the_same_id_at_every_node() {
     let ((one, first), (two, second)) =
-        (node(Access::default()).await, node(Access::default()).await);
+        (node(Access::ForDatabase).await, node(Access::ForDatabase).await);
     *first.end.lock().unwrap() = Some(OrderEnd::Unknown("repeat the order".into()));
     let client_of_all = client(&[CLOSED_PORT, &one, &two], None);
     let response = client_of_all.send_order(Switchover::default()).await.unwrap();
@@ -159,7 +159,7 @@ async fn an_order_has_the_same_id_at_every_node() {
 #[tokio::test]
 async fn if_a_node_does_not_reach_the_raft_leader_the_next_node_is_tried() {
     let ((one, first), (two, second)) =
-        (node(Access::default()).await, node(Access::default()).await);
+        (node(Access::ForDatabase).await, node(Access::ForDatabase).await);
     let why = String::from("n2 knows no Raft leader");
     *first.end.lock().unwrap() = Some(OrderEnd::NotAccepted(why.clone()));
     let order = |nodes: &[&str]| {
@@ -173,7 +173,7 @@ async fn if_a_node_does_not_reach_the_raft_leader_the_next_node_is_tried() {
     // If no node reaches the leader, the page of the first one is used.
     let status: Status = client(&[&one, &two], None).get("/status").await.unwrap();
     assert!(status.raft_leader_unreachable.is_some());
-    let (connected, third) = node(Access::default()).await;
+    let (connected, third) = node(Access::ForDatabase).await;
     *third.reports.lock().unwrap() =
         vec![MemberReport { report: report(1, &primary(1_000)), age_ms: 20 }];
     let status: Status = client(&[&one, &connected], None).get("/status").await.unwrap();
@@ -183,7 +183,7 @@ async fn if_a_node_does_not_reach_the_raft_leader_the_next_node_is_tried() {
 #[tokio::test]
 async fn a_restart_that_may_have_happened_is_not_requested_again() {
     let ((one, first), (two, second)) =
-        (node(Access::default()).await, node(Access::default()).await);
+        (node(Access::ForDatabase).await, node(Access::ForDatabase).await);
     let client = client(&[&one, &two], None);
     let restart = MemberRequest { node: "n8".into(), request: OperatorRequest::Restart };
     let end = client.send_order(restart).await.unwrap_err();
@@ -194,13 +194,15 @@ async fn a_restart_that_may_have_happened_is_not_requested_again() {
 
 #[tokio::test]
 async fn the_reason_for_a_refusal_comes_from_the_node() {
-    let (address, backend) = node(Access::default()).await;
+    let (address, backend) = node(Access::ForDatabase).await;
     *backend.end.lock().unwrap() = Some(OrderEnd::Refused("paused already".into()));
     let patch = config::patch(&["pause=true".into()]).unwrap();
     let open = client(&[&address], None);
     let refused = open.send_order(Configure(patch.into())).await.unwrap_err();
     assert_eq!(refused, ClientError::Refused("paused already".into()));
-    let (protected, backend) = node(Access::with_token("open-sesame")).await;
+    let for_network =
+        Access::ForNetwork { token_hash: None, allows_cleartext: false, hosts: Vec::new() };
+    let (protected, backend) = node(for_network).await;
     let without_token = client(&[&protected], None);
     let refused = without_token.send_order(Switchover::default()).await.unwrap_err();
     assert!(refused.to_string().contains("--token-file"), "{refused}");

@@ -277,9 +277,7 @@ fn config(instance: &PostgresInstance, role: &str, options: &str) -> Config {
     // PostgreSQL refuses a parameter that it does not know.
     let newer = if instance.installation.major() >= 17 { "-c transaction_timeout=0" } else { "" };
     let mut config = Config::new();
-    config
-        .user(role)
-        .options(format!("{OPTIONS} {newer} {options}"));
+    config.user(role).options(format!("{OPTIONS} {newer} {options}"));
     config
 }
 

@@ -1,0 +1,116 @@
+//! The check of every request against the role that its endpoint needs, and `/rights`.
+
+use axum::Extension;
+use axum::extract::{Path, Request, State};
+use axum::http::StatusCode;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use pg_replica_protocol::control::{AccessRole, Author, Credential, Grant, MemberKind, Order};
+use serde_json::{Value, json};
+
+use super::access::Caller;
+use super::orders::{RequestFields, execute};
+use super::response::{ApiError, ErrorCode, json_response};
+use super::{ApiState, Shared};
+
+/// What monitoring asks for, under any name of the host. These pages have no events and no
+/// settings.
+const UNDER_ANY_NAME: [&str; 4] = ["/patroni", "/cluster", "/history", "/metrics"];
+
+/// Runs before every handler, and gives it the request's [`Author`].
+pub(super) async fn check(
+    State((api, needed)): State<(Shared, AccessRole)>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
+    let control = api.board.snapshot().control.clone();
+    let (author, ignored) = api.access.identify(&control, request.headers(), &caller);
+    let path = request.uri().path();
+    let mut allowed = require(&api, needed, &author).map_err(|error| match ignored {
+        Some(why) if error.code == ErrorCode::Unauthorized => ApiError::new(error.code, why),
+        Some(_) | None => error,
+    });
+    if needed > AccessRole::None
+        && author.credential == Credential::None
+        && !UNDER_ANY_NAME.contains(&path)
+    {
+        allowed = allowed.and(api.access.check_host(&control, request.headers(), &caller));
+    }
+    let what = format!("{} {:.100}", request.method(), path);
+    request.extensions_mut().insert(author.clone());
+    let response = match allowed {
+        Ok(()) => next.run(request).await,
+        Err(error) => error.into_response(),
+    };
+    // A handler refuses, too, if the order needs more than its endpoint.
+    if let Some(ApiError {
+        code: ErrorCode::Unauthorized | ErrorCode::Forbidden, message, ..
+    }) = response.extensions().get()
+    {
+        api.refusals.write(api.backend.now(), format!("refused {what} of {author}: {message}"));
+    }
+    response
+}
+
+/// Refuses an author who lacks the role. If this node cannot pass on an order, the error makes
+/// clients try another one.
+pub(super) fn require(api: &ApiState, needed: AccessRole, by: &Author) -> Result<(), ApiError> {
+    let snapshot = api.board.snapshot();
+    let (control, node) = (&snapshot.control, snapshot.node);
+    let elsewhere = |why: &str| {
+        let why = format!("{node} {why}; send the request to a member with data");
+        Err(ApiError::new(ErrorCode::NoRaftLeader, why))
+    };
+    match control.require(needed, &by.credential) {
+        Ok(()) if needed <= AccessRole::Viewer => Ok(()),
+        Ok(()) => match control.members.get(&node).map(|member| member.kind) {
+            Some(MemberKind::Data) => Ok(()),
+            Some(MemberKind::Witness) => elsewhere("is a witness, which accepts no orders"),
+            None => elsewhere("is not a member"),
+        },
+        Err(_) if control.cluster.is_empty() => elsewhere("is not a member of a cluster yet"),
+        Err(_) if by.credential == Credential::None => Err(ApiError::new(
+            ErrorCode::Unauthorized,
+            format!("this needs a client certificate or a token with the role {needed}"),
+        )),
+        Err(why) => Err(ApiError::new(ErrorCode::Forbidden, why)),
+    }
+}
+
+/// `GET /whoami`.
+pub(super) async fn whoami(State(api): State<Shared>, by: Extension<Author>) -> Response {
+    let role = api.board.snapshot().control.role_of(&by.credential);
+    json_response(StatusCode::OK, &json!({ "identity": by.credential.to_string(), "role": role }))
+}
+
+/// `GET /rights`.
+pub(super) async fn list(State(api): State<Shared>) -> Response {
+    let row = |(name, grant): (&String, &Grant)| json!({ "name": name, "role": grant.role, "token": grant.token_hash.is_some() });
+    let rows: Value = api.board.snapshot().control.grants.iter().map(row).collect();
+    json_response(StatusCode::OK, &rows)
+}
+
+/// `POST /rights` with `name`, `role`, and for a token `token_sha256`.
+pub(super) async fn grant(
+    State(api): State<Shared>,
+    mut fields: RequestFields,
+) -> Result<Response, ApiError> {
+    let delivery = fields.delivery(&*api.backend)?;
+    let name = fields.text("name")?.unwrap_or_default();
+    let role = fields.text("role")?.unwrap_or_default().parse().map_err(ApiError::bad_request)?;
+    let token_hash = fields.text("token_sha256")?;
+    fields.reject_unknown()?;
+    execute(&api, delivery, Order::Grant { name, grant: Grant { role, token_hash } }).await
+}
+
+/// `DELETE /rights/<name>`.
+pub(super) async fn revoke(
+    State(api): State<Shared>,
+    Path(name): Path<String>,
+    mut fields: RequestFields,
+) -> Result<Response, ApiError> {
+    let delivery = fields.delivery(&*api.backend)?;
+    fields.reject_unknown()?;
+    execute(&api, delivery, Order::Revoke { name }).await
+}

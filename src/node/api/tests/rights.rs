@@ -1,0 +1,171 @@
+//! Every request with every kind of caller, against the table of rights in `docs/api.md`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::{Request, StatusCode};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use pg_replica_protocol::certificate_names::{member_name, operator_name};
+use pg_replica_protocol::control::AccessRole::{self, Admin, Operator, Viewer};
+use pg_replica_protocol::control::{Command, Grant, Member, MemberKind, Order, SettingsChange};
+use pg_replica_protocol::ha::Event;
+use pg_replica_protocol::ids::{CommandId, NodeId};
+
+use crate::api::fixtures::{TestApi, TestNode, apply};
+use crate::api::{Access, CHECKS, Caller, endpoints, token_hash};
+
+const DOCUMENT: &str = include_str!("../../../../docs/api.md");
+
+/// The rows of the document's table: each request, the body that it names, and its role.
+fn documented() -> Vec<(String, String, AccessRole)> {
+    let table = DOCUMENT.split_once("\n| role | requests |\n").unwrap().1.lines().skip(1);
+    let mut rows = Vec::new();
+    for line in table.take_while(|line| line.starts_with('|')) {
+        let (role, requests) = line[1..].split_once('|').unwrap();
+        let role = role.trim().trim_matches('`').parse().unwrap_or(AccessRole::None);
+        for request in requests.split('`').skip(1).step_by(2) {
+            let (endpoint, body) = request.split_at(request.find(" {").unwrap_or(request.len()));
+            rows.push((endpoint.to_owned(), body.to_owned(), role));
+        }
+    }
+    let checks = CHECKS.iter().flat_map(|(path, _)| ["GET", "OPTIONS"].map(|it| [it, path]));
+    rows.extend(checks.map(|words| (words.join(" "), String::new(), AccessRole::None)));
+    rows
+}
+
+/// The primary n1 of a cluster with grants, the witness n4, and the removed member n5.
+fn api(anybody: AccessRole) -> (TestApi, String) {
+    let mut node = TestNode::primary();
+    let mut control = (*node.board.snapshot().control).clone();
+    let member = |number: u64, kind| Order::AddMember {
+        node: NodeId(number),
+        member: Member {
+            kind,
+            address: format!("db{number}.example.org:7400"),
+            postgres: format!("db{number}.example.org:5432"),
+            ..control.members[&NodeId(1)].clone()
+        },
+    };
+    let parameters = [("archive_command".into(), Some("hunter2".into()))].into();
+    let mut orders = vec![
+        member(4, MemberKind::Witness),
+        member(5, MemberKind::Data),
+        Order::RemoveMember { node: NodeId(5) },
+        Order::Configure(SettingsChange { parameters, ..SettingsChange::default() }),
+    ];
+    for role in [Viewer, Operator, Admin] {
+        let token = (format!("{role}-token"), Some(token_hash(&format!("secret-of-{role}"))));
+        for (name, token_hash) in [(format!("{role}.example.org"), None), token] {
+            orders.push(Order::Grant { name, grant: Grant { role, token_hash } });
+        }
+    }
+    orders.extend((anybody == AccessRole::None).then(|| Order::Revoke { name: "anybody".into() }));
+    for (id, order) in (1..).zip(orders) {
+        apply(&mut control, &Command::Operate { id: CommandId(id), order, by: None });
+    }
+    let cluster = control.cluster.clone();
+    node.step(1_001, Event::Control(Arc::new(control)));
+    let (token_hash, hosts) = (Some(token_hash("of-the-host")), vec!["db.example.org".into()]);
+    let access = Access::ForNetwork { token_hash, allows_cleartext: false, hosts };
+    (TestApi::with(&node, 1_001, access), cluster)
+}
+
+type Headers = Vec<(&'static str, String)>;
+
+/// Every kind of caller, and the role that it has of its own.
+fn callers(cluster: &str) -> Vec<(Caller, Headers, AccessRole)> {
+    let (none, encrypted) = (AccessRole::None, Caller { encrypted: true, ..Caller::default() });
+    let local = Caller { loopback: true, ..Caller::default() };
+    let named = |name: String| Caller { names: vec![name], ..encrypted.clone() };
+    let member = |number, cluster| named(member_name(NodeId(number), cluster));
+    let bearer = |token: &str| vec![("authorization", format!("Bearer {token}"))];
+    let basic = ("authorization", format!("Basic {}", BASE64_STANDARD.encode("x:secret-of-admin")));
+    let origin = ("origin", "https://evil.example".to_owned());
+    let mut all = vec![
+        (Caller::default(), vec![], none),
+        (local.clone(), vec![], none),
+        (named("printer.example.org".into()), vec![], none),
+        (named("admin-token".into()), vec![], none),
+        (named(operator_name(cluster)), vec![], Admin),
+        (named(operator_name(cluster)), vec![origin.clone()], none),
+        (member(2, cluster), vec![], Admin),
+        (member(2, "other"), vec![], none),
+        (member(4, cluster), vec![], Viewer),
+        (member(5, cluster), vec![], none),
+        (local, bearer("of-the-host"), Admin),
+        (encrypted.clone(), bearer("wrong"), none),
+        (encrypted.clone(), bearer(&token_hash("secret-of-admin")), none),
+        (Caller::default(), bearer("secret-of-admin"), none),
+        (encrypted.clone(), vec![basic.clone()], Admin),
+        (encrypted.clone(), vec![basic, origin], none),
+    ];
+    for role in [Viewer, Operator, Admin] {
+        all.push((named(format!("{role}.example.org")), vec![], role));
+        all.push((encrypted.clone(), bearer(&format!("secret-of-{role}")), role));
+    }
+    all
+}
+
+fn request(endpoint: &str, body: &str, caller: &Caller, headers: &Headers) -> Request<Body> {
+    let (method, path) = endpoint.split_once(' ').unwrap();
+    let mut request = Request::builder().method(method).uri(path.replace(['{', '}'], ""));
+    for (name, value) in headers {
+        request = request.header(*name, value);
+    }
+    request.extension(caller.clone()).body(Body::from(body.to_owned())).unwrap()
+}
+
+#[test]
+fn every_endpoint_has_a_row() {
+    let served = endpoints().into_iter().map(|(method, path)| format!("{method} {path}"));
+    let rows: BTreeSet<String> = documented().into_iter().map(|(endpoint, ..)| endpoint).collect();
+    assert_eq!(served.collect::<BTreeSet<_>>(), rows);
+}
+
+#[tokio::test]
+async fn every_caller_gets_what_the_table_says_and_no_more() {
+    for anybody in [Viewer, AccessRole::None] {
+        let (api, cluster) = api(anybody);
+        for (caller, headers, own) in callers(&cluster) {
+            for (endpoint, body, needed) in documented() {
+                let what = format!("{endpoint}{body} of {caller:?} with {headers:?}");
+                let effects =
+                    || api.backend.ordered().len() + *api.backend.operator_requests.lock().unwrap();
+                let before = effects();
+                let (status, answer) = api.send(request(&endpoint, &body, &caller, &headers)).await;
+                let is_refused =
+                    [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&status);
+                assert_eq!(is_refused, own.max(anybody) < needed, "{what}: {status}");
+                assert!(!is_refused || effects() == before, "{what}");
+                let shows_value = String::from_utf8_lossy(&answer).contains("hunter2");
+                assert_eq!(shows_value, own == Admin && endpoint == "GET /config", "{what}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_client_can_name_the_author_of_an_order() {
+    let (api, cluster) = api(Viewer);
+    let caller = Caller { names: vec![operator_name(&cluster)], ..Caller::default() };
+    let (_, answer) =
+        api.send(request("POST /switchover", r#"{"by": "bob"}"#, &caller, &vec![])).await;
+    assert!(String::from_utf8_lossy(&answer).contains("unknown field by"));
+}
+
+#[tokio::test]
+async fn pages_are_shown_only_under_names_that_no_stranger_can_have() {
+    let (api, _) = api(Viewer);
+    let code = async |endpoint, host: &str| {
+        let headers = vec![("host", host.to_owned())];
+        api.send(request(endpoint, "", &Caller::default(), &headers)).await.0
+    };
+    for own in ["10.0.0.9:8008", "[::1]:8008", "db1", "DB.example.org", "db4.example.org:8008"] {
+        assert_eq!(code("GET /config", own).await, StatusCode::OK, "{own}");
+    }
+    for foreign in ["evil.example", "db1.evil.example:8008", "10.0.0.9.evil.example", "evil."] {
+        assert_eq!(code("GET /config", foreign).await, StatusCode::FORBIDDEN, "{foreign}");
+        assert_eq!(code("GET /primary", foreign).await, StatusCode::OK, "{foreign}");
+    }
+}

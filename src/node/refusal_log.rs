@@ -1,0 +1,44 @@
+//! Logs refused requests, without letting a stranger fill the log.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use pg_replica_protocol::ids::Moment;
+
+/// The same refusal is logged once in this time.
+const PERIOD: Duration = Duration::from_mins(1);
+/// So many different ones are logged in that time. The others are counted.
+const LINES_MAX: usize = 100;
+
+/// The refusals of one port.
+#[derive(Debug, Default)]
+pub(crate) struct RefusalLog(Mutex<RecentRefusals>);
+
+#[derive(Debug, Default)]
+struct RecentRefusals {
+    since: Moment,
+    lines: BTreeSet<String>,
+    left_out: u64,
+}
+
+impl RefusalLog {
+    pub(crate) fn write(&self, now: Moment, line: String) {
+        let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut left_out = 0;
+        if now.since(recent.since) >= PERIOD {
+            left_out = recent.left_out;
+            *recent = RecentRefusals { since: now, ..RecentRefusals::default() };
+        }
+        let is_new = recent.lines.len() < LINES_MAX && recent.lines.insert(line.clone());
+        recent.left_out += u64::from(!is_new);
+        // Writing to the log may block.
+        drop(recent);
+        if left_out > 0 {
+            tracing::warn!("refused {left_out} more requests in the minute of the last refusal");
+        }
+        if is_new {
+            tracing::warn!("{line}");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! What the sender of a request may ask on the members' port.
+//!
+//! TLS has proven the sender's number. That does not make it a member: a removed host keeps its
+//! certificate.
+
+use openraft_rt::AsyncRuntime;
+use pg_replica_protocol::control::Command;
+use pg_replica_protocol::ids::{NodeId, Term};
+
+use super::NodeEnv;
+use super::node::NodeContext;
+use super::wire::Request;
+
+/// How far the term of a message may be ahead. No cluster has so many elections, and a term near
+/// the largest number would leave none for the next one.
+const TERM_STEP_MAX: u64 = 1 << 32;
+
+/// What the sender is to this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerKind {
+    /// A member with data, or this node itself. It passes on the orders of operators.
+    Trusted,
+    /// A witness, or a node that is in Raft while the cluster starts or its removal is completed.
+    RaftOnly,
+    /// This node has never heard of it, and knows no Raft leader. It may have joined, and become
+    /// the leader, while this node was away.
+    PossibleLeader,
+    /// It was removed, or has never been a member.
+    Outsider,
+}
+
+impl PeerKind {
+    pub(super) fn of<E: NodeEnv>(context: &NodeContext<E>, from: NodeId) -> Self {
+        let (raft, control) = (&context.raft, context.raft.control());
+        if control.keeps_data(from) || from == context.config.node {
+            Self::Trusted
+        } else if control.members.contains_key(&from)
+            || raft.nodes().contains_key(&from)
+            || raft.view().leader == Some(from)
+        {
+            Self::RaftOnly
+        } else if control.removed_members.contains(&from) || raft.has_live_leader() {
+            Self::Outsider
+        } else {
+            Self::PossibleLeader
+        }
+    }
+
+    /// Whether `from` may send this request to a node whose Raft has this `term`.
+    pub fn admits<Rt: AsyncRuntime + Send + Sync>(
+        self,
+        from: NodeId,
+        request: &Request<Rt>,
+        term: impl FnOnce() -> Term,
+    ) -> Result<(), &'static str> {
+        let vote = match request {
+            Request::Stamped(_, request) => return self.admits(from, request, term),
+            // A node needs these before it is a member. They change nothing.
+            Request::Hello | Request::Addresses | Request::HasSent(_) => return Ok(()),
+            _ if self == Self::Outsider => return Err("it is not a member of this cluster"),
+            Request::Recall => return Ok(()),
+            Request::Append(request) => &request.vote,
+            Request::Vote(request) | Request::PreVote(request) => &request.vote,
+            Request::Snapshot { vote, .. } => vote,
+            Request::TransferLeader(request) => request.from_leader(),
+            _ if self == Self::PossibleLeader => return Err("it is not known as a member yet"),
+            Request::Heartbeat { report, relayed: false, .. } if report.node != from => {
+                return Err("a member reports only for itself");
+            }
+            Request::Heartbeat { .. } | Request::Reports => return Ok(()),
+            Request::Propose(command) if matches!(**command, Command::MemberMoved { .. }) => {
+                return Ok(());
+            }
+            Request::Propose(_) | Request::OperatorRequest(_) => {
+                return (self == Self::Trusted).then_some(()).ok_or("it is no member with data");
+            }
+        };
+        if vote.leader_id.voted_for != from.0 {
+            return Err("the Raft message is in the name of another member");
+        }
+        let is_plausible = vote.leader_id.term.saturating_sub(term().0) <= TERM_STEP_MAX;
+        is_plausible.then_some(()).ok_or("the term of the Raft message is too far ahead")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::Vote;
+    use openraft::raft::VoteRequest;
+    use openraft_rt_tokio::TokioRuntime;
+    use pg_replica_protocol::control::{OperatorRequest, Order};
+    use pg_replica_protocol::ids::CommandId;
+
+    use super::PeerKind::{Outsider, PossibleLeader, RaftOnly, Trusted};
+    use super::*;
+
+    /// Which of these senders, all n2, may send the request.
+    fn admitted(request: &Request<TokioRuntime>) -> [bool; 4] {
+        let senders = [Trusted, RaftOnly, PossibleLeader, Outsider];
+        senders.map(|sender| sender.admits(NodeId(2), request, || Term(7)).is_ok())
+    }
+
+    fn vote(term: u64, node: u64) -> Request<TokioRuntime> {
+        Request::Vote(VoteRequest::new(Vote::new(term, node), None))
+    }
+
+    #[test]
+    fn each_sender_may_ask_only_what_it_needs() {
+        let order = Command::Operate { id: CommandId(1), order: Order::Pause, by: None };
+        let purge = Request::OperatorRequest(OperatorRequest::Purge);
+        assert_eq!(admitted(&Request::Hello), [true; 4]);
+        assert_eq!(admitted(&vote(8, 2)), [true, true, true, false]);
+        assert_eq!(admitted(&Request::Reports), [true, true, false, false]);
+        assert_eq!(admitted(&Request::Propose(Box::new(order))), [true, false, false, false]);
+        assert_eq!(admitted(&purge), [true, false, false, false]);
+    }
+
+    #[test]
+    fn nobody_may_speak_for_another_member_or_use_up_the_terms() {
+        assert_eq!(admitted(&vote(8, 3)), [false; 4]);
+        assert_eq!(admitted(&vote(u64::MAX, 2)), [false; 4]);
+    }
+}

@@ -1,0 +1,339 @@
+//! Attacks on real nodes, and new credentials while a client writes. The CA also signs for others,
+//! as that of a company does.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::Path;
+use std::process::{Child, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{scope, sleep};
+use std::time::{Duration, Instant};
+
+use openraft::Vote;
+use openraft::raft::VoteRequest;
+use pg_replica_node::api::Status;
+use pg_replica_node::env::{Network, Peer};
+use pg_replica_node::net::{Certificates, Identity, OsNetwork};
+use pg_replica_node::runtime::wire::{Request, Response};
+use pg_replica_protocol::control::{Command, Order};
+use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
+use rustix::process::{Pid, Signal, geteuid, kill_process};
+use tokio::runtime::{Builder, Runtime};
+
+use super::folder::{Folder, give_to_nodes};
+use super::machine::{free_ports, installation};
+use super::{output_text, program, within};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const PASSWORD: &str = "hunter2";
+
+/// Two members with data, a witness, and the witness n4, which was added and removed.
+struct Cluster {
+    folder: Folder,
+    /// Of the node, of PostgreSQL and of the HTTP interface, for each member.
+    ports: [[u16; 3]; 4],
+    nodes: Vec<Child>,
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for node in &self.nodes {
+            let _ = kill_process(Pid::from_child(node), Signal::TERM);
+        }
+        for (number, node) in (1..).zip(&mut self.nodes) {
+            let _ = node.wait();
+            if std::thread::panicking() {
+                let log = fs::read_to_string(self.folder.path(&format!("log{number}")));
+                eprintln!("{}", log.unwrap_or_default());
+            }
+        }
+    }
+}
+
+impl Cluster {
+    fn start() -> Self {
+        let (folder, ports) = (Folder::in_memory("security"), [(); 4].map(|()| free_ports()));
+        let mut cluster = Self { folder, ports, nodes: Vec::new() };
+        cluster.create_authority("tls");
+        cluster.nodes = (1..=4).map(|number| cluster.start_node(number)).collect();
+        cluster.await_health();
+        let address = cluster.address(4, 0);
+        cluster.must("operator", &format!("members add n4 --witness --address {address}"));
+        cluster.must("operator", "members remove n4 --yes");
+        cluster
+    }
+
+    fn create_authority(&self, name: &str) {
+        let out = self.folder.path(name);
+        let certs = ["certs", "--cluster", "c", "--nodes", "1,2,3,4", "--users", "alice,printer"];
+        assert!(program(certs).args(["--out", &out]).output().expect("it runs").status.success());
+        give_to_nodes(out.as_ref());
+    }
+
+    fn address(&self, number: usize, kind: usize) -> String {
+        format!("127.0.0.1:{}", self.ports[number - 1][kind])
+    }
+
+    fn start_node(&self, number: usize) -> Child {
+        let (state, tls) = (self.folder.path(&format!("n{number}")), self.folder.path("tls"));
+        let mut text = format!(
+            "cluster = 'c'\nnode = {number}\nstate_dir = '{state}'\njoin = {}\n\
+             api.listen = '{}'\nsettings = {{ mode = 'quorum-sync', lease_ms = 4000 }}\n\
+             postgres = {{ data_dir = '{state}/data', hba = ['host all all samehost trust'] }}\n\
+             tls = {{ ca = '{tls}/ca.crt', cert = '{tls}/n{number}.crt', \
+             key = '{tls}/n{number}.key' }}\n",
+            number == 4,
+            self.address(number, 2)
+        );
+        for member in if number == 4 { 4..=4 } else { 1..=3 } {
+            let postgres = format!("postgres = '{}'", self.address(member, 1));
+            let (peers, rest) =
+                (self.address(member, 0), if member < 3 { &postgres } else { "kind = 'witness'" });
+            text += &format!("members.{member} = {{ peers = '{peers}', {rest} }}\n");
+        }
+        let file = format!("{state}.toml");
+        fs::write(&file, text).expect("the folder is ours");
+        let log = fs::File::create(self.folder.path(&format!("log{number}"))).expect("a log");
+        let mut command = program(["run", "--config", &file]);
+        command.stdin(Stdio::null()).stderr(log).spawn().expect("it runs")
+    }
+
+    /// Runs a command with the certificate of `who`. An error has its output.
+    fn run(&self, who: &str, line: &str) -> Result<String, String> {
+        let apis = [3, 1, 2].map(|number| format!("https://{}", self.address(number, 2)));
+        let file = |name: String| self.folder.path(&format!("tls/{name}"));
+        let mut command = program(line.split(' '));
+        command.args(["--api", &apis.join(","), "--ca", &file("ca.crt".into())]);
+        command.args(["--cert", &file(format!("{who}.crt")), "--key", &file(format!("{who}.key"))]);
+        let output = command.output().expect("it runs");
+        if output.status.success() { Ok(output_text(&output)) } else { Err(output_text(&output)) }
+    }
+
+    #[track_caller]
+    fn must(&self, who: &str, line: &str) -> String {
+        let mut last = Err(String::new());
+        // A member learns of a grant a moment after the Raft leader.
+        for _ in 0..20 {
+            last = self.run(who, line);
+            if last.is_ok() {
+                break;
+            }
+            sleep(Duration::from_millis(200));
+        }
+        last.unwrap_or_else(|why| panic!("{line}: {why}"))
+    }
+
+    #[track_caller]
+    fn await_health(&self) -> Status {
+        let status = || serde_json::from_str(&self.run("n1", "status --json").ok()?).ok();
+        let mut healthy: Option<Status> = None;
+        within(LIMIT, "the cluster could fail over", || {
+            healthy = status();
+            healthy.as_ref().is_some_and(|status| {
+                status.members.iter().any(|member| member.state == "streaming")
+                    && status.members.iter().any(|it| it.is_primary && it.accepts_clients)
+                    && status.members.iter().all(|member| member.problem.is_none())
+            })
+        });
+        healthy.expect("it is healthy")
+    }
+
+    /// Sends these bytes to a port of n1 without TLS, and returns the answer.
+    fn send_plain(&self, kind: usize, bytes: &[u8]) -> String {
+        let mut stream = TcpStream::connect(self.address(1, kind)).expect("the port is open");
+        stream.write_all(bytes).expect("it is open");
+        let mut answer = Vec::new();
+        let _ = stream.read_to_end(&mut answer);
+        String::from_utf8_lossy(&answer).into_owned()
+    }
+
+    fn log(&self, number: usize) -> String {
+        fs::read_to_string(self.folder.path(&format!("log{number}"))).expect("a log")
+    }
+}
+
+fn runtime() -> Runtime {
+    Builder::new_current_thread().enable_all().build().expect("a runtime")
+}
+
+#[test]
+fn certificates_of_the_ca_get_only_their_rights_and_all_can_be_replaced_under_load() {
+    let Some(_) = installation() else { return };
+    let cluster = Cluster::start();
+    let before = cluster.await_health();
+    nothing_runs_as_root(&cluster);
+    strangers_get_nowhere(&cluster);
+    a_removed_witness_gets_nowhere_on_the_members_port(&cluster);
+    values_of_parameters_are_for_administrators(&cluster);
+    cluster.must("operator", "rights grant operator alice.c.pg-replica");
+    cluster.must("alice", "reload n2");
+    assert!(cluster.run("alice", "purge n2 --yes").unwrap_err().contains("needs the role admin"));
+    let recorded = "certificate alice.c.pg-replica at 127.0.0.1 (claims to be";
+    within(LIMIT, "the history has the request", || {
+        let history = cluster.must("n1", "history --json");
+        history.lines().any(|line| line.contains(recorded) && line.contains("reload n2"))
+    });
+
+    let longest = while_a_client_writes(&cluster, &before, || {
+        cluster.must("operator", "rights revoke alice.c.pg-replica");
+        within(LIMIT, "alice is refused", || cluster.run("alice", "reload n2").is_err());
+        replace_the_ca(&cluster);
+    });
+    println!("the longest pause between two commits: {longest:?}");
+    let after = cluster.await_health();
+    assert_eq!(after.epoch, before.epoch, "there was a failover");
+    // Only new connections prove that everybody has the new certificates.
+    cluster.must("operator", "switchover --yes");
+    assert_ne!(cluster.await_health().primary, before.primary);
+}
+
+fn nothing_runs_as_root(cluster: &Cluster) {
+    let folder = cluster.folder.root().display().to_string();
+    let mut found = 0;
+    for process in fs::read_dir("/proc").expect("/proc exists").flatten() {
+        let read = |file| fs::read_to_string(process.path().join(file)).unwrap_or_default();
+        let line = read("cmdline");
+        if line.contains(&folder) && !line.contains("--api") {
+            assert!(!read("status").contains("Uid:\t0\t"), "root runs {line}");
+            found += 1;
+        }
+    }
+    assert!(found >= 8, "four nodes, two guards and two servers, not {found} processes");
+}
+
+fn strangers_get_nowhere(cluster: &Cluster) {
+    for who in ["printer", "n3", "n4"] {
+        let set = || cluster.run(who, "config set parameters.archive_command=/bin/evil");
+        assert!(set().unwrap_err().contains("needs the role"), "{who}");
+    }
+    let refusal = "refused PATCH /config of certificate printer.c.pg-replica at 127.0.0.1";
+    assert!(cluster.log(3).contains(refusal));
+    let order = b"POST /switchover HTTP/1.0\r\n\r\n";
+    assert!(cluster.send_plain(2, order).starts_with("HTTP/1.0 401"));
+    let rebound = b"GET /events HTTP/1.0\r\nHost: evil.example.org\r\n\r\n";
+    assert!(cluster.send_plain(2, rebound).starts_with("HTTP/1.0 403"));
+    let handshake =
+        r#"{"oldest_protocol":1,"newest_protocol":9,"cluster":"c","from":2,"store_id":0}"#;
+    let frame = [&[0, 0, 0, handshake.len() as u8], handshake.as_bytes()].concat();
+    assert!(!cluster.send_plain(0, &frame).contains("Accepted"));
+}
+
+fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &Cluster) {
+    let file = |name: &str| cluster.folder.root().join("tls").join(name);
+    let certificates = Certificates::read(&file("ca.crt"), &file("n4.crt"), &file("n4.key"));
+    let identity = Identity { node: NodeId(4), cluster: "c".into() };
+    runtime().block_on(async {
+        let anywhere = "127.0.0.1:0".parse().expect("an address");
+        let network = OsNetwork::bind(identity, anywhere, certificates.expect("they exist")).await;
+        let network = network.expect("a free port");
+        let order = Command::Operate { id: CommandId(1), order: Order::Pause, by: None };
+        let requests = [
+            Request::Propose(Box::new(order)),
+            Request::Vote(VoteRequest::new(Vote::new(u64::MAX, 2), None)),
+        ];
+        for (number, request) in (1..=3).flat_map(|it| requests.clone().map(|one| (it, one))) {
+            let (node, address) = (NodeId(number as u64), cluster.address(number, 0));
+            let peer = Peer { node, address, store_id: StoreId::default() };
+            let answer = network.call(&peer, request, LIMIT).await;
+            assert!(matches!(answer, Ok(Response::Refused(_))), "{answer:?}");
+        }
+    });
+    assert!(!cluster.await_health().paused);
+}
+
+fn values_of_parameters_are_for_administrators(cluster: &Cluster) {
+    cluster.must("operator", &format!("config set parameters.archive_command=true#{PASSWORD}"));
+    within(LIMIT, "it is set", || cluster.must("operator", "config show").contains(PASSWORD));
+    for page in ["config show", "history", "status"] {
+        assert!(!cluster.must("printer", page).contains(PASSWORD), "{page}");
+    }
+    cluster.must("operator", "rights revoke anybody");
+    within(LIMIT, "pages need a role", || cluster.run("printer", "status").is_err());
+}
+
+/// The three steps of docs/operations.md. Each waits until the nodes have noticed it.
+fn replace_the_ca(cluster: &Cluster) {
+    cluster.create_authority("new");
+    let read = |name: &str| fs::read(cluster.folder.path(name)).expect("it exists");
+    let own = ["n1", "n2", "n3", "operator"].into_iter();
+    let own = own.flat_map(|who| [format!("{who}.crt"), format!("{who}.key")]);
+    let steps = [
+        vec![("ca.crt".to_owned(), [read("tls/ca.crt"), read("new/ca.crt")].concat())],
+        own.map(|name| (name.clone(), read(&format!("new/{name}")))).collect(),
+        vec![("ca.crt".to_owned(), read("new/ca.crt"))],
+    ];
+    for (count, files) in (1..).zip(steps) {
+        for (name, bytes) in files {
+            fs::write(cluster.folder.path(&format!("tls/{name}")), bytes).expect("it is ours");
+        }
+        within(LIMIT, "the nodes and their servers have the files", || {
+            let changes = |number| cluster.log(number).matches("certificates have changed").count();
+            let has_copy = |number: usize| {
+                read(&format!("n{number}/home/tls/ca.crt")) == read("tls/ca.crt")
+                    && read(&format!("n{number}/home/tls/member.pem"))
+                        .starts_with(&read(&format!("tls/n{number}.crt")))
+            };
+            (1..=3).all(|number| changes(number) >= count) && (1..=2).all(has_copy)
+        });
+    }
+    assert!(cluster.run("printer", "rights whoami").is_err(), "the old CA is still trusted");
+}
+
+/// Returns the longest time between two commits. Every commit has to succeed.
+fn while_a_client_writes(cluster: &Cluster, status: &Status, work: impl FnOnce()) -> Duration {
+    /// Also ends the client if `work` fails.
+    struct End<'a>(&'a AtomicBool);
+    impl Drop for End<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+    let primary = if status.primary.as_deref() == Some("n1") { 0 } else { 1 };
+    let url = format!("host=127.0.0.1 port={} user=postgres", cluster.ports[primary][1]);
+    let has_ended = AtomicBool::new(false);
+    let write = async || {
+        let connected = tokio_postgres::connect(&url, tokio_postgres::NoTls).await;
+        let (client, connection) = connected.expect("the primary accepts clients");
+        drop(tokio::spawn(connection));
+        client.batch_execute("create table written ()").await.expect("a commit");
+        let mut longest = Duration::ZERO;
+        while !has_ended.load(Ordering::Relaxed) {
+            let began = Instant::now();
+            client.batch_execute("insert into written default values").await.expect("a commit");
+            sleep(Duration::from_millis(2));
+            longest = longest.max(began.elapsed());
+        }
+        longest
+    };
+    scope(|scope| {
+        let client = scope.spawn(|| runtime().block_on(write()));
+        let end = End(&has_ended);
+        work();
+        drop(end);
+        client.join().expect("every commit succeeds")
+    })
+}
+
+#[test]
+fn root_runs_the_programs_that_another_users_file_names_as_that_user() {
+    const NOBODY: u32 = 65_534;
+    if !geteuid().is_root() {
+        return;
+    }
+    let folder = Folder::new("foreign-file");
+    let (file, trace) = (folder.path("pg_replica.toml"), folder.path("trace"));
+    assert!(program(["init", "--output", &file]).output().expect("it runs").status.success());
+    for name in ["initdb", "postgres"] {
+        fs::write(folder.path(name), format!("#!/bin/sh\ntouch {trace}\n")).expect("it is ours");
+        fs::set_permissions(folder.path(name), fs::Permissions::from_mode(0o755)).expect("ours");
+    }
+    for path in [Path::new(&file), folder.root()] {
+        chown(path, Some(NOBODY), None).expect("this is root");
+    }
+    let mut check = program(["check"]);
+    check.current_dir(folder.root()).env("PG_REPLICA_POSTGRES_BIN_DIR", folder.root());
+    check.output().expect("it runs");
+    assert_eq!(fs::metadata(trace).expect("it has asked for the version").uid(), NOBODY);
+}
