@@ -206,7 +206,7 @@ pub(super) fn quoted(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n"))
 }
 
-fn owned(instance: &PostgresInstance) -> [(&'static str, String); 22] {
+fn owned(instance: &PostgresInstance) -> [(&'static str, String); 21] {
     let [authority, _, own] = ServerTls::files(&instance.home).map(|it| it.display().to_string());
     [
         // Members log in to each other with their certificates.
@@ -225,8 +225,8 @@ fn owned(instance: &PostgresInstance) -> [(&'static str, String); 22] {
         // The node reads the server log to learn why an upstream refuses to stream.
         ("lc_messages", "C".into()),
         ("log_destination", "stderr".into()),
-        // With `%b`, a client cannot write a line that looks like one of the WAL receiver.
-        ("log_line_prefix", "%m [%p] %b %q%u@%d ".into()),
+        // Without `%u` and `%d`: with a line break in those names, a stranger could write any line.
+        ("log_line_prefix", "%m [%p] %b %q%h ".into()),
         ("logging_collector", "off".into()),
         ("listen_addresses", instance.listen.clone()),
         ("port", instance.port.to_string()),
@@ -236,7 +236,6 @@ fn owned(instance: &PostgresInstance) -> [(&'static str, String); 22] {
         ("restart_after_crash", "off".into()),
         // A role, a database or a session may still choose another value for itself.
         ("synchronous_commit", "on".into()),
-        ("unix_socket_directories", instance.socket_folder().display().to_string()),
         // The node knows unfinished logins by their titles.
         ("update_process_title", "on".into()),
         ("cluster_name", format!("{} {}", instance.cluster, instance.node)),

@@ -55,7 +55,7 @@ fn cancelled_waits_in(log: &str) -> u64 {
                           have been replicated to the standby.";
     // With `log_error_verbosity = verbose`, a warning begins with its code.
     let log = log.replace("WARNING:  01000: ", "WARNING:  ").replace("\n\t", " ");
-    // Without the time: process ID, type of the process, role, database, and the message.
+    // Without the time: process ID, type of the process, the client's address, and the message.
     let lines: Vec<&str> = log.lines().filter_map(|line| Some(line.split_once(" [")?.1)).collect();
     let is_cancelled_wait = |at: &usize| {
         let Some(sender) = lines[*at].strip_suffix(WARNING) else { return false };
@@ -81,7 +81,7 @@ mod tests {
                           have been replicated to the standby.";
 
     fn count(by: &str, parts: &[&str]) -> u64 {
-        let line = |part| format!("2026-12-22 02:00:00.123 UTC [8] {by} app@shop {part}\n");
+        let line = |part| format!("2026-12-22 02:00:00.123 UTC [8] {by} 10.0.0.9 {part}\n");
         cancelled_waits_in(&parts.iter().map(line).collect::<String>())
     }
 
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn a_client_cannot_write_the_warning_itself() {
         let context = "CONTEXT:  PL/pgSQL function \"a\n\tb\"() line 1 at RAISE";
-        let query = format!("STATEMENT:  x {WARNING}\n\t [8] client backend app@shop {DETAIL}");
+        let query = format!("STATEMENT:  x {WARNING}\n\t [8] client backend 10.0.0.9 {DETAIL}");
         for forged in [&[WARNING, context][..], &[WARNING, DETAIL, "HINT:  x", context], &[&query]]
         {
             assert_eq!(count("client backend", forged), 0, "{forged:?}");

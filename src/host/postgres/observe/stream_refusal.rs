@@ -88,9 +88,7 @@ mod tests {
     #[test]
     fn only_refusals_that_the_wal_receiver_got_count() {
         let own = by_receiver(&format!("could not receive data from WAL stream: {REMOVED}"));
-        let of_another = format!(
-            "2026-12-22 02:00:00.123 UTC [8] walsender pg_replica_member@[unknown] {REMOVED}"
-        );
+        let of_another = format!("2026-12-22 02:00:00.123 UTC [8] walsender 10.0.0.2 {REMOVED}");
         assert_eq!(refusal_in(&of_another), None);
         let refusal = refusal_in(&format!("{own}\n{of_another}\n")).unwrap();
         assert!(refusal.starts_with("requested WAL segment"), "{refusal}");
@@ -104,19 +102,13 @@ mod tests {
         assert!(refusal.ends_with("00000002.history\": No such file"), "{refusal}");
     }
 
-    /// A client chooses its user name, its database and the text of its queries.
+    /// A client chooses the text of its queries.
     #[test]
     fn a_client_cannot_write_a_refusal() {
         let text = format!("walreceiver FATAL:  could not start WAL streaming: {REMOVED}");
         for line in [
-            format!("2026-12-22 02:00:00.123 UTC [8] client backend {text}@x ERROR:  syntax error"),
-            format!("2026-12-22 02:00:00.123 UTC [8] client backend x@[9] {text} FATAL:  no"),
-            format!(
-                "2026-12-22 02:00:00.123 UTC [8] client backend x@x STATEMENT:  select [9] {text}"
-            ),
+            format!("2026-12-22 02:00:00.123 UTC [8] client backend ::1 STATEMENT:  [9] {text}"),
             format!("\t[9] {text}"),
-            // The second line of a failed login, whose user name begins with a line break.
-            " [] walreceiver FATAL:  could not start WAL streaming: @requested WAL segment".into(),
         ] {
             assert_eq!(refusal_in(&line), None, "{line}");
         }

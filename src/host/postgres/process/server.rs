@@ -185,7 +185,7 @@ mod tests {
         let said =
             |rest: &str| times_said(&format!("2026-12-22 02:00:00.123 UTC [8] {rest}"), text);
         assert_eq!(said(&format!("startup LOG:  {text} at 0/3000000")), 1);
-        assert_eq!(said(&format!("not initialized {text}@x FATAL:  starting up")), 0);
-        assert_eq!(said(&format!("not initialized \n[] startup LOG:  {text}@x FATAL:  no")), 0);
+        assert_eq!(said(&format!("client backend ::1 ERROR:  [8] startup LOG:  {text}")), 0);
+        assert_eq!(said(&format!("client backend ::1 ERROR:  \n\t2 [8] startup LOG:  {text}")), 0);
     }
 }

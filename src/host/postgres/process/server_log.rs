@@ -36,21 +36,30 @@ pub(crate) fn length(instance: &PostgresInstance) -> u64 {
 /// Complete lines from the position `from`, at most [`LINES_MAX`] bytes, and the position after
 /// them.
 pub(crate) fn read_lines(log: &Path, from: u64) -> (String, u64) {
-    let read = || -> io::Result<(Vec<u8>, u64)> {
-        let mut file = fs::File::open(log)?;
-        let from = position_in(from, file.metadata()?.len());
-        file.seek(SeekFrom::Start(from))?;
-        let mut bytes = Vec::new();
-        file.take(LINES_MAX).read_to_end(&mut bytes)?;
-        Ok((bytes, from))
+    let from = position_in(from, fs::metadata(log).map_or(0, |log| log.len()));
+    let Ok((mut bytes, first_line)) = read_at(log, from, LINES_MAX) else {
+        return (String::new(), 0);
     };
-    let (mut bytes, from) = read().unwrap_or_default();
     // A line that is longer than everything that was read is skipped.
     let is_full = bytes.len() as u64 == LINES_MAX;
     let complete = bytes.iter().rposition(|byte| *byte == b'\n').map(|end| end + 1);
-    bytes.truncate(complete.unwrap_or(if is_full { bytes.len() } else { 0 }));
-    let read = from + bytes.len() as u64;
-    (String::from_utf8_lossy(&bytes).into_owned(), read)
+    let read = complete.unwrap_or(if is_full { bytes.len() } else { 0 });
+    bytes.truncate(complete.unwrap_or(0));
+    let lines = bytes.get(first_line..).unwrap_or_default();
+    (String::from_utf8_lossy(lines).into_owned(), from + read as u64)
+}
+
+/// At most `limit` bytes from the position `from`, and where the first line among them begins. What
+/// is before that may be from the middle of a client's query, and look like any line.
+fn read_at(log: &Path, from: u64, limit: u64) -> io::Result<(Vec<u8>, usize)> {
+    let (mut file, mut before, mut bytes) = (fs::File::open(log)?, [b'\n'], Vec::new());
+    if from > 0 {
+        file.seek(SeekFrom::Start(from - 1))?;
+        file.read_exact(&mut before)?;
+    }
+    file.take(limit).read_to_end(&mut bytes)?;
+    let first_line = before.iter().chain(&bytes).take_while(|byte| **byte != b'\n').count();
+    Ok((bytes, first_line))
 }
 
 /// Where to read on. A log that became shorter was truncated by a program that rotates logs.
@@ -60,32 +69,19 @@ fn position_in(from: u64, length: u64) -> u64 {
 
 /// What the server has written since its log was `from` bytes long, or the end of that.
 pub(crate) fn read_since(log: &Path, from: u64) -> String {
-    let read = || -> io::Result<String> {
-        let mut file = fs::File::open(log)?;
-        let length = file.metadata()?.len();
-        let from = position_in(from, length);
-        file.seek(SeekFrom::Start(from.max(length.saturating_sub(READ_MAX))))?;
-        let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes)?;
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
-    };
-    read().unwrap_or_default()
+    let length = fs::metadata(log).map_or(0, |log| log.len());
+    let from = position_in(from, length).max(length.saturating_sub(READ_MAX));
+    let (bytes, first_line) = read_at(log, from, READ_MAX).unwrap_or_default();
+    String::from_utf8_lossy(bytes.get(first_line..).unwrap_or_default()).into_owned()
 }
 
 /// The message, if `author` has written this line. An author is a type of process and a level, such
 /// as `startup LOG`.
 ///
-/// Clients can write to the log, too: their queries and names appear in it. `log_line_prefix` puts
-/// the time and the type of the process at the beginning. A client can put a line break into its
-/// user name, and so begin a line. But a name has 63 bytes at most, which is too short for all of
-/// this and a message, and an `@` follows it.
+/// Clients can write to the log, too: their queries appear in it. But they cannot begin a line:
+/// `log_line_prefix` has no text of theirs, and PostgreSQL indents the further lines of a message.
 pub(crate) fn message_of<'a>(author: &str, line: &'a str) -> Option<&'a str> {
-    const TIME: &[u8] = b"0000-00-00 00:00:00.000 ";
-    let time = line.as_bytes().get(..TIME.len())?;
-    let has_time = time.iter().zip(TIME).all(|(byte, like)| match like {
-        b'0' => byte.is_ascii_digit(),
-        _ => byte == like,
-    });
+    let has_time = line.starts_with(|first: char| first.is_ascii_digit());
     let (_, rest) = line.split_once(" [").filter(|_| has_time)?;
     let message = rest.split_once("] ")?.1.strip_prefix(author)?.strip_prefix(":  ")?;
     // With `log_error_verbosity = verbose`, the error's code comes first.
@@ -93,4 +89,18 @@ pub(crate) fn message_of<'a>(author: &str, line: &'a str) -> Option<&'a str> {
         Some((code, text)) if code.len() == 5 => text,
         _ => message,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_middle_of_a_line_is_never_taken_for_its_beginning() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&log, "1 query 2 forged\n3 real\n").unwrap();
+        assert_eq!(read_lines(log.path(), 8), ("3 real\n".into(), 24));
+        assert_eq!(read_since(log.path(), 8), "3 real\n");
+        assert_eq!(read_since(log.path(), 17), "3 real\n");
+    }
 }
