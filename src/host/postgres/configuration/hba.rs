@@ -15,6 +15,7 @@ use ring::digest::{SHA256, digest};
 
 use crate::postgres::files::{remove_file, replace_file};
 
+use super::distrust::Distrust;
 use super::instance::PostgresInstance;
 use super::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
 
@@ -66,7 +67,9 @@ pub(crate) fn set_members(
     let names = members.iter().map(|node| member_name(*node, &instance.cluster));
     let lines: String =
         names.map(|name| format!("{MEMBERS_MAP} \"{name}\" {REPLICATION_ROLE}\n")).collect();
-    write_if_changed(instance, &instance.home.join(MEMBERS_FILE), &lines)
+    let file = instance.home.join(MEMBERS_FILE);
+    Distrust::Member.note(instance, &instance.read_text(&file).unwrap_or_default(), &lines)?;
+    write_if_changed(instance, &file, &lines)
 }
 
 /// Writes both files without the user's maps, until their text changes. One invalid line makes

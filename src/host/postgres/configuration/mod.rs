@@ -2,6 +2,7 @@
 //! that the node writes for the server.
 
 pub(super) mod conninfo;
+pub(super) mod distrust;
 pub(super) mod hba;
 pub(super) mod installation;
 pub(super) mod instance;

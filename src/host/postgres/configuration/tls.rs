@@ -11,6 +11,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::postgres::files::replace_file;
 
+use super::distrust::Distrust;
 use super::instance::{PostgresInstance, make_folder};
 
 /// The certificates of a member with data.
@@ -56,8 +57,11 @@ impl PostgresInstance {
         };
         let tls = &self.tls;
         let texts = [tls.authorities().text, with_key(&tls.member), with_key(&tls.server)];
+        let files = ServerTls::files(&self.home);
+        let trusted = fs::read_to_string(&files[0]).unwrap_or_default();
+        Distrust::Authority.note(self, &trusted, &String::from_utf8_lossy(&texts[0]))?;
         let mut has_written = false;
-        for (file, text) in ServerTls::files(&self.home).iter().zip(texts) {
+        for (file, text) in files.iter().zip(texts) {
             if !fs::read(file).is_ok_and(|present| present == text) {
                 make_folder(&self.home.join("tls"))?;
                 replace_file(file, &text)?;

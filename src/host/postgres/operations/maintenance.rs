@@ -37,7 +37,7 @@ impl OsPostgres {
         let read = blocking(read_files).await.map_err(transient);
         let client = self.session().await?;
         let access = self.restore_access(&client).await;
-        let access = access.and(self.end_sessions_of_former_members(&client, members).await);
+        let access = access.and(self.end_distrusted_sessions(&client, members).await);
         let restored = self.restore_settings(&client).await;
         let replay = self.restart_if_parameters_too_low(&client).await;
         let archive = self.maintain_archive(&client).await;

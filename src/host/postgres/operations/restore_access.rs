@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::PostgresError;
 
+use crate::postgres::configuration::distrust::Distrust;
 use crate::postgres::configuration::names::{DATABASES, REPLICATION_ROLE, TEMPLATE};
 use crate::postgres::data_directory::roles::restore_grants;
+use crate::postgres::files::transient;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect};
 
 use super::OsPostgres;
@@ -30,21 +32,42 @@ impl OsPostgres {
         Ok(restore_grants(&client).await?)
     }
 
-    /// A removed member cannot log in any more, but it may still have a session.
-    pub(super) async fn end_sessions_of_former_members(
+    /// Ends sessions whose certificates could not log in any more. PostgreSQL shows only the first
+    /// 63 bytes of a certificate's subject, and nothing certain about its CA. So in doubt a session
+    /// is ended, and a member opens it again.
+    pub(super) async fn end_distrusted_sessions(
         &self,
         client: &Session,
         members: &BTreeSet<NodeId>,
     ) -> Result<(), PostgresError> {
+        const MEMBER: &str = "substring(ssl_client_dn from '/CN=(n[0-9]+)[.]')";
+        let sessions = |condition: &str| {
+            format!(
+                "select pid from pg_stat_get_activity(null) \
+                 where usesysid = to_regrole('{REPLICATION_ROLE}') and {condition}"
+            )
+        };
         let members = Vec::from_iter(members.iter().map(ToString::to_string)).join(",");
-        let former = format!(
-            "select pid from pg_stat_get_activity(null) \
-             where usesysid = to_regrole('{REPLICATION_ROLE}') \
-             and substring(ssl_client_dn from 'CN=(n[0-9]+)[.]') <> all('{{{members}}}')"
-        );
-        let ended = client.end_processes(&former).await?;
+        let of_former = sessions(&format!("{MEMBER} <> all('{{{members}}}')"));
+        let mut ended = client.end_processes(&of_former).await?;
+        let unnamed = format!("{MEMBER} is null");
+        for (distrust, doubt) in [(Distrust::Member, &*unnamed), (Distrust::Authority, "true")] {
+            let Some(spared_before) = distrust.due(self.instance()) else { continue };
+            let doubtful = sessions(doubt);
+            // Commits go on if one synchronous standby stays until the others are back.
+            let synchronous = "select pid from pg_stat_get_wal_senders() where sync_priority > 0";
+            let one = format!("select min(pid) from ({doubtful} intersect {synchronous}) as them");
+            let (which, spared) = if let Some(session) = spared_before {
+                (format!("= {session}"), None)
+            } else {
+                let spared = client.row(&one, LOCAL_TIMEOUT).await?.number(0);
+                (format!("<> {}", spared.unwrap_or(0)), spared)
+            };
+            ended += client.end_processes(&format!("{doubtful} and pid {which}")).await?;
+            distrust.done(self.instance(), spared).map_err(transient)?;
+        }
         if ended > 0 {
-            tracing::info!("ended {ended} sessions of hosts that are not members any more");
+            tracing::info!("ended {ended} sessions, because a member or a CA was removed");
         }
         Ok(())
     }
