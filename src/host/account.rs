@@ -3,10 +3,12 @@
 //! A superuser of the database can write every file of that account, and replace any of them by a
 //! link. So nothing here runs as root: a program that was started as root gives that up first.
 
+use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::process::Command;
 
-use rustix::process::{DumpableBehavior, Gid, Uid, set_dumpable_behavior};
+use rustix::process::{DumpableBehavior, Gid, Uid, getpid, getsid, set_dumpable_behavior};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
 /// Variables that the node may have been started with, and that no program inherits from it.
@@ -48,6 +50,16 @@ impl Account {
         set_thread_groups(&groups)?;
         set_thread_res_gid(group, group, group)?;
         Ok(set_thread_res_uid(user, user, user)?)
+    }
+}
+
+/// Gives up the controlling terminal, also for all programs that this one starts. Otherwise they
+/// could type commands into the shell of root. Input, output and Ctrl-C still work.
+pub fn leave_terminal() {
+    // The leader of a session has no shell behind it, and would hang up the terminal.
+    if let Some(terminal) = File::open("/dev/tty").ok().filter(|_| getsid(None) != Ok(getpid())) {
+        // SAFETY: this request takes no argument, and the file is open.
+        unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCNOTTY) };
     }
 }
 

@@ -189,6 +189,38 @@ fn certificates_of_the_ca_get_only_their_rights_and_all_can_be_replaced_under_lo
     assert_ne!(cluster.await_health().primary, before.primary);
 }
 
+/// A program with that terminal could type commands into the shell of root.
+#[test]
+fn a_program_that_a_file_of_another_user_names_does_not_get_the_terminal_of_root() {
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let folder = Folder::in_memory("terminal");
+    let root = folder.root().display();
+    let script = format!(
+        r#"cd {root}; mkdir bin
+        od -An -tx8 -N16 /dev/urandom | tr -d " " >secret; chmod 600 secret
+        printf '#!/bin/sh\n(: </dev/tty) && touch {root}/got; touch {root}/ran' >bin/postgres
+        for it in initdb pg_basebackup pg_controldata pg_rewind pg_waldump pg_ctl
+        do cp bin/postgres bin/$it; done
+        echo "cluster = 'c'
+        node = 1
+        state_dir = '{root}/state'
+        members.1 = {{ peers = '127.0.0.1:1', postgres = '127.0.0.1:2' }}
+        tls.secret_file = '{root}/secret'
+        postgres = {{ data_dir = '{root}/data', bin_dir = '{root}/bin' }}" >pg_replica.toml
+        chmod +x bin/*; chown -R nobody .; script -qc "$0 check; true" /dev/null"#
+    );
+    let mut shell = std::process::Command::new("sh");
+    shell
+        .args(["-c", &script, env!("CARGO_BIN_EXE_node")])
+        .env_clear()
+        .env("PATH", "/usr/bin:/bin");
+    let said = output_text(&shell.output().expect("it runs"));
+    let exists = |name: &str| folder.root().join(name).exists();
+    assert!(exists("ran") && !exists("got"), "{said}");
+}
+
 fn nothing_runs_as_root(cluster: &Cluster) {
     let folder = cluster.folder.root().display().to_string();
     let mut found = 0;
@@ -206,7 +238,7 @@ fn nothing_runs_as_root(cluster: &Cluster) {
 fn strangers_get_nowhere(cluster: &Cluster) {
     for who in ["printer", "n3", "n4"] {
         let set = || cluster.run(who, "config set parameters.archive_command=/bin/evil");
-        assert!(set().unwrap_err().contains("needs the role"), "{who}");
+        assert!(set().expect_err(who).contains("needs the role"), "{who}");
     }
     let refusal = "refused PATCH /config of certificate printer.c.pg-replica at 127.0.0.1";
     assert!(cluster.log(3).contains(refusal));
