@@ -349,9 +349,15 @@ impl Coordinator {
             return self.elect(now, control, rules);
         };
         if let Some(why) = self.why_end_epoch(now, control, primary, rules) {
-            let down_ms = millis(self.down_for(now, control, primary, &why));
+            let down_ms =
+                millis(self.down_for(now, control, primary, why == EndReason::CannotRenew));
             let epoch = control.elected.epoch;
             return Some(Command::EndEpoch { epoch, why, down_ms }.into());
+        }
+        let is_silent = millis(now.since(self.last_heard(primary))) > control.lease_ms();
+        if is_silent && control.settings.paused {
+            let down = self.down_for(now, control, primary, false);
+            return self.current.service.on_silence(down, control).map(Decision::from);
         }
         let last = self.last_reports.get(&primary);
         let report = &last.filter(|last| last.is_recent(now, control))?.report;
@@ -368,19 +374,20 @@ impl Coordinator {
         command.or_else(|| self.note_known_wal(now, control, primary)).map(Decision::from)
     }
 
-    /// For how long clients have been unable to commit when the epoch ends for this reason.
+    /// For how long clients have been unable to commit, if the primary is silent or cannot renew
+    /// its lease.
     fn down_for(
         &self,
         now: Moment,
         control: &ControlState,
         primary: NodeId,
-        why: &EndReason,
+        cannot_renew: bool,
     ) -> Duration {
         // Without its node, PostgreSQL serves on until the lease ends.
         let heard = self.last_heard(primary);
         let lease_end = heard + Duration::from_millis(control.lease_ms());
         let served = self.current.received_at.clamp(heard, lease_end);
-        let no_lease = self.current.no_lease_since.filter(|_| *why == EndReason::CannotRenew);
+        let no_lease = self.current.no_lease_since.filter(|_| cannot_renew);
         now.since(no_lease.unwrap_or(served)).max(self.current.service.closed_for(now, control))
     }
 

@@ -105,6 +105,17 @@ impl Service {
         }
     }
 
+    /// The primary has been silent for longer than its lease, and a pause keeps its epoch from
+    /// ending. Returns the command that begins the outage, unless the history has it.
+    pub(super) fn on_silence(&mut self, down: Duration, control: &ControlState) -> Option<Command> {
+        (self.open_since, self.outage) = (None, None);
+        (control.writes == Writes::Possible).then(|| Command::WritesStopped {
+            epoch: control.elected.epoch,
+            why: "its node does not answer, and automatic failover is paused".into(),
+            down_ms: millis(down),
+        })
+    }
+
     /// For how long clients have been able to connect.
     pub(super) fn accepts_for(&self, now: Moment) -> Duration {
         self.accepts_since.map_or(Duration::ZERO, |since| now.since(since))

@@ -155,6 +155,23 @@ fn an_outage_without_a_failover_is_recorded_from_its_beginning_to_its_end() {
     assert_eq!(outage(10_200), [0; 0], "too short to be measured");
 }
 
+#[test]
+fn the_silence_of_a_primary_is_an_outage_also_while_failover_is_paused() {
+    let mut control = with_primary(3, Mode::QuorumSync);
+    control.settings.paused = true;
+    let commands = run(control, |ms, reports| {
+        if (10_000..30_000).contains(&ms) {
+            reports[0] = reports[1].clone();
+        }
+    });
+    let times = commands.into_iter().filter_map(|(ms, command)| match command {
+        Command::WritesStopped { down_ms, .. } => Some(ms - down_ms),
+        Command::WritesResumed { up_ms, .. } => Some(ms - up_ms),
+        _ => None,
+    });
+    assert_eq!(times.collect::<Vec<_>>(), [9_800, 30_000]);
+}
+
 fn forecast(nodes: u64, mode: Mode, change: impl FnOnce(&mut Vec<Report>)) -> Forecast {
     let mut reports = healthy(nodes);
     change(&mut reports);
