@@ -60,6 +60,10 @@ pub enum Order {
     SetMaxLag(u64),
     /// Set a PostgreSQL parameter on all members.
     SetParameter(String, String),
+    /// Give the role `operator` to the certificate with this name.
+    Grant(String),
+    /// Take the role away from this name.
+    Revoke(String),
     /// Change a member's tags.
     Tag {
         /// The member.
@@ -123,6 +127,8 @@ impl Order {
             | Self::SetMode(_)
             | Self::SetLease(_)
             | Self::SetMaxLag(_)
+            | Self::Grant(_)
+            | Self::Revoke(_)
             | Self::SetParameter(..) => None,
         }
     }
@@ -157,6 +163,8 @@ impl fmt::Display for Order {
                 no_sync.map_or(Ok(()), |tag| write!(f, ", no_sync {tag}"))?;
                 no_load_balance.map_or(Ok(()), |tag| write!(f, ", no_load_balance {tag}"))
             }
+            Self::Grant(holder) => write!(f, "grant a role to {holder}"),
+            Self::Revoke(holder) => write!(f, "revoke the role of {holder}"),
             Self::Request { target, request } => write!(f, "{request} {target}"),
         }
     }

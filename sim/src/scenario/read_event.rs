@@ -371,6 +371,10 @@ fn order_named(
             let name = name.text(fields.source(), "parameter")?.to_owned();
             Order::SetParameter(name, value.text(fields.source(), "value")?.to_owned())
         }
+        "grant" | "revoke" => {
+            let holder = fields.require("holder")?.text(fields.source(), "holder")?.to_owned();
+            if kind == "grant" { Order::Grant(holder) } else { Order::Revoke(holder) }
+        }
         "tag" => Order::Tag {
             target: target(fields, "target", known)?,
             priority: u32::try_from(fields.integer("priority")?.unwrap_or(100)).unwrap_or(u32::MAX),
@@ -384,7 +388,7 @@ fn order_named(
                 format!(
                     "unknown order {kind:?}; expected one of switchover, schedule-switchover, \
                      cancel-switchover, failover, pause, resume, add, remove, set-mode, set-lease, \
-                     set-max-lag, set-parameter, tag, restart, reload, reinit, purge"
+                     set-max-lag, set-parameter, tag, grant, revoke, restart, reload, reinit, purge"
                 ),
             ));
         }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use pg_replica_node::api::requests::{
-    AddMember, ApiRequest, CancelSwitchover, ChangeMember, Configure, Failover, MemberRequest,
-    Pause, RemoveMember, Switchover,
+    AddMember, ApiRequest, CancelSwitchover, ChangeMember, Configure, Failover, GrantRole,
+    MemberRequest, Pause, RemoveMember, RevokeRole, Switchover,
 };
-use pg_replica_protocol::control::MemberChange;
+use pg_replica_protocol::control::{AccessRole, MemberChange};
 use pg_replica_protocol::ids::{NodeId, UnixTime};
 use serde_json::json;
 
@@ -49,6 +49,11 @@ impl Order {
             Self::SetParameter(name, value) => {
                 Configure(json!({ "parameters": { name: value } })).into()
             }
+            Self::Grant(holder) => {
+                let (name, role) = (holder.clone(), AccessRole::Operator);
+                GrantRole { name, role, token_sha256: None }.into()
+            }
+            Self::Revoke(holder) => RevokeRole(holder.clone()).into(),
             Self::Tag { priority, no_failover, no_sync, no_load_balance, .. } => {
                 let change = MemberChange {
                     priority: Some(*priority),

@@ -264,6 +264,10 @@ fn order_fields(table: &mut Table, order: &Order) {
             put(table, "lease", span(*lease));
             "set-lease"
         }
+        Order::Grant(holder) | Order::Revoke(holder) => {
+            put(table, "holder", holder.clone());
+            if matches!(order, Order::Grant(_)) { "grant" } else { "revoke" }
+        }
         Order::SetMaxLag(bytes) => {
             put(table, "max_lag", integer(*bytes));
             "set-max-lag"

@@ -7,8 +7,8 @@ use pg_replica_node::api::OrderEnd;
 use pg_replica_node::api::requests::{AddMember, ApiRequest};
 use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::control::{
-    Applied, Command, Member, MemberChange, MemberKind, MemberTags, Order as ControlOrder,
-    OrderOutcome, SettingsChange,
+    AccessRole, Applied, Command, Grant, Member, MemberChange, MemberKind, MemberTags,
+    Order as ControlOrder, OrderOutcome, SettingsChange,
 };
 use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
@@ -286,6 +286,11 @@ impl World {
                 let parameters = [(name.clone(), Some(value.clone()))].into();
                 change(SettingsChange { parameters, ..unchanged })
             }
+            Order::Grant(holder) => {
+                let grant = Grant { role: AccessRole::Operator, token_hash: None };
+                ControlOrder::Grant { name: holder.clone(), grant }
+            }
+            Order::Revoke(holder) => ControlOrder::Revoke { name: holder.clone() },
             &Order::Tag { priority, no_failover, no_sync, no_load_balance, .. } => {
                 let (priority, no_failover) = (Some(priority), Some(no_failover));
                 let unchanged = MemberChange::default();
