@@ -4,6 +4,9 @@ on:
     - cron: "0 1 * * *"
   workflow_dispatch:
 
+permissions:
+  contents: read
+
 jobs:
   nightly:
     runs-on: ubuntu-24.04
@@ -18,18 +21,21 @@ jobs:
           - mutants envelope
           - processes versions
           - load measure recipes deploy
+          - security
           - first-commands
     steps:
-      - uses: actions/checkout@v4
-      - uses: Swatinem/rust-cache@v2
-      - run: cargo install cargo-deb --locked
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
+        with:
+          persist-credentials: false
+      - uses: Swatinem/rust-cache@9d47c6ad4b02e050fd481d890b2ea34778fd09d6 # v2.7.8
+      - run: cargo install cargo-deb cargo-deny --locked
       # The seeds follow from the commit: a failure can be repeated, and every commit is tested with others.
       - run: |
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" NIGHTLY_ONLY="${{ matrix.steps }}" \
             NIGHTLY_FIRST="$((16#${GITHUB_SHA::8}))00000" ci/nightly
       - run: cat target/nightly/report.md >> "$GITHUB_STEP_SUMMARY"
         if: always()
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         if: failure()
         with:
           name: failures-${{ strategy.job-index }}

@@ -134,3 +134,24 @@ impl Postgres for OsPostgres {
         Ok(())
     }
 }
+
+/// Gives the bytes to each parser of a file or of a program's output, for `tests/fuzz`.
+#[cfg(fuzzing)]
+pub fn parse_in_every_way(bytes: &[u8]) {
+    use wal::timeline_history::TimelineHistory;
+    use wal::{control_file::ControlFile, timeline_epochs::TimelineEpochs};
+
+    let (text, third) = (String::from_utf8_lossy(bytes), pg_replica_protocol::ids::Timeline(3));
+    let known = TimelineHistory::parse(third, "1 0/1000\n2 0/2000\n").expect("a valid history");
+    if let Some(history) = TimelineHistory::parse(third, &text) {
+        let _ = (history.fork_with(&known), history.is_part_of(&known), history.start_lsn());
+    }
+    if let Ok(mut epochs) = TimelineEpochs::parse(bytes) {
+        epochs.add_by_number(&known);
+        epochs.origins(&known);
+    }
+    drop(ControlFile::parse(&text));
+    configuration::names::parse_application_name(&text);
+    configuration::names::parse_slot_name(&text);
+    process::server_log::message_of("startup", &text);
+}

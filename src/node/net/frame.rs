@@ -60,6 +60,16 @@ pub(super) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
     })
 }
 
+/// The messages in the bytes of a connection, for `tests/fuzz`.
+#[cfg(fuzzing)]
+pub fn messages_in<T: DeserializeOwned>(bytes: &[u8]) -> impl Iterator<Item = T> {
+    let (mut frames, mut buffer) = (Frames::new(), BytesMut::from(bytes));
+    std::iter::from_fn(move || frames.decode(&mut buffer).ok()?).filter_map(|frame| {
+        drop((decode::<super::Handshake>(&frame), decode::<super::HandshakeReply>(&frame)));
+        Some(decode::<super::Envelope<T>>(&frame).ok()?.body)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use openraft_rt_tokio::TokioRuntime;

@@ -35,6 +35,8 @@ use crate::sockets::{Sockets, Tcp};
 
 use client::PeerConnection;
 pub use frame::FRAME_MAX;
+#[cfg(fuzzing)]
+pub use frame::messages_in;
 pub use tls::{Certificates, Pem, TlsError, client_config_for_any_member};
 pub(crate) use tls::{names_in, verify_chain};
 

@@ -72,7 +72,7 @@ impl ControlFile {
         Self::parse(&printed?.stdout).map_err(PostgresError::Transient)
     }
 
-    fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let fields: BTreeMap<&str, &str> = text
             .lines()
             .filter_map(|line| line.split_once(':'))

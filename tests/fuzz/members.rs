@@ -1,0 +1,70 @@
+//! The members' port: any bytes are split into messages, or refused. A message that is admitted
+//! goes on to the control state or to the core of a Raft leader. Raft itself is not run.
+#![no_main]
+
+use openraft_rt_tokio::TokioRuntime;
+use pg_replica_node::api::fixtures::{TestNode, cluster, report, standby};
+use pg_replica_node::net::messages_in;
+use pg_replica_node::runtime::PeerKind;
+use pg_replica_node::runtime::wire::Request;
+use pg_replica_protocol::control::{Command, Order, SettingsChange, decode};
+use pg_replica_protocol::ha::{Ask, Event};
+use pg_replica_protocol::ids::{CommandId, NodeId, Term, UnixTime};
+use pg_replica_protocol::rules::Rules;
+
+type Message = Request<TokioRuntime>;
+
+const OF_RAFT: [&str; 2] = [
+    r#"{"Vote":{"vote":VOTE,"last_log_id":null}}"#,
+    r#"{"Append":{"vote":VOTE,"prev_log_id":null,"entries":[],"leader_commit":null}}"#,
+];
+
+fn examples() -> impl Iterator<Item = String> {
+    let member = cluster().members[&NodeId(1)].clone();
+    let orders = [
+        Order::Pause,
+        Order::AddMember { node: NodeId(4), member },
+        Order::RemoveMember { node: NodeId(3) },
+        Order::Configure(SettingsChange::default()),
+        Order::Revoke { name: "anybody".into() },
+    ];
+    let commands = orders.map(|order| Command::Operate { id: CommandId(1), order, by: None });
+    let report = Box::new(report(2, &standby(900)));
+    let heartbeat =
+        Message::Heartbeat { report, ask: Ask::Nothing, relayed: false, promise: false };
+    let messages = commands.map(|command| Message::Propose(command.into())).into_iter();
+    let vote = r#"{"leader_id":{"term":5,"voted_for":2},"committed":false}"#;
+    (messages.chain([heartbeat]).filter_map(|message| serde_json::to_string(&message).ok()))
+        .chain(OF_RAFT.map(|message| message.replace("VOTE", vote)))
+        .map(|message| format!(r#"{{"id":1,"body":{message}}}"#))
+}
+
+fn receive(bytes: &[u8]) {
+    let (mut node, mut control) = (None, None);
+    for message in messages_in::<Message>(bytes) {
+        if PeerKind::Trusted.admits(NodeId(2), &message, || Term(5)).is_err() {
+            continue;
+        }
+        match message {
+            Request::Propose(command) => {
+                let control = control.get_or_insert_with(cluster);
+                control.apply(&command, UnixTime::default(), Rules::ALL_KEPT);
+            }
+            Request::Heartbeat { report, .. } => {
+                let node = node.get_or_insert_with(TestNode::primary);
+                node.leads(1_001, vec![*report]);
+                node.step(9_000, Event::Wake);
+            }
+            Request::Snapshot { data, .. } => drop(decode(&data)),
+            _ => {}
+        }
+    }
+}
+
+libfuzzer_sys::fuzz_target!(init: fuzz::start_from(examples()), |bytes: &[u8]| {
+    receive(bytes);
+    // Again with each line as one message, because most changes would make its length wrong.
+    let lines = bytes.split(|byte| *byte == b'\n');
+    let framed = lines.map(|line| [&(line.len() as u32).to_be_bytes(), line].concat());
+    receive(&framed.flatten().collect::<Vec<u8>>());
+});
