@@ -202,6 +202,7 @@ fn only_some_modules_use_the_operating_system() {
         "src/cli/client.rs",
         "src/cli/commands/",
         "src/cli/config/args.rs",
+        "src/cli/config/credentials.rs",
         "src/cli/config/files.rs",
         "src/cli/container/",
         "src/cli/demo/",
@@ -420,7 +421,8 @@ fn has_heading(document: &Path, anchor: &str) -> bool {
 #[test]
 fn every_link_of_the_documents_leads_somewhere() {
     let mut violations = Vec::new();
-    let documents = ["README.md", "ARCHITECTURE.md", "CHANGELOG.md"].map(String::from);
+    let documents =
+        ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "SECURITY.md"].map(String::from);
     for document in files("docs", "md").into_iter().chain(documents) {
         let text = read(&document);
         let folder = root().join(&document).parent().expect("a file has a folder").to_owned();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pg_replica_node::env::Postgres;
-use pg_replica_protocol::ids::Epoch;
+use pg_replica_protocol::ids::{Epoch, NodeId};
 use pg_replica_protocol::postgres::{Check, Process, StartMode, StopMode, SyncStandbys};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -136,6 +136,48 @@ fn a_certificate_of_the_ca_logs_in_only_while_it_is_that_of_a_member() {
             cluster.sleep(WRITE_TIMEOUT / 20).await;
         }
         panic!("the removed member still has a session");
+    });
+}
+
+#[test]
+fn sessions_of_members_end_when_a_ca_is_not_trusted_any_more() {
+    run(2, false, async |cluster| {
+        bootstrap_pair(&cluster).await;
+        let (primary, members) = (cluster.server(1), [NodeId(1), NodeId(2)].into());
+        let client = cluster.client(1).await.unwrap();
+        let sessions = async || -> Vec<i32> {
+            let rows = client.query("select pid from pg_stat_ssl where ssl", &[]).await.unwrap();
+            rows.iter().map(|row| row.get(0)).collect()
+        };
+        let before = sessions().await;
+        assert!(!before.is_empty());
+        let trusted = cluster.instance(1).home.join("tls/ca.crt");
+        let text = std::fs::read_to_string(&trusted).unwrap();
+        std::fs::write(trusted, format!("{text}{}", text.replace('A', "B"))).unwrap();
+        primary.update_logins(&members).unwrap();
+        for _ in 0..60 {
+            primary.maintain(&[NodeId(2)].into()).await.unwrap();
+            let now = sessions().await;
+            if !now.is_empty() && now.iter().all(|session| !before.contains(session)) {
+                return;
+            }
+            cluster.sleep(Duration::from_secs(1)).await;
+        }
+        panic!("a session from the time of the other CA is still open");
+    });
+}
+
+#[test]
+fn a_stranger_cannot_begin_a_line_of_the_server_log() {
+    run(1, false, async |cluster| {
+        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        let stream = TcpStream::connect(cluster.address(1)).await.unwrap();
+        let mut login = tokio_postgres::Config::new();
+        login.user("\nforged user").dbname("\nforged database").password("wrong");
+        assert!(login.connect_raw(stream, tokio_postgres::NoTls).await.is_err());
+        let log = cluster.instance(1).home.join("postgres.log");
+        let log = std::fs::read_to_string(log).unwrap();
+        assert!(log.contains("forged") && !log.contains("\nforged"), "{log}");
     });
 }
 

@@ -328,7 +328,7 @@ impl TestCluster for RealCluster {
     async fn receive_history(&self, node: u64, from: u64) {
         let newest = self.server(from).observe().await.unwrap().history.last().unwrap().timeline;
         let history = |node: u64| history_file(self.instance(node), newest);
-        fs::write(&history(node), &fs::read(history(from)).unwrap()).unwrap();
+        fs::write(history(node), fs::read(history(from)).unwrap()).unwrap();
         // The standby looks for new WAL and history files every 200 ms.
         sleep(Duration::from_secs(1)).await;
     }

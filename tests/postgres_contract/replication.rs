@@ -12,7 +12,8 @@ use pg_replica_protocol::postgres::{
 
 use super::cluster::{
     SHORT_TIME, TestCluster, WAIT_TIMEOUT, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap,
-    bootstrap_pair, change_parameters, follow, promote, retry, upstream, wait_for_rows, wait_until,
+    bootstrap_pair, change_parameters, follow, promote, retry, start_with_upstream, upstream,
+    wait_for_rows, wait_until,
 };
 
 pub(crate) async fn a_base_backup_follows_and_receives_every_row<C: TestCluster>(cluster: C) {
@@ -223,7 +224,7 @@ pub(crate) async fn a_new_primary_still_has_the_wal_that_the_other_members_need<
     follow(&cluster, 3, 2, 2).await;
     wait_for_rows(&cluster, 3, &rows).await;
     cluster.server(1).rewind(&upstream(&cluster, 2, 2)).await.unwrap();
-    cluster.server(1).start(&StartMode::Standby { upstream: None }).await.unwrap();
+    start_with_upstream(&cluster, 1, &upstream(&cluster, 2, 2)).await;
     follow(&cluster, 1, 2, 2).await;
     wait_for_rows(&cluster, 1, &rows).await;
 }

@@ -93,7 +93,7 @@ impl Disk {
         let image = image.display().to_string();
         let format: Vec<&str> = format.split(' ').chain([image.as_str()]).collect();
         run("mkfs.ext4", &format)?;
-        fs::create_dir(at)?;
+        fs::create_dir_all(at)?;
         run("mount", &["-o", "loop", &image, &at.display().to_string()])?;
         Ok(Self { at: at.to_owned(), speed: DiskSpeed::Normal, freeze_loop: None, full: false })
     }

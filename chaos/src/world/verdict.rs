@@ -34,7 +34,7 @@ use crate::slack;
 /// Something that happened. Of two events at the same time the earlier variant comes first.
 #[derive(Clone, Debug)]
 enum Event {
-    Applied(AppliedEntry),
+    Applied(Box<AppliedEntry>),
     BecamePrimary(PrimaryEpoch, Vec<Row>),
     Thawed(FrozenHost),
     Acknowledged(Acknowledged),
@@ -257,7 +257,7 @@ fn in_order(
     drop(evidence);
     events.extend(orders(world, newest));
     events.extend(frozen.iter().flat_map(|frozen| thaws(*frozen)));
-    events.extend(entries.into_iter().map(|entry| (entry.at, Event::Applied(entry))));
+    events.extend(entries.into_iter().map(|entry| (entry.at, Event::Applied(entry.into()))));
     events.sort_by_key(|(at, event)| (*at, rank(event)));
     events
 }
@@ -309,7 +309,7 @@ fn rank(event: &Event) -> u32 {
 fn tell_oracle(oracle: &Oracle, event: Event, lease_ends: &BTreeMap<Epoch, Duration>) {
     match event {
         Event::Applied(entry) => {
-            let AppliedEntry { node, index, command, applied, state, .. } = entry;
+            let AppliedEntry { node, index, command, applied, state, .. } = *entry;
             if let Command::Elect { primary, .. } = &command
                 && applied == Applied::Done
             {

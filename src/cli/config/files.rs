@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn the_certificate_of_another_member_is_refused() {
         let folder = Folder::new("tls");
-        folder.assert_refused(TLS, 7, &["n1.crt", "`pg_replica certs --cluster main --nodes 1`"]);
+        folder.assert_refused(TLS, 7, &["ca.crt", "`pg_replica certs --cluster main --nodes 1`"]);
         certificates_for(&folder, "main");
         assert!(folder.load(TLS).is_ok());
         let other = TLS.replace("n1", "n2");

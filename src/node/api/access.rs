@@ -1,7 +1,7 @@
 //! Who is calling: from a request's certificate or token to a [`Credential`]. What that may do is
 //! in the control state.
 
-use std::net::IpAddr;
+use core::net::IpAddr;
 
 use axum::http::{HeaderMap, HeaderName, header};
 use base64::prelude::{BASE64_STANDARD, Engine};

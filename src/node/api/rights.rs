@@ -86,7 +86,10 @@ pub(super) async fn whoami(State(api): State<Shared>, by: Extension<Author>) -> 
 
 /// `GET /rights`.
 pub(super) async fn list(State(api): State<Shared>) -> Response {
-    let row = |(name, grant): (&String, &Grant)| json!({ "name": name, "role": grant.role, "token": grant.token_hash.is_some() });
+    let row = |(name, grant): (&String, &Grant)| {
+        let is_token = grant.token_hash.is_some();
+        json!({ "name": name, "role": grant.role, "token": is_token })
+    };
     let rows: Value = api.board.snapshot().control.grants.iter().map(row).collect();
     json_response(StatusCode::OK, &rows)
 }

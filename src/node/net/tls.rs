@@ -171,7 +171,14 @@ impl Certificates {
         let (loaded, name) = (self.now(), member_name(node, cluster));
         loaded.check(KeyUsage::client_auth())?;
         let parsed = EndEntityCert::try_from(&loaded.chain[0]).map_err(mismatch)?;
-        if parsed.subject().windows(name.len()).any(|part| part == name.as_bytes()) {
+        // In DER: the identifier of the common name, a type of string, a length, and the text.
+        let is_own = |part: &[u8]| match part {
+            [0x55, 4, 3, _, length, text @ ..] => {
+                usize::from(*length) == name.len() && text == name.as_bytes()
+            }
+            _ => false,
+        };
+        if parsed.subject().windows(5 + name.len()).any(is_own) {
             return Ok(());
         }
         Err(loaded.pem[1].error(format!("needs the common name {name}, which PostgreSQL checks")))
@@ -304,7 +311,7 @@ impl ServerCertVerifier for AnyMemberVerifier {
 /// The DNS names in a certificate.
 pub(crate) fn names_in(chain: &[CertificateDer<'_>]) -> Vec<String> {
     let parsed = chain.first().and_then(|shown| EndEntityCert::try_from(shown).ok());
-    parsed.iter().flat_map(EndEntityCert::valid_dns_names).map(str::to_ascii_lowercase).collect()
+    parsed.iter().flat_map(|it| it.valid_dns_names()).map(str::to_ascii_lowercase).collect()
 }
 
 /// Checks that one of the CA certificates `roots` has signed this certificate, and that it is valid

@@ -3,10 +3,10 @@
 //!
 //! `node` is the loop. `execute` carries out actions, and `operations` runs those on PostgreSQL one
 //! after the other. `record_history` writes the event log. `serve` answers other members as far
-//! as `admission` allows, `wire` defines the messages, and `bootstrap` starts a new cluster. `moved_members` finds members at new
-//! addresses, `senders` tells a member from a copy of its host, and `standing` says whether this
-//! process may act as its member. The protocol is in `src/protocol`, and everything about the host
-//! is behind [`env`](crate::env).
+//! as `admission` allows, `wire` defines the messages, and `bootstrap` starts a new cluster.
+//! `moved_members` finds members at new addresses, `senders` tells a member from a copy of its
+//! host, and `standing` says whether this process may act as its member. The protocol is in
+//! `src/protocol`, and everything about the host is behind [`env`](crate::env).
 
 use crate::env::{Env, Network};
 

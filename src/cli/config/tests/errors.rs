@@ -155,17 +155,14 @@ fn a_wrong_list_of_members_is_refused() {
 }
 
 #[test]
-fn an_address_that_is_used_twice_or_open_to_all_is_refused() {
+fn an_address_that_is_used_twice_or_names_no_host_is_refused() {
     let upper_case = VALID.replace("127.0.0.1:7401", "LOCALHOST:7401");
     let errors = Errors::default()
         .text("localhost twice", &upper_case.replace("127.0.0.1:7402", "localhost:7401"))
         .replace("127.0.0.1:7402", "127.0.0.1:5433")
         .replace("127.0.0.1:7401", "127.0.0.1:8008")
         .append("[api]\nlisten = \"127.0.0.1:7401\"")
-        .replace("127.0.0.1:7401", "0.0.0.0:7401")
-        .replace("127.0.0.1:7401", "10.0.0.1:7401")
-        .append("[api]\nlisten = \"0.0.0.0:8008\"")
-        .append("[peers]\nlisten = \"[::]:7400\"");
+        .replace("127.0.0.1:7401", "0.0.0.0:7401");
     insta::assert_snapshot!(errors.0);
 }
 

@@ -126,8 +126,8 @@ async fn make_subscriptions_wait(client: &Session) -> Result<(), SessionError> {
         client.execute(&change, LOCAL_TIMEOUT).await?;
         tracing::warn!(
             "changed synchronous_commit of the subscription {name:?} in the database {database:?} \
-             from {value} to on: a failover could lose rows that the publisher does not send again. \
-             Create subscriptions WITH (synchronous_commit = on)"
+             from {value} to on: a failover could lose rows that the publisher does not send \
+             again. Create subscriptions WITH (synchronous_commit = on)"
         );
     }
     Ok(())

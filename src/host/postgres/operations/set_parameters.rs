@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pg_replica_protocol::control::HIDDEN_VALUE;
 use pg_replica_protocol::postgres::{PostgresError, StartMode};
 
 use crate::postgres::configuration::parameters::{self, ClusterParameters, LIBRARIES};
@@ -63,15 +64,20 @@ impl OsPostgres {
         self.start_server(mode, None).await?;
         let mut present = lock(&self.0.parameters);
         present.values = proven;
-        present.refused = Some((wanted, why.to_string()));
+        // Everybody may read this in the status.
+        let hide = |why: String, value| why.replace(&format!("\"{value}\""), HIDDEN_VALUE);
+        let why = wanted.values().fold(why.to_string(), hide);
+        present.refused = Some((wanted, why));
         Ok(())
     }
 
     async fn query_pending_restart(&self) -> Result<Vec<String>, PostgresError> {
-        // The libraries are set on the command line, so PostgreSQL does not notice a change.
+        // The libraries are set on the command line, so PostgreSQL does not notice a change. So
+        // are the socket folders, and another value in a file never takes effect.
         let libraries = literal(&parameters::libraries(self.instance()).await?);
         let pending = format!(
             "select name from pg_show_all_settings() where pending_restart \
+             and name != 'unix_socket_directories' \
              or (name = '{LIBRARIES}' and setting != {libraries}) order by name"
         );
         let rows = self.session().await?.rows(&pending, LOCAL_TIMEOUT).await?;

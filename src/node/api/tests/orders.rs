@@ -118,7 +118,6 @@ async fn an_invalid_request_orders_nothing() {
         ("/failover", r#"{"to": "n2", "accept_data_loss": "yes"}"#, 400),
         ("/members", r#"{"node": "n4"}"#, 400),
         ("/members", r#"{"node": "n4", "address": "1.2.3.4:7400", "witness": true}"#, 502),
-        ("/restart", r#"{"node": "n9"}"#, 409),
         ("/restart", r#"{"schedule": "now"}"#, 501),
         ("/restart", r#"{"role": "replica"}"#, 503),
         ("/restart", r#"{"role": "leader"}"#, 400),
@@ -150,7 +149,12 @@ async fn a_restart_is_for_the_named_member_or_else_for_the_member_that_gets_the_
         let (code, _) = api.post("/restart", &format!("{{\"node\": {node}}}")).await;
         assert_eq!(code, status, "n{node}");
     }
-    assert_eq!(api.backend.ordered(), []);
+    // The history gets each request, also those that have failed.
+    let recorded = api.backend.ordered().into_iter().map(|order| {
+        let Order::RecordRequest { node, .. } = order else { panic!("{order:?}") };
+        node.0
+    });
+    assert_eq!(recorded.collect::<Vec<_>>(), [1, 2, 3, 9, 8]);
 }
 
 #[tokio::test]

@@ -130,8 +130,9 @@ async fn every_caller_gets_what_the_table_says_and_no_more() {
         for (caller, headers, own) in callers(&cluster) {
             for (endpoint, body, needed) in documented() {
                 let what = format!("{endpoint}{body} of {caller:?} with {headers:?}");
-                let effects =
-                    || api.backend.ordered().len() + *api.backend.operator_requests.lock().unwrap();
+                let effects = || {
+                    (api.backend.ordered().len(), *api.backend.operator_requests.lock().unwrap())
+                };
                 let before = effects();
                 let (status, answer) = api.send(request(&endpoint, &body, &caller, &headers)).await;
                 let is_refused =
