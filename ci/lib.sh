@@ -162,14 +162,18 @@ begin() {
     exit 1
 }
 
+# Runs a program under the account of the demo's nodes, which may log in without a password.
+as_node() {
+    if ((EUID == 0)); then setpriv --reuid postgres --regid postgres --clear-groups env --chdir=/ "$@"; else "$@"; fi
+}
+
 # Runs psql as superuser on the PostgreSQL of a member, through its private socket.
 psql_at() {
     local socket port
     socket=$(folder_of "$1")/state/home/socket
     port=$(find "$socket" -name '.s.PGSQL.*' -not -name '*.lock')
     shift
-    PGPASSWORD=$(cat "$work"/pg_replica-demo-*/secret) \
-        psql -h "$socket" -p "${port##*.}" -U replica_keeper -d demo "$@"
+    as_node psql -h "$socket" -p "${port##*.}" -U replica_keeper -d demo "$@"
 }
 
 # Whether the log of a node says that it became the primary.

@@ -22,6 +22,7 @@ RUN mkdir -p /etc/pg_replica && \
     ln -s /var/lib/postgresql/main.pg_replica/pg_replica.toml /etc/pg_replica/pg_replica.toml
 # Mount the volume at /var/lib/postgresql: a member also needs space beside its data directory.
 ENV PGDATA=/var/lib/postgresql/main
+USER 999:999
 EXPOSE 5432 7400 8008
 ENTRYPOINT ["pg_replica", "container"]
 CMD ["postgres"]

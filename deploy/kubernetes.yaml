@@ -25,6 +25,9 @@ spec:
       # A primary hands over to a standby before it stops.
       terminationGracePeriodSeconds: 900
       securityContext:
+        runAsNonRoot: true
+        seccompProfile:
+          type: RuntimeDefault
         runAsUser: 999
         runAsGroup: 999
         fsGroup: 999
@@ -42,19 +45,17 @@ spec:
       containers:
         - name: postgres
           image: pg_replica
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
           env:
             - name: CLUSTER_MEMBERS
               value: db-0.db-members,db-1.db-members,db-2.db-members
-            - name: CLUSTER_SECRET
-              valueFrom:
-                secretKeyRef:
-                  name: db
-                  key: cluster
-            - name: POSTGRES_PASSWORD
-              valueFrom:
-                secretKeyRef:
-                  name: db
-                  key: password
+            - name: CLUSTER_SECRET_FILE
+              value: /run/secrets/db/cluster
+            - name: POSTGRES_PASSWORD_FILE
+              value: /run/secrets/db/password
           ports:
             - name: postgres
               containerPort: 5432
@@ -72,6 +73,14 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/postgresql
+            - name: secrets
+              mountPath: /run/secrets/db
+              readOnly: true
+      volumes:
+        - name: secrets
+          secret:
+            secretName: db
+            defaultMode: 0440
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -94,6 +103,26 @@ spec:
   ports:
     - name: postgres
       port: 5432
+---
+# Only members reach each other's nodes. The other ports are open to this namespace.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: db
+spec:
+  podSelector:
+    matchLabels:
+      app: db
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels:
+              app: db
+    - from:
+        - podSelector: {}
+      ports:
+        - port: postgres
+        - port: http
 ---
 # An update of the Kubernetes nodes takes away one member at a time.
 apiVersion: policy/v1
@@ -144,9 +173,18 @@ spec:
       labels:
         app: db-haproxy
     spec:
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 99
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: haproxy
           image: haproxy:3.0
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
           env:
             - name: NAMESPACE
               valueFrom:

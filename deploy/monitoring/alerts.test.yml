@@ -130,3 +130,18 @@ tests:
               summary: WAL of main has been waiting for the archive for 10m 0s.
               description: >-
                 The archive is slower than the clients write. A restore can only reach the last archived file.
+  - name: one certificate expires in 10 days, and one in 40
+    interval: 15s
+    input_series:
+      - series: pg_replica_certificate_expiry_timestamp_seconds{scope="main",name="n1"}
+        values: "864060x10"
+      - series: pg_replica_certificate_expiry_timestamp_seconds{scope="main",name="n2"}
+        values: "3456060x10"
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: CertificateExpires
+        exp_alerts:
+          - exp_labels: {scope: main, name: n1, severity: warning}
+            exp_annotations:
+              summary: The certificate or the CA of n1 (main) expires in 10 days.
+              description: Replace its files, which needs no restart. After that day, new connections between members fail.

@@ -134,6 +134,13 @@ groups:
         annotations:
           summary: Automatic failover of {{ $labels.scope }} has been off for four hours.
           description: If the maintenance is over, run `pg_replica resume`.
+      - alert: CertificateExpires
+        expr: (pg_replica_certificate_expiry_timestamp_seconds - time()) / 86400 < 30
+        labels:
+          severity: warning
+        annotations:
+          summary: The certificate or the CA of {{ $labels.name }} ({{ $labels.scope }}) expires in {{ $value | printf "%.0f" }} days.
+          description: Replace its files, which needs no restart. After that day, new connections between members fail.
       - alert: RestartPending
         expr: patroni_pending_restart == 1
         for: 1d
