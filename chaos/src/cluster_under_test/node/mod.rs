@@ -134,7 +134,8 @@ impl NodeCluster {
                 "\n[postgres]\ndata_dir = \"{data}\"\n\
                  bin_dir = \"{}\"\n\
                  hba = [\"host all {role} 10.77.0.0/16 trust\", \"local {role} {role} trust\", \
-                 \"local all {superuser} trust\", \"local replication {superuser} trust\"]\n\
+                 \"local all {superuser} trust\", \"local replication {superuser} trust\", \
+                 \"host all,replication backup 10.77.0.0/16 scram-sha-256\"]\n\
                  \n[postgres.parameters]\nshared_buffers = \"32MB\"\n\
                  dynamic_shared_memory_type = \"mmap\"\n",
                 bin.folder().display(),
