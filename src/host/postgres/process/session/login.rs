@@ -14,7 +14,7 @@ use rustix::net::sockopt::{
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::config::SslMode;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
@@ -71,7 +71,7 @@ const BEGIN: &str = "set synchronous_commit = local; select pg_backend_pid(), \
 pub(crate) async fn connect(instance: &PostgresInstance) -> Result<Session, SessionError> {
     // The node makes test commits before the server has a lease.
     let login = |database| connect_locally(instance, database, "-c pg_replica.commit_fence=off");
-    within(LOCAL_TIMEOUT, in_any_database(&DATABASES, DATABASE_PATIENCE, login)).await
+    in_any_database(&DATABASES, LOCAL_TIMEOUT, DATABASE_PATIENCE, login).await
 }
 
 /// Logs in to the event log of this host's server. Its commits need a lease, as those of clients.
@@ -98,7 +98,7 @@ pub(crate) async fn connect_to_host(
 ) -> Result<Session, SessionError> {
     let login = |database| connect_as_member(instance, address, Replication::Database, database);
     // Members have their rights only in the first two.
-    within(REMOTE_TIMEOUT, in_any_database(&DATABASES[..2], REMOTE_TIMEOUT, login)).await
+    in_any_database(&DATABASES[..2], REMOTE_TIMEOUT, REMOTE_TIMEOUT, login).await
 }
 
 /// Logs in to another member's server as a WAL receiver does. This is the only login to another
@@ -147,16 +147,22 @@ fn within<T>(
     async move { timeout(limit, work).await.unwrap_or(Err(SessionError::TimedOut(limit))) }
 }
 
-/// Logs in to the first of at least two `databases` that allows it. An error is about the first.
+/// Logs in to the first of at least two `databases` that allows it, within `limit`. After
+/// `patience`, it tries the second beside the first.
+///
+/// An error is about the first, also if the time ends while the others are tried: a timeout would
+/// hide that the database is damaged, and count as a sign of life.
 async fn in_any_database<F: Future<Output = Result<Session, SessionError>>>(
     databases: &[&'static str],
+    limit: Duration,
     patience: Duration,
     login: impl Fn(&'static str) -> F,
 ) -> Result<Session, SessionError> {
-    let login = |database| Box::pin(login(database));
-    let mut first = login(databases[0]);
+    let end = Instant::now() + limit;
+    let mut first = Box::pin(within(limit, login(databases[0])));
+    let login = |database| within(end.saturating_duration_since(Instant::now()), login(database));
     let Ok(result) = timeout(patience, &mut first).await else {
-        return match select(first, login(databases[1])).await {
+        return match select(first, Box::pin(login(databases[1]))).await {
             Either::Left((Ok(session), _)) | Either::Right((Ok(session), _)) => Ok(session),
             Either::Left((Err(why), second)) => second.await.map_err(|_| why),
             Either::Right((Err(_), first)) => first.await,
@@ -305,5 +311,21 @@ fn no_connection(error: &io::Error, address: &str) -> SessionError {
         SessionError::NotListening(address.to_owned())
     } else {
         SessionError::Failed(format!("cannot connect to {address}: {error}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_refusal_is_reported_although_the_other_databases_are_slow() {
+        let login = async |database| match database {
+            "first" => Err(SessionError::Refused(SqlState::UNDEFINED_DATABASE, "gone".into())),
+            _ => std::future::pending().await,
+        };
+        let limit = Duration::from_millis(50);
+        let result = in_any_database(&["first", "second"], limit, limit, login).await;
+        assert!(matches!(result, Err(SessionError::Refused(..))));
     }
 }
