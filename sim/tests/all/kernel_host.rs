@@ -264,7 +264,7 @@ fn a_call_returns_within_a_round_trip() {
             .operator_call(Endpoint::Operator, TWO, Request::Hello, SECOND)
             .await
             .unwrap();
-        assert!(matches!(operator, Response::Refused(text) if text == "from n0"));
+        assert!(matches!(operator, Response::Refused(text) if text == "from n2"));
     });
 }
 

@@ -151,8 +151,8 @@ fn the_template_is_valid_with_every_commented_key_set() {
     });
     let is_key = |line: &str| {
         let name = line.strip_prefix("# ").and_then(|rest| rest.split_once(" = "));
-        // The secret is the alternative to the certificate files.
-        let name = name.filter(|(name, _)| *name != "secret_file");
+        // This template has the secret, which is the alternative to these files.
+        let name = name.filter(|(name, _)| !["ca", "cert", "key"].contains(name));
         name.is_some_and(|(name, _)| name.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'))
     };
     let uncommented: Vec<&str> =
