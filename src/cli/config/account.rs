@@ -7,8 +7,8 @@ use super::{Config, ConfigError};
 
 /// If this is root, becomes the account that runs the node. `owner` owns the configuration file.
 ///
-/// The file names programs and an account. So only a file of root may choose the account: with
-/// that of another user, the program gets no more rights than that user has.
+/// The file names programs and an account. So only a file of root may choose the account. If
+/// another user owns the file, the program becomes that user.
 pub(super) fn give_up_root(config: &Config, owner: u32) -> Result<(), ConfigError> {
     if !geteuid().is_root() {
         return Ok(());

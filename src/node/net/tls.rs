@@ -1,6 +1,6 @@
 //! TLS: certificates, and how they are checked.
 //!
-//! A certificate proves a name, and no more: the CA may be that of a whole company. A member's
+//! A certificate proves only a name, because a whole company may share the CA. A member's
 //! certificate contains the member's name, such as `n2.main.pg-replica`. What a name may do is in
 //! the control state.
 

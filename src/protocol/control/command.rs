@@ -166,7 +166,7 @@ pub enum Order {
         /// The changes.
         change: MemberChange,
     },
-    /// Give a certificate, a token or everybody a role, instead of the one that it has.
+    /// Give a role to a certificate, a token or everybody. It replaces an earlier role.
     Grant {
         /// Its name.
         name: String,

@@ -31,7 +31,7 @@ pub(crate) struct RightsArgs {
 enum RightsCommand {
     /// Show the names that have a role.
     List,
-    /// Give a name a role, instead of the one that it has.
+    /// Give a role to a name, replacing its earlier role.
     #[command(after_help = ROLES)]
     Grant {
         /// viewer, operator or admin.
