@@ -259,6 +259,7 @@ impl TestNode {
             lease_ms,
             current_version: None,
             promise: None,
+            down_ms: 0,
         };
         self.step(ms, Event::HeartbeatAnswered { to, sent, answer: Some(answer) });
         let armed = self.actions.iter().rev().find_map(|action| match action {

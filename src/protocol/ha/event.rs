@@ -206,6 +206,9 @@ pub struct HeartbeatReply {
     pub current_version: Option<u64>,
     /// The promise of a voter that was asked for one.
     pub promise: Option<LeasePromise>,
+    /// For how long the Raft leader has seen no service, if the history lacks that. A primary whose
+    /// node has just started cannot know it.
+    pub down_ms: u64,
 }
 
 impl HeartbeatReply {
@@ -219,6 +222,7 @@ impl HeartbeatReply {
             lease_ms: 0,
             current_version: None,
             promise: None,
+            down_ms: 0,
         }
     }
 }

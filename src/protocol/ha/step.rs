@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::control::{Applied, ControlState};
 use crate::ha::GuardDeadline;
-use crate::ids::{ActionId, Epoch, Moment, Term};
+use crate::ids::{ActionId, Epoch, Moment, Term, millis};
 
 use super::action::Action;
 use super::coordinator::Coordinator;
@@ -156,6 +156,9 @@ impl Core {
         let leads_since = self.leads_since.filter(|(leads, _)| *leads == term);
         let Some((_, since)) = leads_since.filter(|_| self.coordinator.is_none()) else { return };
         let mut coordinator = Coordinator::new(term, since, &self.control);
+        if let Some(since) = self.agent.leader.unheard_since {
+            coordinator.after_time_without_leader(since);
+        }
         coordinator.on_control(&self.control, self.now);
         self.coordinator = Some(coordinator);
         self.timers.set(Timer::CoordinatorReview, self.now);
@@ -168,19 +171,18 @@ impl Core {
         ask: Ask,
         actions: &mut Vec<Action>,
     ) {
-        let mut answer = HeartbeatReply::nothing(self.raft.leader);
         let Some(coordinator) = &mut self.coordinator else {
             if self.control.elected.primary == Some(report.node) {
                 let known = &mut self.agent.leader.primary_position;
                 *known = report.position.max(*known);
             }
-            actions.push(Action::AnswerHeartbeat { request, answer });
+            actions.push(Action::AnswerHeartbeat { request, answer: self.empty_answer() });
             return;
         };
         let node = report.node;
         coordinator.on_report(report, &self.control, self.now, self.rules);
         if ask == Ask::Nothing {
-            answer.heard = true;
+            let answer = HeartbeatReply { heard: true, ..self.empty_answer() };
             actions.push(Action::AnswerHeartbeat { request, answer });
         } else {
             coordinator.unconfirmed.insert(request, (node, ask));
@@ -188,10 +190,18 @@ impl Core {
         }
     }
 
+    fn empty_answer(&self) -> HeartbeatReply {
+        let closed = self.coordinator.as_ref().map(|it| it.closed_for(self.now, &self.control));
+        HeartbeatReply {
+            down_ms: closed.map_or(0, millis),
+            ..HeartbeatReply::nothing(self.raft.leader)
+        }
+    }
+
     /// L2: a lease is renewed only after a Raft quorum has confirmed this leader since the request
     /// arrived, and only for the elected primary of the current epoch.
     fn on_confirmed(&mut self, request: RequestId, term: Option<Term>, actions: &mut Vec<Action>) {
-        let mut answer = HeartbeatReply::nothing(self.raft.leader);
+        let mut answer = self.empty_answer();
         if let Some(coordinator) = &mut self.coordinator
             && let Some((node, ask)) = coordinator.unconfirmed.remove(&request)
             && term == Some(coordinator.term())

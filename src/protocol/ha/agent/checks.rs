@@ -38,6 +38,11 @@ impl CheckPace {
         Self { interval: span / 3, retry: span / 15, limit: span / 4 }
     }
 
+    /// A check that has had no sign of life for `silence` has been failing for at least this long.
+    pub(in crate::ha) fn failing_for(self, silence: Duration) -> Duration {
+        silence.saturating_sub(self.interval)
+    }
+
     /// When a fault ends, every check that it has caused to fail succeeds within this time.
     pub(in crate::ha) fn recovery(self) -> Duration {
         self.limit + self.retry

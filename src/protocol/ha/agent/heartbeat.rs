@@ -53,6 +53,9 @@ impl Core {
             leader.unanswered = leader.unanswered.saturating_add(1);
             return;
         };
+        if needs_renewal && reply.down_ms > 0 {
+            self.agent.told_down = Some((self.now, Duration::from_millis(reply.down_ms)));
+        }
         if reply.heard {
             leader.unheard_since = None;
         }

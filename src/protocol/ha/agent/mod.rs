@@ -101,6 +101,8 @@ pub(super) struct Agent {
     down_since: Option<Moment>,
     /// When the primary was last seen to accept clients; `None` if that was in another epoch.
     last_served: Option<Moment>,
+    /// When the Raft leader last said for how long the primary has not served, and what it said.
+    told_down: Option<(Moment, Duration)>,
     /// Where the WAL of a new or recovered primary ended when it opened. Clients may connect once
     /// the synchronous standbys have it.
     pub(super) recovered_wal_end: Option<Lsn>,
@@ -171,6 +173,7 @@ impl Agent {
             disarmed_at: ActionId::default(),
             down_since: None,
             last_served: None,
+            told_down: None,
             recovered_wal_end: None,
             detached: None,
             checkpoint_since: None,
@@ -210,7 +213,7 @@ impl Agent {
         self.postgres.outdated_before = now;
         self.detached = None;
         self.down_since = None;
-        self.last_served = None;
+        (self.last_served, self.told_down) = (None, None);
         self.directory.forget_refusal();
         self.waits = Waits::default();
     }
@@ -243,7 +246,8 @@ impl Agent {
 
     /// For how long the primary has not accepted clients, for the history.
     fn down_ms(&self, now: Moment) -> u64 {
-        let down = self.last_served.map_or(Duration::ZERO, |last| now.since(last));
+        let told = self.told_down.map_or(Duration::ZERO, |(at, down)| down + now.since(at));
+        let down = self.last_served.map_or(told, |last| now.since(last));
         u64::try_from(down.as_millis()).unwrap_or(u64::MAX)
     }
 

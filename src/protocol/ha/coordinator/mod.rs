@@ -80,6 +80,8 @@ struct CurrentEpoch {
     since: Moment,
     /// No standby has received anything from this epoch's primary yet.
     is_unheard: bool,
+    /// For the history: when a Raft leader last heard the primary's node.
+    heard_at: Moment,
     /// When a standby last heard the primary's PostgreSQL.
     received_at: Moment,
     /// The newest WAL position that the primary has reported.
@@ -107,6 +109,7 @@ impl CurrentEpoch {
             epoch,
             since,
             is_unheard,
+            heard_at: since,
             received_at: since,
             primary_position: None,
             replayed: (None, since),
@@ -117,6 +120,17 @@ impl CurrentEpoch {
             sync: SyncProgress::default(),
             noted_wal_at: since,
         }
+    }
+
+    /// When the lease of a silent primary ends.
+    fn lease_end(&self, control: &ControlState) -> Moment {
+        self.heard_at + Duration::from_millis(control.lease_ms())
+    }
+
+    /// Until when a silent primary has served: without its node, PostgreSQL goes on until the lease
+    /// ends.
+    fn served_until(&self, control: &ControlState) -> Moment {
+        self.received_at.clamp(self.heard_at, self.lease_end(control))
     }
 }
 
@@ -193,6 +207,12 @@ impl Coordinator {
         }
     }
 
+    /// No earlier leader has heard this member after `since`, so probably none has heard the
+    /// primary. That matters only for the history, and only if the primary has no lease.
+    pub(super) fn after_time_without_leader(&mut self, since: Moment) {
+        (self.current.heard_at, self.current.received_at) = (since, since);
+    }
+
     /// The Raft term in which this member is the leader.
     pub(super) fn term(&self) -> Term {
         self.term
@@ -240,6 +260,11 @@ impl Coordinator {
         control.elected.primary.map_or(Duration::ZERO, |_| self.current.service.accepts_for(now))
     }
 
+    /// For how long clients have not been able to commit, if the history does not have that yet.
+    pub(super) fn closed_for(&self, now: Moment, control: &ControlState) -> Duration {
+        self.current.service.closed_for(now, control)
+    }
+
     /// Stores a member's report, unless it is outdated: a member never forgets what it has applied,
     /// so a report with an older version of the control state was sent earlier.
     pub(super) fn on_report(
@@ -269,6 +294,10 @@ impl Coordinator {
                 let at = if is_first { current.replayed.1 } else { now };
                 current.replayed = (report.replay_lsn, at);
             }
+            if !report.leased && now > current.lease_end(control) {
+                current.service.on_return_without_lease(current.served_until(control));
+            }
+            current.heard_at = now;
             current.service.on_report(&report, control, now);
             if report.process == Process::Up {
                 current.user_slots.clone_from(&report.user_slots);
@@ -349,14 +378,13 @@ impl Coordinator {
             return self.elect(now, control, rules);
         };
         if let Some(why) = self.why_end_epoch(now, control, primary, rules) {
-            let down_ms =
-                millis(self.down_for(now, control, primary, why == EndReason::CannotRenew));
+            let down_ms = millis(self.down_for(now, control, why == EndReason::CannotRenew));
             let epoch = control.elected.epoch;
             return Some(Command::EndEpoch { epoch, why, down_ms }.into());
         }
         let is_silent = millis(now.since(self.last_heard(primary))) > control.lease_ms();
         if is_silent && control.settings.paused {
-            let down = self.down_for(now, control, primary, false);
+            let down = self.down_for(now, control, false);
             return self.current.service.on_silence(down, control).map(Decision::from);
         }
         let last = self.last_reports.get(&primary);
@@ -365,7 +393,8 @@ impl Coordinator {
         let current = &mut self.current;
         let primary_end = current.primary_position.map(|position| position.flush_lsn);
         let takeover = Takeover::new(control, alive.map(|last| &last.report), primary_end);
-        let replacement = current.service.replace_primary(now, control, &takeover);
+        let replacement =
+            current.service.replace_primary(now, control, &takeover, current.received_at);
         let command = replacement
             .filter(|_| rules.replace_primary_that_cannot_serve())
             .or_else(|| current.sync.next_step(now, control, report, rules))
@@ -376,17 +405,8 @@ impl Coordinator {
 
     /// For how long clients have been unable to commit, if the primary is silent or cannot renew
     /// its lease.
-    fn down_for(
-        &self,
-        now: Moment,
-        control: &ControlState,
-        primary: NodeId,
-        cannot_renew: bool,
-    ) -> Duration {
-        // Without its node, PostgreSQL serves on until the lease ends.
-        let heard = self.last_heard(primary);
-        let lease_end = heard + Duration::from_millis(control.lease_ms());
-        let served = self.current.received_at.clamp(heard, lease_end);
+    fn down_for(&self, now: Moment, control: &ControlState, cannot_renew: bool) -> Duration {
+        let served = self.current.served_until(control);
         let no_lease = self.current.no_lease_since.filter(|_| cannot_renew);
         now.since(no_lease.unwrap_or(served)).max(self.current.service.closed_for(now, control))
     }

@@ -27,6 +27,7 @@ const PROVEN_AFTER: Duration = Duration::from_mins(10);
 /// The wait before a failover doubles at most this often: to 16 minutes by default.
 const DOUBLINGS_MAX: u32 = 6;
 
+const NO_LEASE: &str = "the primary has no lease";
 const WAITS_FOR_STANDBYS: &str = "commits wait for synchronous standbys that do not confirm them";
 const WAITS_FOR_DISK: &str = "commits wait for the disk with the WAL";
 
@@ -72,6 +73,11 @@ impl Service {
             outage: None,
             replaceable_since: None,
         }
+    }
+
+    /// The primary is heard again, and has had no lease since `since`. Its report follows.
+    pub(super) fn on_return_without_lease(&mut self, since: Moment) {
+        self.outage.get_or_insert(Outage { since, why: NO_LEASE });
     }
 
     /// Takes a report of the primary.
@@ -149,12 +155,13 @@ impl Service {
     }
 
     /// The end of the epoch, if its primary has been unable to serve for too long and a standby
-    /// could do better.
+    /// could do better. `received_at`: when a standby last heard its PostgreSQL.
     pub(super) fn replace_primary(
         &mut self,
         now: Moment,
         control: &ControlState,
         takeover: &Takeover<'_>,
+        received_at: Moment,
     ) -> Option<Command> {
         let trouble = self.trouble(now, control, takeover).filter(|_| !control.settings.paused);
         self.replaceable_since = trouble.as_ref().map(|_| self.replaceable_since.unwrap_or(now));
@@ -166,7 +173,10 @@ impl Service {
         let limit = Duration::from_millis(timing.unresponsive_ms << before.min(DOUBLINGS_MAX));
         // A fault of all members may just have ended, and a standby was the first to notice.
         let is_certain = now.since(replaceable_since) >= CheckPace::of(timing).recovery();
-        let down = lasts.min(now.since(self.advanced_at)).max(self.closed_for(now, control));
+        // Commits through a Unix socket do not show that clients reach the server.
+        let served = self.advanced_at.min(received_at);
+        let down = now.since(served).clamp(CheckPace::of(timing).failing_for(lasts), lasts);
+        let down = down.max(self.closed_for(now, control));
         (lasts >= limit && is_certain).then(|| Command::EndEpoch {
             epoch: control.elected.epoch,
             why: EndReason::CannotServe { why, in_a_row: before.saturating_add(1) },
@@ -205,7 +215,7 @@ impl Service {
 fn why_closed(report: &Report, committed: Option<Lsn>) -> Option<&'static str> {
     report.process.why_not_up().or(match report.side {
         Side::Standby => Some("PostgreSQL is not promoted yet"),
-        Side::Primary if !report.leased => Some("the primary has no lease"),
+        Side::Primary if !report.leased => Some(NO_LEASE),
         Side::Primary if committed.is_none() => Some("too few synchronous standbys are connected"),
         Side::Primary if !report.accepts_clients => Some("PostgreSQL does not accept clients yet"),
         Side::Primary => None,
@@ -213,11 +223,13 @@ fn why_closed(report: &Report, committed: Option<Lsn>) -> Option<&'static str> {
 }
 
 /// Up to where the primary's WAL is flushed and confirmed by enough standbys; `None` if too few are
-/// connected. During a change of the synchronous standbys, either set may be in force.
+/// connected. During a change of the synchronous standbys, either set may be in force until the
+/// primary reports which one is.
 fn committed_lsn(report: &Report, control: &ControlState) -> Option<Lsn> {
     let flushed = report.position?.flush_lsn;
     let sets = control.sync.configs.iter().filter(|set| set.epoch == control.elected.epoch);
-    let confirmed = sets.filter_map(|set| {
+    let is_known = sets.clone().any(|set| *set == report.sync);
+    let confirmed = sets.filter(|set| !is_known || **set == report.sync).filter_map(|set| {
         let Some(others) = set.confirmations.checked_sub(1) else { return Some(flushed) };
         let standbys = report.attached_standbys.iter();
         let standbys =

@@ -149,6 +149,19 @@ fn stay_down(bench: &mut Bench, from_ms: u64, to_ms: u64, seen: &Observation) {
 }
 
 #[test]
+fn a_node_that_has_just_started_learns_from_the_leader_when_the_outage_began() {
+    let control = with_primary(3, Mode::QuorumSync);
+    let seen = primary(&control, 100);
+    let mut bench = Bench::new(1, control);
+    hears_leader(&mut bench, 1_000, 2);
+    let answer = Some(HeartbeatReply { down_ms: 900_000, ..HeartbeatReply::nothing(None) });
+    bench.step(1_000, Event::HeartbeatAnswered { to: NodeId(2), sent: at(1_000), answer });
+    bench.sees(1_100, down(false, seen));
+    bench.step(1_500, Event::Wake);
+    assert_eq!(bench.reports().last().map(|report| report.down_ms), Some(900_500));
+}
+
+#[test]
 fn a_primary_steps_down_if_its_restart_takes_too_long() {
     let mut bench = leased_primary(1_000);
     let seen = bench.core.postgres().cloned().expect("it was observed");

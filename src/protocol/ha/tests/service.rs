@@ -172,6 +172,65 @@ fn the_silence_of_a_primary_is_an_outage_also_while_failover_is_paused() {
     assert_eq!(times.collect::<Vec<_>>(), [9_800, 30_000]);
 }
 
+#[test]
+fn commits_that_only_the_primarys_own_host_can_make_do_not_shorten_an_outage() {
+    let began = |port_answers_until: u64| {
+        let commands = run(with_primary(3, Mode::Async), |ms, reports| {
+            cut(&[(2, 1), (3, 1)])(ms, reports);
+            reports[0].position = Some(position(1, 100 + ms));
+            let silent_ms = ms.saturating_sub(port_answers_until);
+            reports[1].receiver =
+                Some(ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms });
+        });
+        commands.into_iter().find_map(|(ms, command)| match command {
+            Command::EndEpoch { down_ms, .. } => Some(ms - down_ms),
+            _ => None,
+        })
+    };
+    assert_eq!(began(4_000), Some(4_000));
+    assert_eq!(began(u64::MAX), Some(6_000), "only open sessions went on");
+}
+
+#[test]
+fn the_time_without_a_raft_leader_is_an_outage_unless_the_primary_serves() {
+    let recorded = |report: Option<Report>| {
+        let mut control = with_primary(3, Mode::QuorumSync);
+        do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
+        let mut coordinator = Coordinator::new(Term(2), at(60_000), &control);
+        coordinator.after_time_without_leader(at(10_000));
+        (60_000..65_000).step_by(200).find_map(|ms| {
+            for report in report.iter().cloned().chain(healthy(3).split_off(1)) {
+                coordinator.on_report(report, &control, at(ms), Rules::ALL_KEPT);
+            }
+            match coordinator.decide(at(ms), &control, Rules::ALL_KEPT)?.command {
+                Command::EndEpoch { down_ms, .. } | Command::WritesStopped { down_ms, .. } => {
+                    Some(ms - down_ms)
+                }
+                _ => None,
+            }
+        })
+    };
+    let primary = healthy(3).remove(0);
+    assert_eq!(recorded(None), Some(10_000));
+    assert_eq!(recorded(Some(Report { leased: false, ..primary.clone() })), Some(10_000));
+    assert_eq!(recorded(Some(primary)), None, "only this member was cut off");
+}
+
+#[test]
+fn commits_wait_for_the_new_synchronous_standbys_once_the_primary_has_them() {
+    let mut control = with_primary(5, Mode::QuorumSync);
+    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
+    let absent = sync_standbys(&control, 1, &[4, 5]);
+    control.sync.configs.push(absent.clone());
+    let closed_for = |in_force| {
+        let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+        let report = Report { sync: in_force, ..healthy(3).remove(0) };
+        coordinator.on_report(report, &control, at(1_000), Rules::ALL_KEPT);
+        coordinator.closed_for(at(4_000), &control).as_secs()
+    };
+    assert_eq!([closed_for(Default::default()), closed_for(absent)], [0, 3]);
+}
+
 fn forecast(nodes: u64, mode: Mode, change: impl FnOnce(&mut Vec<Report>)) -> Forecast {
     let mut reports = healthy(nodes);
     change(&mut reports);
