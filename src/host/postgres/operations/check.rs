@@ -13,7 +13,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
 use crate::postgres::process::session::{
-    SessionError, connect, connect_for_streaming, greet, greet_member,
+    SessionError, check_streaming, connect, greet, greet_member,
 };
 
 use super::OsPostgres;
@@ -34,10 +34,9 @@ impl OsPostgres {
             Check::Disk => self.0.disk_check.run(&self.instance().data).await,
             Check::Login(_, address) => {
                 // As in a failover. Damaged databases show in that member's own login.
-                let login =
-                    timeout(LOGIN_PATIENCE, connect_for_streaming(self.instance(), address));
+                let login = timeout(LOGIN_PATIENCE, check_streaming(self.instance(), address));
                 match login.await {
-                    Ok(login) => login.map(drop).map_err(failure_of_login),
+                    Ok(login) => login.map_err(failure_of_login),
                     Err(_) => Err(failure_of_slow_login(greet_member(address).await)),
                 }
             }

@@ -26,6 +26,7 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
 use crate::postgres::process::{POLL_INTERVAL, server};
 
+use super::turns::Turn;
 use super::unfinished_logins::{has_room_for_node, make_room};
 use super::walsender_stream::{Replication, WalsenderStream, WalsenderTls};
 use super::{LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError};
@@ -39,6 +40,9 @@ const DATABASE_PATIENCE: Duration = Duration::from_millis(250);
 
 /// How long a refused login waits for the server to read its files again.
 const RELOAD_PAUSE: Duration = Duration::from_millis(100);
+
+/// The database of a login for streaming.
+const NO_DATABASE: &str = "";
 
 /// These take precedence over what users have set for the server, a database or a role.
 ///
@@ -94,22 +98,39 @@ pub(crate) async fn connect_to(
 /// Logs in to a database of another member's server.
 pub(crate) async fn connect_to_host(
     instance: &PostgresInstance,
-    address: (&str, u16),
+    (host, port): (&str, u16),
 ) -> Result<Session, SessionError> {
-    let login = |database| connect_as_member(instance, address, Replication::Database, database);
+    let server = &address_of(host, port);
+    let login = |database| async move {
+        // While even the simplest login hangs, this one would only take another slot.
+        drop(Turn::wait(instance.node, server, NO_DATABASE).await);
+        let turn = Turn::wait(instance.node, server, database).await;
+        turn.run(dial_member(instance, (host, port), database).await?).await
+    };
     // Members have their rights only in the first two.
     in_any_database(&DATABASES[..2], REMOTE_TIMEOUT, REMOTE_TIMEOUT, login).await
 }
 
 /// Logs in to another member's server as a WAL receiver does. This is the only login to another
 /// member that a failover needs. It depends on no database and no grant, and allows only the
-/// commands of the replication protocol, such as `SHOW`.
+/// commands of the replication protocol, such as `SHOW`. It waits for no [`Turn`], because clients
+/// wait for it.
 pub(crate) async fn connect_for_streaming(
     instance: &PostgresInstance,
     address: &str,
 ) -> Result<Session, SessionError> {
-    let login = connect_as_member(instance, parse_address(address)?, Replication::Physical, "");
-    within(REMOTE_TIMEOUT, login).await
+    let address = parse_address(address)?;
+    within(REMOTE_TIMEOUT, async { dial_member(instance, address, NO_DATABASE).await?.await }).await
+}
+
+/// Tries the same login, in its turn. The caller limits the time.
+pub(crate) async fn check_streaming(
+    instance: &PostgresInstance,
+    address: &str,
+) -> Result<(), SessionError> {
+    let (host, port) = parse_address(address)?;
+    let turn = Turn::wait(instance.node, &address_of(host, port), NO_DATABASE).await;
+    turn.run(dial_member(instance, (host, port), NO_DATABASE).await?).await.map(drop)
 }
 
 /// Waits until the postmaster has handled all signals that were sent to it before this call. It
@@ -230,8 +251,9 @@ async fn connect_locally_as(
     let triggers = if instance.installation.major() >= 17 { "-c event_triggers=off" } else { "" };
     let mut config = config(instance, role, &format!("{SUPERUSER_OPTIONS} {triggers} {options}"));
     config.application_name("pg_replica node");
+    let turn = Turn::wait(instance.node, &instance.socket_file().to_string_lossy(), database).await;
     let stream = WalsenderStream::new(local_stream(instance).await?, Replication::Database);
-    let mut session = open(config, database, stream, NoTls).await?;
+    let mut session = turn.run(open(config, database, stream, NoTls)).await?;
     let backend = session.row(BEGIN, LOCAL_TIMEOUT).await?.number(0).and_then(Pid::from_raw);
     session.backend = backend.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
     Ok(session)
@@ -249,16 +271,20 @@ fn parse_address(address: &str) -> Result<(&str, u16), SessionError> {
     })
 }
 
-async fn connect_as_member(
+fn address_of(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// Connects to another member's server, and returns the login. Until that begins, the server has
+/// given no slot away, so the caller may give up and try again.
+async fn dial_member(
     instance: &PostgresInstance,
     (host, port): (&str, u16),
-    replication: Replication,
     database: &'static str,
-) -> Result<Session, SessionError> {
+) -> Result<impl Future<Output = Result<Session, SessionError>> + Send + use<>, SessionError> {
     let mut config = config(instance, REPLICATION_ROLE, "");
     config.application_name(format!("pg_replica {}", instance.node));
-    let address =
-        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    let address = address_of(host, port);
     let failed = |error: io::Error| no_connection(&error, &address);
     let stream = host_names::connect(&address).await.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;
@@ -267,7 +293,9 @@ async fn connect_as_member(
     let mut tls = instance.tls.connector().map_err(|why| SessionError::Failed(why.to_string()))?;
     let tls = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls, host);
     let tls = tls.map_err(|error| SessionError::Failed(error.to_string()))?;
-    open(config, database, stream, WalsenderTls(tls, replication)).await
+    let replication =
+        if database == NO_DATABASE { Replication::Physical } else { Replication::Database };
+    Ok(open(config, database, stream, WalsenderTls(tls, replication)))
 }
 
 /// The other host may vanish while the node waits for an answer that takes minutes.

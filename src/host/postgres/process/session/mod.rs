@@ -1,7 +1,7 @@
 //! The node's way into PostgreSQL. Nothing that clients or administrators do with SQL may block it.
 //!
 //! - Sessions have the slots of walsenders, which clients cannot fill (`walsender_stream`). Logins
-//!   that do not finish lose these slots (`unfinished_logins`).
+//!   that do not finish lose these slots (`unfinished_logins`), and do not pile up (`turns`).
 //! - What a failover needs is open before it begins (`kept`).
 //! - A login has a choice of roles and databases, and overrides the settings of users (`login`).
 //!   The primary's node restores the roles and their rights (`data_directory::roles`).
@@ -10,6 +10,7 @@
 
 mod kept;
 mod login;
+mod turns;
 mod unfinished_logins;
 mod walsender_stream;
 
@@ -29,8 +30,8 @@ use crate::postgres::configuration::names::TEMPLATE;
 
 pub(crate) use kept::{KeptSessions, LentSession};
 pub(crate) use login::{
-    connect, connect_for_streaming, connect_to, connect_to_event_log, connect_to_host, greet,
-    greet_member, wait_for_postmaster,
+    check_streaming, connect, connect_for_streaming, connect_to, connect_to_event_log,
+    connect_to_host, greet, greet_member, wait_for_postmaster,
 };
 pub(crate) use unfinished_logins::make_room;
 

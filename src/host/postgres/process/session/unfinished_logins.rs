@@ -40,7 +40,7 @@ struct Search {
     /// Processes that cannot have the slot of a walsender. There may be thousands, so their titles
     /// are read only once.
     others: BTreeSet<i32>,
-    /// How many sessions of this node there are, without logins that wait for a lock.
+    /// How many sessions of this node there are, without those that wait for a lock.
     own_sessions: usize,
 }
 
@@ -113,12 +113,12 @@ async fn search(data: &Path, known_others: BTreeSet<i32>) -> Search {
     blocking(search).await.unwrap_or_default()
 }
 
-/// A local login under the node's name is decided at once, so nobody else can keep such a title.
+/// Unfinished logins do not count: with a fitting user name, anybody can give them such a title.
 fn is_own(title: &str) -> bool {
     let words: Vec<_> = title.split([' ', '\0']).collect();
     let is_local =
         |it: &[&str]| it[..2] == ["walsender", NODE_ROLE] && it[2..].contains(&"[local]");
-    words.windows(4).any(is_local) && !words.contains(&"waiting")
+    words.windows(4).any(is_local) && !words.contains(&"waiting") && !is_logging_in(title)
 }
 
 /// Whether the process waits for a password, or for a lock that its login needs.

@@ -1,0 +1,75 @@
+//! Logins of one kind take turns.
+//!
+//! A server process that waits for a disk keeps its slot although its client has left. So a node
+//! that gave up such a login and began the next would fill all slots. Instead, a login goes on when
+//! its caller stops waiting, and the next one begins when it has ended.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use pg_replica_protocol::ids::NodeId;
+use tokio::sync::{Mutex as Queue, OwnedMutexGuard};
+use tokio::time::timeout;
+
+use super::SessionError;
+
+/// After this time a login is given up, in case only its own process is stuck.
+const LOGIN_LIMIT: Duration = Duration::from_mins(10);
+
+/// Who logs in, to which address or socket, and to which database.
+type Kind = (NodeId, String, &'static str);
+
+static QUEUES: Mutex<BTreeMap<Kind, Weak<Queue<()>>>> = Mutex::new(BTreeMap::new());
+
+/// The right to begin a login.
+pub(super) struct Turn(OwnedMutexGuard<()>);
+
+impl Turn {
+    /// Waits until the earlier logins of this kind have ended.
+    pub(super) async fn wait(node: NodeId, server: &str, database: &'static str) -> Self {
+        let queue = {
+            let mut queues = QUEUES.lock().unwrap_or_else(PoisonError::into_inner);
+            queues.retain(|_, queue| queue.strong_count() > 0);
+            let known = queues.entry((node, server.to_owned(), database)).or_default();
+            let queue = known.upgrade().unwrap_or_default();
+            *known = Arc::downgrade(&queue);
+            queue
+        };
+        Self(queue.lock_owned().await)
+    }
+
+    /// Runs `login` to its end, also if this future is dropped.
+    pub(super) async fn run<T: Send + 'static>(
+        self,
+        login: impl Future<Output = Result<T, SessionError>> + Send + 'static,
+    ) -> Result<T, SessionError> {
+        let login = Box::pin(login);
+        let task = tokio::spawn(async move {
+            let _turn = self.0;
+            timeout(LOGIN_LIMIT, login).await.unwrap_or(Err(SessionError::TimedOut(LOGIN_LIMIT)))
+        });
+        task.await.unwrap_or_else(|error| Err(SessionError::Failed(error.to_string())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_login_that_its_caller_has_left_keeps_its_turn_until_it_ends() {
+        let turn = |database| Turn::wait(NodeId(1), "test of turns", database);
+        let (finish, finished) = oneshot::channel::<()>();
+        let login = turn("first").await.run(finished.map(Ok));
+        assert!(timeout(Duration::from_millis(10), login).await.is_err());
+        assert!(turn("first").now_or_never().is_none());
+        assert!(turn("second").now_or_never().is_some());
+        drop(finish);
+        assert!(timeout(Duration::from_secs(5), turn("first")).await.is_ok());
+    }
+}
