@@ -252,7 +252,10 @@ impl OsPostgres {
         let of_server = if is_busy && copying.is_none() {
             // It reads something about every process of the host.
             let data = self.instance().data.clone();
-            blocking(move || Ok(progress::of_server(&data))).await.map_err(transient)?
+            let is_stopping = seen.process == Process::Stopping;
+            blocking(move || Ok(progress::of_server(&data, is_stopping)))
+                .await
+                .map_err(transient)?
         } else {
             None
         };

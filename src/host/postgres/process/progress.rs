@@ -11,13 +11,17 @@ use crate::guard::{command_line, server_processes};
 
 /// What the checkpointer and the startup process have read and written since they started; `None`
 /// if the kernel does not tell this node.
-pub(crate) fn of_server(data: &Path) -> Option<Progress> {
+///
+/// Replay brings a shutdown no further. In a smart shutdown it goes on for as long as one client
+/// stays, while the standby takes no new sessions and can follow no other primary.
+pub(crate) fn of_server(data: &Path, is_stopping: bool) -> Option<Progress> {
     let processes = server_processes(data).ok()?;
-    let is_worker = |process: &Pid| is_worker(&String::from_utf8_lossy(&command_line(*process)));
-    let workers: Vec<Pid> = processes.into_iter().filter(is_worker).collect();
+    let title = |process: &Pid| String::from_utf8_lossy(&command_line(*process)).into_owned();
+    let workers: Vec<Pid> = processes.into_iter().filter(|it| is_worker(&title(it))).collect();
     let bytes: Vec<u64> = workers.iter().filter_map(|worker| bytes_moved_by(*worker)).collect();
+    let only_replays = is_stopping && workers.iter().any(|it| title(it).contains(": startup"));
     (!bytes.is_empty()).then(|| Progress {
-        done_bytes: bytes.iter().sum(),
+        done_bytes: if only_replays { 0 } else { bytes.iter().sum() },
         total_bytes: None,
         waits_for_disk: workers.iter().any(|worker| waits_for_disk(*worker)),
     })
