@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{Observation, PostgresError, RewindReport, Upstream};
-use rustix::fs::syncfs;
+use rustix::fs::{statvfs, syncfs};
 use tokio::process::Command;
 
 use crate::postgres::configuration::conninfo::conninfo;
@@ -27,6 +27,9 @@ use super::copy_progress::CopyProgress;
 use super::{
     QUERY_TIMEOUT, check_startable, end_leftover_programs, moved_aside, unfinished_rewind,
 };
+
+/// A rewind copies at least the WAL files since the last common checkpoint.
+const FREE_BYTES_MIN: u64 = 48 << 20;
 
 /// Rewinds the directory of a stopped server to the point where its history and the source's
 /// diverged. `seen` is what was observed before.
@@ -58,6 +61,7 @@ pub(crate) async fn rewind(
         replace_file(&signal, b"").map_err(transient)?;
         return Ok(RewindReport { diverged_from: end, diverged_to: end });
     };
+    check_free_space(&instance.data)?;
     let client = connect_to(instance, &source.address).await?;
     make_room(&client, source).await?;
     let database = client.database();
@@ -83,6 +87,23 @@ pub(crate) async fn rewind(
     });
     let diverged_from = diverged_at.and_then(parse_lsn).unwrap_or(end);
     Ok(RewindReport { diverged_from, diverged_to: end.max(diverged_from) })
+}
+
+/// A rewind that stops halfway leaves a directory that only a base backup can mend.
+fn check_free_space(data: &Path) -> Result<(), PostgresError> {
+    for folder in [data.to_owned(), data.join("pg_wal")] {
+        let space = statvfs(&folder).map_err(|error| transient(error.into()))?;
+        let free = space.f_bavail.saturating_mul(space.f_frsize);
+        if free < FREE_BYTES_MIN {
+            return Err(PostgresError::Transient(format!(
+                "{} has only {} MB free, and a rewind needs at least {} MB; make room there",
+                folder.display(),
+                free >> 20,
+                FREE_BYTES_MIN >> 20
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Gives the directory a shutdown checkpoint on its newest timeline, by crash recovery.
