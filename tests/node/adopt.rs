@@ -170,6 +170,7 @@ fn an_adopted_database_keeps_its_rows() {
     fs::write(&file, own + more).expect("it can be written");
     database.start();
     database.psql("create table kept as select generate_series(1, 1000) as number");
+    database.psql("create role replica_keeper; create role app in role replica_keeper");
     database.assert_refused("PostgreSQL is running on");
     let without_node =
         output_text(&database.try_psql("create extension pg_replica; select replica.status()"));
@@ -197,6 +198,7 @@ fn an_adopted_database_keeps_its_rows() {
     database.wait_for_write("insert into kept values (1001)");
     assert_eq!(database.psql("select count(*) from kept"), "1001", "{}", log_of(&log));
     assert_eq!(database.psql("show restore_command"), "");
+    assert_eq!(database.psql("select pg_has_role('app', 'replica_keeper', 'member')"), "f");
     assert!(database.end_node(), "{}", log_of(&log));
     database.assert_refused("already belongs to a pg_replica cluster");
 }

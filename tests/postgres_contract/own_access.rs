@@ -66,6 +66,21 @@ fn locked_views_and_damaged_roles_stop_no_failover() {
     });
 }
 
+#[test]
+fn a_role_that_a_user_has_created_under_the_nodes_name_gets_no_rights() {
+    run(1, false, async |cluster| {
+        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        let planted = "drop role replica_spare; create role app createrole; set role app; \
+             create role replica_spare; grant replica_spare to app";
+        run_as_superuser(&cluster, 1, "postgres", &[planted]).await;
+        cluster.server(1).maintain(&[].into()).await.unwrap();
+        let superusers = "select rolname::text, pg_has_role('app', oid, 'member') from pg_roles \
+             where rolsuper and rolname like 'replica_spare%'";
+        let row = cluster.client(1).await.unwrap().query_one(superusers, &[]).await.unwrap();
+        assert_eq!((row.get(0), row.get(1)), ("replica_spare", false));
+    });
+}
+
 /// Each of these is in force when the server starts, before the node could take anything back.
 #[test]
 fn a_server_restarts_although_roles_and_databases_were_damaged() {

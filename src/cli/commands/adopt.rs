@@ -1,14 +1,15 @@
 //! `pg_replica adopt`: prepares an existing database for the bootstrap of a cluster.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
-use pg_replica_host::postgres::{Adopted, PostgresInstance, adopt};
+use pg_replica_host::postgres::{PostgresInstance, adopt};
 use tokio::runtime::Builder;
 
-use crate::config::{ConfigArgs, LoadedConfig};
+use crate::config::{ConfigArgs, LoadedConfig, LogConfig, LogFormat, LogLevel};
 use crate::error::{CliError, start_runtime};
 use crate::screen::print;
+use crate::service::install_log;
 
 use super::cluster;
 
@@ -48,15 +49,19 @@ impl Adopt {
             plan.cluster
         );
         cluster::confirm(&question, self.yes)?;
-        let adopting = adopt(&plan, self.config_dir.as_deref());
-        let adopted = start_runtime(Builder::new_current_thread())?.block_on(adopting);
-        print_adopted(&loaded, &plan, adopted.map_err(CliError::failed)?);
-        Ok(())
+        prepare(&loaded, &plan, self.config_dir.as_deref())
     }
 }
 
-/// Says what to do next.
-pub(super) fn print_adopted(loaded: &LoadedConfig, plan: &PostgresInstance, adopted: Adopted) {
+/// Prepares the database, and says what to do next.
+pub(super) fn prepare(
+    loaded: &LoadedConfig,
+    plan: &PostgresInstance,
+    config_dir: Option<&Path>,
+) -> Result<(), CliError> {
+    install_log(LogConfig { format: LogFormat::Text, level: LogLevel::Warn });
+    let adopted = start_runtime(Builder::new_current_thread())?.block_on(adopt(plan, config_dir));
+    let adopted = adopted.map_err(CliError::failed)?;
     let system_id = adopted.system_id.0;
     print(&format!(
         "{} is ready: {}, system identifier {system_id}, timeline {}.\n",
@@ -70,4 +75,5 @@ pub(super) fn print_adopted(loaded: &LoadedConfig, plan: &PostgresInstance, adop
         "Add this line to the configuration of each initial member, above all sections"
     };
     print(&format!("{what}:\n\nadopt = \"{system_id}\"\n\nThen start the nodes: pg_replica run\n"));
+    Ok(())
 }

@@ -1,15 +1,14 @@
 //! `pg_replica restore`: recovers a backup, for a new cluster or for a standby.
 
 use clap::Args;
-use pg_replica_host::postgres::{Purpose, adopt, restore};
+use pg_replica_host::postgres::{Purpose, restore};
 use tokio::runtime::Builder;
 
 use crate::config::ConfigArgs;
 use crate::error::{CliError, start_runtime};
 use crate::screen::print;
 
-use super::adopt::print_adopted;
-use super::cluster;
+use super::{adopt, cluster};
 
 /// The arguments of `pg_replica restore`.
 #[derive(Args)]
@@ -69,8 +68,6 @@ impl Restore {
             print("Now start the node of this host.\n");
             return Ok(());
         }
-        let adopted = runtime.block_on(adopt(&plan, None)).map_err(CliError::failed)?;
-        print_adopted(&loaded, &plan, adopted);
-        Ok(())
+        adopt::prepare(&loaded, &plan, None)
     }
 }

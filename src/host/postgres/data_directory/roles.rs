@@ -25,6 +25,12 @@ const FUNCTIONS: [&str; 4] = [
     "pg_read_binary_file(text, bigint, bigint, boolean)",
 ];
 
+/// A missing library could refuse the role, and only a superuser may override this setting at its
+/// login. `ALTER ROLE` cannot set an empty list.
+const NO_LIBRARIES: (&str, &str) = ("session_preload_libraries", "plpgsql");
+
+const NOT_OURS: &str = "the nodes need this name, and no superuser has set that role up";
+
 /// How the roles have to be.
 pub(crate) struct Roles {
     all: [Role; 3],
@@ -39,13 +45,16 @@ struct Role {
 
 impl Roles {
     pub(crate) fn of(instance: &PostgresInstance) -> Self {
-        let superuser =
-            |name| Role { name, is_superuser: true, member_of: Vec::new(), settings: Vec::new() };
+        let superuser = |name| Role {
+            name,
+            is_superuser: true,
+            member_of: Vec::new(),
+            settings: vec![NO_LIBRARIES],
+        };
         let mut member_of = vec!["pg_read_all_stats", "pg_signal_backend"];
         member_of.extend(instance.installation.has_checkpoint_role().then_some("pg_checkpoint"));
-        // A missing library or a login trigger could refuse the role, and only a superuser may
-        // override these settings at its login. `ALTER ROLE` cannot set an empty list.
-        let mut settings = vec![("session_preload_libraries", "plpgsql")];
+        let mut settings = vec![NO_LIBRARIES];
+        // A login trigger could refuse the role, too.
         settings.extend((instance.installation.major() >= 17).then_some(("event_triggers", "off")));
         let of_members = Role { name: REPLICATION_ROLE, is_superuser: false, member_of, settings };
         Self { all: [superuser(NODE_ROLE), superuser(SPARE_ROLE), of_members] }
@@ -68,6 +77,11 @@ impl Role {
         let name = self.name;
         let create = match client.rows(&self.check(), LOCAL_TIMEOUT).await?.first() {
             Some(found) if found.is_true(0) => return Ok(()),
+            Some(found) if found.is_true(1) => {
+                let aside = format!("{name}_{}", found.number::<u32>(2).unwrap_or_default());
+                tracing::warn!("renaming the role {name} to {aside}: {NOT_OURS}");
+                format!("alter role {name} rename to {aside};\ncreate role {name};\n")
+            }
             Some(_) => String::new(),
             None => format!("create role {name};\n"),
         };
@@ -78,22 +92,19 @@ impl Role {
         Ok(())
     }
 
-    /// The query for whether the role is as [`Self::statements`] make it.
+    /// The query for whether the role is as [`Self::statements`] make it, whether it [`is_foreign`],
+    /// and for its OID.
     fn check(&self) -> String {
         let Self { name, is_superuser, .. } = self;
         let member_of =
             self.member_of.iter().map(|it| format!(" and pg_has_role(oid, '{it}', 'usage')"));
-        let settings = self.settings.iter().map(|(parameter, value)| {
-            format!(
-                " and exists (select from pg_db_role_setting where setrole = pg_authid.oid \
-                 and setdatabase = 0 and '{parameter}={value}' = any(setconfig))"
-            )
-        });
+        let settings = self.settings.iter().map(|it| format!(" and {}", has_setting(*it)));
         format!(
             "select rolcanlogin and rolreplication and rolsuper >= {is_superuser} \
-             and rolconnlimit = -1 and rolpassword is null{} \
+             and rolconnlimit = -1 and rolpassword is null{}, {}, oid \
              from pg_authid where rolname = '{name}'",
-            member_of.chain(settings).collect::<String>()
+            member_of.chain(settings).collect::<String>(),
+            is_foreign()
         )
     }
 
@@ -109,6 +120,19 @@ impl Role {
             |(parameter, value): &_| format!("alter role {name} set {parameter} = {value};\n");
         [attributes].into_iter().chain(member_of).chain(self.settings.iter().map(set)).collect()
     }
+}
+
+fn has_setting((parameter, value): (&str, &str)) -> String {
+    format!(
+        "exists (select from pg_db_role_setting where setrole = pg_authid.oid \
+         and setdatabase = 0 and '{parameter}={value}' = any(setconfig))"
+    )
+}
+
+/// The condition for a row of `pg_authid` that has nothing for which a superuser is needed. Any
+/// user with `CREATEROLE` may have created that role, and would get the rights that it is given.
+fn is_foreign() -> String {
+    format!("not (rolsuper or rolreplication or {})", has_setting(NO_LIBRARIES))
 }
 
 /// Gives the members the rights that they lack in the database of this session with a primary.
@@ -136,8 +160,8 @@ fn grants(database: &str) -> String {
     )
 }
 
-/// Creates the roles in the stopped database cluster at `data`, or gives existing ones the rights
-/// that they need. Uses single-user mode, in which nobody else can connect.
+/// Creates the roles in the stopped database cluster at `data`, or restores them as
+/// [`Roles::restore`] does. Uses single-user mode, in which nobody else can connect.
 pub(super) async fn create_roles(
     instance: &PostgresInstance,
     data: &Path,
@@ -165,6 +189,9 @@ pub(super) async fn create_roles(
             "cannot create the roles {NODE_ROLE}, {SPARE_ROLE} and {REPLICATION_ROLE}: {why}"
         )));
     }
+    for (_, warning) in stderr.lines().filter_map(|line| line.split_once("WARNING:  renaming")) {
+        tracing::warn!("renaming{warning}");
+    }
     Ok(())
 }
 
@@ -172,15 +199,19 @@ fn statements(instance: &PostgresInstance) -> String {
     let Roles { all } = Roles::of(instance);
     let create = |role: &Role| {
         format!(
-            "do $$begin if to_regrole('{name}') is null \
-             then create role {name}; end if; end$$;\n{}",
+            "do $$declare aside text := (select '{name}_' || oid::text from pg_authid \
+             where rolname = '{name}' and {}); begin if aside is not null then \
+             raise warning 'renaming the role {name} to %: {NOT_OURS}', aside; \
+             execute 'alter role {name} rename to ' || aside; end if; \
+             if to_regrole('{name}') is null then create role {name}; end if; end$$;\n{}",
+            is_foreign(),
             role.statements(),
             name = role.name
         )
     };
     // One transaction, because each commit waits for the disk.
     format!(
-        "begin;\n{}{}commit;\n",
+        "begin;\nset local search_path = pg_catalog, pg_temp;\n{}{}commit;\n",
         all.iter().map(create).collect::<String>(),
         grants(DATABASES[0])
     )
