@@ -45,6 +45,7 @@ impl Account {
     /// Makes the calling thread, and all that it starts, run under this account for good. Needs
     /// root. Linux keeps the account for each thread, so a program calls this while it has one.
     pub fn assume(&self) -> io::Result<()> {
+        leave_terminal();
         let (user, group) = (Uid::from_raw(self.user), Gid::from_raw(self.group));
         let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
         set_thread_groups(&groups)?;
@@ -55,7 +56,7 @@ impl Account {
 
 /// Gives up the controlling terminal, also for all programs that this one starts. Otherwise they
 /// could type commands into the shell of root. Input, output and Ctrl-C still work.
-pub fn leave_terminal() {
+fn leave_terminal() {
     // The leader of a session has no shell behind it, and would hang up the terminal.
     if let Some(terminal) = File::open("/dev/tty").ok().filter(|_| getsid(None) != Ok(getpid())) {
         // SAFETY: this request takes no argument, and the file is open.

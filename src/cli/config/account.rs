@@ -1,6 +1,6 @@
 //! Giving up root, before the program touches anything that the configuration names.
 
-use pg_replica_host::account::{Account, leave_terminal};
+use pg_replica_host::account::Account;
 use rustix::process::{Resource, Rlimit, geteuid, setrlimit};
 
 use super::{Config, ConfigError};
@@ -23,6 +23,5 @@ pub(super) fn give_up_root(config: &Config, owner: u32) -> Result<(), ConfigErro
     };
     // For the guard. It works without, and says so.
     let _ = setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None });
-    leave_terminal();
     account.assume().map_err(|why| error(format!("cannot become the user `{name}`: {why}")))
 }

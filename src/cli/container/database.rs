@@ -7,12 +7,14 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use pg_replica_host::account::Account;
 use pg_replica_host::postgres::{remove_file, replace_file};
+use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, Uid, chownat, fstat, mkdirat, openat};
+use rustix::io::Errno;
 
 use crate::config::POSTGRES_PORT;
 
@@ -64,12 +66,31 @@ pub(super) fn give_folders_to(account: &Account, data: &Path) -> io::Result<()> 
     if !parent.exists() || is_volume(parent) {
         folders.insert(0, parent);
     }
-    for folder in folders {
-        fs::create_dir_all(folder)?;
-        // The account may have put a link in its place. Then only the link changes its owner.
-        lchown(folder, Some(account.user), Some(account.group))?;
+    folders.into_iter().try_for_each(|folder| give_folder_to(account, folder))
+}
+
+/// The account may have replaced any part of the path by a link to a folder of root. So this
+/// follows only links of root, and changes nothing behind another link.
+fn give_folder_to(account: &Account, folder: &Path) -> io::Result<()> {
+    let mut reached = openat(CWD, ".", OFlags::PATH, Mode::empty())?;
+    for part in folder {
+        let open = |flags| openat(&reached, part, OFlags::PATH | flags, Mode::empty());
+        let mut next = open(OFlags::NOFOLLOW);
+        if matches!(next, Err(Errno::NOENT)) {
+            mkdirat(&reached, part, Mode::from_raw_mode(0o755))?;
+            next = open(OFlags::NOFOLLOW);
+        }
+        let next = next?;
+        let found = fstat(&next)?;
+        reached = match (FileType::from_raw_mode(found.st_mode).is_symlink(), found.st_uid) {
+            (false, _) => next,
+            (true, 0) => open(OFlags::DIRECTORY)?,
+            (true, _) => return Ok(()),
+        };
     }
-    Ok(())
+    let (user, group) = (Uid::from_raw(account.user), Gid::from_raw(account.group));
+    // The dot keeps a file from changing its owner: it could be a hard link.
+    Ok(chownat(&reached, ".", Some(user), Some(group), AtFlags::empty())?)
 }
 
 /// Whether something is mounted at this folder.
@@ -350,6 +371,28 @@ fn unpacked(file: &Path, reader: &Command) -> Command {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn root_gives_away_no_folder_behind_a_link_of_the_account() {
+        if !rustix::process::geteuid().is_root() {
+            return;
+        }
+        let account = Account::named("nobody").unwrap();
+        let root = std::env::temp_dir().join(format!("pg_replica-links-{}", std::process::id()));
+        let path = |name: &str| root.join(name);
+        fs::create_dir_all(path("of_root/main")).unwrap();
+        for (link, owner) in [("planted", account.user), ("wanted", 0)] {
+            std::os::unix::fs::symlink("of_root", path(link)).unwrap();
+            std::os::unix::fs::lchown(path(link), Some(owner), None).unwrap();
+        }
+        for data in ["planted", "planted/", "planted/main", "wanted/18/main"] {
+            give_folder_to(&account, &path(data)).unwrap();
+        }
+        let folders = ["of_root", "of_root/main", "of_root/18/main"];
+        let owners = folders.map(|it| fs::metadata(path(it)).unwrap().uid());
+        fs::remove_dir_all(&root).unwrap();
+        assert_eq!(owners, [0, 0, account.user]);
+    }
 
     #[test]
     fn the_variables_of_the_official_image_are_understood() {
