@@ -4,12 +4,19 @@
 //! handshake, an HTTP client a request that changes something. If all slots are taken, a new
 //! connection replaces the oldest unidentified one. Clients that send nothing, or only read, can
 //! therefore never keep out a member or a load balancer.
+//!
+//! A removed member still has a certificate that passes the handshake. So only the newest few
+//! connections of each member number count as identified.
 
 use std::collections::BTreeMap;
 use std::future::{Future, pending};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use pg_replica_protocol::ids::NodeId;
 use tokio::sync::oneshot;
+
+/// Twice as many connections as a member usually has to another.
+const IDENTIFIED_PER_MEMBER: usize = 8;
 
 /// The slots of one listener. Clones share them.
 #[derive(Clone)]
@@ -24,9 +31,20 @@ struct SlotTable {
 struct OpenConnections {
     /// The number of the next connection. Numbers are never reused.
     next_number: u64,
-    /// The open connections, oldest first. The sender evicts a connection; it is `None` once the
-    /// client was identified.
-    by_number: BTreeMap<u64, Option<oneshot::Sender<()>>>,
+    /// The open connections, oldest first.
+    by_number: BTreeMap<u64, OpenConnection>,
+}
+
+struct OpenConnection {
+    evict: oneshot::Sender<()>,
+    client: Client,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Client {
+    Unidentified,
+    Identified,
+    Member(NodeId),
 }
 
 /// The slot of one connection. Dropping it frees the slot.
@@ -46,17 +64,17 @@ impl ConnectionSlots {
     pub(super) fn acquire(&self) -> Option<ConnectionSlot> {
         let mut open = self.open();
         if open.by_number.len() >= self.0.max {
-            let oldest = open.by_number.iter().find(|(_, evict)| evict.is_some());
+            let oldest = open.by_number.iter().find(|(_, it)| it.client == Client::Unidentified);
             let oldest = *oldest?.0;
-            if let Some(evict) = open.by_number.remove(&oldest).flatten() {
+            if let Some(oldest) = open.by_number.remove(&oldest) {
                 // An error means that the connection has just ended by itself.
-                let _ = evict.send(());
+                let _ = oldest.evict.send(());
             }
         }
         let number = open.next_number;
         open.next_number += 1;
         let (evict, eviction) = oneshot::channel();
-        open.by_number.insert(number, Some(evict));
+        open.by_number.insert(number, OpenConnection { evict, client: Client::Unidentified });
         drop(open);
         Some(ConnectionSlot { slots: self.clone(), number, eviction: Some(eviction) })
     }
@@ -69,8 +87,21 @@ impl ConnectionSlots {
 impl ConnectionSlot {
     /// Marks the client as identified: the connection cannot be evicted any more.
     pub(super) fn mark_identified(&self) {
-        if let Some(evict) = self.slots.open().by_number.get_mut(&self.number) {
-            *evict = None;
+        if let Some(own) = self.slots.open().by_number.get_mut(&self.number) {
+            own.client = Client::Identified;
+        }
+    }
+
+    /// The same for a client with the certificate of `node`, whose older connections may lose that
+    /// protection.
+    pub(super) fn mark_as_member(&self, node: NodeId) {
+        let open = &mut self.slots.open().by_number;
+        if let Some(own) = open.get_mut(&self.number) {
+            own.client = Client::Member(node);
+        }
+        let of_member = open.values_mut().filter(|it| it.client == Client::Member(node));
+        for older in of_member.rev().skip(IDENTIFIED_PER_MEMBER) {
+            older.client = Client::Unidentified;
         }
     }
 

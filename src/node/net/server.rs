@@ -109,7 +109,7 @@ async fn serve_connection<S: Sockets>(
     let accepted =
         with_timeout::<S::Rt, _>(HANDSHAKE_TIMEOUT, handshake(stream, network)).await??;
     let Some((stream, client)) = accepted else { return Ok(()) };
-    slot.mark_identified();
+    slot.mark_as_member(client.node);
     serve_requests::<S::Rt>(stream, client, inbox).await
 }
 

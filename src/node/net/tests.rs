@@ -121,6 +121,25 @@ async fn idle_clients_cannot_keep_a_member_out() {
     assert!(hello(&one, &to_two).await.is_ok());
 }
 
+#[tokio::test]
+async fn the_certificate_of_a_removed_member_cannot_keep_a_member_out() {
+    let ((one, _), (two, to_two)) = (member(1).await, member(2).await);
+    serve(two, 2);
+    sleep(Duration::from_millis(20)).await;
+    let first = serde_json::to_vec(&Handshake { from: NodeId(3), ..handshake(1, u32::MAX) });
+    let (first, removed, mut clients) = (first.unwrap(), tls(3).now(), Vec::new());
+    for _ in 0..server::CONNECTIONS_MAX {
+        let stream = TcpStream::connect(&to_two.address).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        let mut stream = removed.connect(stream, NodeId(2), "test").await.unwrap();
+        stream.write_u32(u32::try_from(first.len()).unwrap()).await.unwrap();
+        stream.write_all(&first).await.unwrap();
+        stream.read_u32().await.unwrap();
+        clients.push(stream);
+    }
+    assert!(hello(&one, &to_two).await.is_ok());
+}
+
 /// The handshake of n1 if it speaks these versions of the protocol.
 fn handshake(oldest_protocol: u32, newest_protocol: u32) -> Handshake {
     let (cluster, from, store_id) = ("test".into(), NodeId(1), StoreId::default());
