@@ -361,6 +361,25 @@ mod tests {
     }
 
     #[test]
+    fn a_member_needs_its_name_as_the_common_name_too() {
+        let check = |common_name: &str| {
+            let (params, key) = (authority_params("main"), KeyPair::generate().unwrap());
+            let root = params.self_signed(&key).unwrap().pem();
+            let mut leaf = CertificateParams::new(["n1.main.pg-replica".into()]).unwrap();
+            leaf.distinguished_name.push(DnType::CommonName, common_name);
+            let own_key = KeyPair::generate().unwrap();
+            let leaf = leaf.signed_by(&own_key, &Issuer::new(params, key)).unwrap().pem();
+            let pem = |text: String| Pem { file: "n1.crt".into(), text: text.into() };
+            let all = Certificates::new([root, leaf, own_key.serialize_pem()].map(pem)).unwrap();
+            all.check_as_member(NodeId(1), "main").map_err(|why| why.to_string())
+        };
+        assert_eq!(check("n1.main.pg-replica"), Ok(()));
+        for other in ["db1.example.org", "n1.main.pg-replica.example.org"] {
+            assert!(check(other).unwrap_err().contains("needs the common name"), "{other}");
+        }
+    }
+
+    #[test]
     fn a_user_cannot_get_the_name_of_a_member_or_the_files_of_the_ca() {
         for user in ["n1", "ca", "", "../x", "n1.other", "Alice"] {
             assert!(user_name(user, "main").is_err(), "{user}");
