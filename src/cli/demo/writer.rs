@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::select_ok;
+use futures_util::future::select_all;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::config::TargetSessionAttrs;
@@ -18,7 +18,8 @@ pub(super) const OUTAGE_MIN: Duration = Duration::from_millis(250);
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long PostgreSQL may take to count the rows of one client.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long one login may take. On a busy host, a short limit would end every attempt.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -122,7 +123,8 @@ impl Writers {
             let tally = lock(&self.tally);
             (tally.acknowledged, tally.in_doubt.clone(), tally.highest.clone())
         };
-        let client = connect(&self.servers).await.ok_or("no PostgreSQL accepts writes")?;
+        let client = timeout(CONNECT_TIMEOUT, connect(&self.servers)).await;
+        let client = client.map_err(|_| "no PostgreSQL accepts writes")?;
         // Without rows in doubt, and without rows that were written after the tally was read.
         let mut certain = 0;
         for (writer, last) in highest {
@@ -149,24 +151,26 @@ impl Drop for Writers {
     }
 }
 
-/// Connects to the PostgreSQL that accepts writes. It asks all at once, because a frozen PostgreSQL
-/// accepts the connection and then does not respond.
-async fn connect(servers: &[Config]) -> Option<Client> {
-    let attempts = servers.iter().map(|server| Box::pin(server.connect(NoTls)));
-    let first = timeout(CONNECT_TIMEOUT, select_ok(attempts)).await;
-    let ((client, connection), _) = first.ok()?.ok()?;
+/// Waits until a PostgreSQL accepts writes. It keeps asking each one at its own pace, because a
+/// frozen PostgreSQL accepts the connection and then does not respond.
+async fn connect(servers: &[Config]) -> Client {
+    let keep_asking = async |server: &Config| loop {
+        if let Ok(Ok(connected)) = timeout(CONNECT_TIMEOUT, server.connect(NoTls)).await {
+            return connected;
+        }
+        sleep(RETRY_INTERVAL).await;
+    };
+    let ((client, connection), ..) =
+        select_all(servers.iter().map(|it| Box::pin(keep_asking(it))).collect::<Vec<_>>()).await;
     // An error of the connection also reaches the pending query.
     drop(tokio::spawn(connection));
-    Some(client)
+    client
 }
 
 async fn write_rows(writer: u32, servers: Vec<Config>, tally: Arc<Mutex<Tally>>) {
     let mut number: i64 = 0;
     loop {
-        let Some(client) = connect(&servers).await else {
-            sleep(RETRY_INTERVAL).await;
-            continue;
-        };
+        let client = connect(&servers).await;
         let insert = "insert into written values ($1, $2)";
         let Ok(Ok(insert)) = timeout(COMMIT_TIMEOUT, client.prepare(insert)).await else {
             sleep(RETRY_INTERVAL).await;
