@@ -93,6 +93,13 @@ node_pid() {
     pgrep -o -f "run --config $HOST/pg_replica.toml"
 }
 
+# Changes a limit of the node. Root in a container may do that only for processes of its own account.
+limit_node() {
+    local node
+    node=$(node_pid)
+    setpriv --clear-groups --reuid $(($(ps -o uid= "$node"))) --regid $(($(ps -o gid= "$node"))) prlimit --pid "$node" "$1"
+}
+
 # Lets a script start pg_rewind, pg_basebackup or initdb the next time. Its arguments are the program's command line.
 next_start_of() {
     echo "$2" >"$HOST/bin/notes/$1.next"
