@@ -170,7 +170,7 @@ fn an_adopted_database_keeps_its_rows() {
     fs::write(&file, own + more).expect("it can be written");
     database.start();
     database.psql("create table kept as select generate_series(1, 1000) as number");
-    database.psql("create role replica_keeper; create role app in role replica_keeper");
+    database.psql("create role replica_keeper replication; create role app in role replica_keeper");
     database.assert_refused("PostgreSQL is running on");
     let without_node =
         output_text(&database.try_psql("create extension pg_replica; select replica.status()"));

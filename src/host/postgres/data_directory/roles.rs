@@ -29,7 +29,7 @@ const FUNCTIONS: [&str; 4] = [
 /// login. `ALTER ROLE` cannot set an empty list.
 const NO_LIBRARIES: (&str, &str) = ("session_preload_libraries", "plpgsql");
 
-const NOT_OURS: &str = "the nodes need this name, and no superuser has set that role up";
+const NOT_OURS: &str = "pg_replica reserves this name; update clients that use this role";
 
 /// How the roles have to be.
 pub(crate) struct Roles {
@@ -92,8 +92,8 @@ impl Role {
         Ok(())
     }
 
-    /// The query for whether the role is as [`Self::statements`] make it, whether it [`is_foreign`],
-    /// and for its OID.
+    /// The query for whether the role is as [`Self::statements`] make it, for
+    /// [`Self::is_foreign`], and for its OID.
     fn check(&self) -> String {
         let Self { name, is_superuser, .. } = self;
         let member_of =
@@ -104,8 +104,15 @@ impl Role {
              and rolconnlimit = -1 and rolpassword is null{}, {}, oid \
              from pg_authid where rolname = '{name}'",
             member_of.chain(settings).collect::<String>(),
-            is_foreign()
+            self.is_foreign()
         )
+    }
+
+    /// The SQL condition that a user with `CREATEROLE` may have created the role, and would gain from
+    /// its rights. A user who can give `REPLICATION` away can already read all data.
+    fn is_foreign(&self) -> String {
+        let replication = if self.is_superuser { "" } else { "or rolreplication" };
+        format!("not (rolsuper {replication} or {})", has_setting(NO_LIBRARIES))
     }
 
     fn statements(&self) -> String {
@@ -127,12 +134,6 @@ fn has_setting((parameter, value): (&str, &str)) -> String {
         "exists (select from pg_db_role_setting where setrole = pg_authid.oid \
          and setdatabase = 0 and '{parameter}={value}' = any(setconfig))"
     )
-}
-
-/// The condition for a row of `pg_authid` that has nothing for which a superuser is needed. Any
-/// user with `CREATEROLE` may have created that role, and would get the rights that it is given.
-fn is_foreign() -> String {
-    format!("not (rolsuper or rolreplication or {})", has_setting(NO_LIBRARIES))
 }
 
 /// Gives the members the rights that they lack in the database of this session with a primary.
@@ -204,7 +205,7 @@ fn statements(instance: &PostgresInstance) -> String {
              raise warning 'renaming the role {name} to %: {NOT_OURS}', aside; \
              execute 'alter role {name} rename to ' || aside; end if; \
              if to_regrole('{name}') is null then create role {name}; end if; end$$;\n{}",
-            is_foreign(),
+            role.is_foreign(),
             role.statements(),
             name = role.name
         )
