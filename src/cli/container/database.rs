@@ -89,7 +89,7 @@ fn give_folder_to(account: &Account, folder: &Path) -> io::Result<()> {
         };
     }
     let (user, group) = (Uid::from_raw(account.user), Gid::from_raw(account.group));
-    // The dot keeps a file from changing its owner: it could be a hard link.
+    // With ".", this fails for a file, which could be a hard link to a file of root.
     Ok(chownat(&reached, ".", Some(user), Some(group), AtFlags::empty())?)
 }
 

@@ -206,8 +206,8 @@ pub struct HeartbeatReply {
     pub current_version: Option<u64>,
     /// The promise of a voter that was asked for one.
     pub promise: Option<LeasePromise>,
-    /// For how long the Raft leader has seen no service, if the history lacks that. A primary whose
-    /// node has just started cannot know it.
+    /// For how long clients have been unable to commit; 0 if they can, or if the history has this
+    /// outage already. A primary whose node has just started cannot know it.
     pub down_ms: u64,
 }
 

@@ -12,8 +12,8 @@ use crate::guard::{command_line, server_processes};
 /// What the checkpointer and the startup process have read and written since they started; `None`
 /// if the kernel does not tell this node.
 ///
-/// Replay brings a shutdown no further. In a smart shutdown it goes on for as long as one client
-/// stays, while the standby takes no new sessions and can follow no other primary.
+/// Replay does not count as progress of a shutdown. In a smart shutdown, replay continues while any
+/// client is connected, and the standby can follow no other primary in that time.
 pub(crate) fn of_server(data: &Path, is_stopping: bool) -> Option<Progress> {
     let processes = server_processes(data).ok()?;
     let title = |process: &Pid| String::from_utf8_lossy(&command_line(*process)).into_owned();

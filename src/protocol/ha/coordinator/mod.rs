@@ -207,8 +207,8 @@ impl Coordinator {
         }
     }
 
-    /// No earlier leader has heard this member after `since`, so probably none has heard the
-    /// primary. That matters only for the history, and only if the primary has no lease.
+    /// This member has had no contact with a Raft leader after `since`. The history assumes the
+    /// same of the primary, if that turns out to have no lease.
     pub(super) fn after_time_without_leader(&mut self, since: Moment) {
         (self.current.heard_at, self.current.received_at) = (since, since);
     }

@@ -113,8 +113,8 @@ pub(crate) async fn connect_to_host(
 
 /// Logs in to another member's server as a WAL receiver does. This is the only login to another
 /// member that a failover needs. It depends on no database and no grant, and allows only the
-/// commands of the replication protocol, such as `SHOW`. It waits for no [`Turn`], because clients
-/// wait for it.
+/// commands of the replication protocol, such as `SHOW`. It does not wait for a [`Turn`], because
+/// that would delay the failover.
 pub(crate) async fn connect_for_streaming(
     instance: &PostgresInstance,
     address: &str,
@@ -275,8 +275,8 @@ fn address_of(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Connects to another member's server, and returns the login. Until that begins, the server has
-/// given no slot away, so the caller may give up and try again.
+/// Opens a TCP connection to another member's server, and returns a future that logs in. No slot is
+/// used until that future runs, so the caller may give up and try again.
 async fn dial_member(
     instance: &PostgresInstance,
     (host, port): (&str, u16),
