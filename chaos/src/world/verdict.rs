@@ -464,14 +464,19 @@ fn rows_read(world: &World, primaries: &[PrimaryEpoch]) -> Vec<(Epoch, RowsRead)
 
 /// While its synchronous standbys change, a server waits for a standby that does not exist. A
 /// commit from that time was answered once the new set was in force, so it waited for that set.
+///
+/// The next commit shows the set, unless two changes came in a row. So if that commit has waited
+/// for standbys, it is the one that proves too few confirmations: it has read the setting itself.
 fn resolve_pending_sync_sets(acks: &mut [Ack]) {
+    let most = acks.iter().map(|ack| ack.sync.confirmations).max().unwrap_or_default();
     let mut next: BTreeMap<(NodeId, Timeline), SyncStandbys> = BTreeMap::new();
     for ack in acks.iter_mut().rev() {
         let key = (ack.server, ack.timeline);
         if ack.sync.confirmations == 0 || !ack.sync.standbys.is_empty() {
             next.insert(key, ack.sync.clone());
         } else if let Some(after) = next.get(&key) {
-            ack.sync = after.clone();
+            let confirmations = if after.confirmations == 0 { 0 } else { most };
+            ack.sync = SyncStandbys { confirmations, ..after.clone() };
         }
     }
 }
@@ -612,6 +617,9 @@ mod tests {
         resolve_pending_sync_sets(&mut acks);
         let waited: Vec<u32> = acks.iter().map(|ack| ack.sync.confirmations).collect();
         assert_eq!(waited, [1, 2, 2, 1]);
+        let mut acks = [ack(1, 2, &[2, 3]), ack(2, 1, &[]), ack(3, 1, &[4])];
+        resolve_pending_sync_sets(&mut acks);
+        assert_eq!(acks.map(|ack| ack.sync.confirmations), [2, 2, 1], "two changes in a row");
     }
 
     #[test]
