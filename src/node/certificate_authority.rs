@@ -435,6 +435,17 @@ mod tests {
     }
 
     #[test]
+    fn the_ca_of_a_secret_is_recognised_after_a_restart() {
+        let keys = |secret: &str| {
+            let issued = SharedSecret::new(secret).unwrap().issue("main", "n1", &[]).unwrap();
+            issued.pem()[0].keys_of_authorities()
+        };
+        let (one, other) = ("q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp", "Z3bH6nQr0tWc8yEk5MxV2aSj7DgU4oLf");
+        assert_eq!(keys(one), keys(one));
+        assert_ne!(keys(one), keys(other));
+    }
+
+    #[test]
     fn a_weak_secret_is_refused() {
         for weak in ["a".repeat(32), "0123456789abcdef".repeat(2), "q7Lw0cXe5".into(), "".into()] {
             assert!(SharedSecret::new(&weak).is_err(), "{weak}");

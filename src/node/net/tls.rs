@@ -68,6 +68,17 @@ impl Pem {
         if read.is_empty() { Err(self.error("contains no certificate".into())) } else { Ok(read) }
     }
 
+    /// One line for the public key of each CA. The certificate for a key may change: that of a
+    /// shared secret is signed again at every start.
+    #[must_use]
+    pub fn keys_of_authorities(&self) -> String {
+        let line = |certificate: &CertificateDer<'_>| {
+            let anchor = webpki::anchor_from_trusted_cert(certificate).ok()?;
+            Some(format!("{:?}\n", &*anchor.subject_public_key_info))
+        };
+        self.certificates().unwrap_or_default().iter().filter_map(line).collect()
+    }
+
     fn key(&self) -> Result<PrivateKeyDer<'static>, TlsError> {
         let key = PrivateKeyDer::from_pem_slice(&self.text);
         key.map_err(|error| self.error(format!("contains no private key: {error}")))

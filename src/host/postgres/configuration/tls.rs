@@ -58,8 +58,8 @@ impl PostgresInstance {
         let tls = &self.tls;
         let texts = [tls.authorities().text, with_key(&tls.member), with_key(&tls.server)];
         let files = ServerTls::files(&self.home);
-        let trusted = fs::read_to_string(&files[0]).unwrap_or_default();
-        Distrust::Authority.note(self, &trusted, &String::from_utf8_lossy(&texts[0]))?;
+        let trusted = Pem::read(&files[0]).map(|it| it.keys_of_authorities()).unwrap_or_default();
+        Distrust::Authority.note(self, &trusted, &tls.authorities().keys_of_authorities())?;
         let mut has_written = false;
         for (file, text) in files.iter().zip(texts) {
             if !fs::read(file).is_ok_and(|present| present == text) {

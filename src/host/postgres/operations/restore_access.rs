@@ -67,7 +67,9 @@ impl OsPostgres {
             distrust.done(self.instance(), spared).map_err(transient)?;
         }
         if ended > 0 {
-            tracing::info!("ended {ended} sessions, because a member or a CA was removed");
+            tracing::info!(
+                "ended {ended} sessions of {REPLICATION_ROLE}: a member or a CA was removed"
+            );
         }
         Ok(())
     }
