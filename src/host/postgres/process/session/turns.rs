@@ -10,21 +10,28 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
-use tokio::sync::{Mutex as Queue, OwnedMutexGuard};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::time::timeout;
 
 use super::SessionError;
 
-/// After this time a login is given up, in case only its own process is stuck.
-const LOGIN_LIMIT: Duration = Duration::from_mins(10);
+/// After this time one further login may begin, in case only the process of the first is stuck.
+const PATIENCE: Duration = Duration::from_mins(1);
 
 /// Who logs in, to which address or socket, and to which database.
 type Kind = (NodeId, String, &'static str);
 
-static QUEUES: Mutex<BTreeMap<Kind, Weak<Queue<()>>>> = Mutex::new(BTreeMap::new());
+static QUEUES: Mutex<BTreeMap<Kind, Weak<Queue>>> = Mutex::new(BTreeMap::new());
+
+#[derive(Default)]
+struct Queue {
+    turn: Arc<AsyncMutex<()>>,
+    /// Held by the one login that has passed its turn on, and still hangs.
+    aside: AsyncMutex<()>,
+}
 
 /// The right to begin a login.
-pub(super) struct Turn(OwnedMutexGuard<()>);
+pub(super) struct Turn(Arc<Queue>, OwnedMutexGuard<()>);
 
 impl Turn {
     /// Waits until the earlier logins of this kind have ended.
@@ -37,7 +44,8 @@ impl Turn {
             *known = Arc::downgrade(&queue);
             queue
         };
-        Self(queue.lock_owned().await)
+        let turn = queue.turn.clone().lock_owned().await;
+        Self(queue, turn)
     }
 
     /// Runs `login` to its end, also if this future is dropped.
@@ -45,10 +53,16 @@ impl Turn {
         self,
         login: impl Future<Output = Result<T, SessionError>> + Send + 'static,
     ) -> Result<T, SessionError> {
-        let login = Box::pin(login);
+        let (Self(queue, turn), mut login) = (self, Box::pin(login));
         let task = tokio::spawn(async move {
-            let _turn = self.0;
-            timeout(LOGIN_LIMIT, login).await.unwrap_or(Err(SessionError::TimedOut(LOGIN_LIMIT)))
+            if let Ok(result) = timeout(PATIENCE, &mut login).await {
+                return result;
+            }
+            let aside = queue.aside.try_lock();
+            if aside.is_ok() {
+                drop(turn);
+            }
+            login.await
         });
         task.await.unwrap_or_else(|error| Err(SessionError::Failed(error.to_string())))
     }
