@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pg_replica_node::certificate_authority::SharedSecret;
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, NodeId};
 use pg_replica_protocol::postgres::{Check, Process, StartMode, StopMode, SyncStandbys};
@@ -167,8 +168,9 @@ fn sessions_of_members_end_when_a_ca_is_not_trusted_any_more() {
         let before = sessions().await;
         assert!(!before.is_empty());
         let trusted = cluster.instance(1).home.join("tls/ca.crt");
-        let text = std::fs::read_to_string(&trusted).unwrap();
-        std::fs::write(trusted, format!("{text}{}", text.replace('A', "B"))).unwrap();
+        let secret = SharedSecret::new("q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp").unwrap();
+        let [other, ..] = secret.issue("other", "n1", &[]).unwrap().pem();
+        std::fs::write(&trusted, [std::fs::read(&trusted).unwrap(), other.text].concat()).unwrap();
         primary.update_logins(&members).unwrap();
         for _ in 0..60 {
             primary.maintain(&[NodeId(2)].into()).await.unwrap();

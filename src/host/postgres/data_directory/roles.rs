@@ -108,8 +108,8 @@ impl Role {
         )
     }
 
-    /// The SQL condition that a user with `CREATEROLE` may have created the role, and would gain from
-    /// its rights. A user who can give `REPLICATION` away can already read all data.
+    /// The SQL condition that a user with `CREATEROLE` may have created the role, and would gain
+    /// from its rights. A user who can give `REPLICATION` away can already read all data.
     fn is_foreign(&self) -> String {
         let replication = if self.is_superuser { "" } else { "or rolreplication" };
         format!("not (rolsuper {replication} or {})", has_setting(NO_LIBRARIES))

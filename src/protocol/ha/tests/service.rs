@@ -225,8 +225,8 @@ fn commits_wait_for_the_new_synchronous_standbys_once_the_primary_has_them() {
     let closed_for = |in_force| {
         let mut coordinator = Coordinator::new(Term(1), at(0), &control);
         let report = Report { sync: in_force, ..healthy(3).remove(0) };
-        coordinator.on_report(report, &control, at(1_000), Rules::ALL_KEPT);
-        coordinator.closed_for(at(4_000), &control).as_secs()
+        coordinator.on_report(report, &control, at(0), Rules::ALL_KEPT);
+        coordinator.closed_for(at(3_000), &control).as_secs()
     };
     assert_eq!([closed_for(Default::default()), closed_for(absent)], [0, 3]);
 }
