@@ -465,8 +465,9 @@ fn rows_read(world: &World, primaries: &[PrimaryEpoch]) -> Vec<(Epoch, RowsRead)
 /// While its synchronous standbys change, a server waits for a standby that does not exist. A
 /// commit from that time was answered once the new set was in force, so it waited for that set.
 ///
-/// The next commit shows the set, unless two changes came in a row. So if that commit has waited
-/// for standbys, it is the one that proves too few confirmations: it has read the setting itself.
+/// The set is taken from the next commit, which is wrong after two changes in a row. So the held
+/// commit gets the run's highest number of confirmations, or 0 if the next one waited for none.
+/// I3 still finds a set that is too small, at the next commit.
 fn resolve_pending_sync_sets(acks: &mut [Ack]) {
     let most = acks.iter().map(|ack| ack.sync.confirmations).max().unwrap_or_default();
     let mut next: BTreeMap<(NodeId, Timeline), SyncStandbys> = BTreeMap::new();

@@ -2,7 +2,8 @@
 //!
 //! A server process that waits for a disk keeps its slot although its client has left. So a node
 //! that gave up such a login and began the next would fill all slots. Instead, a login goes on when
-//! its caller stops waiting, and the next one begins when it has ended.
+//! its caller stops waiting, and the next one begins when it has ended. After [`PATIENCE`] one more
+//! may begin, so at most two of a kind hang. They end only when the server answers or disconnects.
 
 use std::collections::BTreeMap;
 use std::future::Future;
