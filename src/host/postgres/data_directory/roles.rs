@@ -144,13 +144,36 @@ pub(crate) async fn restore_grants(client: &Session) -> Result<(), SessionError>
         "select has_database_privilege('{REPLICATION_ROLE}', current_database(), 'connect'){}",
         may_execute.concat()
     );
-    if client.row(&check, LOCAL_TIMEOUT).await?.is_true(0) {
+    let has_own = client.row(&check, LOCAL_TIMEOUT).await?.is_true(0);
+    let mut missing = if has_own { String::new() } else { grants(client.database()) };
+    for row in client.rows(&revoked_from_public(), LOCAL_TIMEOUT).await? {
+        missing.extend(row.text(0).map(|it| format!("grant {it} to {REPLICATION_ROLE};\n")));
+    }
+    if missing.is_empty() {
         return Ok(());
     }
     // An event trigger of a user could refuse the grants.
-    let grants =
-        format!("set local session_replication_role = replica; {}", grants(client.database()));
+    let grants = format!("set local session_replication_role = replica; {missing}");
     client.execute(&grants, QUERY_TIMEOUT).await
+}
+
+/// The query for the rights in `pg_catalog` that `initdb` gave to everybody, and that the members
+/// have lost. Their queries and those of `pg_rewind` need them, down to the functions behind
+/// operators. A function that `initdb` has restricted is listed in `pg_init_privs`.
+fn revoked_from_public() -> String {
+    format!(
+        "select 'execute on function ' || string_agg(oid::regprocedure::text, ', ') from pg_proc \
+         where proacl is not null and pronamespace = 'pg_catalog'::regnamespace and oid < 16384 \
+         and oid not in (select objoid from pg_init_privs where classoid = 'pg_proc'::regclass) \
+         and not has_function_privilege('{REPLICATION_ROLE}', oid, 'execute') \
+         union all select 'select on ' || string_agg(objoid::regclass::text, ', ') \
+         from pg_init_privs, aclexplode(initprivs) \
+         where classoid = 'pg_class'::regclass and privtype = 'i' and objsubid = 0 \
+         and grantee = 0 and privilege_type = 'SELECT' \
+         and not has_table_privilege('{REPLICATION_ROLE}', objoid, 'select') \
+         union all select 'usage on schema pg_catalog' \
+         where not has_schema_privilege('{REPLICATION_ROLE}', 'pg_catalog', 'usage')"
+    )
 }
 
 fn grants(database: &str) -> String {
