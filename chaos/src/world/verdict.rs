@@ -412,7 +412,8 @@ fn unrecorded_primaries(
             system_id: elected.state.system_id?,
         })
     };
-    evidence.rows_at_start.keys().copied().filter_map(belongs).collect()
+    let writers: BTreeSet<_> = evidence.acks.iter().map(|ack| (ack.server, ack.timeline)).collect();
+    writers.into_iter().filter_map(belongs).collect()
 }
 
 /// The acknowledged commits with the epochs of their timelines. Also the first commit on a timeline
