@@ -16,7 +16,7 @@ use crate::postgres::files::{
     transient,
 };
 use crate::postgres::process::POLL_INTERVAL;
-use crate::postgres::process::session::{Session, SessionError, connect_to};
+use crate::postgres::process::session::{Session, SessionError, connect_to, session_options};
 use crate::postgres::wal::completeness;
 
 use super::copy_progress::CopyProgress;
@@ -60,7 +60,7 @@ pub(crate) async fn base_backup(
     // their working directory.
     command.current_dir(&copy).arg("-D").arg(&copy);
     command.args(["-d", &conninfo(instance, source), "-X", "stream", "-c", "fast"]);
-    command.arg("--no-password");
+    command.arg("--no-password").env("PGOPTIONS", session_options(instance));
     tablespaces::create(instance, &tablespaces)?;
     for CopiedTablespace { from, to } in &tablespaces {
         let escaped = |path: &str| path.replace('=', "\\=");

@@ -15,7 +15,7 @@ use crate::postgres::files::{
     blocking, remove_file, remove_folder, replace_file, sync_folder, transient,
 };
 use crate::postgres::process::postmaster::is_running;
-use crate::postgres::process::session::{Session, connect_to};
+use crate::postgres::process::session::{Session, connect_to, session_options};
 use crate::postgres::programs::run;
 use crate::postgres::replication::upstream::UpstreamQueries;
 use crate::postgres::wal::control_file::ControlFile;
@@ -142,7 +142,7 @@ async fn run_pg_rewind(
     let mut command = instance.command("pg_rewind");
     // If the node is killed, the next one finds the program by its working directory. That must not
     // be the data directory: pg_rewind runs `postgres -V`, which would look like a server there.
-    command.current_dir(&instance.home);
+    command.current_dir(&instance.home).env("PGOPTIONS", session_options(instance));
     let source_server = format!("{} dbname={database}", conninfo(instance, source));
     command.arg("-D").arg(&instance.data).args(["--source-server", &source_server]);
     let mut has_begun = false;

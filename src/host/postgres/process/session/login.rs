@@ -307,11 +307,16 @@ fn keep_alive(stream: &TcpStream) -> rustix::io::Result<()> {
     set_tcp_keepcnt(stream, 3)
 }
 
-fn config(instance: &PostgresInstance, role: &str, options: &str) -> Config {
+/// The options of every login of a node, and of the programs that it runs.
+pub(crate) fn session_options(instance: &PostgresInstance) -> String {
     // PostgreSQL refuses a parameter that it does not know.
     let newer = if instance.installation.major() >= 17 { "-c transaction_timeout=0" } else { "" };
+    format!("{OPTIONS} {newer}")
+}
+
+fn config(instance: &PostgresInstance, role: &str, options: &str) -> Config {
     let mut config = Config::new();
-    config.user(role).options(format!("{OPTIONS} {newer} {options}"));
+    config.user(role).options(format!("{} {options}", session_options(instance)));
     config
 }
 
