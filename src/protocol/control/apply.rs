@@ -194,6 +194,9 @@ impl ControlState {
             // This proof holds only together with the evidence that is not checked here.
             return Err("a failover with data loss accepted has to wait for the lease".into());
         }
+        if forced || self.may_lose_commits(election) {
+            self.last_lossy_epoch = epoch;
+        }
         if forced {
             // The operator accepted that this election loses WAL of the former primary.
             self.recorded_position = None;
@@ -217,6 +220,17 @@ impl ControlState {
         let what = format!("{primary} was elected primary: {basis}");
         self.note(ClusterEvent::PrimaryElected { node: primary.to_string() }, what);
         Ok(())
+    }
+
+    /// Whether the former primary may have acknowledged a commit that the elected member lacks. Its
+    /// own report counts only in a switchover: after a crash, its disk may have lost writes.
+    fn may_lose_commits(&self, election: &Election<'_>) -> bool {
+        let end_of = |node| election.reports.get(&node).copied().flatten();
+        let switchover = self.handover.as_ref().filter(|it| it.kind == HandoverKind::Switchover);
+        let former = switchover.filter(|it| it.from == election.after).and_then(|it| it.former);
+        let has_all =
+            former.and_then(end_of).is_some_and(|end| Some(end) <= end_of(election.primary));
+        self.has_had_primary() && !self.sync.relies_on_standbys() && !has_all
     }
 
     /// I1, I3, I4: the former primary is fenced, and the elected member has every commit that

@@ -74,8 +74,8 @@ pub const HIDDEN_VALUE: &str = "(hidden)";
 
 /// Words that make PostgreSQL read another file, which could set anything.
 const DIRECTIVES: [&str; 3] = ["include", "include_dir", "include_if_exists"];
-/// The only parameter of the extension that is meant for operators.
-const COMMIT_FENCE: &str = "pg_replica.commit_fence";
+/// The parameters of the extension that are meant for operators.
+const OF_EXTENSION: [&str; 2] = ["pg_replica.commit_fence", "pg_replica.drain_timeout"];
 
 /// The control state is copied for every change, so the parameters have to stay small.
 const PARAMETERS_MAX: usize = 500;
@@ -107,7 +107,8 @@ pub fn check_parameter(name: &str, value: &str) -> Result<(), String> {
     if !name.splitn(2, '.').all(is_word) || DIRECTIVES.contains(&name.as_str()) {
         return Err(format!("{name:?} is not the name of a PostgreSQL parameter"));
     }
-    if is_own_parameter(&name) || (name.starts_with("pg_replica.") && name != COMMIT_FENCE) {
+    let is_internal = name.starts_with("pg_replica.") && !OF_EXTENSION.contains(&name.as_str());
+    if is_own_parameter(&name) || is_internal {
         return Err(format!("{name} cannot be changed: pg_replica sets it"));
     }
     if value.contains(char::is_control) || name.len() + value.len() > TEXT_BYTES_MAX {

@@ -289,6 +289,9 @@ pub struct ControlState {
     pub grants: BTreeMap<String, Grant>,
     /// The elected primary.
     pub elected: ElectedPrimary,
+    /// The last epoch whose election may have lost acknowledged commits; zero if there was none.
+    /// Routers close the sessions of earlier epochs.
+    pub last_lossy_epoch: Epoch,
     /// Whether clients can commit, as far as the history says.
     pub writes: Writes,
     /// How many epochs in a row have ended because their primary could not serve clients. Each one

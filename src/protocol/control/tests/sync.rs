@@ -44,3 +44,18 @@ fn an_asynchronous_set_replaces_an_earlier_asynchronous_set() {
     elect(&mut control, 2);
     assert_eq!(epochs(&control), [Epoch(2)]);
 }
+
+#[test]
+fn only_a_failover_without_synchronous_standbys_counts_as_lossy() {
+    for (mode, lossy) in [(Mode::QuorumSync, Epoch(0)), (Mode::Async, Epoch(2))] {
+        let mut control = cluster_with_primary(&[1, 2, 3], mode);
+        end_epoch(&mut control, EndReason::Silent);
+        elect(&mut control, 2);
+        promote(&mut control);
+        assert_eq!(control.last_lossy_epoch, lossy);
+        assert_done(&mut control, &order(1, Order::Switchover { to: None }));
+        end_epoch(&mut control, EndReason::Operator);
+        elect(&mut control, 3);
+        assert_eq!(control.last_lossy_epoch, lossy);
+    }
+}
