@@ -31,6 +31,7 @@ pub mod requests;
 mod response;
 mod rights;
 mod role_change;
+mod route;
 mod schedule;
 mod settings;
 mod status;
@@ -55,6 +56,7 @@ pub use cluster_client::{
 };
 pub use counters::Counters;
 pub use role_change::RoleChange;
+pub use route::RoutePage;
 pub use schedule::begin_scheduled_switchovers;
 pub use status::{
     ASYNC_WITHOUT_FENCE, FailoverForecast, MemberStatus, Status, bytes_text, duration_text,
@@ -145,6 +147,7 @@ fn routes() -> Vec<Route> {
     use OperatorRequest::{Purge, Reinitialise, Reload, Restart};
     let mut routes = vec![
         route(Method::GET, "/whoami", AccessRole::None, rights::whoami),
+        route(Method::GET, "/route", AccessRole::None, route::page),
         route(Method::GET, "/patroni", Viewer, patroni_page),
         route(Method::GET, "/cluster", Viewer, cluster_page),
         route(Method::GET, "/history", Viewer, history_page),

@@ -37,7 +37,7 @@ use client::PeerConnection;
 pub use frame::FRAME_MAX;
 #[cfg(fuzzing)]
 pub use frame::messages_in;
-pub use tls::{Certificates, Pem, TlsError, client_config_for_any_member};
+pub use tls::{Certificates, Pem, TlsError, client_config, client_config_for_any_member};
 pub(crate) use tls::{names_in, verify_chain};
 
 /// The newest version of the protocol between members that this program speaks.

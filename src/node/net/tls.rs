@@ -79,6 +79,14 @@ impl Pem {
         self.certificates().unwrap_or_default().iter().filter_map(line).collect()
     }
 
+    fn root_store(&self) -> Result<RootCertStore, TlsError> {
+        let mut store = RootCertStore::empty();
+        for root in self.certificates()? {
+            store.add(root).map_err(|error| self.error(error.to_string()))?;
+        }
+        Ok(store)
+    }
+
     fn key(&self) -> Result<PrivateKeyDer<'static>, TlsError> {
         let key = PrivateKeyDer::from_pem_slice(&self.text);
         key.map_err(|error| self.error(format!("contains no private key: {error}")))
@@ -120,11 +128,7 @@ impl Certificates {
     /// Takes the CAs, a certificate, and its key.
     pub fn new(pem: [Pem; 3]) -> Result<Self, TlsError> {
         let (chain, key, roots) = (pem[1].certificates()?, pem[2].key()?, pem[0].certificates()?);
-        let mut store = RootCertStore::empty();
-        for root in &roots {
-            store.add(root.clone()).map_err(|error| pem[0].error(error.to_string()))?;
-        }
-        let (provider, store) = (provider(), Arc::new(store));
+        let (provider, store) = (provider(), Arc::new(pem[0].root_store()?));
         let asking =
             || WebPkiClientVerifier::builder_with_provider(store.clone(), provider.clone());
         let listening = |verifier: ClientCertVerifierBuilder| {
@@ -138,12 +142,7 @@ impl Certificates {
         };
         let (members_only, any_client) =
             (listening(asking())?, listening(asking().allow_unauthenticated())?);
-        let client = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(mismatch)?
-            .with_root_certificates(store)
-            .with_client_auth_cert(chain.clone(), key)
-            .map_err(mismatch)?;
+        let client = client_config(&pem[0], Some((&pem[1], &pem[2])))?;
         let connector = TlsConnector::from(Arc::new(client));
         let loaded = Loaded { pem, roots, chain, members_only, any_client, connector };
         Ok(Self(Arc::new(Mutex::new(Arc::new(loaded)))))
@@ -249,6 +248,16 @@ impl Loaded {
             certificate.error(format!("is not valid for the CA certificate {authority}: {error}"))
         })
     }
+}
+
+/// A TLS client that checks the server's name. `own` is the client's certificate and key.
+pub fn client_config(authority: &Pem, own: Option<(&Pem, &Pem)>) -> Result<ClientConfig, TlsError> {
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(mismatch)?
+        .with_root_certificates(authority.root_store()?);
+    let Some((certificate, key)) = own else { return Ok(config.with_no_client_auth()) };
+    config.with_client_auth_cert(certificate.certificates()?, key.key()?).map_err(mismatch)
 }
 
 /// A TLS client that accepts any member as the server, for callers that do not know which member

@@ -1,0 +1,76 @@
+//! `GET /route`: where routers send their sessions (`docs/router.md`).
+//!
+//! Routers ask many times a second during a failover, so the answer never waits for another member.
+//! Only `?apis` does, which they ask for every few seconds.
+
+use std::collections::BTreeMap;
+
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use axum::response::Response;
+use pg_replica_protocol::control::MemberKind;
+use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId};
+use serde::{Deserialize, Serialize};
+
+use super::Shared;
+use super::board::Snapshot;
+use super::health::{HealthCheck, HealthFilter};
+use super::reports::ClusterReports;
+use super::response::json_response;
+
+/// What one member knows about the way to the primary.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoutePage {
+    /// The member that answers.
+    pub node: NodeId,
+    /// The cluster's name; empty before the bootstrap.
+    pub cluster: String,
+    /// The cluster's identity.
+    pub cluster_id: ClusterId,
+    /// The version of the control state. Of two pages, the one with the higher version is newer.
+    pub version: u64,
+    /// The epoch of the last election.
+    pub epoch: Epoch,
+    /// The elected primary; `None` once the epoch has ended.
+    pub primary: Option<NodeId>,
+    /// The last epoch whose election may have lost acknowledged commits.
+    pub last_lossy_epoch: Epoch,
+    /// The address of the PostgreSQL of each member with data.
+    pub postgres: BTreeMap<NodeId, String>,
+    /// Whether the answering member takes clients: as the primary, or else as a standby.
+    pub is_open: bool,
+    /// The flush LSN of the answering member; `None` unless it is the primary and open.
+    pub flush_lsn: Option<Lsn>,
+    /// The address of the HTTP interface of each member with data, as far as it is known. Empty
+    /// unless the request has `?apis`.
+    pub apis: BTreeMap<NodeId, String>,
+}
+
+pub(super) async fn page(State(api): State<Shared>, uri: Uri) -> Response {
+    let with_apis = uri.query() == Some("apis");
+    let reports = if with_apis { api.reports().await } else { ClusterReports::default() };
+    json_response(StatusCode::OK, &route(&api.board.snapshot(), &reports, api.backend.now()))
+}
+
+fn route(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> RoutePage {
+    let control = &snapshot.control;
+    let is_primary = control.elected.primary == Some(snapshot.node);
+    let check = if is_primary { HealthCheck::Primary } else { HealthCheck::Replica };
+    let is_open = check.evaluate(&HealthFilter::default(), snapshot, reports, now).is_ok();
+    let flush_lsn = snapshot.observed.as_ref().and_then(|(observed, _)| observed.flush_lsn);
+    let with_data = control.members.iter().filter(|(_, member)| member.kind == MemberKind::Data);
+    let api_of = |node: &NodeId| Some((*node, reports.latest.get(node)?.0.api.clone()?));
+    RoutePage {
+        node: snapshot.node,
+        cluster: control.cluster.clone(),
+        cluster_id: control.id,
+        version: control.version,
+        epoch: control.elected.epoch,
+        primary: control.elected.primary,
+        last_lossy_epoch: control.last_lossy_epoch,
+        apis: with_data.clone().filter_map(|(node, _)| api_of(node)).collect(),
+        postgres: with_data.map(|(node, member)| (*node, member.postgres.clone())).collect(),
+        is_open,
+        flush_lsn: flush_lsn.filter(|_| is_primary && is_open),
+    }
+}
