@@ -14,6 +14,7 @@
 
 #include "access/xact.h"
 #include "access/xlog.h"
+#include "client_hooks.h"
 #include "commit_fence.h"
 #include "executor/executor.h"
 #include "lease.h"
@@ -23,23 +24,6 @@
 #include "storage/lwlock.h"
 #include "tcop/utility.h"
 #include "utils/guc.h"
-
-/*
- * These are declared in libpq/libpq.h and libpq/auth.h, which need the headers of Kerberos. They are
- * the same in PostgreSQL 14 to 18.
- */
-typedef struct
-{
-	void		(*comm_reset) (void);
-	int			(*flush) (void);
-	int			(*flush_if_writable) (void);
-	bool		(*is_send_pending) (void);
-	int			(*putmessage) (char type, const char *message, size_t length);
-	void		(*putmessage_noblock) (char type, const char *message, size_t length);
-} PQcommMethods;
-
-extern PGDLLIMPORT const PQcommMethods *PqCommMethods;
-extern PGDLLIMPORT void (*ClientAuthentication_hook) (struct Port *port, int status);
 
 bool		commit_fence = true;
 

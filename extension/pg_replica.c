@@ -7,6 +7,7 @@
 #include "hand_over.h"
 #include "lease.h"
 #include "miscadmin.h"
+#include "router.h"
 #include "utils/guc.h"
 
 PG_MODULE_MAGIC;
@@ -18,6 +19,30 @@ PG_FUNCTION_INFO_V1(replica_lease);
 static char *version;
 static char *lease_file;
 static char *api_socket;
+static bool accepts_clients = true;
+
+static emit_log_hook_type next_emit_log;
+
+/*
+ * While the server is not open, the node's pg_hba.conf rejects every client. Drivers take that error
+ * for final, so it becomes the one of a server that is starting, after which they try the next host.
+ * PostgreSQL calls no other hook for a rejected client.
+ */
+static void
+on_log_message(ErrorData *error)
+{
+	static const char rejected[] = "pg_hba.conf rejects connection";
+
+	if (!accepts_clients && error->elevel == FATAL && error->message_id != NULL &&
+		strncmp(error->message_id, rejected, strlen(rejected)) == 0)
+	{
+		error->sqlerrcode = ERRCODE_CANNOT_CONNECT_NOW;
+		error->message = pstrdup("the database system is not yet accepting connections");
+		error->detail = pstrdup("The server waits for other members of its cluster.");
+	}
+	if (next_emit_log)
+		next_emit_log(error);
+}
 
 void
 _PG_init(void)
@@ -35,7 +60,12 @@ _PG_init(void)
 							   "Unix socket on which the node answers the SQL functions.",
 							   "The node sets it.",
 							   &api_socket, "", PGC_POSTMASTER, 0, NULL, NULL, NULL);
+	DefineCustomBoolVariable("pg_replica.accepts_clients",
+							 "Whether the node has opened this server to clients.",
+							 "The node sets it.",
+							 &accepts_clients, true, PGC_SIGHUP, 0, NULL, NULL, NULL);
 	define_commit_fence_setting();
+	define_router_settings();
 	define_member_settings();
 	/* A server in single-user mode has no clients. */
 	if (!IsPostmasterEnvironment)
@@ -44,6 +74,9 @@ _PG_init(void)
 	{
 		map_lease_file(lease_file);
 		install_commit_fence();
+		install_routed_sessions();
+		next_emit_log = emit_log_hook;
+		emit_log_hook = on_log_message;
 	}
 	else if (commit_fence)
 		hand_over();

@@ -72,6 +72,9 @@ pub(crate) const SYNC_EPOCH: &str = "pg_replica.sync_epoch";
 /// that sees the value has read the file.
 pub(crate) const RELOAD_ID: &str = "pg_replica.reload_id";
 
+/// Tells the extension why `hba.conf` rejects clients, so that they get the right error.
+const ACCEPTS_CLIENTS: &str = "pg_replica.accepts_clients";
+
 /// The settings that the node changes while it manages the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ServerSettings {
@@ -192,6 +195,7 @@ fn text(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<St
     all.extend(owned(instance));
     all.extend(settings.no_apply_delay.then(|| (APPLY_DELAY, "0".to_owned())));
     all.insert(RELOAD_ID, settings.reload_id.to_string());
+    all.insert(ACCEPTS_CLIENTS, settings.accepts_clients.to_string());
     all.extend(EMPTY.map(|name| (name, String::new())));
     all.extend(settings.replication(instance));
     let mut text = String::from("# Written by pg_replica, which overwrites changes.\n");

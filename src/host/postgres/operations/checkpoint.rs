@@ -1,4 +1,5 @@
-//! Checkpoints before a planned shutdown, so that the shutdown has little left to write.
+//! What precedes the planned shutdown of a primary: checkpoints, so that the shutdown has little
+//! left to write, and the drain, in which the sessions of routers finish their transactions.
 
 use std::time::Duration;
 
@@ -16,10 +17,10 @@ const SHORT: Duration = Duration::from_millis(500);
 const CHECKPOINTS_MAX: usize = 3;
 
 impl OsPostgres {
-    /// Begins the checkpoints in the background.
+    /// Begins the checkpoints and the drain in the background.
     pub(in crate::postgres) async fn begin_checkpoint(&self) -> Result<(), PostgresError> {
         let client = self.session().await?;
-        let task = AbortOnDropHandle::new(tokio::spawn(checkpoint_until_short(client)));
+        let task = AbortOnDropHandle::new(tokio::spawn(prepare_shutdown(client)));
         *lock(&self.0.checkpoint) = Some(task);
         Ok(())
     }
@@ -29,7 +30,7 @@ impl OsPostgres {
     }
 }
 
-async fn checkpoint_until_short(client: LentSession) -> Result<(), SessionError> {
+async fn prepare_shutdown(client: LentSession) -> Result<(), SessionError> {
     for _ in 0..CHECKPOINTS_MAX {
         let begun = Instant::now();
         client.execute("checkpoint", Duration::MAX).await?;
@@ -37,5 +38,6 @@ async fn checkpoint_until_short(client: LentSession) -> Result<(), SessionError>
             break;
         }
     }
-    Ok(())
+    // `extension/drain.c` limits the wait. Without the extension, the statement does nothing.
+    client.execute("set pg_replica.drain = on", Duration::MAX).await
 }

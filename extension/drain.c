@@ -1,0 +1,128 @@
+/*
+ * The drain before a planned shutdown: routed sessions finish their transactions and begin no new
+ * one. Their routers send the waiting requests to the next primary.
+ *
+ * Other sessions are left alone. They lose their connection in any case, and would only wait longer.
+ */
+#include "router.h"
+
+#include <sys/mman.h>
+
+#include "lease.h"
+#include "miscadmin.h"
+#include "storage/ipc.h"
+#include "storage/latch.h"
+#include "utils/guc.h"
+#include "utils/wait_event.h"
+
+#define NS_PER_MS UINT64CONST(1000000)
+
+/* How long new transactions still wait after a drain. If no shutdown has come by then, they go on. */
+#define SHUTDOWN_WAIT_MS 3000
+
+typedef struct
+{
+	/* No routed session begins a transaction before this time of boot_time(). */
+	pg_atomic_uint64 closed_until;
+	pg_atomic_uint32 open_transactions;
+	uint64		start_id;
+} Shared;
+
+static Shared *shared;
+static int	drain_timeout_ms = 2000;
+
+/* Whether this session counts in open_transactions. */
+static bool is_counted;
+
+static shmem_startup_hook_type next_startup;
+
+static void
+pause_briefly(void)
+{
+	(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, 2, PG_WAIT_EXTENSION);
+	ResetLatch(MyLatch);
+	CHECK_FOR_INTERRUPTS();
+}
+
+static bool
+is_closed(void)
+{
+	uint64		until = pg_atomic_read_u64(&shared->closed_until);
+
+	return until != 0 && boot_time() < until;
+}
+
+/* Waits during a drain. The session is counted first, so that a drain cannot overlook it. */
+void
+enter_transaction(void)
+{
+	while (!is_counted)
+	{
+		pg_atomic_fetch_add_u32(&shared->open_transactions, 1);
+		is_counted = true;
+		if (is_closed())
+			leave_transaction();
+		while (!is_counted && is_closed())
+			pause_briefly();
+	}
+}
+
+void
+leave_transaction(void)
+{
+	if (is_counted)
+		pg_atomic_fetch_sub_u32(&shared->open_transactions, 1);
+	is_counted = false;
+}
+
+/* Returns when no routed session has an open transaction, or after pg_replica.drain_timeout. */
+void
+drain(void)
+{
+	uint64		limit = boot_time() + drain_timeout_ms * NS_PER_MS;
+
+	if (!superuser())
+		ereport(ERROR, (errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+						errmsg("only the node or a superuser may drain the server")));
+	pg_atomic_exchange_u64(&shared->closed_until, limit + SHUTDOWN_WAIT_MS * NS_PER_MS);
+	while (pg_atomic_read_u32(&shared->open_transactions) > 0 && boot_time() < limit)
+		pause_briefly();
+}
+
+/* A number that changes whenever all sessions of this server have ended. */
+uint64
+server_start_id(void)
+{
+	return shared->start_id;
+}
+
+/* The postmaster calls it at its start, and again after a crash of one of its processes. */
+static void
+on_startup(void)
+{
+	if (next_startup)
+		next_startup();
+	pg_atomic_init_u64(&shared->closed_until, 0);
+	pg_atomic_init_u32(&shared->open_transactions, 0);
+	shared->start_id = boot_time();
+}
+
+void
+define_drain_setting(void)
+{
+	/* After 5 s without progress, the node would shut the server down in any case. */
+	DefineCustomIntVariable("pg_replica.drain_timeout",
+							"How long a planned shutdown waits for the transactions of routers.",
+							NULL, &drain_timeout_ms, 2000, 0, 4000, PGC_SIGHUP, GUC_UNIT_MS,
+							NULL, NULL, NULL);
+}
+
+void
+install_drain(void)
+{
+	shared = mmap(NULL, sizeof(Shared), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+	if (shared == MAP_FAILED)
+		ereport(FATAL, (errmsg("could not map shared memory for pg_replica: %m")));
+	next_startup = shmem_startup_hook;
+	shmem_startup_hook = on_startup;
+}
