@@ -199,6 +199,7 @@ fn only_some_modules_use_the_operating_system() {
         "src/node/sockets.rs",
         "src/node/api/fixtures.rs",
         "src/host/",
+        "src/router/shell/",
         "src/cli/client.rs",
         "src/cli/commands/",
         "src/cli/config/args.rs",

@@ -14,6 +14,7 @@ mod help;
 mod init;
 mod package_files;
 mod restore;
+mod router;
 mod run;
 #[cfg(test)]
 mod tests;
@@ -46,6 +47,10 @@ enum CliCommand {
     Demo(demo::Demo),
     /// Run the node of this host. This is the command for the service manager.
     Run(run::Run),
+    /// Lead the sessions of an application to the primary, also through a failover.
+    ///
+    /// Run it on the application's host, and let the application connect to localhost.
+    Router(router::Router),
     /// Write a configuration file with explanations.
     Init(init::Init),
     /// Check the configuration file and print the resulting settings.
@@ -92,6 +97,7 @@ impl CliCommand {
         match self {
             Self::Demo(subcommand) => subcommand.run(),
             Self::Run(subcommand) => subcommand.run(),
+            Self::Router(subcommand) => subcommand.run(),
             Self::Init(subcommand) => subcommand.run(),
             Self::Check(subcommand) => subcommand.run(),
             Self::Adopt(subcommand) => subcommand.run(),

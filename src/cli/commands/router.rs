@@ -1,0 +1,84 @@
+//! `pg_replica router`: the process beside an application that leads its sessions to the primary.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use pg_replica_protocol::address::Address;
+use pg_replica_router::{Listen, Options, Router as Service, TlsFiles};
+use tokio::runtime::Builder;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::config::{API_PORT, LogConfig, LogFormat, LogLevel};
+use crate::error::{CliError, start_runtime};
+use crate::service::install_log;
+
+/// The arguments of `pg_replica router`.
+#[derive(Args)]
+pub(super) struct Router {
+    /// Members with data, separated by commas. PORT is that of the HTTP API (default: 8008). The
+    /// router learns the other members from them.
+    #[arg(long, required = true, value_name = "HOST[:PORT]", value_delimiter = ',')]
+    #[arg(env = "PG_REPLICA_ROUTER_MEMBERS", hide_env_values = true, value_parser = member)]
+    members: Vec<String>,
+    /// CA certificate of the cluster (ca.crt).
+    #[arg(long, value_name = "FILE", env = "PG_REPLICA_ROUTER_CA", hide_env_values = true)]
+    ca: PathBuf,
+    /// Where clients reach the primary: HOST:PORT, or the path of a Unix socket. Sessions move only
+    /// on a loopback address or a Unix socket.
+    #[arg(long, value_name = "ADDRESS", default_value = "localhost:5432", value_delimiter = ',')]
+    #[arg(env = "PG_REPLICA_ROUTER_LISTEN", hide_env_values = true, value_parser = listen)]
+    listen: Vec<Listen>,
+    /// Where clients reach a standby, or the primary if there is none. These sessions do not move.
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = listen)]
+    #[arg(env = "PG_REPLICA_ROUTER_LISTEN_STANDBYS", hide_env_values = true)]
+    listen_standbys: Vec<Listen>,
+    /// Where Prometheus finds `/metrics`.
+    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(env = "PG_REPLICA_ROUTER_METRICS", hide_env_values = true)]
+    metrics: Option<Address>,
+    /// CA certificate of PostgreSQL's certificates, if the members have separate ones for clients.
+    #[arg(long, value_name = "FILE", env = "PG_REPLICA_ROUTER_SERVER_CA", hide_env_values = true)]
+    server_ca: Option<PathBuf>,
+    /// Client certificate for PostgreSQL. Everybody who can reach the router can log in with it.
+    #[arg(long, value_name = "FILE", requires = "key")]
+    #[arg(env = "PG_REPLICA_ROUTER_CERT", hide_env_values = true)]
+    cert: Option<PathBuf>,
+    /// Private key of the client certificate.
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    #[arg(env = "PG_REPLICA_ROUTER_KEY", hide_env_values = true)]
+    key: Option<PathBuf>,
+}
+
+fn member(text: &str) -> Result<String, String> {
+    let text = text.strip_prefix("https://").unwrap_or(text);
+    let address = text.parse::<Address>().or_else(|_| format!("{text}:{API_PORT}").parse());
+    address.map(|it| it.to_string()).map_err(|_| "expected HOST or HOST:PORT".into())
+}
+
+fn listen(text: &str) -> Result<Listen, String> {
+    if text.starts_with('/') {
+        return Ok(Listen::Unix(text.into()));
+    }
+    text.parse().map(Listen::Tcp).map_err(|_| "expected HOST:PORT, or an absolute path".into())
+}
+
+impl Router {
+    pub(super) fn run(self) -> Result<(), CliError> {
+        let Self { members, ca, listen, listen_standbys, metrics, server_ca, cert, key } = self;
+        let tls = TlsFiles { ca, server_ca, own: cert.zip(key) };
+        install_log(LogConfig { format: LogFormat::Text, level: LogLevel::Info });
+        start_runtime(Builder::new_current_thread())?.block_on(async {
+            let on = |kind| signal(kind).map_err(|why| CliError::failed(why.to_string()));
+            // The first process of a container ignores the signals that it does not handle.
+            let (mut term, mut int) = (on(SignalKind::terminate())?, on(SignalKind::interrupt())?);
+            let options = Options { members, tls, listen, listen_standbys, metrics };
+            let service = Service::open(options).await.map_err(CliError::usage)?;
+            let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+            tokio::select! {
+                never = service.run() => match never {},
+                _ = term.recv() => Ok(()),
+                _ = int.recv() => Ok(()),
+            }
+        })
+    }
+}

@@ -1,0 +1,41 @@
+//! `pg_replica router`: a process beside the application that moves its sessions to the next
+//! primary. `docs/router.md` says what it promises.
+//!
+//! * [`session`] decides everything about one session, without any input or output.
+//! * `message` splits and builds the messages of PostgreSQL's protocol.
+//! * `shell` has the sockets: it listens, follows the cluster, logs in, and drives the sessions.
+
+mod message;
+pub mod session;
+mod shell;
+
+pub use shell::{Listen, Options, Router, TlsFiles};
+
+/// Gives the bytes to each parser, for `tests/fuzz`.
+#[cfg(any(fuzzing, test))]
+pub fn parse_in_every_way(bytes: &[u8]) {
+    use session::{Greeting, Session};
+
+    let _ = message::Opening::parse(bytes);
+    let greeting = || Greeting::of_test(1);
+    let mut session = Session::new(greeting());
+    let (mut of_client, mut of_server) = (Vec::new(), Vec::new());
+    let mut rest = bytes;
+    // Each step is one byte that says what happens, one for a length, and the input.
+    while let [what, length, tail @ ..] = rest {
+        let input;
+        (input, rest) = tail.split_at(tail.len().min(usize::from(*length)));
+        match what % 8 {
+            0..=2 => of_client.extend(input),
+            3..=5 => of_server.extend(input),
+            6 => session.cancel(),
+            _ => {
+                of_server.clear();
+                session.lose_server();
+                session.move_to(Greeting::of_test(u64::from(*length)));
+            }
+        }
+        session.read_server(&mut of_server);
+        session.read_client(&mut of_client);
+    }
+}

@@ -1,0 +1,294 @@
+//! The move of a session to the next server. [`Session::plan`] has the decision.
+//!
+//! The router sends the next server three things, each after the answer to the one before: the
+//! question what the open request has committed; the session's state; and the request.
+
+use crate::message::{self, Message, Problem, client, server};
+
+use super::replies::is_farewell;
+use super::request::{Committed, Request, Seen, Sent};
+use super::rules::Rule;
+use super::state::{Greeting, ServerState};
+use super::{IDLE, Link, Session};
+
+/// A request fails if so many servers were lost while they had it: it may be what kills them.
+const LOSSES_MAX: u32 = 3;
+
+/// The name of the router's own prepared statement. The client's unnamed one must survive.
+const OWN_STATEMENT: &[u8] = b"pg_replica_router\0";
+
+/// A statement that fails in every state. The server log shows it.
+const FAILING: &[u8] = b"pg_replica router fails a request that was lost with its server\0";
+
+/// The end of a connection to a server.
+#[derive(Debug, Default)]
+pub(super) struct Loss {
+    /// The server's last error, if it has sent one.
+    pub(super) farewell: Option<Vec<u8>>,
+}
+
+/// A move in progress.
+#[derive(Debug)]
+pub(super) struct Move {
+    /// The session on the next server.
+    to: ServerState,
+    /// How many `ReadyForQuery` are still to come in this step.
+    awaited: usize,
+    /// The server's answer to the question.
+    committed: Committed,
+    /// `None` while the question is open.
+    plan: Option<Plan>,
+}
+
+/// How a session goes on.
+#[derive(Debug)]
+struct Plan {
+    transaction: Transaction,
+    /// Whether the request is sent again. Otherwise the server gets one that fails.
+    sends_request: bool,
+    /// What the client gets in place of the next error.
+    next_error: Option<Problem>,
+}
+
+/// What the router opens on the next server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Transaction {
+    None,
+    /// One for a `COMMIT` that has happened. The server then sends what the client waits for.
+    Empty,
+    /// One in which only `ROLLBACK` succeeds.
+    Lost,
+}
+
+impl Session {
+    /// The connection to the server has ended, or the cluster has given that server up.
+    pub fn lose_server(&mut self) {
+        self.lose(Loss::default());
+    }
+
+    pub(super) fn lose(&mut self, loss: Loss) {
+        if matches!(self.link, Link::Lost(_) | Link::Ended(_)) {
+            return;
+        }
+        self.to_server.clear();
+        self.held.clear();
+        self.next_error = None;
+        if let Some(request) = &mut self.request {
+            request.losses += u32::from(request.sent.is_some());
+        }
+        let pin = self.why_pinned().filter(|_| Rule::ClosePinnedSession.holds());
+        match pin.map(|why| format!("the server is gone, and a session that {why} cannot move")) {
+            Some(why) => self.close("57P01", &why),
+            None => self.link = Link::Lost(loss),
+        }
+    }
+
+    fn why_pinned(&self) -> Option<&str> {
+        let is_in_message = self.rest_of_client + self.rest_of_server > 0;
+        let reasons = [
+            self.server.start.is_none().then_some("is on a server without the extension"),
+            Some(self.server.pin.as_str()).filter(|pin| !pin.is_empty()),
+            self.pin,
+            self.statements.pin,
+            self.request.as_ref().and_then(|request| request.not_kept),
+            is_in_message.then_some("was in a message of over 1 MiB"),
+        ];
+        reasons.into_iter().flatten().next()
+    }
+
+    /// Goes on with a new login to the primary.
+    pub fn move_to(&mut self, greeting: Greeting) {
+        let Link::Lost(loss) = &mut self.link else { return };
+        let to = greeting.state;
+        let Some(start) = to.start else {
+            return self.close("57P01", "the new primary lacks the extension pg_replica");
+        };
+        let is_same_start = self.server.start.is_some_and(|lost| lost.id == start.id);
+        if is_same_start && Rule::RequireAnotherStart.holds() {
+            // The old session may still run. Or an administrator has ended it on purpose.
+            let Some(farewell) = loss.farewell.take() else {
+                return self.close("08006", "the connection to the server broke");
+            };
+            self.to_client.extend(farewell);
+            self.link = Link::Ended(None);
+            return;
+        }
+        let step = Move { to, awaited: 1, committed: Committed::Perhaps, plan: None };
+        let sent = self.request.as_ref().and_then(|request| request.sent);
+        match sent.filter(|_| Rule::AskWhatWasCommitted.holds()) {
+            Some(Sent { key, number, after }) => {
+                self.command("find_commit", &format!("{key:x} {number:x} {:x}", after.0));
+                self.link = Link::Moving(step);
+            }
+            None => self.restore(Move { committed: Committed::Nothing, ..step }),
+        }
+    }
+
+    /// Takes a message of the next server.
+    pub(super) fn continue_move(&mut self, message: Message<'_>) {
+        let Link::Moving(step) = &mut self.link else { return };
+        match message.kind() {
+            _ if is_farewell(message) => self.lose_server(),
+            _ if message.is_fatal() => {
+                let why = String::from_utf8_lossy(message.field(b'M'));
+                self.close("57P01", &format!("the new primary has ended the session: {why}"));
+            }
+            server::PARAMETER if message.text(0) == b"pg_replica.committed" => {
+                step.committed = match message.text(1) {
+                    b"nothing" => Committed::Nothing,
+                    b"commit" => Committed::ByCommit,
+                    b"result" => Committed::WithResult,
+                    b"state" => Committed::WithState,
+                    _ => Committed::Perhaps,
+                };
+            }
+            server::PARAMETER => step.to.note(message),
+            server::READY => {
+                step.to.answered += 1;
+                step.awaited -= 1;
+                if step.awaited == 0 {
+                    self.next_step(message.body().first().copied());
+                }
+            }
+            // A statement that cannot be prepared any more fails when the client uses it. Every
+            // other error shows in what the step has achieved.
+            _ => {}
+        }
+    }
+
+    fn next_step(&mut self, status: Option<u8>) {
+        let Link::Moving(mut step) = std::mem::replace(&mut self.link, Link::Up) else { return };
+        match step.plan.take() {
+            None => self.restore(step),
+            Some(plan) => self.resume(step.to, plan, status),
+        }
+    }
+
+    /// Sends the session's state.
+    fn restore(&mut self, mut step: Move) {
+        if let Some(request) = &mut self.request {
+            let earlier = Rule::RememberWhatWasCommitted.holds().then_some(request.committed);
+            request.committed = step.committed.max(earlier.unwrap_or_default());
+            request.sent = None;
+        }
+        let plan = match self.plan() {
+            Ok(plan) => plan,
+            Err(why) => return self.close("57P01", why),
+        };
+        if let Some(request) = self.request.as_mut().filter(|_| !plan.sends_request) {
+            request.changes.drain(..).for_each(|change| self.statements.apply(change));
+        }
+        self.command("restore_settings", &String::from_utf8_lossy(&self.server.settings.clone()));
+        step.awaited = 1;
+        for parse in self.statements.parse_messages() {
+            self.to_server.extend_from_slice(parse);
+            message::put(&mut self.to_server, client::SYNC, &[]);
+            step.awaited += 1;
+        }
+        if plan.transaction != Transaction::None {
+            self.execute("begin");
+            let kind = if plan.transaction == Transaction::Lost { "lost" } else { "empty" };
+            self.execute(&format!("set pg_replica.{kind}_transaction = on"));
+            message::put(&mut self.to_server, client::SYNC, &[]);
+            step.awaited += 1;
+        }
+        self.link = Link::Moving(Move { plan: Some(plan), ..step });
+    }
+
+    /// How the session goes on, or why it cannot.
+    fn plan(&self) -> Result<Plan, &'static str> {
+        let none = Request::default();
+        let request = self.request.as_ref().unwrap_or(&none);
+        let plan = |transaction, sends_request, code, text: &str| {
+            Ok(Plan { transaction, sends_request, next_error: Some(Problem::new(code, text)) })
+        };
+        let result_lost = "the request has committed a transaction; then its server was lost";
+        let lost = "the transaction was lost with its server, and nothing was committed; repeat it";
+        let has_results = request.seen >= Seen::Results && Rule::NeverRepeatResults.holds();
+        let is_in_transaction = (self.status != IDLE || request.seen == Seen::Begin)
+            && Rule::FailLostTransaction.holds();
+        match request.committed {
+            Committed::Perhaps => Err("the new primary cannot tell"),
+            Committed::WithState => Err("it has changed the session, which cannot move"),
+            _ if request.seen == Seen::EndOfTransaction => {
+                Err("the server is gone, and the session's settings are not known")
+            }
+            Committed::ByCommit if !has_results && request.losses < LOSSES_MAX => {
+                plan(Transaction::Empty, true, "08007", result_lost)
+            }
+            Committed::ByCommit | Committed::WithResult if request.seen == Seen::Begin => {
+                Err("the transaction that it began afterwards is lost")
+            }
+            Committed::ByCommit | Committed::WithResult => {
+                plan(Transaction::None, false, "08007", result_lost)
+            }
+            Committed::Nothing if is_in_transaction => {
+                // The request may be a ROLLBACK, or a COMMIT, which ends the transaction.
+                let is_fresh = request.seen == Seen::Nothing && !request.is_cancelled;
+                plan(Transaction::Lost, is_fresh && request.losses < LOSSES_MAX, "40001", lost)
+            }
+            Committed::Nothing if request.is_cancelled => {
+                plan(Transaction::None, false, "57014", "the request was cancelled")
+            }
+            Committed::Nothing if has_results || request.losses >= LOSSES_MAX => {
+                plan(Transaction::None, false, "40001", lost)
+            }
+            Committed::Nothing => {
+                Ok(Plan { transaction: Transaction::None, sends_request: true, next_error: None })
+            }
+        }
+    }
+
+    /// Checks the restored session, and sends the request.
+    fn resume(&mut self, to: ServerState, mut plan: Plan, status: Option<u8>) {
+        if to.settings != self.server.settings && Rule::CompareSettings.holds() {
+            return self.close("57P01", "the new primary gives the session other settings");
+        }
+        if status != Some(if plan.transaction == Transaction::None { IDLE } else { b'T' }) {
+            return self.close("57P01", "the new primary cannot begin a transaction");
+        }
+        to.put_parameters(&self.server, &mut self.to_client);
+        (self.server, self.moves) = (to, self.moves + 1);
+        if let Some(request) = &mut self.request {
+            if request.is_cancelled && plan.next_error.is_none() {
+                plan.sends_request = false;
+                plan.next_error = Some(Problem::new("57014", "the request was cancelled"));
+                if !request.changes.is_empty() {
+                    return self.close("57014", "the request was cancelled during a failover");
+                }
+            }
+            request.expect_replies_again(plan.sends_request);
+            if plan.sends_request {
+                request.note_sent(&self.server);
+                self.to_server.extend_from_slice(&request.messages);
+            } else {
+                put_failing_request(&mut self.to_server, request.ending);
+            }
+        }
+        self.next_error = plan.next_error;
+    }
+
+    /// Sends one of the extension's commands, as a request of its own.
+    fn command(&mut self, name: &str, value: &str) {
+        let query = format!("set pg_replica.{name} = '{value}'\0");
+        message::put(&mut self.to_server, client::QUERY, &[query.as_bytes()]);
+    }
+
+    /// Sends a statement in the extended protocol. A `Query` would drop the unnamed statement.
+    fn execute(&mut self, statement: &str) {
+        let output = &mut self.to_server;
+        message::put(output, client::PARSE, &[OWN_STATEMENT, statement.as_bytes(), &[0; 3]]);
+        message::put(output, client::BIND, &[b"\0", OWN_STATEMENT, &[0; 6]]);
+        message::put(output, client::EXECUTE, &[&[0; 5]]);
+        message::put(output, client::CLOSE, &[b"S", OWN_STATEMENT]);
+    }
+}
+
+/// The server then does what follows an error: it skips the rest of the request, and marks an open
+/// transaction as failed.
+fn put_failing_request(to_server: &mut Vec<u8>, ending: Option<u8>) {
+    message::put(to_server, client::PARSE, &[OWN_STATEMENT, FAILING, &[0; 2]]);
+    if ending.is_some() {
+        message::put(to_server, client::SYNC, &[]);
+    }
+}

@@ -1,0 +1,189 @@
+//! The way of a server's messages to the client.
+
+use crate::message::{self, Message, Next, server};
+
+use super::moving::Loss;
+use super::request::{Request, Seen};
+use super::state::{Change, REPORT};
+use super::{IDLE, Link, Session};
+
+/// Replies are held back up to this size. PostgreSQL's own buffer has half of it.
+const HELD_BYTES_MAX: usize = 16 << 10;
+
+/// With these codes a server announces its end: a shutdown, a crash, no lease, and a commit that
+/// the commit fence does not confirm.
+const FAREWELLS: [&[u8]; 4] = [b"57P01", b"57P02", b"57P03", b"08007"];
+
+pub(super) fn is_farewell(message: Message<'_>) -> bool {
+    message.is_fatal() && FAREWELLS.contains(&message.code())
+}
+
+impl Session {
+    /// Takes the server's input, and removes all but an incomplete message.
+    pub fn read_server(&mut self, input: &mut Vec<u8>) {
+        let mut taken = 0;
+        while matches!(self.link, Link::Up | Link::Moving(_)) {
+            let count = self.take_from_server(&input[taken..]);
+            if count == 0 {
+                break;
+            }
+            taken += count;
+        }
+        input.drain(..taken);
+    }
+
+    /// Returns how many bytes it has taken.
+    fn take_from_server(&mut self, input: &[u8]) -> usize {
+        if self.rest_of_server == 0 {
+            match message::next(input) {
+                Next::Whole(message) => {
+                    if self.is_up() {
+                        self.hold(message)
+                    } else {
+                        self.continue_move(message)
+                    }
+                    return message.0.len();
+                }
+                Next::Large(kind, size) if self.is_up() => self.begin_large_reply(kind, size),
+                Next::Large(..) | Next::Invalid => {
+                    self.close("08P01", "the server has sent a message with an invalid length");
+                }
+                Next::Incomplete => {}
+            }
+        }
+        let count = self.rest_of_server.min(input.len());
+        self.to_client.extend_from_slice(&input[..count]);
+        self.rest_of_server -= count;
+        count
+    }
+
+    fn begin_large_reply(&mut self, kind: u8, size: usize) {
+        self.release();
+        if let Some(request) = &mut self.request {
+            request.seen = request.seen.max(Seen::Results);
+            request.has_seen_error |= kind == server::ERROR;
+        }
+        if self.is_up() {
+            self.rest_of_server = size;
+        }
+    }
+
+    fn hold(&mut self, message: Message<'_>) {
+        use server::{
+            COPY_BOTH, COPY_DATA, COPY_DONE, COPY_IN, COPY_OUT, NOTICE, NOTIFICATION, READY,
+        };
+        if is_farewell(message) {
+            return self.lose(Loss { farewell: Some(message.0.to_vec()) });
+        }
+        // A warning that precedes the end. It would release the replies.
+        if message.kind() == NOTICE && FAREWELLS[..2].contains(&message.code()) {
+            return;
+        }
+        self.held.extend_from_slice(message.0);
+        let is_urgent = matches!(
+            message.kind(),
+            READY | NOTICE | NOTIFICATION | COPY_IN | COPY_OUT | COPY_BOTH | COPY_DATA | COPY_DONE
+        );
+        let can_wait = self.pin.is_none() && self.request.as_ref().is_some_and(Request::is_patient);
+        let is_report = message.kind() == server::PARAMETER;
+        // The reports before `ReadyForQuery` count only together with it.
+        let is_due = !is_report && (!can_wait || self.held.len() > HELD_BYTES_MAX);
+        if is_urgent || is_due || message.is_fatal() {
+            self.release();
+        }
+    }
+
+    fn release(&mut self) {
+        let mut held = std::mem::take(&mut self.held);
+        for message in message::messages(&held) {
+            if self.is_up() {
+                self.deliver(message);
+            }
+        }
+        held.clear();
+        held.shrink_to(HELD_BYTES_MAX / 4);
+        self.held = held;
+    }
+
+    fn deliver(&mut self, message: Message<'_>) {
+        let passes = match message.kind() {
+            server::NOTICE | server::NOTIFICATION => true,
+            server::PARAMETER => self.note_parameter(message),
+            _ if message.is_fatal() => {
+                self.link = Link::Ended(None);
+                true
+            }
+            _ => self.note_reply(message),
+        };
+        if passes {
+            self.to_client.extend_from_slice(message.0);
+        }
+    }
+
+    /// Returns whether the client gets it.
+    fn note_parameter(&mut self, message: Message<'_>) -> bool {
+        self.server.note(message);
+        let change = match (message.text(0), message.text(1)) {
+            (b"pg_replica.deallocated", [b'=', name @ ..]) => Some(Change::Remove(name.to_vec())),
+            (b"pg_replica.deallocated", _) => Some(Change::RemoveAll),
+            (b"client_encoding" | b"standard_conforming_strings", _) => Some(Change::Syntax),
+            _ => None,
+        };
+        if let Some(request) = &mut self.request {
+            request.changes.extend(change);
+        }
+        !message.text(0).starts_with(REPORT)
+    }
+
+    /// Returns whether the client gets it.
+    fn note_reply(&mut self, message: Message<'_>) -> bool {
+        let Some(request) = &mut self.request else {
+            if message.kind() == server::READY {
+                self.finish_request(message);
+            }
+            return true;
+        };
+        if let Some(is_same) = request.repeats(message) {
+            if !is_same {
+                self.close("57P01", "the new primary answers the request in another way");
+            }
+            return false;
+        }
+        let had_error = request.has_seen_error;
+        if message.kind() != server::READY {
+            request.note_reply(message);
+        }
+        match message.kind() {
+            server::READY => self.finish_request(message),
+            server::COMMAND_COMPLETE => self.next_error = None,
+            server::COPY_IN | server::COPY_OUT | server::COPY_BOTH => {
+                request.stop_keeping("was in a COPY");
+                request.awaits_copy_end = message.kind() != server::COPY_OUT;
+                // The server ignores a Sync that it reads during the COPY, and answers any other.
+                if request.awaits_copy_end && !request.is_simple() {
+                    self.pin = Some("has used COPY FROM in the extended protocol");
+                }
+            }
+            server::ERROR => {
+                let Some(problem) = self.next_error.take() else { return true };
+                if !had_error {
+                    problem.put(&mut self.to_client, "ERROR");
+                }
+                return false;
+            }
+            _ => {}
+        }
+        true
+    }
+
+    fn finish_request(&mut self, ready: Message<'_>) {
+        self.status = ready.body().first().copied().unwrap_or(IDLE);
+        self.server.answered += 1;
+        if self.status == IDLE {
+            self.next_error = None;
+        }
+        for change in self.request.take().into_iter().flat_map(|request| request.changes) {
+            self.statements.apply(change);
+        }
+    }
+}

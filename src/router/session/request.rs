@@ -1,0 +1,184 @@
+//! The open request of a session: what the client has sent, and which replies it has got.
+
+use std::collections::VecDeque;
+
+use pg_replica_protocol::ids::Lsn;
+
+use crate::message::{self, KEPT_BYTES_MAX, Message, client, server};
+
+use super::state::{Change, ServerState};
+
+/// What a request has committed on servers that are lost. A later value overrides an earlier one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Committed {
+    #[default]
+    Nothing,
+    /// Its first statement was `COMMIT`, and nothing else was committed.
+    ByCommit,
+    /// Any other commit. Its result is lost.
+    WithResult,
+    /// A commit after which the session differs from what the router knows.
+    WithState,
+    /// The server cannot tell.
+    Perhaps,
+}
+
+/// Where the commit markers of a request are.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sent {
+    pub(super) key: u64,
+    pub(super) number: u64,
+    /// The WAL had reached this position before the request was sent.
+    pub(super) after: Lsn,
+}
+
+/// How much of the answer the client has. A later value overrides an earlier one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Seen {
+    #[default]
+    Nothing,
+    /// Replies that any server would give, such as `ParseComplete`.
+    Preliminaries,
+    /// A row, the end of a statement, or an error.
+    Results,
+    /// The end of a `BEGIN`.
+    Begin,
+    /// The end of a transaction, whose settings were not reported any more.
+    EndOfTransaction,
+}
+
+#[derive(Debug, Default)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent facts")]
+pub(super) struct Request {
+    /// The client's messages so far; empty if the request is not kept.
+    pub(super) messages: Vec<u8>,
+    /// Why it is not kept, and so can never be sent again.
+    pub(super) not_kept: Option<&'static str>,
+    /// The type of the message after which the server sends `ReadyForQuery`; `None` before it.
+    pub(super) ending: Option<u8>,
+    /// Whether the client wants replies before the end.
+    has_flush: bool,
+    /// Whether it has a message of the extended protocol.
+    is_extended: bool,
+    /// Whether the server reads the data of a COPY, and the client has not ended them.
+    pub(super) awaits_copy_end: bool,
+    pub(super) is_cancelled: bool,
+    /// `None` while `committed` has everything that any server did with it.
+    pub(super) sent: Option<Sent>,
+    pub(super) committed: Committed,
+    /// How many servers were lost while they had it.
+    pub(super) losses: u32,
+    pub(super) seen: Seen,
+    pub(super) has_seen_error: bool,
+    /// The first replies that the client has got.
+    replies: Vec<u8>,
+    /// How many bytes of those the present server has still to repeat.
+    to_repeat: usize,
+    /// What the messages do that have no reply yet, in their order.
+    unconfirmed: VecDeque<Change>,
+    /// What the client knows to be done.
+    pub(super) changes: Vec<Change>,
+}
+
+/// So many bytes of replies are kept. A request with more is not sent again.
+const REPLY_BYTES_MAX: usize = 64 << 10;
+
+impl Request {
+    pub(super) fn is_complete(&self) -> bool {
+        self.ending.is_some()
+    }
+
+    pub(super) fn is_simple(&self) -> bool {
+        self.is_complete() && !self.is_extended
+    }
+
+    /// Whether the client needs no reply before `ReadyForQuery`.
+    pub(super) fn is_patient(&self) -> bool {
+        self.is_simple() || (self.ending == Some(client::SYNC) && !self.has_flush)
+    }
+
+    /// Whether the server may need more input, although the request looks complete. After an error
+    /// in the extended protocol, it skips every `Query` until a `Sync`.
+    pub(super) fn may_be_stuck(&self) -> bool {
+        let ends_with_query = self.is_extended && self.ending != Some(client::SYNC);
+        self.awaits_copy_end || (ends_with_query && self.has_seen_error)
+    }
+
+    pub(super) fn has_room_for(&self, bytes: usize) -> bool {
+        self.messages.len() + bytes <= KEPT_BYTES_MAX
+    }
+
+    pub(super) fn note_sent(&mut self, server: &ServerState) {
+        let sent = Sent { key: server.key, number: server.answered, after: server.lsn };
+        self.sent.get_or_insert(sent);
+    }
+
+    /// Adds a message of the client; `whole` is `None` for a large one.
+    pub(super) fn add(&mut self, kind: u8, whole: Option<Message<'_>>) {
+        match whole.filter(|message| self.has_room_for(message.0.len())) {
+            Some(message) if self.not_kept.is_none() => self.messages.extend_from_slice(message.0),
+            Some(_) => {}
+            None => self.stop_keeping("was in a request of over 1 MiB"),
+        }
+        self.is_extended |= !matches!(kind, client::QUERY | client::FUNCTION_CALL);
+        match (kind, whole) {
+            (client::SYNC | client::QUERY | client::FUNCTION_CALL, _) => self.ending = Some(kind),
+            (client::FLUSH, _) => self.has_flush = true,
+            // After an error the server confirms nothing, however much the client sends.
+            _ if self.has_seen_error => {}
+            (client::PARSE, Some(parse)) => {
+                self.unconfirmed.push_back(Change::Prepare(parse.0.to_vec()));
+            }
+            (client::CLOSE, Some(close)) if close.text(0).starts_with(b"S") => {
+                self.unconfirmed.push_back(Change::Remove(close.text(0)[1..].to_vec()));
+            }
+            (client::PARSE | client::CLOSE, _) => self.unconfirmed.push_back(Change::Nothing),
+            _ => {}
+        }
+    }
+
+    pub(super) fn stop_keeping(&mut self, why: &'static str) {
+        (self.messages, self.not_kept) = (Vec::new(), Some(why));
+    }
+
+    /// The client gets this reply.
+    pub(super) fn note_reply(&mut self, reply: Message<'_>) {
+        let seen = match (reply.kind(), reply.body()) {
+            (server::PARSE_COMPLETE | server::CLOSE_COMPLETE, _) => {
+                self.changes.extend(self.unconfirmed.pop_front());
+                Seen::Preliminaries
+            }
+            (
+                server::BIND_COMPLETE
+                | server::NO_DATA
+                | server::PARAMETER_DESCRIPTION
+                | server::ROW_DESCRIPTION,
+                _,
+            ) => Seen::Preliminaries,
+            (server::COMMAND_COMPLETE, b"BEGIN\0" | b"START TRANSACTION\0") => Seen::Begin,
+            (server::COMMAND_COMPLETE, b"COMMIT\0" | b"DISCARD ALL\0") => Seen::EndOfTransaction,
+            _ => Seen::Results,
+        };
+        self.has_seen_error |= reply.kind() == server::ERROR;
+        self.seen = self.seen.max(seen);
+        if self.seen == Seen::Preliminaries && self.replies.len() + reply.0.len() < REPLY_BYTES_MAX
+        {
+            self.replies.extend_from_slice(reply.0);
+        } else {
+            self.seen = self.seen.max(Seen::Results);
+        }
+    }
+
+    /// From now on a server answers the request from its beginning, or answers one that fails.
+    pub(super) fn expect_replies_again(&mut self, is_sent_again: bool) {
+        self.to_repeat = if is_sent_again { self.replies.len() } else { 0 };
+    }
+
+    /// `None` if the client lacks this reply. Otherwise, whether it has got the same one.
+    pub(super) fn repeats(&mut self, reply: Message<'_>) -> Option<bool> {
+        let earlier =
+            message::messages(&self.replies[self.replies.len() - self.to_repeat..]).next()?;
+        self.to_repeat -= earlier.0.len();
+        Some(earlier.0 == reply.0)
+    }
+}

@@ -1,0 +1,359 @@
+//! The router's promise: what it tells a client about a commit is true, no request is committed
+//! twice, and a session never goes on with other settings.
+//!
+//! A seed draws the requests of a client. Each run loses the server at another step, and in some
+//! runs the next server as well. The client then compares what it was told with the database.
+
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use crate::message::{self, Next, client, server};
+use crate::session::rules::{BROKEN, Rule};
+use crate::session::{Need, Session};
+
+use super::model::{Backend, Database};
+
+const SEEDS: u64 = 60;
+
+/// How a server is lost.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fault {
+    Crash,
+    /// Only the connection breaks. The server still runs what it has received.
+    BrokenConnection,
+    /// After the crash, the session's setting is refused.
+    CrashAndRevoke,
+}
+
+struct World {
+    random: ChaCha8Rng,
+    session: Session,
+    database: Database,
+    backend: Backend,
+    /// A backend whose connection is broken, with the messages that it has not read yet.
+    orphan: Option<(Backend, Vec<u8>)>,
+    start: u64,
+    logins: u64,
+    of_client: Vec<u8>,
+    of_server: Vec<u8>,
+    steps: usize,
+    faults: Vec<(usize, Fault)>,
+}
+
+/// What the client got for one request.
+#[derive(Debug, Default)]
+struct Answer {
+    rows: Vec<String>,
+    tags: Vec<String>,
+    parsed: usize,
+    /// The SQLSTATE and the text.
+    errors: Vec<(String, String)>,
+    /// `None` if the session has ended.
+    status: Option<u8>,
+}
+
+impl World {
+    fn new(seed: u64, faults: Vec<(usize, Fault)>) -> Self {
+        let (backend, greeting) = Backend::log_in(1, 1);
+        Self {
+            random: ChaCha8Rng::seed_from_u64(seed),
+            session: Session::new(greeting),
+            database: Database::default(),
+            backend,
+            orphan: None,
+            start: 1,
+            logins: 1,
+            of_client: Vec::new(),
+            of_server: Vec::new(),
+            steps: 0,
+            faults,
+        }
+    }
+
+    /// One message moves, or a fault happens. Returns false if nothing is left to do.
+    fn step(&mut self) -> bool {
+        self.session.read_client(&mut self.of_client);
+        self.steps += 1;
+        if let Some(&(_, fault)) = self.faults.iter().find(|(step, _)| *step == self.steps) {
+            self.lose_server(fault);
+        } else if self.session.need() == Need::Server {
+            self.logins += 1;
+            let greeting;
+            (self.backend, greeting) = Backend::log_in(self.start, self.logins);
+            self.session.move_to(greeting);
+        } else if self.session.need() != Need::Relay {
+            return false;
+        } else if let Next::Whole(message) = message::next(&self.backend.output) {
+            let size = message.0.len();
+            self.of_server.extend(self.backend.output.drain(..size));
+            self.session.read_server(&mut self.of_server);
+        } else if let Next::Whole(message) = message::next(&self.session.to_server) {
+            let size = message.0.len();
+            self.backend.take(&mut self.database, message);
+            self.session.to_server.drain(..size);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    fn lose_server(&mut self, fault: Fault) {
+        let backend = std::mem::take(&mut self.backend);
+        if fault == Fault::BrokenConnection {
+            self.orphan = Some((backend, self.session.to_server.clone()));
+        } else {
+            self.start += 1;
+            self.orphan = None;
+        }
+        if fault == Fault::CrashAndRevoke {
+            self.database.forbidden = Some("a".into());
+        }
+        self.session.lose_server();
+    }
+
+    fn settle(&mut self) {
+        while self.step() {}
+        if let Some((mut backend, unread)) = self.orphan.take() {
+            message::messages(&unread).for_each(|it| backend.take(&mut self.database, it));
+        }
+    }
+
+    /// Sends the statements as one request, in a form that the seed chooses.
+    fn ask(&mut self, statements: &[String]) -> (Answer, usize) {
+        let form = self.random.random_range(0..4);
+        if form == 0 {
+            let query = statements.join("; ");
+            message::put(&mut self.of_client, client::QUERY, &[query.as_bytes(), b"\0"]);
+        }
+        let mut parses = 0;
+        for statement in statements.iter().filter(|_| form > 0) {
+            // `show` was prepared at the beginning.
+            let name: &[u8] = if statement == "show" { b"show\0" } else { b"\0" };
+            if statement != "show" {
+                let parse = [name, statement.as_bytes(), &[0; 3]];
+                message::put(&mut self.of_client, client::PARSE, &parse);
+                parses += 1;
+            }
+            if form == 3 {
+                message::put(&mut self.of_client, client::FLUSH, &[]);
+                self.settle();
+            }
+            message::put(&mut self.of_client, client::BIND, &[b"\0", name, &[0; 6]]);
+            message::put(&mut self.of_client, client::EXECUTE, &[&[0; 5]]);
+        }
+        if form > 0 {
+            message::put(&mut self.of_client, client::SYNC, &[]);
+        }
+        (self.answer(), parses)
+    }
+
+    fn answer(&mut self) -> Answer {
+        self.settle();
+        let mut answer = Answer::default();
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+        for reply in message::messages(&std::mem::take(&mut self.session.to_client)) {
+            match reply.kind() {
+                // The end of an idle session is not a part of the answer.
+                server::ERROR if answer.status.is_some() => {}
+                b'D' => answer.rows.push(text(reply.body())),
+                server::COMMAND_COMPLETE => answer.tags.push(text(reply.text(0))),
+                server::PARSE_COMPLETE => answer.parsed += 1,
+                server::ERROR => answer.errors.push((text(reply.code()), text(reply.field(b'M')))),
+                server::READY => answer.status = Some(reply.body()[0]),
+                _ => {}
+            }
+        }
+        answer
+    }
+}
+
+/// What the client believes.
+#[derive(Default)]
+struct Client {
+    /// The rows and the setting of its open transaction.
+    open: (Vec<u64>, Option<String>),
+    committed: Vec<u64>,
+    /// Rows of which it was told that they may be committed.
+    doubtful: Vec<u64>,
+    setting: String,
+    listens: bool,
+    is_in_transaction: bool,
+}
+
+impl Client {
+    /// Returns whether the session goes on.
+    fn ask(&mut self, world: &mut World, statements: &[String]) -> Result<bool, String> {
+        let (answer, parses) = world.ask(statements);
+        let wrong = |what: &str| Err(format!("{what}: {statements:?} got {answer:?}"));
+        if answer.parsed > parses || answer.tags.len() > statements.len() {
+            return wrong("a reply came twice");
+        }
+        let mut rows = answer.rows.iter();
+        for (index, statement) in statements.iter().enumerate() {
+            let has_succeeded = index < answer.tags.len();
+            match statement.split_once(' ').unwrap_or((statement, "")) {
+                ("insert", row) => self.open.0.push(row.parse().unwrap()),
+                ("set", value) => self.open.1 = Some(value.into()),
+                _ if !has_succeeded => {}
+                ("begin", _) => self.is_in_transaction = true,
+                ("commit", _) => self.end_transaction(true),
+                ("rollback", _) => self.end_transaction(false),
+                ("listen", _) => self.listens = true,
+                ("show", _) if rows.next() != self.open.1.as_ref().or(Some(&self.setting)) => {
+                    return wrong("the setting has changed");
+                }
+                ("select", count) if rows.by_ref().count() != count.parse::<usize>().unwrap() => {
+                    return wrong("the number of rows is wrong");
+                }
+                _ => {}
+            }
+        }
+        let is_lost = |(code, _): &(String, String)| ["40001", "57P01", "08006"].contains(&&**code);
+        match answer.errors.iter().find(|error| !is_lost(error)) {
+            None if answer.errors.is_empty() && answer.status.is_none() => {
+                return wrong("it hangs");
+            }
+            None if answer.errors.is_empty() && self.is_in_transaction => {}
+            None => self.end_transaction(answer.errors.is_empty()),
+            Some((code, _)) if code != "08007" => return wrong("an unexpected error"),
+            Some((_, text)) if text.contains("has committed") => self.end_transaction(true),
+            Some(_) => self.doubtful.append(&mut self.open.0),
+        }
+        if self.listens && !world.backend.listens && world.session.need() != Need::End {
+            return wrong("the session has moved without its LISTEN");
+        }
+        let goes_on = world.session.need() != Need::End;
+        if goes_on && answer.status != Some(b'I') && !answer.errors.is_empty() {
+            return self.ask(world, &["rollback".into()]);
+        }
+        Ok(goes_on)
+    }
+
+    fn end_transaction(&mut self, commits: bool) {
+        let (rows, setting) = std::mem::take(&mut self.open);
+        self.is_in_transaction = false;
+        if commits {
+            self.committed.extend(rows);
+            self.setting = setting.unwrap_or(self.setting.clone());
+        }
+    }
+}
+
+/// The requests of one transaction; a comma separates them.
+const TRANSACTIONS: [&str; 11] = [
+    "insert",
+    "insert; insert",
+    "select 3",
+    "set a",
+    "set b; insert",
+    "show",
+    "begin, insert, commit",
+    "begin; insert, show, insert, commit",
+    "begin; select 3, insert, commit",
+    "begin, insert, set b, commit",
+    "begin, insert, rollback",
+];
+
+/// Returns the world at the end, or what is wrong.
+fn run(seed: u64, faults: &[(usize, Fault)]) -> Result<World, String> {
+    let (mut world, mut client) = (World::new(seed, Vec::new()), Client::default());
+    message::put(&mut world.of_client, client::PARSE, &[b"show\0show\0\0\0"]);
+    message::put(&mut world.of_client, client::SYNC, &[]);
+    world.answer();
+    (world.steps, world.faults) = (0, faults.to_vec());
+    let mut draw = || TRANSACTIONS[world.random.random_range(0..TRANSACTIONS.len())];
+    let (first, second, third) = (draw(), draw(), draw());
+    let pin = if seed.is_multiple_of(10) { "listen" } else { "show" };
+    let mut rows = 0..;
+    'session: for transaction in [first, pin, second, third, "show"] {
+        for request in transaction.split(", ") {
+            let mut numbered = |it| {
+                if it == "insert" {
+                    format!("{it} {}", rows.next().unwrap())
+                } else {
+                    String::from(it)
+                }
+            };
+            let statements: Vec<String> = request.split("; ").map(&mut numbered).collect();
+            if !client.ask(&mut world, &statements)? {
+                break 'session;
+            }
+            if !client.is_in_transaction {
+                break;
+            }
+        }
+    }
+    let mut stored = world.database.rows.clone();
+    for row in &client.doubtful {
+        stored.iter().position(|it| it == row).map(|at| stored.remove(at));
+    }
+    if stored != client.committed {
+        return Err(format!("told {:?}, stored {:?}", client.committed, world.database.rows));
+    }
+    Ok(world)
+}
+
+/// Runs a seed with a fault at each step, and with a second crash at each of the next steps.
+fn check(seed: u64) -> Result<(), String> {
+    for step in 1..=run(seed, &[])?.steps {
+        let single = [Fault::Crash, Fault::BrokenConnection, Fault::CrashAndRevoke];
+        let second = (1..30).skip(usize::try_from(seed % 3).unwrap()).step_by(3);
+        let double = second.map(|later| vec![(step, Fault::Crash), (step + later, Fault::Crash)]);
+        for faults in single.into_iter().map(|fault| vec![(step, fault)]).chain(double) {
+            run(seed, &faults).map_err(|why| format!("seed {seed}, {faults:?}: {why}"))?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn what_a_client_is_told_is_true_wherever_the_server_is_lost() {
+    assert_eq!((0..SEEDS).try_for_each(check), Ok(()));
+}
+
+#[test]
+fn a_crash_closes_only_sessions_with_state_that_cannot_move() {
+    let mut moved = 0;
+    for seed in (0..SEEDS).filter(|seed| !seed.is_multiple_of(10)) {
+        for step in 1..=run(seed, &[]).unwrap().steps {
+            let session = run(seed, &[(step, Fault::Crash)]).unwrap().session;
+            let why = session.problem().map_or("", |problem| &problem.text);
+            let is_by_state = why.contains("changed the session") || why.contains("settings");
+            assert!(why.is_empty() || is_by_state, "seed {seed}, step {step}: {why}");
+            moved += session.moves();
+        }
+    }
+    assert!(moved > 1_000, "{moved}");
+}
+
+#[test]
+fn each_broken_rule_is_noticed() {
+    for rule in [
+        Rule::AskWhatWasCommitted,
+        Rule::RememberWhatWasCommitted,
+        Rule::RequireAnotherStart,
+        Rule::FailLostTransaction,
+        Rule::NeverRepeatResults,
+        Rule::CompareSettings,
+        Rule::ClosePinnedSession,
+    ] {
+        BROKEN.set(Some(rule));
+        assert!((0..SEEDS).try_for_each(check).is_err(), "{rule:?}");
+    }
+}
+
+#[test]
+fn random_bytes_cause_no_panic() {
+    let mut random = ChaCha8Rng::seed_from_u64(1);
+    for _ in 0..3_000 {
+        let mut bytes = Vec::new();
+        for _ in 0..20 {
+            let kinds = b"BCdcEHFPQSX123CEGZSTDN";
+            let kind = kinds[random.random_range(0..kinds.len())];
+            let body: Vec<u8> = (0..random.random_range(0..4)).map(|_| random.random()).collect();
+            bytes.extend([random.random(), 5 + u8::try_from(body.len()).unwrap()]);
+            message::put(&mut bytes, kind, &[&body]);
+        }
+        crate::parse_in_every_way(&bytes);
+    }
+}

@@ -1,0 +1,50 @@
+//! Conversations that the protocol allows and no usual driver has. None may hang, and a session
+//! whose requests the router cannot follow any more is closed when its server is lost.
+
+use crate::message;
+use crate::session::{Greeting, Need, Session};
+
+/// Empty messages of these types. A space separates the client's turn from the server's. Returns
+/// the types that have reached the server, and the session after the loss of the server.
+fn converse(turns: &str) -> (String, Session) {
+    let (mut session, mut of_client) = (Session::new(Greeting::of_test(1)), Vec::new());
+    for (turn, kinds) in turns.split(' ').enumerate() {
+        let mut of_server = Vec::new();
+        let input = if turn % 2 == 0 { &mut of_client } else { &mut of_server };
+        kinds.bytes().for_each(|kind| message::put(input, kind, &[]));
+        session.read_server(&mut of_server);
+        session.read_client(&mut of_client);
+    }
+    let passed = message::messages(&session.to_server).map(|it| char::from(it.kind())).collect();
+    session.lose_server();
+    (passed, session)
+}
+
+#[test]
+fn a_session_whose_answers_cannot_be_counted_gets_every_message_through_and_never_moves() {
+    for (turns, expected) in [
+        ("PBEdcSQQ 12GCZ", "PBEdcSQQ"),
+        ("PBES 12G dcS CZ", "PBESdcS"),
+        ("PBEQQS 12E", "PBEQQS"),
+        ("Q G dHSc CZ", "QdHSc"),
+    ] {
+        let (passed, session) = converse(turns);
+        assert_eq!(passed, expected);
+        assert_eq!(session.problem().map(|it| it.code), Some("08007"), "{turns}");
+    }
+}
+
+#[test]
+fn a_request_is_not_sent_again_without_its_copy_data() {
+    assert_eq!(converse("Qdc").1.need(), Need::End);
+}
+
+#[test]
+fn a_pipeline_and_a_usual_copy_leave_the_session_free_to_move() {
+    for (turns, expected) in
+        [("PBESPBES 12", "PBES"), ("Q G ddc CZ Q", "QddcQ"), ("CQ 3EZ Q", "CQQ")]
+    {
+        let (passed, session) = converse(turns);
+        assert_eq!((&*passed, session.need()), (expected, Need::Server));
+    }
+}

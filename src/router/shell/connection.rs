@@ -1,0 +1,149 @@
+//! A connection to a client or a server, with what it has received.
+
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use pg_replica_node::net::host_names;
+use rustix::net::sockopt;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::message::{self, Next, OPENING_BYTES_MAX, Opening, Problem};
+
+/// One read takes at most so much.
+pub(super) const CHUNK_BYTES: usize = 32 << 10;
+/// An empty buffer keeps at most so much memory, so that idle sessions are small.
+const IDLE_BYTES_MAX: usize = 2 << 10;
+/// How long a TCP connection may take.
+const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+/// After this silence the kernel asks whether the other host is there, three times in a row.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+/// How long a client may take for its first packet, its password, or the router's last words.
+pub(super) const CLIENT_LIMIT: Duration = Duration::from_secs(10);
+
+pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+pub(super) async fn connect(address: &str) -> io::Result<TcpStream> {
+    let stream = timeout(CONNECT_LIMIT, host_names::connect(address)).await??;
+    tune(&stream);
+    Ok(stream)
+}
+
+/// An error means that the connection has ended already, which the next read notices.
+pub(super) fn tune(stream: &TcpStream) {
+    let _ = stream.set_nodelay(true);
+    let _ = sockopt::set_socket_keepalive(stream, true);
+    let _ = sockopt::set_tcp_keepidle(stream, KEEPALIVE);
+    let _ = sockopt::set_tcp_keepintvl(stream, KEEPALIVE);
+    let _ = sockopt::set_tcp_keepcnt(stream, 3);
+}
+
+pub(super) fn shrink(buffer: &mut Vec<u8>) {
+    if buffer.is_empty() && buffer.capacity() > IDLE_BYTES_MAX {
+        *buffer = Vec::new();
+    }
+}
+
+pub(super) struct Connection {
+    pub(super) stream: Box<dyn Stream>,
+    pub(super) input: Vec<u8>,
+    /// Whether TLS may still hold bytes that were written.
+    is_unflushed: bool,
+}
+
+impl Connection {
+    pub(super) fn new(stream: Box<dyn Stream>) -> Self {
+        Self { stream, input: Vec::new(), is_unflushed: false }
+    }
+
+    /// Adds to the input. The end of the connection is an error.
+    pub(super) fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut space = [MaybeUninit::uninit(); CHUNK_BYTES];
+        let mut chunk = ReadBuf::uninit(&mut space);
+        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk))?;
+        self.input.extend_from_slice(chunk.filled());
+        let ended = || io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed");
+        Poll::Ready(if chunk.filled().is_empty() { Err(ended()) } else { Ok(()) })
+    }
+
+    /// Sends all of the output, and removes what is sent.
+    pub(super) fn poll_send(
+        &mut self,
+        cx: &mut Context<'_>,
+        output: &mut Vec<u8>,
+    ) -> Poll<io::Result<()>> {
+        while !output.is_empty() {
+            let count = ready!(Pin::new(&mut self.stream).poll_write(cx, output))?;
+            output.drain(..count);
+            self.is_unflushed = true;
+        }
+        if self.is_unflushed {
+            ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+            self.is_unflushed = false;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    pub(super) async fn send(&mut self, mut output: Vec<u8>) -> io::Result<()> {
+        poll_fn(|cx| self.poll_send(cx, &mut output)).await
+    }
+
+    pub(super) async fn receive(&mut self) -> io::Result<()> {
+        poll_fn(|cx| self.poll_receive(cx)).await
+    }
+
+    /// The next message of a login. Nothing is lost if the future is dropped.
+    pub(super) async fn message(&mut self) -> io::Result<Vec<u8>> {
+        loop {
+            match message::next(&self.input) {
+                Next::Whole(message) => {
+                    let size = message.0.len();
+                    return Ok(self.input.drain(..size).collect());
+                }
+                Next::Incomplete => self.receive().await?,
+                Next::Large(..) | Next::Invalid => return Err(io::ErrorKind::InvalidData.into()),
+            }
+        }
+    }
+
+    /// The first packet of a client that is not a request for encryption, which is declined.
+    pub(super) async fn opening(&mut self) -> io::Result<Result<Opening, Problem>> {
+        loop {
+            let length = self.input.first_chunk().map(|it| u32::from_be_bytes(*it) as usize);
+            match length {
+                Some(..8 | OPENING_BYTES_MAX..) => return Ok(Opening::parse(&[])),
+                Some(length) if length <= self.input.len() => {
+                    let opening = Opening::parse(&self.input[4..length]);
+                    self.input.drain(..length);
+                    if opening != Ok(Opening::Encryption) {
+                        return Ok(opening);
+                    }
+                    self.send(b"N".to_vec()).await?;
+                }
+                Some(_) | None => self.receive().await?,
+            }
+        }
+    }
+
+    /// Sends the last bytes, as far as the other side takes them in time.
+    pub(super) async fn end_with(mut self, output: Vec<u8>) {
+        let end = async {
+            self.send(output).await?;
+            self.stream.shutdown().await
+        };
+        let _ = timeout(CLIENT_LIMIT, end).await;
+    }
+
+    pub(super) async fn refuse(self, problem: &Problem) {
+        let mut output = Vec::new();
+        problem.put(&mut output, "FATAL");
+        self.end_with(output).await;
+    }
+}

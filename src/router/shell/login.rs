@@ -1,0 +1,251 @@
+//! Logging in to the primary in a client's name, however long it takes to find one.
+
+use std::io;
+use std::time::Duration;
+
+use pg_replica_protocol::address::Address;
+use postgres_protocol::authentication::md5_hash;
+use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::message::{self, KEPT_BYTES_MAX, Message, Problem, Startup, client, server};
+use crate::session::Greeting;
+
+use super::cluster::{Route, Server};
+use super::connection::{self, CLIENT_LIMIT, Connection};
+use super::{Shared, WAIT_LIMIT};
+
+/// The primary is tried so often although its node has not said that it is open. The node may be
+/// down, or its port closed.
+const BLIND_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest pause between two attempts.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+/// How long one attempt may take.
+const ATTEMPT_LIMIT: Duration = Duration::from_secs(15);
+
+/// What follows the type of an authentication message.
+const ACCEPTED: u32 = 0;
+const CLEAR_TEXT: u32 = 3;
+const MD5: u32 = 5;
+const SCRAM: u32 = 10;
+const SCRAM_CONTINUE: u32 = 11;
+const SCRAM_FINAL: u32 = 12;
+
+/// What the router needs to log in again. It has no `Debug`, so that no log can show the password.
+pub(super) struct Credentials {
+    pub(super) startup: Startup,
+    /// `None` until a server has asked for it.
+    password: Option<Vec<u8>>,
+    has_asked_client: bool,
+}
+
+pub(super) struct LoggedIn {
+    pub(super) server: Connection,
+    pub(super) greeting: Greeting,
+    /// The notices of the login.
+    pub(super) notices: Vec<u8>,
+    pub(super) route: Route,
+}
+
+pub(super) enum Failure {
+    /// Another attempt may succeed.
+    Passing(String),
+    /// The server's error message.
+    Refused(Vec<u8>),
+    Own(Problem),
+}
+
+impl From<io::Error> for Failure {
+    fn from(why: io::Error) -> Self {
+        Self::Passing(why.to_string())
+    }
+}
+
+/// Repeats the attempt until it succeeds or is refused, for [`WAIT_LIMIT`] at most.
+pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
+    shared: &Shared,
+    mut attempt: impl FnMut(Route, Server) -> F,
+) -> Result<T, Failure> {
+    let _waiting = shared.counts.waiting.enter();
+    let (mut routes, mut last_failure) = (shared.cluster.route.subscribe(), None);
+    let attempts = async {
+        loop {
+            let _ = timeout(BLIND_INTERVAL, routes.wait_for(|route| route.is_open)).await;
+            let route = routes.borrow().clone();
+            let Some(primary) = route.primary.clone() else { continue };
+            let (node, tried) = (primary.node, attempt(route.clone(), primary));
+            let result = tokio::select! {
+                result = timeout(ATTEMPT_LIMIT, tried) => result,
+                _ = routes.wait_for(|now| !now.continues(&route)) => continue,
+            };
+            let why = match result {
+                Ok(Err(Failure::Passing(why))) => why,
+                Ok(result) => return result,
+                Err(_) => "no answer in time".into(),
+            };
+            last_failure = Some(format!("cannot log in to {node}: {why}"));
+            shared.cluster.note_failed_login(&route);
+            sleep(RETRY_PAUSE).await;
+        }
+    };
+    let result = timeout_at(Instant::now() + WAIT_LIMIT, attempts).await;
+    result.unwrap_or_else(|_| {
+        let why = last_failure.unwrap_or_else(|| shared.cluster.why_no_primary());
+        let text = format!("no primary for {} s: {why}", WAIT_LIMIT.as_secs());
+        Err(Failure::Own(Problem::new("57P03", text)))
+    })
+}
+
+pub(super) async fn connect_with_tls(shared: &Shared, to: &Server) -> io::Result<Connection> {
+    let mut stream = connection::connect(&to.address).await?;
+    let mut request = Vec::new();
+    message::put_packet(&mut request, &[&message::TLS_REQUEST.to_be_bytes()]);
+    stream.write_all(&request).await?;
+    if stream.read_u8().await? != b'S' {
+        return Err(io::Error::other("the server does not answer with TLS"));
+    }
+    let connectors = shared.cluster.connectors();
+    let host = || to.address.parse::<Address>().map(|it| it.host().to_owned()).unwrap_or_default();
+    let name = if connectors.checks_host { host() } else { to.name.clone() };
+    let name = ServerName::try_from(name).map_err(io::Error::other)?;
+    Ok(Connection::new(Box::new(connectors.postgres.connect(name, stream).await?)))
+}
+
+pub(super) fn random() -> io::Result<u64> {
+    Ok(getrandom::u64()?.max(1))
+}
+
+impl Credentials {
+    pub(super) fn new(startup: Startup) -> Self {
+        Self { startup, password: None, has_asked_client: false }
+    }
+
+    /// `client` can be asked for its password; `None` once its session has begun.
+    pub(super) async fn log_in(
+        &mut self,
+        shared: &Shared,
+        client: Option<&mut Connection>,
+    ) -> Result<LoggedIn, Failure> {
+        // Attempts follow each other, so nobody waits for this lock.
+        let both = tokio::sync::Mutex::new((self, client));
+        let both = &both;
+        with_primary(shared, |route, to| async move {
+            let (credentials, client) = &mut *both.lock().await;
+            credentials.attempt(shared, route, &to, client.as_deref_mut()).await
+        })
+        .await
+    }
+
+    async fn attempt(
+        &mut self,
+        shared: &Shared,
+        route: Route,
+        to: &Server,
+        mut client: Option<&mut Connection>,
+    ) -> Result<LoggedIn, Failure> {
+        let (mut server, key) = (connect_with_tls(shared, to).await?, random()?);
+        let (mut startup, own) = (Vec::new(), format!("pg_replica.router_key\0{key:x}\0\0"));
+        let version = message::VERSION.to_be_bytes();
+        message::put_packet(&mut startup, &[&version, &self.startup.parameters, own.as_bytes()]);
+        server.send(startup).await?;
+        let (mut said, mut notices, mut scram) = (Vec::new(), Vec::new(), None);
+        while said.len() + notices.len() < KEPT_BYTES_MAX {
+            let bytes = server.message().await?;
+            match Message(&bytes).kind() {
+                server::AUTHENTICATION => {
+                    let question = Message(&bytes).body();
+                    let answer = self.answer(question, &mut scram, client.as_deref_mut()).await?;
+                    server.send(answer).await?;
+                }
+                server::ERROR => return Err(refusal(bytes, &route)),
+                server::NOTICE => notices.extend(bytes),
+                server::READY => break,
+                _ => said.extend(bytes),
+            }
+        }
+        let greeting = Greeting::parse(key, &said);
+        if !greeting.is_of_primary(route.epoch) {
+            return Err(Failure::Passing(format!("it is not the primary of {}", route.epoch)));
+        }
+        greeting.state.start.inspect(|start| shared.cluster.note_login(*start));
+        Ok(LoggedIn { server, greeting, notices, route })
+    }
+
+    /// The message that answers the server's question; empty if it needs none.
+    async fn answer(
+        &mut self,
+        question: &[u8],
+        scram: &mut Option<ScramSha256>,
+        client: Option<&mut Connection>,
+    ) -> Result<Vec<u8>, Failure> {
+        let (kind, data) = question.split_first_chunk().unwrap_or((&[0xff; 4], &[]));
+        let body = match (u32::from_be_bytes(*kind), scram.take()) {
+            (ACCEPTED, None) => return Ok(Vec::new()),
+            (CLEAR_TEXT, None) => [&self.password(client).await?[..], b"\0"].concat(),
+            (MD5, None) => {
+                let (password, salt) = (self.password(client).await?, data.try_into());
+                let hash = md5_hash(&self.startup.user, &password, salt.unwrap_or_default());
+                [hash.as_bytes(), b"\0"].concat()
+            }
+            (SCRAM, None) if data.split(|it| *it == 0).any(|it| it == SCRAM_SHA_256.as_bytes()) => {
+                // The server's certificate was checked, so channel binding would add nothing.
+                let password = self.password(client).await?;
+                let first =
+                    scram.insert(ScramSha256::new(&password, ChannelBinding::unsupported()));
+                let length = u32::try_from(first.message().len()).unwrap_or_default().to_be_bytes();
+                [SCRAM_SHA_256.as_bytes(), b"\0", &length, first.message()].concat()
+            }
+            (SCRAM_CONTINUE, Some(mut begun)) => {
+                // It takes milliseconds, in which other sessions must go on.
+                let data = data.to_vec();
+                let updated = spawn_blocking(move || begun.update(&data).map(|()| begun)).await;
+                scram.insert(updated.map_err(io::Error::other)??).message().to_vec()
+            }
+            (SCRAM_FINAL, Some(mut begun)) => {
+                return Ok(begun.finish(data).map(|()| Vec::new())?);
+            }
+            _ => {
+                let text = "the server asks for a login that the router does not support, such as \
+                            Kerberos or OAuth; use a password or a certificate";
+                return Err(Failure::Own(Problem::new("28000", text)));
+            }
+        };
+        let mut answer = Vec::new();
+        message::put(&mut answer, client::PASSWORD, &[&body]);
+        Ok(answer)
+    }
+
+    async fn password(&mut self, client: Option<&mut Connection>) -> Result<Vec<u8>, Failure> {
+        if let Some(password) = &self.password {
+            return Ok(password.clone());
+        }
+        let missing = |text| Failure::Own(Problem::new("28P01", text));
+        let client = client.ok_or(missing("the new primary asks for a password"))?;
+        let ask = async {
+            if !std::mem::replace(&mut self.has_asked_client, true) {
+                let mut question = Vec::new();
+                message::put(&mut question, server::AUTHENTICATION, &[&CLEAR_TEXT.to_be_bytes()]);
+                client.send(question).await?;
+            }
+            client.message().await
+        };
+        match timeout(CLIENT_LIMIT, ask).await {
+            Ok(Ok(answer)) if Message(&answer).kind() == client::PASSWORD => {
+                Ok(self.password.insert(Message(&answer).text(0).to_vec()).clone())
+            }
+            _ => Err(missing("the client has sent no password")),
+        }
+    }
+}
+
+fn refusal(error: Vec<u8>, route: &Route) -> Failure {
+    // Without the extension, a server that is not open rejects clients in `pg_hba.conf`.
+    let code = Message(&error).code();
+    if code.starts_with(b"57P0") || (code == b"28000" && !route.is_open) {
+        return Failure::Passing(String::from_utf8_lossy(Message(&error).field(b'M')).into_owned());
+    }
+    Failure::Refused(error)
+}

@@ -1,0 +1,113 @@
+//! What the router counts, and what it tells about that: metrics, and a line for each new primary.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::time::Duration;
+
+use axum::routing::get;
+use tokio::time::{sleep, timeout};
+
+use super::Shared;
+use super::cluster::Route;
+
+/// The line about a new primary waits so long, because sessions have to move first.
+const MOVING_TIME: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct Counts {
+    pub(super) sessions: Gauge,
+    /// Sessions without a server.
+    pub(super) detached: Gauge,
+    /// Clients that wait for a primary, or for the login to it.
+    pub(super) waiting: Gauge,
+    /// Sessions with an open request.
+    pub(super) busy: Gauge,
+    pub(super) copied: Gauge,
+    pub(super) moved: AtomicU64,
+    pub(super) closed: AtomicU64,
+    /// Grows whenever the primary sends something.
+    pub(super) server_reads: AtomicU64,
+    pub(super) standby_turn: AtomicUsize,
+}
+
+#[derive(Default)]
+pub(super) struct Gauge(AtomicU64);
+
+/// Counts in a gauge until it is dropped.
+pub(super) struct Entered<'a>(&'a Gauge);
+
+impl Gauge {
+    pub(super) fn enter(&self) -> Entered<'_> {
+        self.0.fetch_add(1, Relaxed);
+        Entered(self)
+    }
+
+    pub(super) fn get(&self) -> u64 {
+        self.0.load(Relaxed)
+    }
+}
+
+impl Drop for Entered<'_> {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Relaxed);
+    }
+}
+
+pub(super) fn pages(shared: Arc<Shared>) -> axum::Router {
+    axum::Router::new().route("/metrics", get(move || async move { text(&shared) }))
+}
+
+fn text(shared: &Shared) -> String {
+    let (counts, route) = (&shared.counts, shared.cluster.route.borrow());
+    let metrics = [
+        ("epoch", route.epoch.0, "The epoch of the primary that the router knows."),
+        ("primary_open", route.is_open.into(), "1 if that primary takes clients."),
+        ("sessions", counts.sessions.get(), "Sessions that the router would move."),
+        ("sessions_without_server", counts.detached.get(), "Sessions that have yet to move."),
+        ("clients_waiting", counts.waiting.get(), "Clients that wait for a primary or a login."),
+        ("connections_copied", counts.copied.get(), "Connections whose bytes are only copied."),
+        ("sessions_moved_total", counts.moved.load(Relaxed), "Moves to another server."),
+        ("sessions_closed_total", counts.closed.load(Relaxed), "Sessions that the router closed."),
+    ];
+    let mut page = String::new();
+    for (name, value, help) in metrics {
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        let name = format!("pg_replica_router_{name}");
+        let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
+    }
+    page
+}
+
+pub(super) async fn log_changes(shared: Arc<Shared>) {
+    let (counts, mut routes) = (&shared.counts, shared.cluster.route.subscribe());
+    let totals = || (counts.moved.load(Relaxed), counts.closed.load(Relaxed));
+    let (mut logged, mut before) = (Route::default(), totals());
+    loop {
+        let is_new = |route: &Route| route.is_open && !route.continues(&logged);
+        let new = timeout(MOVING_TIME, routes.wait_for(is_new)).await;
+        let Some(route) = new.ok().and_then(Result::ok).map(|route| route.clone()) else {
+            // Idle sessions move long after a failover. They do not belong to the next one.
+            if routes.borrow().is_open && counts.waiting.get() == 0 {
+                before.0 = totals().0;
+            }
+            continue;
+        };
+        let Some(primary) = &route.primary else { continue };
+        let what = format!("{} at {} is the primary", primary.node, primary.address);
+        if logged.primary.is_some() {
+            sleep(MOVING_TIME).await;
+        }
+        let (moved, closed) = totals();
+        tracing::info!(
+            "{what} of epoch {}: {} sessions were moved, {} were closed, and {} move with their \
+             next request",
+            route.epoch.0,
+            moved - before.0,
+            closed - before.1,
+            counts.detached.get()
+        );
+        (logged, before) = (route, (moved, closed));
+    }
+}
