@@ -111,6 +111,7 @@ pub(super) struct Experiment {
     member: usize,
     began: Instant,
     outages_before: usize,
+    errors_before: u64,
     undone: bool,
     /// The result, once there is one.
     outcome: Option<String>,
@@ -136,6 +137,7 @@ impl Experiment {
             member,
             began,
             outages_before: results.outages.len(),
+            errors_before: results.errors,
             undone: !fault.lasts(),
             outcome: None,
         })
@@ -187,7 +189,12 @@ impl Experiment {
             Ok(lost) => format!("and {lost} acknowledged rows were lost."),
             Err(why) => format!("and the rows could not be counted: {why}."),
         };
-        self.outcome = Some(format!("{time} {who}, {rows}"));
+        let errors = match results.errors - self.errors_before {
+            0 => "No client got an error.".to_owned(),
+            1 => "The clients got 1 error.".to_owned(),
+            errors => format!("The clients got {errors} errors."),
+        };
+        self.outcome = Some(format!("{time} {who}, {rows} {errors}"));
     }
 
     /// What happened, in words.

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::screen::{print, status_text};
 
-use super::nodes::DemoCluster;
+use super::nodes::{DemoCluster, DemoUser};
 use super::writer::WriteResults;
 
 /// How many outages are listed.
@@ -63,11 +63,10 @@ impl Lines {
 
     /// Prints the final result. Lost rows are an error.
     pub(super) fn print_result(&self, results: &WriteResults) -> Result<(), String> {
-        let WriteResults { acknowledged, lost, outages, .. } = results;
+        let WriteResults { acknowledged, lost, outages, errors, .. } = results;
         if self.json {
             let outages: Vec<u128> = outages.iter().map(|outage| outage.as_millis()).collect();
-            let result =
-                json!({ "acknowledged": acknowledged, "lost": lost, "outages_ms": outages });
+            let result = json!({ "acknowledged": acknowledged, "lost": lost, "outages_ms": outages, "errors": errors });
             print(&format!("{result}\n"));
         } else {
             print(&format!("\n{}\n", summary(results)));
@@ -80,7 +79,7 @@ impl Lines {
 }
 
 fn summary(results: &WriteResults) -> String {
-    let WriteResults { acknowledged, rate, since_last, outages, lost, .. } = results;
+    let WriteResults { acknowledged, rate, since_last, outages, lost, errors, .. } = results;
     let now = if since_last.as_millis() > 250 {
         format!("no commit for {:.1} s", since_last.as_secs_f64())
     } else {
@@ -95,21 +94,16 @@ fn summary(results: &WriteResults) -> String {
         (false, 0) => shown.join(", "),
         (false, hidden) => format!("{hidden} earlier ones, {}", shown.join(", ")),
     };
-    format!("Writers: {now}; {acknowledged} rows acknowledged{lost}; outages: {outages}")
+    format!(
+        "Writers: {now}; {acknowledged} rows acknowledged{lost}; outages: {outages}; \
+         errors: {errors}"
+    )
 }
 
-/// The connection string for the primary.
+/// The connection string for the router.
 pub(super) fn connection_string(cluster: &DemoCluster) -> String {
-    let user = cluster.user();
-    let servers = cluster.postgres_servers().into_iter();
-    let hosts: Vec<String> = servers.map(|(host, port)| format!("{host}:{port}")).collect();
-    format!(
-        "postgresql://{}:{}@{}/{}?target_session_attrs=read-write",
-        user.role,
-        user.password,
-        hosts.join(","),
-        user.role
-    )
+    let DemoUser { role, password } = cluster.user();
+    format!("postgresql://{role}:{password}@127.0.0.1:{}/{role}", cluster.router_port())
 }
 
 /// Commands that can be copied to another terminal, in any directory.
@@ -125,7 +119,7 @@ fn hints(cluster: &DemoCluster, status: &Status) -> String {
     let token = token.display();
     format!(
         "\nTry this in another terminal:\n\n\
-         # Connect to the primary\n\
+         # Connect through the router; the session survives the commands below\n\
          psql '{url}'\n\
          # Kill PostgreSQL on the primary {primary}\n\
          kill -9 $(head -1 {folder}/state/data/postmaster.pid)\n\

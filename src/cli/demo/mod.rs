@@ -2,7 +2,7 @@
 //!
 //! `nodes` starts the nodes as separate processes, like a service manager does; `lab` gives them
 //! networks and disks of their own, if this host allows it. `writer` runs clients that write all
-//! the time and measure every outage. In a terminal, `faults` breaks something when a key is
+//! the time, through a router, and measure every outage. In a terminal, `faults` breaks something when a key is
 //! pressed, and says what came of it; elsewhere, `lines` prints what changes. When the demo ends,
 //! for any reason, its nodes end as well.
 #![allow(clippy::disallowed_methods, reason = "the demo uses real time and tasks")]
@@ -152,8 +152,10 @@ impl Demo {
         status: Option<&Status>,
     ) -> Result<(), String> {
         cluster.restart_dead_nodes()?;
-        if self.writers.is_none() {
-            self.writers = start_writers(cluster, self.options.writers, status).await;
+        if self.writers.is_none() && create_database(cluster, status).await.is_some() {
+            cluster.start_router().await?;
+            let (port, user) = (cluster.router_port(), cluster.user());
+            self.writers = Some(Writers::start(self.options.writers, port, user));
         }
         if self.writers.is_none() && self.began.elapsed() > START_TIMEOUT {
             return Err(format!(
@@ -251,12 +253,8 @@ impl Demo {
     }
 }
 
-/// Creates the role and the database of the demo once all standbys stream, and starts writing.
-async fn start_writers(
-    cluster: &DemoCluster,
-    writers: u32,
-    status: Option<&Status>,
-) -> Option<Writers> {
+/// Creates the role and the database of the demo once all standbys stream; `None` until then.
+async fn create_database(cluster: &DemoCluster, status: Option<&Status>) -> Option<()> {
     let members = &status?.members;
     let primary = members.iter().find(|member| member.is_primary)?;
     // Before that, a commit may wait for a standby's first copy, which would look like an outage.
@@ -265,6 +263,5 @@ async fn start_writers(
     }
     let (socket, port) = cluster.socket_of(&primary.node)?;
     let (superuser, user) = ((NODE_ROLE, cluster.account()), cluster.user());
-    create_demo_database(&socket, port, superuser, (&user.role, &user.password)).await.ok()?;
-    Some(Writers::start(writers, cluster.postgres_servers(), user.clone()))
+    create_demo_database(&socket, port, superuser, (&user.role, &user.password)).await.ok()
 }

@@ -10,11 +10,13 @@ use std::time::Duration;
 
 use pg_replica_host::account::Account;
 use pg_replica_host::guard::kill_postgres;
-use pg_replica_host::postgres::Installation;
+use pg_replica_host::postgres::{Installation, ServerTls};
 use pg_replica_host::{OsEntropy, ports};
 use pg_replica_node::api::requests::Switchover;
 use pg_replica_node::env::Entropy;
+use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::Mode;
+use pg_replica_router::{Listen, Options, Router, TlsFiles};
 use rustix::process::{Signal, geteuid};
 use tokio::time::{Instant, sleep};
 
@@ -49,6 +51,7 @@ pub(super) struct DemoCluster {
     /// The API token of the cluster.
     token: String,
     user: DemoUser,
+    router_port: u16,
     /// The members' own networks and disks, or why there are none.
     lab: Result<Lab, String>,
 }
@@ -80,7 +83,7 @@ impl DemoCluster {
         let failed = |error: io::Error| format!("cannot create {}: {error}", folder.display());
         // The nodes may run under another account, which must be able to reach their directories.
         DirBuilder::new().mode(0o711).create(&folder).map_err(failed)?;
-        let ports = ports::free(MEMBERS * 3).map_err(failed)?;
+        let ports = ports::free(MEMBERS * 3 + 1).map_err(failed)?;
         let user = DemoUser { role: "demo".into(), password: password() };
         let folders: Vec<PathBuf> =
             (1..=MEMBERS).map(|number| folder.join(format!("n{number}"))).collect();
@@ -91,7 +94,9 @@ impl DemoCluster {
         let (token, nodes) = (password(), Vec::new());
         let name = std::env::var("PG_REPLICA_POSTGRES_USER").unwrap_or_else(|_| "postgres".into());
         let account = Account::named(&name).filter(|_| geteuid().is_root());
-        let mut cluster = Self { folder, installation, account, mode, nodes, token, user, lab };
+        let router_port = ports[MEMBERS * 3];
+        let mut cluster =
+            Self { folder, installation, account, mode, nodes, token, user, router_port, lab };
         let failed = |error: io::Error| format!("cannot start the nodes: {error}");
         cluster.start_nodes(&ports).map_err(failed)?;
         Ok(cluster)
@@ -180,9 +185,24 @@ impl DemoCluster {
         &self.user
     }
 
-    /// The hosts and ports of the PostgreSQL servers.
-    pub(super) fn postgres_servers(&self) -> Vec<(String, u16)> {
-        self.nodes.iter().map(|node| node.postgres.clone()).collect()
+    /// The port on 127.0.0.1 at which clients reach the router.
+    pub(super) fn router_port(&self) -> u16 {
+        self.router_port
+    }
+
+    /// Starts the router as a task of this process. The first node must have written its files.
+    pub(super) async fn start_router(&self) -> Result<(), String> {
+        let [ca, ..] = ServerTls::files(&self.folder_of(1).join("state/home"));
+        let listen = format!("127.0.0.1:{}", self.router_port).parse::<Address>();
+        let options = Options {
+            members: self.api_addresses(),
+            tls: TlsFiles { ca, server_ca: None, own: None },
+            listen: listen.into_iter().map(Listen::Tcp).collect(),
+            listen_standbys: Vec::new(),
+            metrics: None,
+        };
+        drop(tokio::spawn(Router::open(options).await?.run()));
+        Ok(())
     }
 
     pub(super) fn folder_of(&self, member: usize) -> PathBuf {

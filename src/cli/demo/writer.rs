@@ -1,25 +1,20 @@
 //! Clients that write all the time, count the acknowledged commits and measure the outages.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::select_all;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_postgres::config::TargetSessionAttrs;
-use tokio_postgres::{Client, Config, NoTls};
+use tokio_postgres::{Client, Config, Error, NoTls};
 
 use super::nodes::DemoUser;
 
 /// A shorter time between two acknowledged commits is not an outage.
 pub(super) const OUTAGE_MIN: Duration = Duration::from_millis(250);
-/// How long a commit may take before the client closes the connection.
-const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long PostgreSQL may take to count the rows of one client.
+/// How long a login may take before the rows are counted, and the count of one client's rows.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long one login may take. On a busy host, a short limit would end every attempt.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -38,6 +33,8 @@ pub(super) struct WriteResults {
     pub(super) outages: Vec<Duration>,
     /// The time since the end of the last outage; `None` if there was none.
     pub(super) since_outage: Option<Duration>,
+    /// How many statements and logins have failed.
+    pub(super) errors: u64,
     /// The number of acknowledged rows that are lost; `None` before they were counted.
     pub(super) lost: Option<u64>,
 }
@@ -46,6 +43,7 @@ pub(super) struct WriteResults {
 struct Tally {
     last: Option<Instant>,
     acknowledged: u64,
+    errors: u64,
     recent: Vec<Instant>,
     outages: Vec<Duration>,
     last_outage_ended: Option<Instant>,
@@ -58,33 +56,22 @@ struct Tally {
 /// The running clients. They share one tally.
 pub(super) struct Writers {
     tally: Arc<Mutex<Tally>>,
-    /// How to connect to each PostgreSQL.
-    servers: Vec<Config>,
+    /// How to connect to the router.
+    config: Config,
     tasks: Vec<AbortHandle>,
     started: Instant,
 }
 
 impl Writers {
-    pub(super) fn start(writers: u32, servers: Vec<(String, u16)>, user: DemoUser) -> Self {
-        let server = |(host, port): (String, u16)| {
-            let mut config = Config::new();
-            config.host(host).port(port);
-            config
-                .user(&user.role)
-                .password(&user.password)
-                .dbname(&user.role)
-                .application_name("demo writer")
-                .target_session_attrs(TargetSessionAttrs::ReadWrite);
-            config
-        };
-        let servers: Vec<Config> = servers.into_iter().map(server).collect();
+    pub(super) fn start(writers: u32, port: u16, user: &DemoUser) -> Self {
+        let mut config = Config::new();
+        config.host("127.0.0.1").port(port).application_name("demo writer");
+        config.user(&user.role).password(&user.password).dbname(&user.role);
         let tally: Arc<Mutex<Tally>> = Arc::default();
-        let write = |writer| {
-            let task = write_rows(writer, servers.clone(), tally.clone());
-            tokio::spawn(task).abort_handle()
-        };
+        let write =
+            |writer| tokio::spawn(write_rows(writer, config.clone(), tally.clone())).abort_handle();
         let tasks = (1..=writers).map(write).collect();
-        Self { tally, servers, tasks, started: Instant::now() }
+        Self { tally, config, tasks, started: Instant::now() }
     }
 
     pub(super) fn age(&self) -> Duration {
@@ -103,6 +90,7 @@ impl Writers {
             since_last: tally.last.map_or(Duration::ZERO, |last| now.duration_since(last)),
             outages: tally.outages.clone(),
             since_outage: tally.last_outage_ended.map(|ended| now.duration_since(ended)),
+            errors: tally.errors,
             lost: None,
         }
     }
@@ -123,8 +111,8 @@ impl Writers {
             let tally = lock(&self.tally);
             (tally.acknowledged, tally.in_doubt.clone(), tally.highest.clone())
         };
-        let client = timeout(CONNECT_TIMEOUT, connect(&self.servers)).await;
-        let client = client.map_err(|_| "no PostgreSQL accepts writes")?;
+        let client = timeout(COUNT_TIMEOUT, connect(&self.config)).await;
+        let client = client.ok().and_then(Result::ok).ok_or("no PostgreSQL accepts writes")?;
         // Without rows in doubt, and without rows that were written after the tally was read.
         let mut certain = 0;
         for (writer, last) in highest {
@@ -151,42 +139,32 @@ impl Drop for Writers {
     }
 }
 
-/// Waits until a PostgreSQL accepts writes. It keeps asking each one at its own pace, because a
-/// frozen PostgreSQL accepts the connection and then does not respond.
-async fn connect(servers: &[Config]) -> Client {
-    let keep_asking = async |server: &Config| loop {
-        if let Ok(Ok(connected)) = timeout(CONNECT_TIMEOUT, server.connect(NoTls)).await {
-            return connected;
-        }
-        sleep(RETRY_INTERVAL).await;
-    };
-    let ((client, connection), ..) =
-        select_all(servers.iter().map(|it| Box::pin(keep_asking(it))).collect::<Vec<_>>()).await;
+async fn connect(config: &Config) -> Result<Client, Error> {
+    let (client, connection) = config.connect(NoTls).await?;
     // An error of the connection also reaches the pending query.
     drop(tokio::spawn(connection));
-    client
+    Ok(client)
 }
 
-async fn write_rows(writer: u32, servers: Vec<Config>, tally: Arc<Mutex<Tally>>) {
-    let mut number: i64 = 0;
+/// A client as applications are: it has no time limits, and connects again after an error.
+async fn write_rows(writer: u32, config: Config, tally: Arc<Mutex<Tally>>) {
+    let (name, mut number) = (i32::try_from(writer).unwrap_or_default(), 0_i64);
     loop {
-        let client = connect(&servers).await;
-        let insert = "insert into written values ($1, $2)";
-        let Ok(Ok(insert)) = timeout(COMMIT_TIMEOUT, client.prepare(insert)).await else {
-            sleep(RETRY_INTERVAL).await;
-            continue;
-        };
-        let name = i32::try_from(writer).unwrap_or_default();
-        loop {
-            number += 1;
-            // The row is in doubt until the commit is acknowledged.
-            lock(&tally).begin((writer, number));
-            match timeout(COMMIT_TIMEOUT, client.execute(&insert, &[&name, &number])).await {
-                Ok(Ok(_)) => lock(&tally).acknowledge((writer, number)),
-                Ok(Err(_)) | Err(_) => break,
+        let session = async {
+            let client = connect(&config).await?;
+            let insert = client.prepare("insert into written values ($1, $2)").await?;
+            loop {
+                number += 1;
+                // The row is in doubt until the commit is acknowledged.
+                lock(&tally).begin((writer, number));
+                client.execute(&insert, &[&name, &number]).await?;
+                lock(&tally).acknowledge((writer, number));
+                sleep(COMMIT_INTERVAL).await;
             }
-            sleep(COMMIT_INTERVAL).await;
-        }
+        };
+        let Err::<Infallible, Error>(_) = session.await;
+        lock(&tally).errors += 1;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
