@@ -4,6 +4,11 @@
 #   openssl rand -hex 32 > cluster-secret && openssl rand -hex 12 > password
 #   docker compose up --detach --build
 #   docker compose exec db1 pg_replica status
+#
+# Then start a router, and a psql whose session survives `docker compose kill` of the primary:
+#
+#   docker compose cp db1:/var/lib/postgresql/main.pg_replica/state/home/tls/ca.crt . && chmod 644 ca.crt
+#   docker compose run --rm app
 x-member: &member
   image: pg_replica
   build:
@@ -36,6 +41,18 @@ services:
     hostname: db3
     volumes: ["db3:/var/lib/postgresql"]
     ports: ["5433:5432"]
+  router:
+    image: pg_replica
+    profiles: [app]
+    entrypoint: [pg_replica, router, --members, "db1,db2,db3", --ca, /run/ca.crt]
+    volumes: ["./ca.crt:/run/ca.crt:ro"]
+    restart: always
+  # It shares the router's network, and so finds the router at localhost.
+  app:
+    image: pg_replica
+    profiles: [app]
+    network_mode: service:router
+    entrypoint: [psql, --host=localhost, --username=postgres]
 
 volumes:
   db1:

@@ -1,10 +1,10 @@
-# A cluster of three members, and HAProxy, which finds the primary and the replicas. It needs no operator, and no access
-# to the Kubernetes API. Create the secrets first, then apply this file:
+# A cluster of three members, and an example of an application with its router. It needs no operator, and no access
+# to the Kubernetes API. Create the secrets, apply this file, and give the routers the cluster's CA certificate:
 #
 #   kubectl create secret generic db --from-literal=cluster=$(openssl rand -hex 32) --from-literal=password=$(openssl rand -hex 12)
 #   kubectl apply --filename kubernetes.yaml
-#
-# Clients connect to the service db-primary, or to db-replicas for queries that may be a moment old.
+#   kubectl exec db-0 -- cat /var/lib/postgresql/main.pg_replica/state/home/tls/ca.crt > ca.crt
+#   kubectl create configmap db-ca --from-file=ca.crt
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -135,109 +135,60 @@ spec:
     matchLabels:
       app: db
 ---
-apiVersion: v1
-kind: Service
-metadata:
-  name: db-primary
-spec:
-  selector:
-    app: db-haproxy
-  ports:
-    - name: postgres
-      port: 5432
-      targetPort: primary
----
-apiVersion: v1
-kind: Service
-metadata:
-  name: db-replicas
-spec:
-  selector:
-    app: db-haproxy
-  ports:
-    - name: postgres
-      port: 5432
-      targetPort: replicas
----
+# Put the container `router` and the volume `ca` into the pods of your application. It then reaches the primary at
+# localhost:5432, and a standby at localhost:5433.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: db-haproxy
+  name: app
 spec:
-  replicas: 2
   selector:
     matchLabels:
-      app: db-haproxy
+      app: app
   template:
     metadata:
       labels:
-        app: db-haproxy
+        app: app
     spec:
       securityContext:
         runAsNonRoot: true
-        runAsUser: 99
+        runAsUser: 999
         seccompProfile:
           type: RuntimeDefault
-      containers:
-        - name: haproxy
-          image: haproxy:3.0
-          securityContext:
+      initContainers:
+        - name: router
+          image: pg_replica
+          # It starts before the application and ends after it (Kubernetes 1.29 or newer).
+          restartPolicy: Always
+          command: [pg_replica, router]
+          args:
+            - --members=db-0.db-members,db-1.db-members,db-2.db-members
+            - --ca=/run/db-ca/ca.crt
+            - --listen-standbys=localhost:5433
+            - --metrics=0.0.0.0:8009
+          securityContext: &restricted
             allowPrivilegeEscalation: false
             capabilities:
               drop: [ALL]
-          env:
-            - name: NAMESPACE
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.namespace
-          ports:
-            - name: primary
-              containerPort: 5000
-            - name: replicas
-              containerPort: 5001
-          readinessProbe:
+          startupProbe:
             tcpSocket:
-              port: primary
+              port: 8009
+            periodSeconds: 1
           volumeMounts:
-            - name: configuration
-              mountPath: /usr/local/etc/haproxy
+            - name: ca
+              mountPath: /run/db-ca
+      containers:
+        - name: app
+          image: pg_replica
+          command: [bash, -c, "psql --host=localhost --username=postgres <<<'select now(), inet_server_addr() \\watch 1'"]
+          env:
+            - name: PGPASSWORD
+              valueFrom:
+                secretKeyRef:
+                  name: db
+                  key: password
+          securityContext: *restricted
       volumes:
-        - name: configuration
+        - name: ca
           configMap:
-            name: db-haproxy
----
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: db-haproxy
-data:
-  haproxy.cfg: |
-    defaults
-        mode tcp
-        timeout connect 2s
-        timeout check 2s
-        timeout client 1d
-        timeout server 1d
-
-    resolvers cluster
-        parse-resolv-conf
-        hold valid 1s
-
-    listen primary
-        bind :5000
-        option httpchk OPTIONS /primary
-        http-check expect status 200
-        default-server check port 8008 inter 1s fall 2 rise 1 on-marked-down shutdown-sessions resolvers cluster init-addr none
-        server db-0 "db-0.db-members.${NAMESPACE}.svc.cluster.local:5432"
-        server db-1 "db-1.db-members.${NAMESPACE}.svc.cluster.local:5432"
-        server db-2 "db-2.db-members.${NAMESPACE}.svc.cluster.local:5432"
-
-    listen replicas
-        bind :5001
-        balance leastconn
-        option httpchk OPTIONS /replica
-        http-check expect status 200
-        default-server check port 8008 inter 1s fall 2 rise 1 on-marked-down shutdown-sessions resolvers cluster init-addr none
-        server db-0 "db-0.db-members.${NAMESPACE}.svc.cluster.local:5432"
-        server db-1 "db-1.db-members.${NAMESPACE}.svc.cluster.local:5432"
-        server db-2 "db-2.db-members.${NAMESPACE}.svc.cluster.local:5432"
+            name: db-ca
