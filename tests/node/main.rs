@@ -10,6 +10,7 @@ mod folder;
 mod machine;
 mod plugin;
 mod restored;
+mod router;
 mod run;
 mod runner;
 mod security;
