@@ -52,7 +52,7 @@ async fn read_files(
     let has_signal = instance.data.join("standby.signal").exists();
     let timeline = control.timeline.max(newest_with_wal(&instance.data));
     let history = TimelineHistory::read(&instance.data, timeline).map_err(unreadable)?;
-    let epochs = TimelineEpochs::observe(&instance.data, &history).map_err(unreadable)?;
+    let epochs = TimelineEpochs::observe(&instance.data, &history, false).map_err(unreadable)?;
     // A promotion removes standby.signal early and updates the control file last. If it was
     // interrupted in between, a start without the signal would continue the old timeline as a
     // primary. Such a directory is a standby's, and has to be promoted again.

@@ -33,7 +33,7 @@ pub(super) fn interpret(
     let side = if state.in_recovery { Side::Standby } else { Side::Primary };
     let flush_lsn = flush_lsn(state, side, at_end_of_wal);
     let history = TimelineHistory::read(&instance.data, state.timeline)?;
-    let epochs = TimelineEpochs::observe(&instance.data, &history)?;
+    let epochs = TimelineEpochs::observe(&instance.data, &history, state.in_recovery)?;
     let origins = epochs.origins(&history);
     // A server that answers queries is consistent.
     let end_at_primary = state.receiver.as_ref().and_then(|receiver| receiver.end_at_primary());

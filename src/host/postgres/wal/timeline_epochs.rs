@@ -82,10 +82,17 @@ impl TimelineEpochs {
 
     /// Reads the file of a directory with this history, and adds the timelines that are new. Call
     /// it after the history was read: a promotion removes `standby.signal` before it writes that.
-    pub(crate) fn observe(data: &Path, history: &TimelineHistory) -> io::Result<Self> {
+    ///
+    /// `of_standby`: the server has named this history while it was in recovery. It may have been
+    /// promoted since, and then this is not the history of the promotion.
+    pub(crate) fn observe(
+        data: &Path,
+        history: &TimelineHistory,
+        of_standby: bool,
+    ) -> io::Result<Self> {
         let before = Self::read(data)?;
         let mut epochs = before.clone();
-        if data.join("standby.signal").exists() {
+        if of_standby || data.join("standby.signal").exists() {
             epochs.add_by_number(history);
         } else if !epochs.note_promotion(history.timeline) && epochs.has_any() {
             // Somebody has promoted this server by hand. The number of its timeline says nothing.
@@ -176,6 +183,22 @@ impl TimelineEpochs {
 mod tests {
     use super::super::timeline_history::Switch;
     use super::*;
+
+    /// The server had WAL of timeline 2 from an interrupted promotion, and had not reached it.
+    #[test]
+    fn what_a_standby_said_just_before_its_promotion_is_not_taken_for_that_promotion() {
+        let data = tempfile::tempdir().unwrap();
+        let mut epochs = TimelineEpochs::of_new_cluster(ClusterId(1), Epoch(1));
+        epochs.request_promotion(Epoch(3), Timeline(1));
+        epochs.write(data.path()).unwrap();
+        let observe = |timeline, of_standby| {
+            let switches = vec![Switch { timeline: Timeline(1), lsn: Lsn(100) }];
+            let history = TimelineHistory { timeline: Timeline(timeline), switches };
+            TimelineEpochs::observe(data.path(), &history, of_standby).unwrap()
+        };
+        observe(2, true);
+        assert_eq!(observe(3, false).epochs[&Timeline(3)], Epoch(3));
+    }
 
     #[test]
     fn a_new_timeline_gets_the_epoch_of_the_requested_promotion() {
