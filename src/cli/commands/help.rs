@@ -7,12 +7,13 @@ use clap::{Command, CommandFactory};
 use super::Cli;
 
 /// The commands by task. Every command that is not hidden has to be in one group.
-pub(super) const GROUPS: [(&str, &[&str]); 6] = [
+pub(super) const GROUPS: [(&str, &[&str]); 7] = [
     ("See what the cluster does", &["status", "explain", "history"]),
     ("Change the primary", &["switchover", "failover", "pause", "resume"]),
     ("Change the cluster", &["config", "members", "rights"]),
     ("Maintain one member", &["restart", "reload", "reinit", "purge"]),
     ("Set up a member", &["init", "certs", "check", "adopt", "restore", "run", "container"]),
+    ("Connect an application", &["router"]),
     ("Other commands", &["demo", "event-log", "version", "help"]),
 ];
 

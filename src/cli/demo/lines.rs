@@ -66,7 +66,9 @@ impl Lines {
         let WriteResults { acknowledged, lost, outages, errors, .. } = results;
         if self.json {
             let outages: Vec<u128> = outages.iter().map(|outage| outage.as_millis()).collect();
-            let result = json!({ "acknowledged": acknowledged, "lost": lost, "outages_ms": outages, "errors": errors });
+            let result = json!({
+                "acknowledged": acknowledged, "lost": lost, "outages_ms": outages, "errors": errors
+            });
             print(&format!("{result}\n"));
         } else {
             print(&format!("\n{}\n", summary(results)));

@@ -2,9 +2,9 @@
 //!
 //! `nodes` starts the nodes as separate processes, like a service manager does; `lab` gives them
 //! networks and disks of their own, if this host allows it. `writer` runs clients that write all
-//! the time, through a router, and measure every outage. In a terminal, `faults` breaks something when a key is
-//! pressed, and says what came of it; elsewhere, `lines` prints what changes. When the demo ends,
-//! for any reason, its nodes end as well.
+//! the time, through a router, and measure every outage. In a terminal, `faults` breaks something
+//! when a key is pressed, and says what came of it; elsewhere, `lines` prints what changes. When
+//! the demo ends, for any reason, its nodes end as well.
 #![allow(clippy::disallowed_methods, reason = "the demo uses real time and tasks")]
 
 mod database;

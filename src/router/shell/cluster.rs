@@ -21,7 +21,7 @@ use crate::session::{ServerStart, Session};
 use super::tls::{Connectors, TlsFiles};
 use super::{Shared, WAIT_LIMIT, connection, lock};
 
-/// How often the router decides whom to ask. While clients wait for a primary, it asks every member.
+/// How often the router decides whom to ask. While clients wait for a primary, it asks all.
 const TICK: Duration = Duration::from_millis(25);
 /// Otherwise it asks one member so often.
 const CALM_INTERVAL: Duration = Duration::from_secs(1);
