@@ -150,7 +150,8 @@ impl World {
     fn answer(&mut self) -> Answer {
         self.settle();
         let mut answer = Answer::default();
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+        let text =
+            |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(200)]).into_owned();
         for reply in message::messages(&std::mem::take(&mut self.session.to_client)) {
             match reply.kind() {
                 // The end of an idle session is not a part of the answer.

@@ -127,8 +127,8 @@ impl Backend {
             ["begin"] => self.transaction.is_block = true,
             ["insert", row] => self.transaction.rows.push(row.parse().unwrap()),
             ["select", rows] => {
-                for row in 0..rows.parse().unwrap() {
-                    self.put(b'D', &format!("{row:>9000}"))?;
+                for _ in 0..rows.parse().unwrap() {
+                    self.put(b'D', &"x".repeat(9_000))?;
                 }
             }
             ["show"] => {
