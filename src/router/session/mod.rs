@@ -157,7 +157,7 @@ impl Session {
     }
 
     /// Ends the session, because it cannot go on for this reason. The error says what is known
-    /// about the open request; `code` is for a client without one that could have committed.
+    /// about the open request; `code` applies if no request can have committed.
     pub fn close(&mut self, code: &'static str, why: &str) {
         let known = self.request.as_ref().map(|it| (it.committed, it.sent.is_some()));
         let known = self.pin.map(|_| (Committed::Perhaps, true)).or(known);

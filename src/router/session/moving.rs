@@ -44,7 +44,7 @@ pub(super) struct Move {
 #[derive(Debug)]
 struct Plan {
     transaction: Transaction,
-    /// Whether the request is sent again. Otherwise the server gets one that fails.
+    /// Whether the request is sent again. Otherwise a failing statement replaces it.
     sends_request: bool,
     /// What the client gets in place of the next error.
     next_error: Option<Problem>,

@@ -169,7 +169,7 @@ impl Request {
         }
     }
 
-    /// From now on a server answers the request from its beginning, or answers one that fails.
+    /// A request that is sent again gets its first replies again. The client must not see them.
     pub(super) fn expect_replies_again(&mut self, is_sent_again: bool) {
         self.to_repeat = if is_sent_again { self.replies.len() } else { 0 };
     }

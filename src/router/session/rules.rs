@@ -8,7 +8,7 @@ pub(super) enum Rule {
     AskWhatWasCommitted,
     /// The answer counts for good, also if the next server is lost as well.
     RememberWhatWasCommitted,
-    /// The answer counts only if the old session can commit no more.
+    /// The router asks only after a restart or a failover, when the old session has ended.
     RequireAnotherStart,
     /// The rest of a lost transaction fails, also its `COMMIT`.
     FailLostTransaction,

@@ -118,7 +118,7 @@ impl Cluster {
         standbys.filter_map(|node| known.page.postgres.get(node).cloned()).collect()
     }
 
-    /// Why there is no route, for a client that has waited in the end.
+    /// Why there is no route, for a client whose time is up.
     pub(super) fn why_no_primary(&self) -> String {
         let known = lock(&self.known);
         if known.is_silent_for(CALM_INTERVAL + ANSWER_LIMIT) {
@@ -179,7 +179,7 @@ impl Cluster {
         }
     }
 
-    /// Requests would wait for ever on a lost host that the cluster cannot replace.
+    /// Marks a silent primary as unreachable. Without a failover, nothing else ends its requests.
     async fn check_silent_primary(&self) {
         let route = self.route.borrow().clone();
         let Some(primary) = &route.primary else { return };

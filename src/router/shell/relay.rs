@@ -244,7 +244,7 @@ impl Relay<'_> {
             shared.counts.closed.fetch_add(1, Relaxed);
             tracing::info!("closed a session with {}: {}", problem.code, problem.text);
         }
-        // A session that the router has closed must send nothing more: its client was told so.
+        // Unsent requests of a closed session must not run: the client has got its error.
         let server = server.filter(|_| session.problem().is_none());
         let Session { to_client, to_server, .. } = session;
         client.end_with(to_client).await;

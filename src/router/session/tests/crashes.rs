@@ -174,7 +174,7 @@ struct Client {
     /// The rows and the setting of its open transaction.
     open: (Vec<u64>, Option<String>),
     committed: Vec<u64>,
-    /// Rows of which it was told that they may be committed.
+    /// Rows with the answer "may have committed".
     doubtful: Vec<u64>,
     setting: String,
     listens: bool,
