@@ -75,6 +75,8 @@ rules! {
     keep_lease_promise: BreakLeasePromise,
     /// I4: a voter that promises a lease saves the primary's WAL position on disk.
     save_primary_position: ForgetPrimaryPosition,
+    /// I4: an election in async mode waits for the reports of a majority of the voters.
+    hear_voters_before_election: ElectWithoutVoters,
     /// A standby disconnects from the former primary before it reports its WAL position.
     detach_before_election: ElectWithoutDetaching,
     /// Candidates are compared by the WAL that they have flushed, not by what they have replayed.

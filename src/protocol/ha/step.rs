@@ -244,6 +244,7 @@ impl Core {
             self.observe(actions);
         }
         let Some(coordinator) = &mut self.coordinator else { return };
+        coordinator.voters.clone_from(&self.raft.voters);
         let next = coordinator.next_review(self.now, &self.control);
         self.timers.set_no_later(Timer::CoordinatorReview, next);
         let is_waiting = self.proposal.is_some_and(|proposal| proposal.is_pending(self.now))

@@ -57,6 +57,8 @@ pub enum Obstacle {
         /// How many it may lack.
         max_lag_bytes: u64,
     },
+    /// I4: these voters may know a later WAL position of the last primary.
+    UnheardVoters(BTreeSet<NodeId>),
     /// An operator has paused automatic failover.
     Paused,
     /// Bootstrap: these data members have not reported yet.
@@ -100,6 +102,13 @@ impl fmt::Display for Obstacle {
                 "the best candidate, {best}, is {behind_bytes} bytes behind the last primary, and \
                  max_lag_bytes is {max_lag_bytes}; start the last primary again, or run \
                  `pg_replica failover --accept-data-loss`"
+            ),
+            Self::UnheardVoters(nodes) => write!(
+                f,
+                "waiting for more reports from {}, which may know how much WAL a failover would \
+                 lose; check that they reach the Raft leader, or run `pg_replica failover \
+                 --accept-data-loss`",
+                list(nodes)
             ),
             Self::Paused => f.write_str(
                 "automatic failover is paused; run `pg_replica resume` or `pg_replica failover`",
@@ -228,6 +237,8 @@ pub(in crate::ha) struct Election<'a> {
     pub(in crate::ha) leases_end: Moment,
     /// The newest WAL position that the last primary has reported to this leader.
     pub(in crate::ha) primary_position: Option<WalPosition>,
+    /// The voters that have not reported since the last epoch ended, if they are a majority.
+    pub(in crate::ha) unheard_majority: Option<BTreeSet<NodeId>>,
     /// Who lost an epoch lately by a failure of its own.
     pub(in crate::ha) failed: &'a BTreeMap<NodeId, LostEpoch>,
     /// The users' replication slots on the last primary.
@@ -580,6 +591,12 @@ impl Election<'_> {
             || !self.rules.enforce_max_lag()
         {
             return Ok(());
+        }
+        // A majority may have promised leases without this leader, and only it knows the position.
+        if let Some(voters) = self.unheard_majority.as_ref()
+            && self.rules.hear_voters_before_election()
+        {
+            return Err(Obstacle::UnheardVoters(voters.clone()));
         }
         let last_known = self.primary_position.max(self.control.recorded_position);
         let (Some(last_known), Some(Some(own))) = (last_known, positions.get(&best)) else {

@@ -149,6 +149,10 @@ pub(super) struct Coordinator {
     current: CurrentEpoch,
     /// Since when there is no elected primary.
     electing_since: Option<Moment>,
+    /// The first version of the control state in which this leader saw that.
+    electing_version: Option<u64>,
+    /// The Raft voters.
+    pub(super) voters: BTreeSet<NodeId>,
     /// Since when no primary has been promoted. Several elections may have failed since.
     unpromoted_since: Option<Moment>,
     /// Primaries that lost their epoch by a failure of their own.
@@ -199,6 +203,8 @@ impl Coordinator {
             unconfirmed: BTreeMap::new(),
             current: CurrentEpoch::new(control.elected.epoch, leads_since, false),
             electing_since: None,
+            electing_version: None,
+            voters: BTreeSet::new(),
             unpromoted_since: None,
             failed: BTreeMap::new(),
             handover_since: None,
@@ -245,6 +251,8 @@ impl Coordinator {
         }
         self.failed.retain(|_, lost| now.since(lost.at) < FAILURE_REMEMBERED);
         self.electing_since = is_electing.then(|| self.electing_since.unwrap_or(now));
+        self.electing_version =
+            is_electing.then(|| self.electing_version.unwrap_or(control.version));
         self.unpromoted_since =
             (!control.primary_is_promoted()).then(|| self.unpromoted_since.unwrap_or(now));
         let has_handover = control.handover.is_some();
@@ -427,6 +435,7 @@ impl Coordinator {
             unpromoted_since: self.unpromoted_since.unwrap_or(self.leads_since),
             leases_end: self.leases.expired_at(control.elected.epoch, longest, rules),
             primary_position: self.current.primary_position,
+            unheard_majority: self.unheard_majority(),
             failed: &self.failed,
             user_slots: &self.current.user_slots,
             rules,
@@ -441,6 +450,15 @@ impl Coordinator {
                 None
             }
         }
+    }
+
+    /// I4: a voter promises no lease after the end of the epoch. So a report from then on has the
+    /// last WAL position that the primary has sent to this voter.
+    fn unheard_majority(&self) -> Option<BTreeSet<NodeId>> {
+        let version_of = |node: &NodeId| self.last_reports.get(node).map(|it| it.report.version);
+        let unheard = self.voters.iter().filter(|node| version_of(node) < self.electing_version);
+        Some(unheard.copied().collect::<BTreeSet<_>>())
+            .filter(|unheard| unheard.len() > self.voters.len() / 2)
     }
 
     /// The members that an election may count on. A primary whose silence has ended its epoch is

@@ -275,3 +275,20 @@ fn a_new_raft_leader_hears_from_the_voters_how_much_the_primary_has_written() {
     let command = coordinator.decide(at(20), &control, Rules::ALL_KEPT).map(|it| it.command);
     assert_eq!(command, Some(Command::NotePrimaryPosition { epoch: Epoch(1), position }));
 }
+
+#[test]
+fn an_async_election_waits_for_a_voter_that_may_have_promised_leases() {
+    let control = epoch_ended(3, Mode::Async);
+    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    coordinator.on_control(&control, at(0));
+    coordinator.voters = control.voters();
+    let mut elects_after = |node, version, detached_after| {
+        let mut report = detached(node, 100);
+        (report.version, report.detached) = (version, detached_after);
+        coordinator.on_report(report, &control, at(5_000), Rules::ALL_KEPT);
+        coordinator.decide(at(5_000), &control, Rules::ALL_KEPT).is_some()
+    };
+    assert!(!elects_after(2, control.version, Some(Epoch(1))), "one of three");
+    assert!(!elects_after(3, control.version - 1, None), "it may have promised a lease since");
+    assert!(elects_after(3, control.version, None), "its PostgreSQL need not answer");
+}

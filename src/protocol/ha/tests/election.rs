@@ -49,6 +49,7 @@ impl Given {
             recovering: &BTreeMap::new(),
             leases_end: at(self.lease_clear_ms),
             primary_position: self.primary_position,
+            unheard_majority: None,
             failed: &self.failed,
             user_slots: &self.user_slots,
             rules: Rules::ALL_KEPT,
