@@ -77,6 +77,7 @@ struct Inner {
     event_log: EventLog,
     rare: RareStates,
     raft_views: BTreeMap<NodeId, RaftView>,
+    barred: Option<(Epoch, NodeId)>,
 }
 
 /// Receives what happens in a run, and checks the invariants.
@@ -246,6 +247,20 @@ impl Oracle {
         let at = (self.true_time)();
         let inner = &mut *self.lock();
         inner.answers.answered(at, id, answer, &mut inner.findings);
+    }
+
+    /// The election after `epoch` asks the operator to remove `no_failover` from this member, or
+    /// from none.
+    pub fn note_barred(&self, epoch: Epoch, node: Option<NodeId>) {
+        self.lock().barred = node.map(|node| (epoch, node));
+    }
+
+    /// The member whose `no_failover` holds up the present election.
+    #[must_use]
+    pub fn barred(&self) -> Option<NodeId> {
+        let inner = self.lock();
+        let (epoch, node) = inner.barred?;
+        (inner.newest.has_no_primary() && inner.newest.elected.epoch == epoch).then_some(node)
     }
 
     /// Counts a rare state that only the simulated world can see.

@@ -95,14 +95,14 @@ impl Order {
         let OrderOutcome::Refused(why) = end else { return None };
         let for_want_of_others =
             [TOO_FEW_FOR_QUORUM_SYNC, NO_CANDIDATE_LEFT].iter().any(|known| why.contains(known));
-        let target = Target::Node(new);
-        for_want_of_others.then_some(Self::Tag {
-            target,
-            priority: 1,
-            no_failover: false,
-            no_sync: None,
-            no_load_balance: None,
-        })
+        for_want_of_others.then(|| Self::allow_failover(new))
+    }
+
+    /// The order that removes the tag `no_failover`.
+    #[must_use]
+    pub fn allow_failover(node: NodeId) -> Self {
+        let target = Target::Node(node);
+        Self::Tag { target, priority: 1, no_failover: false, no_sync: None, no_load_balance: None }
     }
 
     /// The target that the order names.

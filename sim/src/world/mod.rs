@@ -78,6 +78,8 @@ const TIME_AFTER_RECOVERY: Duration = Duration::from_secs(2);
 const EVENT_LOG_LIMIT: Duration = Duration::from_secs(10);
 /// Limit for switchovers and other orders after the faults have healed.
 const ORDERS_LIMIT: Duration = Duration::from_secs(60);
+/// So long after the faults, the operator follows an election's advice to remove `no_failover`.
+const OPERATOR_PATIENCE: Duration = Duration::from_secs(10);
 /// The interval between two checks of all servers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -234,6 +236,9 @@ async fn recover(world: &Arc<World>, clients: &Workload, measured: &mut Measured
     let limit = healed + within + CHECK_INTERVAL * 2;
     while world.oracle.recovered_at().is_none() && true_now() < limit {
         sleep(CHECK_INTERVAL).await;
+        if true_now() > healed + OPERATOR_PATIENCE * world.plan.cluster.size {
+            world.remove_barring_tag();
+        }
     }
     // Give the clients time for a write, so that `writable_after` can be judged.
     let faults_over = *lock(&world.began) + world.plan.duration;

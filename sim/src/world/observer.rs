@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pg_replica_node::runtime::Observer;
-use pg_replica_protocol::control::{Applied, Command};
+use pg_replica_protocol::control::{Applied, Command, MissingEvidence};
 use pg_replica_protocol::ha::{
     Action, Ask, Core, Event, LeasePromise, Obstacle, Operation, OperationResult, Role,
 };
@@ -197,7 +197,13 @@ impl MemberObserver {
     }
 
     /// Notes why the Raft leader cannot elect a primary now.
-    fn note_obstacle(&self, obstacle: &Obstacle) {
+    fn note_obstacle(&self, epoch: Epoch, obstacle: &Obstacle) {
+        let barred = if let Obstacle::Evidence(MissingEvidence::Reports { barred, .. }) = obstacle {
+            barred.first().copied()
+        } else {
+            None
+        };
+        self.oracle.note_barred(epoch, barred);
         if matches!(obstacle, Obstacle::TooFarBehind { .. }) {
             self.oracle.mark(RareState::ElectionRefusedTooMuchLag);
         } else if matches!(obstacle, Obstacle::Evidence(_)) {
@@ -321,7 +327,7 @@ impl Observer for MemberObserver {
             trace.push(at, Some(self.node), LineKind::Event, format_args!("{action}"));
         }
         if let Some(obstacle) = core.election_obstacle() {
-            self.note_obstacle(obstacle);
+            self.note_obstacle(core.control().elected.epoch, obstacle);
         }
         let (role, epoch) = (core.role(), core.control().elected.epoch);
         let mut memory = lock(&self.memory);

@@ -124,6 +124,13 @@ impl World {
         });
     }
 
+    /// Does what the election asks for if only a member with `no_failover` has the commits.
+    pub(super) fn remove_barring_tag(&self) {
+        if let Some(node) = self.oracle.barred().filter(|_| !self.orders_pending()) {
+            self.send_order(Order::allow_failover(node), Answer::Any, 1, None);
+        }
+    }
+
     fn next_order(&self) -> CommandId {
         let mut orders = lock(&self.orders);
         orders.next += 1;

@@ -28,6 +28,8 @@ pub enum MissingEvidence {
         have: usize,
         /// L6: the members whose reports do not count, because they have less WAL than they had.
         went_back: BTreeSet<NodeId>,
+        /// The members that have more WAL than the candidate, and are tagged `no_failover`.
+        barred: BTreeSet<NodeId>,
     },
     /// L4: the former primary can acknowledge commits without any standby, so the election needs
     /// the end of its lease, or a report that its PostgreSQL has stopped.
@@ -37,7 +39,7 @@ pub enum MissingEvidence {
 impl fmt::Display for MissingEvidence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Reports { config, needed, have, went_back } => {
+            Self::Reports { config, needed, have, went_back, barred } => {
                 write!(
                     f,
                     "the election needs WAL positions from {needed} of {} (synchronous standbys \
@@ -47,6 +49,13 @@ impl fmt::Display for MissingEvidence {
                 )?;
                 for node in went_back {
                     write!(f, "; {node} does not count: its data directory is older than it was")?;
+                }
+                if let Some(node) = barred.first() {
+                    return write!(
+                        f,
+                        "; {node} has more WAL, but is tagged no_failover; start the missing \
+                         members, or run `pg_replica members tag {node} --no-failover false`"
+                    );
                 }
                 f.write_str(
                     "; start the missing members, or run `pg_replica failover --accept-data-loss`",
@@ -153,7 +162,12 @@ fn missing_without(
         if have < needed {
             let (config, went_back) =
                 (config.clone(), reports.keys().copied().filter(went_back).collect());
-            return Some(MissingEvidence::Reports { config, needed, have, went_back });
+            let is_barred = |node: &NodeId| {
+                control.members.get(node).is_some_and(|member| member.no_failover)
+                    && reports[node] > Some(chosen_position)
+            };
+            let barred = reports.keys().copied().filter(is_barred).collect();
+            return Some(MissingEvidence::Reports { config, needed, have, went_back, barred });
         }
     }
     let has_stopped = control
