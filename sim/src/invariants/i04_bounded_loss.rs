@@ -3,7 +3,8 @@
 //!
 //! **Check.** No electable member in the reports of an election had more WAL than the elected one.
 //! When a server becomes primary, the acknowledged commits that its history lacks are measured from
-//! the point where its history diverged from theirs.
+//! the point where its history diverged from theirs. If one of them was acknowledged in `async`
+//! mode, the control state has to admit a loss (`last_lossy_epoch`), because routers rely on that.
 //!
 //! **Assumptions.** Nobody can know what the old primary acknowledged after its last WAL position
 //! that reached the others; that can be as much as it writes during one lease. This part is
@@ -14,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Command, ControlState, HandoverKind};
+use pg_replica_protocol::control::{Command, ControlState, HandoverKind, Mode};
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, WalPosition};
 use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, TimelineOrigin};
 
@@ -32,6 +33,7 @@ struct Commit {
     epoch: Epoch,
     origin: TimelineOrigin,
     lsn: Lsn,
+    is_async: bool,
 }
 
 /// The check.
@@ -43,6 +45,9 @@ pub(super) struct BoundedLoss {
     position_reported: BTreeMap<(NodeId, Epoch), Duration>,
     /// The largest `max_lag_bytes` that was in force in each epoch.
     max_lag_bytes: BTreeMap<Epoch, u64>,
+    /// Of the newest control state.
+    is_async: bool,
+    last_lossy_epoch: Epoch,
     /// Acknowledged rows that a later primary lacked.
     pub(super) lost_rows: u64,
     /// The largest amount of WAL that one failover lost.
@@ -51,6 +56,8 @@ pub(super) struct BoundedLoss {
 
 impl BoundedLoss {
     pub(super) fn control(&mut self, state: &ControlState) {
+        self.is_async = state.settings.mode == Mode::Async;
+        self.last_lossy_epoch = state.last_lossy_epoch;
         let bound = self.max_lag_bytes.entry(state.elected.epoch).or_default();
         *bound = (*bound).max(state.settings.max_lag_bytes);
         if let Some(handover) = &state.handover
@@ -124,6 +131,7 @@ impl BoundedLoss {
             epoch: ack.epoch,
             origin: ack.origin,
             lsn: ack.lsn,
+            is_async: self.is_async,
         };
         self.commits.insert(ack.row, commit);
     }
@@ -156,6 +164,12 @@ impl BoundedLoss {
             if known_until.is_none_or(|until| commit.at <= until) {
                 reportable = bytes.max(reportable);
             }
+        }
+        let is_concealed =
+            |commit: &Commit| commit.is_async && commit.epoch >= self.last_lossy_epoch;
+        if let Some((row, _)) = lost.iter().find(|(_, commit)| is_concealed(commit)) {
+            let what = format!("{server} lacks {row} in {epoch}, and routers are told of no loss");
+            findings.add_violation(Invariant::I4, at, what);
         }
         self.lost_rows += lost.len() as u64;
         self.loss_bytes_max = self.loss_bytes_max.max(all);
@@ -233,6 +247,7 @@ mod tests {
         let record = TimelineRecord { primary: NodeId(1), origin: origin(1, 1, 0) };
         promoted.timelines.insert(Epoch(1), record);
         promoted.settings.max_lag_bytes = max_lag_bytes;
+        (promoted.settings.mode, promoted.last_lossy_epoch) = (Mode::Async, Epoch(3));
         promoted
     }
 
@@ -300,6 +315,16 @@ mod tests {
         assert_violation(&findings, Invariant::I4, "max_lag_bytes is 299");
         let (_, findings) = failover(299, None);
         assert_violation(&findings, Invariant::I4, "max_lag_bytes is 299");
+    }
+
+    #[test]
+    fn a_loss_that_routers_are_not_told_is_reported() {
+        let (mut check, mut findings) = (BoundedLoss::default(), Findings::default());
+        check.control(&ControlState { last_lossy_epoch: Epoch(1), ..promoted(300) });
+        check.acknowledged(&commit(1_000, 1, 1, 1));
+        let history = [origin(1, 1, 0), origin(2, 2, 0)];
+        check.became_primary(ms(9_000), (NodeId(2), Epoch(2), &history), &[], &mut findings);
+        assert_violation(&findings, Invariant::I4, "routers are told of no loss");
     }
 
     /// WAL of its own on another timeline does not reduce what the new primary lacks.
