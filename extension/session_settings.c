@@ -152,8 +152,8 @@ describe_settings(StringInfo described)
 		return false;
 	list_sort(settings, compare_names);
 	resetStringInfo(described);
-	/* A role is restored by its name, which may be another role's by then. */
-	appendStringInfo(described, "Drole IDs=%u %u%c", GetSessionUserId(), GetOuterUserId(), '\0');
+	/* Roles and the database are found by their names, which others may have by then. */
+	appendStringInfo(described, "DIDs=%u %u %u%c", GetSessionUserId(), GetOuterUserId(), MyDatabaseId, '\0');
 	foreach(cell, settings)
 	{
 		const char *value = value_of(setting = lfirst(cell));
