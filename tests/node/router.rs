@@ -175,8 +175,10 @@ async fn sessions_survive_a_crash_a_switchover_and_a_silent_host() {
         Box::pin(a_crash_gives_each_session_the_truth(&cluster)).await;
         a_switchover_waits_for_open_transactions(&cluster).await;
         no_request_waits_for_a_frozen_host(&cluster).await;
+        a_statement_keeps_the_types_of_its_parameters(&cluster).await;
+        a_lock_holds_no_move_for_ever(&cluster).await;
     };
-    tokio::time::timeout(Duration::from_secs(180), scenes).await.expect("no client hangs");
+    tokio::time::timeout(Duration::from_secs(240), scenes).await.expect("no client hangs");
     assert!(!cluster.log().contains(&cluster.password));
 }
 
@@ -315,6 +317,36 @@ async fn no_request_waits_for_a_frozen_host(cluster: &Cluster) {
     let mut page = String::new();
     metrics.read_to_string(&mut page).await.expect("a page");
     assert!(page.contains("\npg_replica_router_sessions_closed_total 8\n"), "{page}");
+}
+
+async fn a_statement_keeps_the_types_of_its_parameters(cluster: &Cluster) {
+    let client = cluster.session(&["create table typed (value bigint)"]).await;
+    let insert = client.prepare("insert into typed values ($1)").await.expect("it parses");
+    ask(&client, "alter table typed alter value type float8").await;
+    cluster.wait_until_ready();
+    cluster.switch_over().await;
+    client.execute(&insert, &[&5_i64]).await.expect("it is there");
+    assert_eq!(ask(&client, "table typed").await, "5");
+}
+
+/// To prepare a statement, the server needs a lock on its tables.
+async fn a_lock_holds_no_move_for_ever(cluster: &Cluster) {
+    let (patient, hasty) = (cluster.session(&[]).await, cluster.session(&[]).await);
+    let _prepared = join(patient.prepare(ROWS), hasty.prepare(ROWS)).await;
+    cluster.wait_until_ready();
+    cluster.switch_over().await;
+    let _migration = cluster.session(&["begin", "lock t"]).await;
+    let cancel = async {
+        let (watcher, waits) =
+            (cluster.session(&[]).await, "select 1 from pg_locks where not granted");
+        while ask(&watcher, waits).await != "1" {
+            sleep(Duration::from_millis(10)).await;
+        }
+        hasty.cancel_token().cancel_query(NoTls).await.expect("it is sent");
+    };
+    let (answer, ()) = join(ask(&hasty, "select 1"), cancel).await;
+    assert_begins(&answer, "57P01 pg_replica router: the move to the new primary was interrupted");
+    assert_begins(&ask(&patient, "select 1").await, "57P03 pg_replica router: the move");
 }
 
 #[tokio::test]

@@ -30,6 +30,9 @@ pub use state::{Greeting, ServerStart, ServerState};
 /// The status in `ReadyForQuery` outside a transaction.
 const IDLE: u8 = b'I';
 
+/// Why a session is pinned whose request would take too much of the router's memory.
+const TOO_MANY_CHANGES: &str = "has prepared or removed too many statements in one request";
+
 /// What a session needs from the shell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
@@ -125,6 +128,12 @@ impl Session {
     #[must_use]
     pub fn is_up(&self) -> bool {
         matches!(self.link, Link::Up)
+    }
+
+    /// Whether it has a new server, which is not ready for its requests yet.
+    #[must_use]
+    pub fn is_moving(&self) -> bool {
+        matches!(self.link, Link::Moving(_))
     }
 
     /// How often it has moved to another server.
@@ -243,6 +252,12 @@ impl Session {
                 return false;
             }
         }
+        let is_simple = matches!(kind, client::QUERY | client::FUNCTION_CALL);
+        if is_simple && open.is_some_and(|it| it.needs_sync && !it.is_complete()) {
+            // The server would skip it, and the client would wait for ever.
+            self.close("57P01", "a request without Sync was lost with its server");
+            return false;
+        }
         let can_be_kept = open.is_none_or(|request| request.has_room_for(size) && !is_of_copy);
         self.has_large_input = !is_up && (whole.is_none() || !can_be_kept);
         if self.has_large_input || kind == client::TERMINATE {
@@ -266,6 +281,7 @@ impl Session {
         if kind == client::PARSE && whole.is_none() {
             self.pin = Some("has prepared a statement of over 1 MiB");
         }
+        self.review_request();
         true
     }
 }

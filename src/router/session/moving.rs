@@ -20,6 +20,10 @@ const OWN_STATEMENT: &[u8] = b"pg_replica_router\0";
 /// A statement that fails in every state. The server log shows it.
 const FAILING: &[u8] = b"pg_replica router fails a request that was lost with its server\0";
 
+/// The errors of a statement that was stopped while it waited: by a cancellation or
+/// `statement_timeout`, by `lock_timeout`, and in a deadlock.
+const INTERRUPTIONS: [&[u8]; 3] = [b"57014", b"55P03", b"40P01"];
+
 /// The end of a connection to a server.
 #[derive(Debug, Default)]
 pub(super) struct Loss {
@@ -132,6 +136,11 @@ impl Session {
             _ if message.is_fatal() => {
                 let why = String::from_utf8_lossy(message.field(b'M'));
                 self.close("57P01", &format!("the new primary has ended the session: {why}"));
+            }
+            // The session would lack a prepared statement that is still valid.
+            server::ERROR if INTERRUPTIONS.contains(&message.code()) => {
+                let why = String::from_utf8_lossy(message.field(b'M'));
+                self.close("57P01", &format!("the move to the new primary was interrupted: {why}"));
             }
             server::PARAMETER if message.text(0) == b"pg_replica.committed" => {
                 step.committed = match message.text(1) {
@@ -262,6 +271,7 @@ impl Session {
                 request.note_sent(&self.server);
                 self.to_server.extend_from_slice(&request.messages);
             } else {
+                request.needs_sync = request.ending.is_none();
                 put_failing_request(&mut self.to_server, request.ending);
             }
         }

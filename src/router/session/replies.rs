@@ -1,11 +1,11 @@
 //! The way of a server's messages to the client.
 
-use crate::message::{self, Message, Next, server};
+use crate::message::{self, KEPT_BYTES_MAX, Message, Next, server};
 
 use super::moving::Loss;
 use super::request::{Request, Seen};
 use super::state::{Change, REPORT};
-use super::{IDLE, Link, Session};
+use super::{IDLE, Link, Session, TOO_MANY_CHANGES};
 
 /// Replies are held back up to this size. PostgreSQL's own buffer has half of it.
 const HELD_BYTES_MAX: usize = 16 << 10;
@@ -87,6 +87,10 @@ impl Session {
         let can_wait = self.pin.is_none() && self.request.as_ref().is_some_and(Request::is_patient);
         let is_report = message.kind() == server::PARAMETER;
         // The reports before `ReadyForQuery` count only together with it.
+        if is_report && self.held.len() > 2 * KEPT_BYTES_MAX {
+            self.pin = Some(TOO_MANY_CHANGES);
+            return self.release();
+        }
         let is_due = !is_report && (!can_wait || self.held.len() > HELD_BYTES_MAX);
         if is_urgent || is_due || message.is_fatal() {
             self.release();
@@ -98,6 +102,7 @@ impl Session {
         for message in message::messages(&held) {
             if self.is_up() {
                 self.deliver(message);
+                self.review_request();
             }
         }
         held.clear();
@@ -129,8 +134,8 @@ impl Session {
             (b"client_encoding" | b"standard_conforming_strings", _) => Some(Change::Syntax),
             _ => None,
         };
-        if let Some(request) = &mut self.request {
-            request.changes.extend(change);
+        if let (Some(request), Some(change), None) = (&mut self.request, change, self.pin) {
+            request.note_change(change);
         }
         !message.text(0).starts_with(REPORT)
     }
@@ -182,6 +187,20 @@ impl Session {
         if self.status == IDLE {
             self.next_error = None;
         }
+        self.forget_request();
+    }
+
+    /// After each message: ends a request that needs no `ReadyForQuery`, and limits its memory.
+    pub(super) fn review_request(&mut self) {
+        let Some(request) = &self.request else { return };
+        if request.has_too_many_changes() {
+            self.pin = Some(TOO_MANY_CHANGES);
+        } else if request.is_settled() && self.pin.is_none() {
+            self.forget_request();
+        }
+    }
+
+    fn forget_request(&mut self) {
         for change in self.request.take().into_iter().flat_map(|request| request.changes) {
             self.statements.apply(change);
         }

@@ -6,7 +6,7 @@ use pg_replica_protocol::ids::Lsn;
 
 use crate::message::{self, KEPT_BYTES_MAX, Message, client, server};
 
-use super::state::{Change, ServerState};
+use super::state::{Change, STATEMENT_BYTES_MAX, ServerState};
 
 /// What a request has committed on servers that are lost. A later value overrides an earlier one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,6 +60,12 @@ pub(super) struct Request {
     has_flush: bool,
     /// Whether it has a message of the extended protocol.
     is_extended: bool,
+    /// Whether it has a message that does more than prepare, describe or close.
+    runs_statement: bool,
+    /// How many of its `Parse`, `Describe` and `Close` have no complete reply yet.
+    unanswered: usize,
+    /// Whether the router has made it fail before its end, so that the server skips to a `Sync`.
+    pub(super) needs_sync: bool,
     /// Whether the server reads the data of a COPY, and the client has not ended them.
     pub(super) awaits_copy_end: bool,
     pub(super) is_cancelled: bool,
@@ -78,6 +84,8 @@ pub(super) struct Request {
     unconfirmed: VecDeque<Change>,
     /// What the client knows to be done.
     pub(super) changes: Vec<Change>,
+    /// The memory of all changes so far.
+    change_bytes: usize,
 }
 
 /// So many bytes of replies are kept. A request with more is not sent again.
@@ -104,6 +112,22 @@ impl Request {
         self.awaits_copy_end || (ends_with_query && self.has_seen_error)
     }
 
+    /// Whether it has only prepared statements, and the client has every reply. Such a client waits
+    /// for nothing, although it has sent no `Sync`. asyncpg does that.
+    pub(super) fn is_settled(&self) -> bool {
+        !self.runs_statement && self.unanswered == 0 && !self.has_seen_error && !self.needs_sync
+    }
+
+    pub(super) fn has_too_many_changes(&self) -> bool {
+        self.change_bytes > STATEMENT_BYTES_MAX
+    }
+
+    /// The server has reported this change.
+    pub(super) fn note_change(&mut self, change: Change) {
+        self.change_bytes += change.bytes();
+        self.changes.push(change);
+    }
+
     pub(super) fn has_room_for(&self, bytes: usize) -> bool {
         self.messages.len() + bytes <= KEPT_BYTES_MAX
     }
@@ -121,20 +145,25 @@ impl Request {
             None => self.stop_keeping("was in a request of over 1 MiB"),
         }
         self.is_extended |= !matches!(kind, client::QUERY | client::FUNCTION_CALL);
-        match (kind, whole) {
-            (client::SYNC | client::QUERY | client::FUNCTION_CALL, _) => self.ending = Some(kind),
-            (client::FLUSH, _) => self.has_flush = true,
+        let prepares = matches!(kind, client::PARSE | client::DESCRIBE | client::CLOSE);
+        self.unanswered += usize::from(prepares);
+        self.runs_statement |= !prepares && kind != client::FLUSH;
+        let statement = whole.and_then(|it| it.text(0).strip_prefix(b"S")).map(<[u8]>::to_vec);
+        let change = match (kind, whole, statement) {
+            (client::SYNC | client::QUERY | client::FUNCTION_CALL, ..) => {
+                return self.ending = Some(kind);
+            }
+            (client::FLUSH, ..) => return self.has_flush = true,
             // After an error the server confirms nothing, however much the client sends.
-            _ if self.has_seen_error => {}
-            (client::PARSE, Some(parse)) => {
-                self.unconfirmed.push_back(Change::Prepare(parse.0.to_vec()));
-            }
-            (client::CLOSE, Some(close)) if close.text(0).starts_with(b"S") => {
-                self.unconfirmed.push_back(Change::Remove(close.text(0)[1..].to_vec()));
-            }
-            (client::PARSE | client::CLOSE, _) => self.unconfirmed.push_back(Change::Nothing),
-            _ => {}
-        }
+            _ if self.has_seen_error => return,
+            (client::PARSE, Some(parse), _) => Change::Prepare(parse.0.to_vec()),
+            (client::DESCRIBE, _, Some(name)) => Change::Describe { name, types: Vec::new() },
+            (client::CLOSE, _, Some(name)) => Change::Remove(name),
+            (client::PARSE | client::CLOSE, ..) => Change::Nothing,
+            _ => return,
+        };
+        self.change_bytes += change.bytes();
+        self.unconfirmed.push_back(change);
     }
 
     pub(super) fn stop_keeping(&mut self, why: &'static str) {
@@ -145,16 +174,21 @@ impl Request {
     pub(super) fn note_reply(&mut self, reply: Message<'_>) {
         let seen = match (reply.kind(), reply.body()) {
             (server::PARSE_COMPLETE | server::CLOSE_COMPLETE, _) => {
+                self.unanswered = self.unanswered.saturating_sub(1);
                 self.changes.extend(self.unconfirmed.pop_front());
                 Seen::Preliminaries
             }
-            (
-                server::BIND_COMPLETE
-                | server::NO_DATA
-                | server::PARAMETER_DESCRIPTION
-                | server::ROW_DESCRIPTION,
-                _,
-            ) => Seen::Preliminaries,
+            (server::PARAMETER_DESCRIPTION, types) => {
+                if let Some(Change::Describe { name, .. }) = self.unconfirmed.pop_front() {
+                    self.note_change(Change::Describe { name, types: types.to_vec() });
+                }
+                Seen::Preliminaries
+            }
+            (server::NO_DATA | server::ROW_DESCRIPTION, _) => {
+                self.unanswered = self.unanswered.saturating_sub(1);
+                Seen::Preliminaries
+            }
+            (server::BIND_COMPLETE, _) => Seen::Preliminaries,
             (server::COMMAND_COMPLETE, b"BEGIN\0" | b"START TRANSACTION\0") => Seen::Begin,
             (server::COMMAND_COMPLETE, b"COMMIT\0" | b"DISCARD ALL\0") => Seen::EndOfTransaction,
             _ => Seen::Results,

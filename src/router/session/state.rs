@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 
 use pg_replica_protocol::ids::{Epoch, Lsn};
 
-use crate::message::{self, Message, server};
+use crate::message::{self, Message, client, server};
 
 /// What the names of the extension's reports begin with.
 pub(super) const REPORT: &[u8] = b"pg_replica.";
 
 /// A session with more bytes of prepared statements is pinned.
-const STATEMENT_BYTES_MAX: usize = 16 << 20;
+pub(super) const STATEMENT_BYTES_MAX: usize = 16 << 20;
 
 /// One start of a server. A session of an earlier start can commit nothing any more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -118,6 +118,12 @@ impl ServerState {
 pub(super) enum Change {
     /// With the `Parse` message.
     Prepare(Vec<u8>),
+    /// The client has learned the types of a statement's parameters, and may send values in their
+    /// binary form. The next server must not infer others.
+    Describe {
+        name: Vec<u8>,
+        types: Vec<u8>,
+    },
     /// With the statement's name.
     Remove(Vec<u8>),
     RemoveAll,
@@ -125,6 +131,18 @@ pub(super) enum Change {
     Syntax,
     /// It has closed a portal.
     Nothing,
+}
+
+impl Change {
+    /// How much memory it needs.
+    pub(super) fn bytes(&self) -> usize {
+        size_of::<Self>()
+            + match self {
+                Self::Prepare(bytes) | Self::Remove(bytes) => bytes.len(),
+                Self::Describe { name, types } => name.len() + types.len(),
+                Self::RemoveAll | Self::Syntax | Self::Nothing => 0,
+            }
+    }
 }
 
 /// The `Parse` message of each prepared statement, by its name. The unnamed one is among them.
@@ -147,6 +165,12 @@ impl Statements {
             Change::Prepare(parse) => {
                 self.bytes += parse.len();
                 self.by_name.insert(Message(&parse).text(0).to_vec(), parse)
+            }
+            Change::Describe { name, types } => {
+                let Some(parse) = self.by_name.get(&name) else { return };
+                let (text, mut typed) = (Message(parse).text(1), Vec::new());
+                message::put(&mut typed, client::PARSE, &[&name, b"\0", text, b"\0", &types]);
+                return self.apply(Change::Prepare(typed));
             }
             Change::Remove(name) => self.by_name.remove(&name),
             Change::RemoveAll => {

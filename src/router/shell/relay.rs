@@ -1,13 +1,13 @@
 //! One client of the router, from its first packet to its end: carries bytes to and from its
 //! [`Session`], and gives the session a server whenever it needs one.
 
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use tokio::sync::{Notify, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::message::{self, HEADER_BYTES, KEPT_BYTES_MAX, Message, Opening, Startup, server};
 use crate::session::{Need, Session};
@@ -98,6 +98,13 @@ struct Relay<'a> {
     busy: Option<Entered<'a>>,
 }
 
+async fn until(end: Option<Instant>) {
+    match end {
+        Some(end) => sleep_until(end).await,
+        None => pending().await,
+    }
+}
+
 /// The client has closed its connection.
 struct Gone;
 
@@ -111,7 +118,7 @@ impl Relay<'_> {
     async fn run(&mut self, credentials: &mut Credentials) {
         let (cancellation, shared) = (self.cancellation.clone(), self.shared);
         let mut routes = shared.cluster.route.subscribe();
-        let mut detached = None;
+        let (mut detached, mut move_ends) = (None, None);
         loop {
             self.follow(&mut routes);
             let need = self.session.need();
@@ -131,11 +138,13 @@ impl Relay<'_> {
                         _ = poll_fn(|cx| self.poll_until_other_need(cx, need)) => return,
                     };
                     self.move_to(login);
+                    move_ends = Some(Instant::now() + WAIT_LIMIT);
                 }
                 Need::Relay | Need::Nothing => tokio::select! {
                     biased;
                     () = cancellation.wanted.notified() => self.session.cancel(),
                     _ = routes.changed() => {}
+                    () = until(move_ends) => self.end_overdue_move(&mut move_ends),
                     polled = poll_fn(|cx| self.poll_until_other_need(cx, need)) => {
                         if polled.is_err() {
                             return;
@@ -143,6 +152,18 @@ impl Relay<'_> {
                     }
                 },
             }
+        }
+    }
+
+    fn end_overdue_move(&mut self, move_ends: &mut Option<Instant>) {
+        *move_ends = None;
+        if self.session.is_moving() {
+            let why = format!(
+                "the move to the new primary has taken {} s; a lock on a table of a prepared \
+                 statement may be the cause",
+                WAIT_LIMIT.as_secs()
+            );
+            self.session.close("57P03", &why);
         }
     }
 

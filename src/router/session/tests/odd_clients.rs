@@ -48,3 +48,35 @@ fn a_pipeline_and_a_usual_copy_leave_the_session_free_to_move() {
         assert_eq!((&*passed, session.need()), (expected, Need::Server));
     }
 }
+
+#[test]
+fn a_client_that_has_every_reply_to_its_preparations_waits_for_nothing() {
+    for (turns, expected) in [
+        ("PDH 1tT", Need::Nothing),
+        ("H", Need::Nothing),
+        ("PDH 1t", Need::Server),
+        ("PBH 12", Need::Server),
+    ] {
+        assert_eq!(converse(turns).1.need(), expected, "{turns}");
+    }
+}
+
+#[test]
+fn one_request_cannot_fill_the_memory() {
+    let is_pinned_by = |is_of_client: bool, kind: u8, body: &[u8]| {
+        let (mut session, mut input) = (Session::new(Greeting::of_test(1)), Vec::new());
+        message::put(&mut input, b'B', &[]);
+        session.read_client(&mut input);
+        for _ in 0..40 {
+            message::put(&mut input, kind, &[body, &vec![b'x'; 500_000], b"\0"]);
+            if is_of_client {
+                session.read_client(&mut input)
+            } else {
+                session.read_server(&mut input)
+            }
+        }
+        session.pin.is_some() && session.held.len() < 3 << 20
+    };
+    assert!(is_pinned_by(true, b'P', b"\0"));
+    assert!(is_pinned_by(false, b'S', b"pg_replica.deallocated\0="));
+}
