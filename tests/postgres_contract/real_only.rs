@@ -81,6 +81,23 @@ fn changed_hba_lines_apply_from_the_next_start() {
     });
 }
 
+/// After this error, drivers try the next host.
+#[test]
+fn a_primary_that_is_not_open_says_that_it_is_starting() {
+    run(1, true, async |cluster| {
+        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.server(1).stop(StopMode::Fast).await.unwrap();
+        let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
+        cluster.server(1).start(&mode).await.unwrap();
+        let (instance, mut config) = (cluster.instance(1), tokio_postgres::Config::new());
+        config.host_path(instance.socket_folder()).port(instance.port).user("postgres");
+        let refusal = config.connect(NoTls).await.err().expect("a refusal");
+        assert_eq!(refusal.code(), Some(&SqlState::CANNOT_CONNECT_NOW), "{refusal:?}");
+        cluster.server(1).accept_clients().await.unwrap();
+        assert!(cluster.client(1).await.is_some());
+    });
+}
+
 /// A standby is restarted only if the history that it received is not that of its new upstream.
 #[test]
 fn a_standby_with_the_history_of_its_new_upstream_is_not_restarted() {
