@@ -122,7 +122,7 @@ prepare_demo() {
     use_program "$@"
     work=$(mktemp -d)
     chmod 711 "$work"
-    trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$work"' EXIT
+    trap 'kill $(jobs -p) 2>/dev/null || true; kill -CONT $(jobs -p) 2>/dev/null || true; wait; rm -rf "$work"' EXIT
 }
 
 # Prints the value of a key in a section of the configuration files, one line per node.
@@ -160,6 +160,41 @@ begin() {
     done
     cat "$work/err" >&2
     exit 1
+}
+
+# Starts the demo without writers. Sets $url, which leads through its router, with its $password and $router_port.
+# PostgreSQL's programs are then first in the PATH.
+begin_with_router() {
+    PG_REPLICA_POSTGRES_BIN_DIR=${PG_REPLICA_POSTGRES_BIN_DIR:-$(.cargo/provide-postgres)}
+    export PG_REPLICA_POSTGRES_BIN_DIR PATH=$PG_REPLICA_POSTGRES_BIN_DIR:$PATH
+    begin --seconds 1000000 --writers 0
+    wait_for "the demo prints its connection string" grep -q "psql 'postgresql://" "$work/out"
+    url=$(sed -n "s/^psql '\(.*\)'$/\1/p" "$work/out")
+    [[ $url =~ ://demo:(.*)@.*:([0-9]+)/demo ]]
+    # shellcheck disable=SC2034
+    password=${BASH_REMATCH[1]} router_port=${BASH_REMATCH[2]}
+}
+
+# A port of the loopback address that is free now.
+free_port() {
+    /usr/bin/python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'
+}
+
+# start_pgbouncer SERVER-PORT SETTING…: starts PgBouncer for the demo's database. Sets $pgbouncer_url, and
+# $pgbouncer to its process ID.
+start_pgbouncer() {
+    local port account=()
+    RUNLEVEL=1 PATH=$PATH:/usr/sbin need pgbouncer
+    port=$(free_port)
+    echo "\"demo\" \"$password\"" >"$work/users"
+    printf '%s\n' '[databases]' "demo = host=127.0.0.1 port=$1" '[pgbouncer]' 'listen_addr = 127.0.0.1' \
+        "listen_port = $port" 'unix_socket_dir =' 'auth_type = scram-sha-256' "auth_file = $work/users" "${@:2}" \
+        >"$work/pgbouncer.ini"
+    ((EUID != 0)) || account=(--user postgres)
+    PATH=$PATH:/usr/sbin pgbouncer "${account[@]}" "$work/pgbouncer.ini" 2>"$work/pgbouncer.errors" &
+    # shellcheck disable=SC2034
+    pgbouncer=$! pgbouncer_url=postgresql://demo:$password@127.0.0.1:$port/demo
+    wait_for "PgBouncer takes clients" psql "$pgbouncer_url" -c select
 }
 
 # Runs a program under the account of the demo's nodes, which may log in without a password.

@@ -43,7 +43,7 @@ async def with_asyncpg():
             async with pool.acquire() as connection, connection.transaction():
                 await connection.execute("insert into told values ($1, $2)", driver, number)
             report(number)
-        except (asyncpg.PostgresError, asyncpg.InterfaceError, OSError) as error:
+        except (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError) as error:
             report(number, error)
         await asyncio.sleep(PAUSE)
 
