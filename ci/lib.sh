@@ -63,7 +63,10 @@ enter_namespaces() {
     if outside; then
         ((EUID == 0)) || { echo "$script needs root, for namespaces and mounts" >&2 && exit 3; }
         work=$(mktemp -d "/var/tmp/pg_replica-${script##*/}.XXXXXX")
-        trap 'rm -rf --one-file-system "$work"' EXIT
+        # For hosts with systemd.
+        CI_CGROUP=$(findmnt -nft cgroup2 -o TARGET || true)$(sed -n 's/^0:://p' /proc/self/cgroup)/${work##*/}
+        export CI_CGROUP
+        trap 'rm -rf --one-file-system "$work"; [[ ! -d $CI_CGROUP ]] || find "$CI_CGROUP" -depth -type d -delete' EXIT
         # shellcheck disable=SC2086
         CI_WORK=$work unshare $1 --mount --pid --fork --kill-child --mount-proc "$script" "${@:2}"
         exit
