@@ -168,7 +168,7 @@ impl BoundedLoss {
         let is_concealed =
             |commit: &Commit| commit.is_async && commit.epoch >= self.last_lossy_epoch;
         if let Some((row, _)) = lost.iter().find(|(_, commit)| is_concealed(commit)) {
-            let what = format!("{server} lacks {row} in {epoch}, and routers are told of no loss");
+            let what = format!("{server} lost {row} in {epoch}, but last_lossy_epoch is too old");
             findings.add_violation(Invariant::I4, at, what);
         }
         self.lost_rows += lost.len() as u64;
@@ -318,13 +318,13 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_that_routers_are_not_told_is_reported() {
+    fn a_loss_that_last_lossy_epoch_does_not_cover_is_reported() {
         let (mut check, mut findings) = (BoundedLoss::default(), Findings::default());
         check.control(&ControlState { last_lossy_epoch: Epoch(1), ..promoted(300) });
         check.acknowledged(&commit(1_000, 1, 1, 1));
         let history = [origin(1, 1, 0), origin(2, 2, 0)];
         check.became_primary(ms(9_000), (NodeId(2), Epoch(2), &history), &[], &mut findings);
-        assert_violation(&findings, Invariant::I4, "routers are told of no loss");
+        assert_violation(&findings, Invariant::I4, "last_lossy_epoch is too old");
     }
 
     /// WAL of its own on another timeline does not reduce what the new primary lacks.

@@ -254,8 +254,8 @@ impl Session {
         }
         let is_simple = matches!(kind, client::QUERY | client::FUNCTION_CALL);
         if is_simple && open.is_some_and(|it| it.needs_sync && !it.is_complete()) {
-            // The server would skip it, and the client would wait for ever.
-            self.close("57P01", "a request without Sync was lost with its server");
+            // Until a `Sync`, the server ignores this message, so the client would hang.
+            self.close("57P01", "the server was lost during an unfinished request; connect again");
             return false;
         }
         let can_be_kept = open.is_none_or(|request| request.has_room_for(size) && !is_of_copy);

@@ -86,11 +86,11 @@ impl Session {
         );
         let can_wait = self.pin.is_none() && self.request.as_ref().is_some_and(Request::is_patient);
         let is_report = message.kind() == server::PARAMETER;
-        // The reports before `ReadyForQuery` count only together with it.
         if is_report && self.held.len() > 2 * KEPT_BYTES_MAX {
             self.pin = Some(TOO_MANY_CHANGES);
             return self.release();
         }
+        // The reports before `ReadyForQuery` count only together with it.
         let is_due = !is_report && (!can_wait || self.held.len() > HELD_BYTES_MAX);
         if is_urgent || is_due || message.is_fatal() {
             self.release();

@@ -148,7 +148,7 @@ impl Request {
         let prepares = matches!(kind, client::PARSE | client::DESCRIBE | client::CLOSE);
         self.unanswered += usize::from(prepares);
         self.runs_statement |= !prepares && kind != client::FLUSH;
-        let statement = whole.and_then(|it| it.text(0).strip_prefix(b"S")).map(<[u8]>::to_vec);
+        let statement = whole.and_then(|it| it.text(0).strip_prefix(b"S"));
         let change = match (kind, whole, statement) {
             (client::SYNC | client::QUERY | client::FUNCTION_CALL, ..) => {
                 return self.ending = Some(kind);
@@ -157,8 +157,10 @@ impl Request {
             // After an error the server confirms nothing, however much the client sends.
             _ if self.has_seen_error => return,
             (client::PARSE, Some(parse), _) => Change::Prepare(parse.0.to_vec()),
-            (client::DESCRIBE, _, Some(name)) => Change::Describe { name, types: Vec::new() },
-            (client::CLOSE, _, Some(name)) => Change::Remove(name),
+            (client::DESCRIBE, _, Some(name)) => {
+                Change::Describe { name: name.to_vec(), types: Vec::new() }
+            }
+            (client::CLOSE, _, Some(name)) => Change::Remove(name.to_vec()),
             (client::PARSE | client::CLOSE, ..) => Change::Nothing,
             _ => return,
         };

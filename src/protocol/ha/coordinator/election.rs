@@ -105,9 +105,9 @@ impl fmt::Display for Obstacle {
             ),
             Self::UnheardVoters(nodes) => write!(
                 f,
-                "waiting for more reports from {}, which may know how much WAL a failover would \
-                 lose; check that they reach the Raft leader, or run `pg_replica failover \
-                 --accept-data-loss`",
+                "no primary can be elected yet: the Raft leader has not heard from {} since the \
+                 last primary failed, so it cannot tell how much WAL would be lost; check their \
+                 nodes and network, or run `pg_replica failover --accept-data-loss`",
                 list(nodes)
             ),
             Self::Paused => f.write_str(
@@ -592,7 +592,7 @@ impl Election<'_> {
         {
             return Ok(());
         }
-        // A majority may have promised leases without this leader, and only it knows the position.
+        // These voters may have renewed the lease without this leader, and know a later position.
         if let Some(voters) = self.unheard_majority.as_ref()
             && self.rules.hear_voters_before_election()
         {
