@@ -52,7 +52,6 @@ pub(super) struct Route {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Server {
-    pub(super) node: NodeId,
     pub(super) address: String,
     /// The name in its member's certificate.
     pub(super) name: String,
@@ -224,7 +223,7 @@ impl Known {
         let page = &self.page;
         let server = |node| {
             let address = page.postgres.get(&node)?.clone();
-            Some(Server { node, address, name: member_name(node, &page.cluster) })
+            Some(Server { address, name: member_name(node, &page.cluster) })
         };
         let mut new = Route {
             cluster: page.cluster_id,

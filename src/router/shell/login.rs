@@ -76,7 +76,7 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
             let _ = timeout(BLIND_INTERVAL, routes.wait_for(|route| route.is_open)).await;
             let route = routes.borrow().clone();
             let Some(primary) = route.primary.clone() else { continue };
-            let (node, tried) = (primary.node, attempt(route.clone(), primary));
+            let (address, tried) = (primary.address.clone(), attempt(route.clone(), primary));
             let result = tokio::select! {
                 result = timeout(ATTEMPT_LIMIT, tried) => result,
                 _ = routes.wait_for(|now| !now.continues(&route)) => continue,
@@ -86,7 +86,7 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
                 Ok(result) => return result,
                 Err(_) => "no answer in time".into(),
             };
-            last_failure = Some(format!("cannot log in to {node}: {why}"));
+            last_failure = Some(format!("cannot log in to {address}: {why}"));
             shared.cluster.note_failed_login(&route);
             sleep(RETRY_PAUSE).await;
         }

@@ -95,7 +95,7 @@ pub(super) async fn log_changes(shared: Arc<Shared>) {
             continue;
         };
         let Some(primary) = &route.primary else { continue };
-        let what = format!("{} at {} is the primary", primary.node, primary.address);
+        let what = format!("{} is the primary", primary.address);
         if logged.primary.is_some() {
             sleep(MOVING_TIME).await;
         }
