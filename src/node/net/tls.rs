@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, fs, io};
 
-use pg_replica_protocol::certificate_names::{member_name, parse_member_name};
+use pg_replica_protocol::certificate_names::{DOMAIN, member_name, parse_member_name};
 use pg_replica_protocol::ids::{self, NodeId};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -165,19 +165,25 @@ impl Certificates {
     }
 
     /// Checks what clients will check: a CA has signed the certificate, it is valid today, and it
-    /// has the name of this member.
+    /// has the name of this member, or a wildcard for all members.
     pub fn check_as_server(&self, node: NodeId, cluster: &str) -> Result<(), TlsError> {
-        let (loaded, name) = (self.now(), member_name(node, cluster));
-        loaded.check(KeyUsage::server_auth())?;
-        if names_in(&loaded.chain).contains(&name) {
-            return Ok(());
-        }
-        Err(loaded.pem[1].error(format!("is not the certificate of this member ({name})")))
+        self.check_names(&[member_name(node, cluster), format!("*.{cluster}{DOMAIN}")])
     }
 
-    /// The same, and what the other members will check when this one connects to them.
+    fn check_names(&self, accepted: &[String]) -> Result<(), TlsError> {
+        let loaded = self.now();
+        loaded.check(KeyUsage::server_auth())?;
+        if names_in(&loaded.chain).iter().any(|name| accepted.contains(name)) {
+            return Ok(());
+        }
+        let names = accepted.join(" or ");
+        Err(loaded.pem[1].error(format!("is not the certificate of this member ({names})")))
+    }
+
+    /// The same without a wildcard, and what the other members will check when this one connects to
+    /// them.
     pub fn check_as_member(&self, node: NodeId, cluster: &str) -> Result<(), TlsError> {
-        self.check_as_server(node, cluster)?;
+        self.check_names(&[member_name(node, cluster)])?;
         let (loaded, name) = (self.now(), member_name(node, cluster));
         loaded.check(KeyUsage::client_auth())?;
         let parsed = EndEntityCert::try_from(&loaded.chain[0]).map_err(mismatch)?;
