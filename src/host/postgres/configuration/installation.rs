@@ -46,21 +46,26 @@ impl fmt::Display for Installation {
 }
 
 impl Installation {
-    /// Uses the programs in the folder `configured`. Without it, searches the folder that
-    /// `pg_config` names and those of Debian's packages, and prefers the version that created the
-    /// data directory `data`, then the newest.
+    /// Uses the programs in the folder `configured`. Without it, searches where Debian, PGDG's RPMs
+    /// and conda put them, in `PATH`, and in the folder that `pg_config` names. It prefers the
+    /// version that created the data directory `data`, then the newest.
     pub fn find(configured: Option<&Path>, data: Option<&Path>) -> Result<Self, InstallationError> {
         if let Some(folder) = configured {
             return Self::at(folder);
         }
-        let mut folders: Vec<PathBuf> = fs::read_dir("/usr/lib/postgresql")
-            .map(|entries| entries.flatten().map(|entry| entry.path().join("bin")).collect())
-            .unwrap_or_default();
+        let mut folders: Vec<PathBuf> = Vec::new();
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        // Of two with the same version, the later one counts.
+        folders.extend(std::env::split_paths(&path).filter(|it| has_server(it)));
+        folders.reverse();
+        folders.extend(std::env::var_os("CONDA_PREFIX").map(|it| Path::new(&it).join("bin")));
+        folders.extend(packaged_folders(Path::new("/usr")));
         folders.extend(pg_config_bindir());
         let found = folders.iter().filter_map(|folder| Self::at(folder).ok());
         let of_data = data.and_then(|data| major_version_of(data).ok());
         found.max_by_key(|found| (Some(found.major) == of_data, found.major)).ok_or_else(|| {
-            folders.push("/usr/lib/postgresql/*/bin".into());
+            let patterns = ["/usr/lib/postgresql/*/bin", "/usr/pgsql-*/bin", "$PATH"];
+            folders.extend(patterns.map(PathBuf::from));
             let looked: Vec<String> = folders.iter().map(|f| f.display().to_string()).collect();
             InstallationError::Missing { looked: looked.join(", ") }
         })
@@ -141,6 +146,19 @@ pub(crate) fn major_version_of(data: &Path) -> io::Result<u32> {
     major.map_err(|_| io::Error::other(format!("`{}` is not a version", text.trim())))
 }
 
+/// A relative folder would depend on the working directory.
+fn has_server(folder: &Path) -> bool {
+    folder.is_absolute() && folder.join("initdb").is_file()
+}
+
+/// The folders of Debian's packages, and of PGDG's RPMs.
+fn packaged_folders(usr: &Path) -> Vec<PathBuf> {
+    let below = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
+    let is_of_pgdg = |it: &fs::DirEntry| it.file_name().to_string_lossy().starts_with("pgsql-");
+    let all = below(usr.into()).filter(is_of_pgdg).chain(below(usr.join("lib/postgresql")));
+    all.map(|entry| entry.path().join("bin")).collect()
+}
+
 fn pg_config_bindir() -> Option<PathBuf> {
     let output = Command::new("pg_config").arg("--bindir").output().ok()?;
     let folder = String::from_utf8(output.stdout).ok()?;
@@ -162,6 +180,18 @@ mod tests {
         assert_eq!(parse_major("postgres (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n"), Some(15));
         assert_eq!(parse_major("postgres (PostgreSQL) 18beta1"), Some(18));
         assert_eq!(parse_major("bash: no such file"), None);
+    }
+
+    #[test]
+    fn the_folders_of_debian_and_of_pgdg_are_searched() {
+        let usr = std::env::temp_dir().join(format!("pg_replica-usr-{}", std::process::id()));
+        let expected = ["pgsql-17/bin", "lib/postgresql/15/bin"].map(|folder| usr.join(folder));
+        for folder in expected.iter().chain([&usr.join("local/bin")]) {
+            fs::create_dir_all(folder).unwrap();
+        }
+        let found = packaged_folders(&usr);
+        fs::remove_dir_all(&usr).unwrap();
+        assert_eq!(found, expected);
     }
 
     #[test]
