@@ -1,10 +1,10 @@
 //! A client of the HTTP API that tries the given nodes one after the other.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica_host::postgres::ServerTls;
+use pg_replica_host::postgres::{ServerTls, sibling};
 use pg_replica_host::{OsClock, OsEntropy};
 use pg_replica_node::api::requests::{ApiRequest, order_end};
 use pg_replica_node::api::{OrderEnd, Status};
@@ -71,7 +71,10 @@ impl ApiArgs {
         let mut args = self.clone();
         args.api = vec![format!("127.0.0.1:{API_PORT}")];
         let variable = std::env::var_os(FILE_VARIABLE).map(PathBuf::from);
-        let file = variable.unwrap_or_else(|| FILES[1].into());
+        // Containers and plugin mode keep the file beside the data directory.
+        let beside = |data| sibling(Path::new(&data), "pg_replica").join("pg_replica.toml");
+        let beside = std::env::var_os("PGDATA").map(beside).filter(|file| file.exists());
+        let file = variable.or(beside).unwrap_or_else(|| FILES[1].into());
         let Ok(text) = std::fs::read_to_string(&file) else { return args };
         let config = read(&file.display().to_string(), &text, &Overrides::default());
         let Ok(config) = config else { return args };

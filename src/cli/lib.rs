@@ -6,6 +6,7 @@
 //! - [`client`]: a client of a cluster's HTTP interface
 //! - `container`: the entrypoint of the image, and the take-over of an existing server
 //! - [`demo`]: a cluster of three on this host
+//! - `replacement`: the orders that replace a member
 //! - [`screen`]: what people see in a terminal
 
 pub mod client;
@@ -14,6 +15,7 @@ pub mod config;
 mod container;
 pub mod demo;
 mod error;
+mod replacement;
 pub mod screen;
 pub mod service;
 

@@ -80,7 +80,7 @@ pub async fn run(
 async fn run_hook(hook: &Hook, change: &RoleChange) {
     // For a shell command, log the command line instead of `/bin/sh`.
     let Some(name) = hook.command.get(2).or(hook.command.first()) else { return };
-    let RoleChange { node, to, .. } = change;
+    let RoleChange { name: node, to, .. } = change;
     match run_with_limit(hook, change).await {
         Ok(Some((status, stderr))) if !status.success() => {
             tracing::warn!(%node, "hook `{name}` for role {to} failed ({status}): {stderr}");
@@ -134,13 +134,13 @@ async fn run_with_limit(
 /// `replica`.
 fn command_for(hook: &Hook, change: &RoleChange) -> Option<Command> {
     let (program, arguments) = hook.command.split_first()?;
-    let RoleChange { node, cluster, from, to, epoch, reason } = change;
+    let RoleChange { name: node, cluster, from, to, epoch, reason } = change;
     let role = if *to == Role::Primary { "primary" } else { "replica" };
     let mut command = Command::new(program);
     command
         .args(arguments)
         .args(["on_role_change", role, cluster, reason])
-        .env("PG_REPLICA_HOOK_NODE", node.to_string())
+        .env("PG_REPLICA_HOOK_NODE", node)
         .env("PG_REPLICA_HOOK_CLUSTER", cluster)
         .env("PG_REPLICA_HOOK_ROLE", to.to_string())
         .env("PG_REPLICA_HOOK_PREVIOUS_ROLE", from.to_string())
@@ -190,7 +190,7 @@ async fn read_stderr(mut pipe: impl AsyncRead + Unpin) -> String {
 mod tests {
     use std::path::{Path, PathBuf};
 
-    use pg_replica_protocol::ids::{Epoch, NodeId};
+    use pg_replica_protocol::ids::Epoch;
     use tokio::sync::broadcast;
     use tokio::time::Instant;
 
@@ -198,7 +198,7 @@ mod tests {
 
     fn change(to: Role) -> RoleChange {
         RoleChange {
-            node: NodeId(1),
+            name: "n1".into(),
             cluster: "test".into(),
             from: Role::Standby,
             to,

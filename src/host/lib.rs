@@ -12,6 +12,7 @@ mod entropy;
 mod env;
 pub mod guard;
 pub mod hooks;
+pub mod mounts;
 mod no_postgres;
 pub mod ports;
 pub mod postgres;

@@ -11,15 +11,24 @@ use rustix::process::{Pid, getpriority_process, setpriority_process};
 /// The nice value of the node's threads. Its own work takes less than one hundredth of a processor.
 const RAISED: i32 = -10;
 
-/// The nice value with which this process was started.
+/// The nice value of programs: usually the one with which this process was started.
 static USUAL: OnceLock<i32> = OnceLock::new();
 
 /// Raises the priority of the calling thread, if the system grants that. The threads that it starts
-/// inherit the priority, and so does the guard.
-pub fn raise() {
-    USUAL.get_or_init(|| getpriority_process(None).unwrap_or_default());
+/// inherit the priority, and so does the guard. Returns whether the thread now has a higher
+/// priority than PostgreSQL will have.
+pub fn raise() -> bool {
+    let usual = *USUAL.get_or_init(|| getpriority_process(None).unwrap_or_default());
     // Without the permission, the thread keeps its priority.
     let _ = setpriority_process(None, RAISED);
+    getpriority_process(None).is_ok_and(|now| now < usual)
+}
+
+/// Gives PostgreSQL and the other programs a lower priority than the node, which needs no
+/// permission. This is for containers: there, priorities only compare the container's own
+/// processes. Call it before [`raise`].
+pub fn lower_programs() {
+    USUAL.get_or_init(|| getpriority_process(None).unwrap_or_default() - RAISED);
 }
 
 /// Does work at the usual priority. That takes a new thread, because a thread may not be allowed to

@@ -42,8 +42,8 @@ macro_rules! number {
 }
 
 number!(
-    /// A member of the cluster: n1, n2, and so on. The operator chooses the number. A cluster never
-    /// uses a number twice, not even after the member was removed.
+    /// A member of the cluster: n1, n2, and so on. A cluster never uses a number twice, not even
+    /// after the member was removed. People see names instead (`control/names.rs`).
     NodeId(u64), "n"
 );
 

@@ -1,4 +1,4 @@
-//! A cluster whose hosts all get new addresses.
+//! A cluster whose hosts all get new addresses, and one in which a host is replaced.
 
 use std::fs;
 use std::process::{Child, Stdio};
@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::folder::Folder;
 use super::machine::{free_ports, installation};
-use super::within;
+use super::{output_text, within};
 
 /// The ports of the node, of PostgreSQL and of the HTTP interface, for each member.
 type Ports = [[u16; 3]; 3];
@@ -19,43 +19,62 @@ type Ports = [[u16; 3]; 3];
 struct Nodes<'a> {
     folder: &'a Folder,
     ports: Ports,
-    processes: Vec<Child>,
+    processes: Vec<(u64, Child)>,
 }
 
 impl<'a> Nodes<'a> {
     fn start(folder: &'a Folder, ports: Ports) -> Self {
-        let secret = folder.secret();
-        let start = |(number, [_, _, api]): (u64, [u16; 3])| {
-            let state = folder.path(&format!("n{number}"));
-            let mut settings = vec![
-                "cluster=c".to_owned(),
-                format!("node={number}"),
-                format!("state_dir={state}"),
-                format!("api.listen=127.0.0.1:{api}"),
-                format!("postgres.data_dir={state}/data"),
-                format!("tls.secret_file={secret}"),
-            ];
-            for (member, [node, postgres, _]) in (1..).zip(ports) {
-                settings.push(format!("members.{member}.peers=127.0.0.1:{node}"));
-                settings.push(format!("members.{member}.postgres=127.0.0.1:{postgres}"));
-            }
-            let mut command = super::program(["run", "--config", "/dev/null"]);
-            command.args(settings.iter().flat_map(|setting| ["--set", setting]));
-            let log = fs::File::create(format!("{state}.log")).expect("a log");
-            command.stdin(Stdio::null()).stderr(log).spawn().expect("it runs")
-        };
-        Self { folder, ports, processes: (1..).zip(ports).map(start).collect() }
+        let mut nodes = Self { folder, ports, processes: Vec::new() };
+        for (number, [_, _, api]) in (1..).zip(ports) {
+            nodes.start_node(number, api, (1..).zip(ports).collect());
+        }
+        nodes
+    }
+
+    /// The members are called db1 and so on, and have their WAL outside of the data directory.
+    fn start_node(&mut self, number: u64, api: u16, members: Vec<(u64, [u16; 3])>) {
+        let state = self.folder.path(&format!("n{number}"));
+        let mut settings = vec![
+            "cluster=c".to_owned(),
+            format!("node={number}"),
+            format!("join={}", members.len() == 1),
+            format!("state_dir={state}"),
+            format!("api.listen=127.0.0.1:{api}"),
+            format!("api.token_file={}", self.folder.path("secret")),
+            format!("postgres.data_dir={state}/data"),
+            format!("postgres.wal_dir={state}/wal"),
+            format!("tls.secret_file={}", self.folder.path("secret")),
+        ];
+        for (member, [node, postgres, _]) in members {
+            settings.push(format!("members.{member}.name=db{member}"));
+            settings.push(format!("members.{member}.peers=127.0.0.1:{node}"));
+            settings.push(format!("members.{member}.postgres=127.0.0.1:{postgres}"));
+        }
+        let mut command = super::program(["run", "--config", "/dev/null"]);
+        command.args(settings.iter().flat_map(|setting| ["--set", setting]));
+        let log = fs::File::create(format!("{state}.log")).expect("a log");
+        let node = command.stdin(Stdio::null()).stderr(log).spawn().expect("it runs");
+        self.processes.push((number, node));
+    }
+
+    /// Runs a command against the first node. Returns what it prints, as an error if it fails.
+    fn command(&self, words: &str) -> Result<String, String> {
+        let (api, token) = (format!("127.0.0.1:{}", self.ports[0][2]), self.folder.path("secret"));
+        let words = words.split(' ').chain(["--api", &api, "--token-file", &token]);
+        let output = super::program(words).output().expect("it runs");
+        if output.status.success() { Ok(output_text(&output)) } else { Err(output_text(&output)) }
+    }
+
+    fn status(&self) -> Option<Status> {
+        serde_json::from_str(&self.command("status --json").ok()?).ok()
     }
 
     /// Waits until two standbys stream, and the members have these ports on record.
     #[track_caller]
     fn await_streaming(&self) {
-        let api = format!("127.0.0.1:{}", self.ports[0][2]);
         let expected = self.ports.map(|ports| ports.map(|port| format!("127.0.0.1:{port}")));
         within(Duration::from_secs(60), "two standbys stream", || {
-            let output = super::program(["status", "--json", "--api", &api]).output();
-            let status = serde_json::from_slice::<Status>(&output.expect("it runs").stdout);
-            status.is_ok_and(|Status { members, .. }| {
+            self.status().is_some_and(|Status { members, .. }| {
                 let is_recorded =
                     members.iter().zip(&expected).all(|(member, [node, server, _])| {
                         (&member.address, &member.postgres) == (node, server)
@@ -68,10 +87,10 @@ impl<'a> Nodes<'a> {
 
 impl Drop for Nodes<'_> {
     fn drop(&mut self) {
-        for node in &self.processes {
+        for (_, node) in &self.processes {
             let _ = kill_process(Pid::from_child(node), Signal::TERM);
         }
-        for (number, node) in (1..).zip(&mut self.processes) {
+        for (number, node) in &mut self.processes {
             let _ = node.wait();
             kill_postgres(&self.folder.root().join(format!("n{number}/data")));
             if std::thread::panicking() {
@@ -86,8 +105,45 @@ impl Drop for Nodes<'_> {
 fn a_cluster_comes_back_when_all_addresses_have_changed() {
     let Some(_) = installation() else { return };
     let folder = Folder::in_memory("addresses");
+    folder.secret();
     let [a, b, c, d] = [(); 4].map(|()| free_ports());
     Nodes::start(&folder, [a, b, c]).await_streaming();
     // One address is new, and two belonged to other members.
     Nodes::start(&folder, [b, c, d]).await_streaming();
+}
+
+#[test]
+fn a_replaced_member_keeps_its_name_and_its_tags() {
+    let Some(_) = installation() else { return };
+    let folder = Folder::in_memory("replace");
+    folder.secret();
+    let ports = [(); 3].map(|()| free_ports());
+    let mut nodes = Nodes::start(&folder, ports);
+    nodes.await_streaming();
+    let until_done = |nodes: &Nodes, words: &str| {
+        within(Duration::from_secs(60), words, || nodes.command(words).is_ok());
+    };
+    until_done(&nodes, "members tag db3 --priority 7 --no-load-balance true");
+    let replace = "members replace db3 --yes --number 4";
+    assert!(nodes.command(replace).is_err(), "db3 is alive");
+    let (_, mut old) = nodes.processes.pop().expect("there are three");
+    kill_process(Pid::from_child(&old), Signal::TERM).expect("it runs");
+    old.wait().expect("it ends");
+    nodes.start_node(4, ports[2][2], vec![(4, ports[2])]);
+    until_done(&nodes, replace);
+    nodes.await_streaming();
+    let members = nodes.status().expect("it answers").members;
+    let new = members.last().expect("there are members");
+    assert_eq!((members.len(), &*new.node, new.number.0), (3, "db3", 4));
+    assert_eq!((new.priority, new.no_load_balance), (7, true));
+    let log = fs::read_to_string(folder.path("n1.log")).expect("a log");
+    assert!(log.contains("remove member db3.old-3") && !log.contains(" n1 "), "{log}");
+
+    // The copy has its own folder for the WAL, and the old one is deleted with the old directory.
+    let wal_folders = || fs::read_dir(folder.path("n4/wal")).expect("it exists").count();
+    assert_eq!(wal_folders(), 1);
+    until_done(&nodes, "reinit db3 --yes");
+    until_done(&nodes, "purge db3 --yes");
+    nodes.await_streaming();
+    within(Duration::from_secs(60), "the old WAL is deleted", || wal_folders() == 1);
 }

@@ -105,6 +105,35 @@ fn init_writes_a_valid_configuration_and_does_not_overwrite_it() {
 }
 
 #[test]
+fn init_gives_a_member_that_joins_a_new_number_and_the_settings_of_the_others() {
+    let folder = Folder::new("join");
+    let cluster = folder.path("cluster");
+    let init = |words: &str| {
+        run(&Vec::from_iter(["init", "--dir", &cluster].into_iter().chain(words.split(' '))))
+    };
+    assert_eq!(init("--join --hosts db3").status.code(), Some(2));
+    let first = init("--cluster shop --hosts a=10.0.0.1,b.example.org,db3 --clients 10.0.0.0/8");
+    assert!(first.status.success(), "{}", output_text(&first));
+    let file = format!("{cluster}/db3/pg_replica.toml");
+    let text = || fs::read_to_string(&file).expect("the file was written");
+    let changed = text().replace("# shared_buffers = \"256MB\"", "pg_replica.drain_timeout = 9");
+    fs::write(&file, changed).expect("the file can be written");
+    for number in [4, 5] {
+        let joined = init("--join --hosts db3=10.0.0.4");
+        assert!(joined.status.success(), "{}", output_text(&joined));
+        let own = [format!("\nnode = {number}\n"), format!("/tls/n{number}.key")];
+        let others =
+            ["\njoin = true", "\"shop\"", "10.0.0.0/8", "drain_timeout\" = 9", "\"10.0.0.4:7400"];
+        for part in own.iter().map(String::as_str).chain(others) {
+            assert!(text().contains(part), "no {part} in: {}", text());
+        }
+    }
+    for name in ["a", "b", "db3/tls/n5.crt", "db3.before-4/tls/n3.crt"] {
+        assert!(PathBuf::from(&cluster).join(name).exists(), "{name}");
+    }
+}
+
+#[test]
 fn init_writes_nothing_for_invalid_arguments() {
     let folder = Folder::new("invalid");
     let file = folder.path("node.toml");

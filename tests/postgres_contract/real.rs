@@ -157,6 +157,7 @@ where
         let servers = (1..=hosts).map(|node| {
             let [port] = free_ports();
             let instance = PostgresInstance {
+                wal_parent: None,
                 node: NodeId(node),
                 cluster: "contract".into(),
                 installation: installation.clone(),

@@ -13,6 +13,7 @@ use pg_replica_protocol::ids::{NodeId, StoreId};
 /// The first command of a cluster with three members.
 fn bootstrap_command() -> Command {
     let member = |id: u64| Member {
+        name: None,
         kind: MemberKind::Data,
         address: format!("n{id}"),
         postgres: format!("p{id}:5432"),

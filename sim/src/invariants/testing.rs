@@ -73,6 +73,7 @@ pub(super) fn position(origin_epoch: u64, flush_lsn: u64) -> WalPosition {
 /// A control state with three data members and the elected `primary` of `epoch`.
 pub(super) fn state(version: u64, epoch: u64, primary: Option<u64>) -> ControlState {
     let member = |n: u64| Member {
+        name: None,
         kind: MemberKind::Data,
         address: format!("n{n}"),
         postgres: format!("p{n}:5432"),

@@ -169,6 +169,7 @@ impl World {
     fn initial_members(&self) -> BTreeMap<NodeId, InitialMember> {
         let cluster = &self.plan.cluster;
         let member = |node: NodeId| InitialMember {
+            name: None,
             kind: if cluster.keeps_data(node) { MemberKind::Data } else { MemberKind::Witness },
             address: node.to_string(),
             postgres: format!("{node}-postgres:5432"),

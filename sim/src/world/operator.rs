@@ -317,6 +317,7 @@ impl World {
     async fn add_member_order(&self, node: NodeId, witness: bool) -> Option<ControlOrder> {
         let AddMember { address, postgres, priority, no_failover, .. } = new_host(node);
         let member = Member {
+            name: None,
             kind: if witness { MemberKind::Witness } else { MemberKind::Data },
             address,
             postgres: postgres.unwrap_or_default(),

@@ -19,7 +19,7 @@ pub(super) struct Check {
 impl Check {
     pub(super) fn run(self) -> Result<(), CliError> {
         let loaded = self.config.load()?;
-        print(&summary(&loaded));
+        print(&loaded.config.names().put_into(&summary(&loaded)));
         Ok(())
     }
 }
@@ -32,7 +32,7 @@ fn summary(loaded: &LoadedConfig) -> String {
         let _ = writeln!(text, "  {name:<15}  {value}");
     };
     line("cluster", cluster(config));
-    line("this member", format!("n{}, {}", config.node.0, kind(config.me().kind)));
+    line("this member", format!("{}, {}", config.node, kind(config.me().kind)));
     line("state directory", config.state_dir.display().to_string());
     let peers = &config.me().peers;
     line("Raft", format!("at {peers}, listens on {}", config.peers_listen));
@@ -41,6 +41,9 @@ fn summary(loaded: &LoadedConfig) -> String {
     if let Some(postgres) = &config.postgres {
         line("PostgreSQL", format!("{} at {}", postgres.data_dir.display(), postgres.address));
         line("", installation(loaded));
+        if let Some(folder) = &postgres.wal_dir {
+            line("", format!("WAL in {}", folder.display()));
+        }
         for (name, value) in &postgres.parameters {
             line("", format!("{name} = {value}"));
         }

@@ -4,10 +4,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use pg_replica_host::guard::{GuardPlan, serve};
+use pg_replica_host::guard::{GuardPlan, OsGuard, serve};
 use pg_replica_host::priority;
+use tokio::runtime::Builder;
 
-use crate::error::CliError;
+use crate::error::{CliError, start_runtime};
 
 /// The arguments of `pg_replica guard`.
 #[derive(Args)]
@@ -16,24 +17,32 @@ pub(super) struct Guard {
     #[arg(long, value_name = "PATH")]
     socket: PathBuf,
     /// Data directory of the PostgreSQL server to kill.
-    #[arg(long, value_name = "DIR")]
-    data: PathBuf,
+    #[arg(long, value_name = "DIR", required_unless_present = "shut_down")]
+    data: Option<PathBuf>,
     /// Watchdog device of the kernel, such as /dev/watchdog.
     #[arg(long, value_name = "DEVICE")]
     watchdog: Option<PathBuf>,
     /// Kill PostgreSQL and exit as soon as the node is gone.
     #[arg(long)]
     with_node: bool,
+    /// Instead, let the guard at this socket kill its PostgreSQL and exit.
+    #[arg(long)]
+    shut_down: bool,
 }
 
 impl Guard {
     pub(super) fn run(self) -> Result<(), CliError> {
         let plan = GuardPlan {
             socket: self.socket,
-            data: self.data,
+            data: self.data.unwrap_or_default(),
             watchdog: self.watchdog,
             with_node: self.with_node,
         };
+        if self.shut_down {
+            let guard = OsGuard::new("pg_replica".as_ref(), plan);
+            start_runtime(Builder::new_current_thread())?.block_on(guard.shut_down());
+            return Ok(());
+        }
         priority::raise();
         serve(plan).map_err(|error| CliError::failed(format!("guard: {error}")))
     }

@@ -7,11 +7,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use pg_replica_host::postgres::sibling;
 use pg_replica_node::certificate_authority::{CertificatePlan, provide};
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::NodeId;
 
-use crate::config::{Overrides, TemplateInput, read, template};
+use crate::config::{Overrides, TemplateInput, for_new_member, read, template};
 use crate::error::CliError;
 use crate::screen::print;
 
@@ -23,12 +24,13 @@ pub(super) struct Init {
     /// Name of the cluster.
     #[arg(long, default_value = "main")]
     cluster: String,
-    /// Number of this member: 2 for the member n2.
+    /// Number of this member: its position in --hosts, or a number that the cluster never used.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=999_999))]
     node: u64,
     /// Hosts of the initial members, in the order of their numbers. For a member that joins later,
-    /// only its own host. Without this option, the file describes three members on this host.
-    #[arg(long, value_delimiter = ',', value_name = "HOST,HOST,HOST")]
+    /// only its own host. A member is called after its host; to name one that has an IP address,
+    /// write `db1=10.0.0.1`. Without this option, the file describes three members on this host.
+    #[arg(long, value_delimiter = ',', value_name = "[NAME=]HOST,...")]
     hosts: Vec<String>,
     /// Networks from which clients may connect, such as 10.0.0.0/24. They need TLS and a password.
     #[arg(long, value_delimiter = ',', value_name = "NETWORK,...", requires = "hosts")]
@@ -43,12 +45,16 @@ pub(super) struct Init {
     /// members.
     #[arg(long, value_name = "DIR", requires = "hosts", conflicts_with_all = ["node", "output"])]
     dir: Option<PathBuf>,
+    /// Add the files of one more member to that directory, for `pg_replica members add` or
+    /// `members replace`. It gets the configuration of the member that was written last.
+    #[arg(long, requires = "dir", conflicts_with_all = ["clients", "mode", "cluster"])]
+    join: bool,
 }
 
 impl Init {
     pub(super) fn run(self) -> Result<(), CliError> {
         if let Some(folder) = &self.dir {
-            return self.create_cluster(folder);
+            return if self.join { self.add_member(folder) } else { self.create_cluster(folder) };
         }
         self.check_hosts()?;
         let text = template(&self.outline(self.node));
@@ -97,39 +103,45 @@ impl Init {
                 "{shown} exists already and was not changed; choose another directory with --dir"
             )));
         }
-        let nodes: Vec<u64> = (1..=self.hosts.len() as u64).collect();
-        let texts: Vec<String> = nodes.iter().map(|node| template(&self.outline(*node))).collect();
-        for text in &texts {
-            read("pg_replica.toml", text, &Overrides::default())
-                .map_err(|bad| CliError::usage(format!("nothing was written: {}", bad.what)))?;
-        }
-        let local = LOCAL_HOSTS.iter().map(|host| (None, (*host).to_owned()));
-        let own = self.hosts.iter().zip(&nodes);
-        let own = own.map(|(host, node)| (Some(NodeId(*node)), host.clone()));
-        let tls = folder.join("tls");
-        let certificates = CertificatePlan {
-            cluster: self.cluster.clone(),
-            nodes: nodes.iter().copied().map(NodeId).collect(),
-            hosts: local.chain(own).collect(),
-            folder: tls.clone(),
-            users: Vec::new(),
-        };
-        provide(&certificates).map_err(|why| CliError::failed(why.to_string()))?;
-        for (node, text) in nodes.iter().zip(&texts) {
-            let member = folder.join(format!("n{node}"));
-            write_member(&member, &tls, *node, text).map_err(|why| {
-                CliError::failed(format!("cannot write {}: {why}", member.display()))
-            })?;
-        }
-        let copies = self.hosts.iter().zip(&nodes).map(|(host, node)| {
-            format!("    scp -pr {shown}/n{node}/* root@{host}:/etc/pg_replica/\n")
-        });
+        let nodes = 1..=self.hosts.len() as u64;
+        let texts: Vec<String> = nodes.map(|node| template(&self.outline(node))).collect();
+        let copies = write_members(folder, &texts)?;
         print(&format!(
             "{shown} was written. Next steps:\n\
-             1. Copy the configuration and the certificates to the hosts:\n{}\
+             1. Copy the configuration and the certificates to the hosts:\n{copies}\
              2. Start the node on each host:\n    systemctl enable --now pg_replica\n\
-             3. Keep {shown}/tls in a safe place: you need it to add a member.\n",
-            copies.collect::<String>()
+             3. Keep {shown} in a safe place: you need it to add a member.\n"
+        ));
+        Ok(())
+    }
+
+    /// Writes the folder of a member that joins, with a number for which no certificate was made.
+    fn add_member(&self, folder: &Path) -> Result<(), CliError> {
+        let shown = folder.display();
+        if self.hosts.len() != 1 {
+            return Err(CliError::usage("with --join, --hosts names only the new host"));
+        }
+        let config_of = |entry: fs::DirEntry| {
+            let text = fs::read_to_string(entry.path().join("pg_replica.toml")).ok()?;
+            Some((read("pg_replica.toml", &text, &Overrides::default()).ok()?.node, text))
+        };
+        let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
+        let last = entries(folder).filter_map(config_of).max();
+        let Some((last, model)) = last.filter(|_| folder.join("tls/ca.key").exists()) else {
+            return Err(CliError::usage(format!(
+                "{shown} lacks tls/ca.key or the folders of the members; name the directory that \
+                 `pg_replica init --dir` has written for this cluster"
+            )));
+        };
+        let number = |it: fs::DirEntry| it.path().file_stem()?.to_str()?.parse::<NodeId>().ok();
+        let highest = entries(&folder.join("tls")).filter_map(number).fold(last, NodeId::max);
+        let text = for_new_member(&model, &self.outline(highest.0 + 1));
+        let copy = write_members(folder, &[text])?;
+        print(&format!(
+            "Next steps:\n\
+             1. Copy the configuration and the certificates to the host:\n{copy}\
+             2. Start the node there:\n    systemctl enable --now pg_replica\n\
+             3. Run `pg_replica members add` or `pg_replica members replace`.\n"
         ));
         Ok(())
     }
@@ -146,6 +158,43 @@ impl Init {
              name only its own host: --node {node} --hosts 10.0.0.9"
         )))
     }
+}
+
+/// Writes a folder with its name for the member of each configuration, and the certificates.
+/// Returns the commands that copy the folders to the hosts.
+fn write_members(folder: &Path, texts: &[String]) -> Result<String, CliError> {
+    let configs = texts.iter().map(|text| read("pg_replica.toml", text, &Overrides::default()));
+    let configs = configs.collect::<Result<Vec<_>, _>>();
+    let configs =
+        configs.map_err(|bad| CliError::usage(format!("nothing was written: {}", bad.what)))?;
+    if configs.iter().any(|config| config.me().name.as_deref() == Some("tls")) {
+        return Err(CliError::usage(
+            "`tls` is the folder of the certificates; choose another name",
+        ));
+    }
+    let local = LOCAL_HOSTS.iter().map(|host| (None, (*host).to_owned()));
+    let own = configs.iter().map(|it| (Some(it.node), it.me().peers.host().to_owned()));
+    let tls = folder.join("tls");
+    let certificates = CertificatePlan {
+        cluster: configs.first().map(|config| config.cluster.clone()).unwrap_or_default(),
+        nodes: configs.iter().map(|config| config.node).collect(),
+        hosts: local.chain(own).collect(),
+        folder: tls.clone(),
+        users: Vec::new(),
+    };
+    provide(&certificates).map_err(|why| CliError::failed(why.to_string()))?;
+    let mut copies = String::new();
+    for (config, text) in configs.iter().zip(texts) {
+        let member = folder.join(config.names().of(config.node));
+        let (shown, host) = (member.display(), config.me().peers.host());
+        // The folder of the member that is being replaced.
+        let old = sibling(&member, &format!("before-{}", config.node.0));
+        let moved = if member.exists() { fs::rename(&member, old) } else { Ok(()) };
+        let written = moved.and_then(|()| write_member(&member, &tls, config.node.0, text));
+        written.map_err(|why| CliError::failed(format!("cannot write {shown}: {why}")))?;
+        copies.push_str(&format!("    scp -pr {shown}/* root@{host}:/etc/pg_replica/\n"));
+    }
+    Ok(copies)
 }
 
 /// Writes a new file, or nothing if that fails.

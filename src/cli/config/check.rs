@@ -184,6 +184,7 @@ pub(super) fn directories(config: &Config, resolve: &dyn Fn(&Path) -> PathBuf) -
     let tls = config.tls.as_ref();
     let paths = [
         ("state_dir", Some(&config.state_dir)),
+        ("postgres.wal_dir", postgres.wal_dir.as_ref()),
         ("tls.ca", tls.map(|tls| &tls.ca)),
         ("tls.cert", tls.map(|tls| &tls.cert)),
         ("tls.key", tls.map(|tls| &tls.key)),
@@ -299,6 +300,10 @@ fn initdb_options(config: &Config) -> Checked {
     ];
     let options = config.postgres.iter().flat_map(|postgres| &postgres.initdb_options);
     for option in options {
+        if option.starts_with("--waldir") {
+            let why = "`--waldir` would count only on the first primary; set `wal_dir` instead";
+            return Err(config.error("postgres.initdb_options", why));
+        }
         if !ALLOWED.iter().any(|allowed| option.starts_with(allowed)) {
             return Err(config.error(
                 "postgres.initdb_options",

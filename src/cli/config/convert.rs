@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use pg_replica_host::guard::GuardPlan;
 use pg_replica_node::net::Identity;
 use pg_replica_node::runtime::{Addresses, InitialMember, NodeConfig, SNAPSHOT_EVERY};
-use pg_replica_protocol::control::Settings;
+use pg_replica_protocol::control::{MemberNames, Settings};
 use pg_replica_protocol::rules::Rules;
 
 use super::Config;
@@ -18,6 +18,7 @@ impl Config {
     pub fn node_config(&self) -> NodeConfig {
         let initial_members = self.members.iter().filter(|_| !self.join).map(|(node, member)| {
             let initial_members = InitialMember {
+                name: member.name.clone(),
                 kind: member.kind,
                 address: member.peers.to_string(),
                 postgres: member.postgres.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -48,6 +49,13 @@ impl Config {
     /// The PostgreSQL parameters for the first start of the cluster.
     fn parameters(&self) -> BTreeMap<String, String> {
         self.postgres.as_ref().map(|postgres| postgres.parameters.clone()).unwrap_or_default()
+    }
+
+    /// The names in the file. They count until the node knows the control state.
+    #[must_use]
+    pub fn names(&self) -> MemberNames {
+        let named = self.members.iter().filter_map(|(node, it)| Some((*node, it.name.clone()?)));
+        MemberNames(named.collect())
     }
 
     /// How this member identifies itself to the others.

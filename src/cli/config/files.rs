@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pg_replica_host::account::Account;
+use pg_replica_host::mounts::is_mount_point;
 use pg_replica_host::postgres::{Installation, PostgresInstance};
-use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, access, statx};
+use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 
 use super::credentials::{Credentials, token};
@@ -68,6 +69,7 @@ impl LoadedConfig {
             cluster: config.cluster.clone(),
             installation,
             data: postgres.data_dir.clone(),
+            wal_parent: postgres.wal_dir.clone(),
             home: config.home_dir(),
             listen: postgres.listen.clone(),
             port: postgres.address.port(),
@@ -154,7 +156,7 @@ pub(super) fn text_and_owner(file: &Path) -> Result<(String, u32), String> {
 }
 
 /// The path with its symbolic links resolved, as far as it exists.
-fn resolved(path: &Path) -> PathBuf {
+pub(crate) fn resolved(path: &Path) -> PathBuf {
     for ancestor in path.ancestors() {
         let Ok(target) = fs::canonicalize(ancestor) else { continue };
         return match path.strip_prefix(ancestor) {
@@ -195,11 +197,6 @@ fn check_mount_point(config: &Config) -> Result<(), ConfigError> {
             postgres.data_dir.display()
         ),
     ))
-}
-
-fn is_mount_point(path: &Path) -> bool {
-    let status = statx(CWD, path, AtFlags::empty(), StatxFlags::BASIC_STATS);
-    status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 #[cfg(test)]

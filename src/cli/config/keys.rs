@@ -160,6 +160,13 @@ pub(crate) const KEYS: &[Key] = &[
          client until a standby has a copy. Otherwise the cluster is in `async` mode until then.",
     ),
     key(
+        "members.N.name",
+        Text,
+        Optional("\"db1\""),
+        "Name of the member in commands, logs and metrics. Default: the host name in `peers`, \
+         without its domain. If that is an IP address, the member is called n1, n2 and so on.",
+    ),
+    key(
         "members.N.kind",
         Choice(&["data", "witness"]),
         Value("\"data\""),
@@ -258,6 +265,13 @@ pub(crate) const KEYS: &[Key] = &[
          mount point, because a new base backup replaces the whole directory.",
     ),
     key(
+        "postgres.wal_dir",
+        Path,
+        Optional("\"/srv/wal\""),
+        "Directory on a separate disk for the WAL. It counts whenever the node creates or copies \
+         the database, so `pg_replica reinit` moves the WAL of an existing standby there.",
+    ),
+    key(
         "postgres.listen",
         Text,
         Optional("\"10.0.0.1, 127.0.0.1\""),
@@ -312,8 +326,8 @@ pub(crate) const KEYS: &[Key] = &[
         "postgres.tls_cert",
         Path,
         Optional("\"/etc/pg_replica/tls/postgres.crt\""),
-        "Certificate that PostgreSQL shows to its clients. It must also contain this member's \
-         name. Default: the certificate of this member.",
+        "Certificate that PostgreSQL shows to its clients. It must also contain a name such as \
+         `n1.main.pg-replica`. Default: the certificate of this member.",
     ),
     key(
         "postgres.tls_key",

@@ -35,9 +35,11 @@ pub use credentials::Credentials;
 pub(crate) use credentials::read_secret;
 pub use entries::Overrides;
 pub use error::{ConfigError, ConfigSource};
+pub(crate) use files::resolved;
 pub use files::{FILES, LoadedConfig, load};
 pub use pg_replica_protocol::address::Address;
 pub use read::read;
+pub(crate) use template::for_new_member;
 pub use template::{TemplateInput, template};
 pub use value::check_cluster_name;
 
@@ -96,6 +98,8 @@ pub struct Config {
 /// A member in the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberConfig {
+    /// What people call it; `None` if they use its number.
+    pub name: Option<String>,
     /// Whether it stores the data or only votes.
     pub kind: MemberKind,
     /// The address at which other members reach its node.
@@ -135,6 +139,8 @@ pub struct TlsFiles {
 pub struct PostgresConfig {
     /// The data directory.
     pub data_dir: PathBuf,
+    /// The directory for the WAL; `None` if that is in the data directory.
+    pub wal_dir: Option<PathBuf>,
     /// The directory of PostgreSQL's programs; `None` to search for them.
     pub bin_dir: Option<PathBuf>,
     /// The database role that owns the cluster.

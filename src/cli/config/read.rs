@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use pg_replica_protocol::control::{MemberKind, Settings, Timing};
+use pg_replica_protocol::control::{MemberKind, Settings, Timing, check_name, default_name};
 use pg_replica_protocol::ids::{NodeId, SystemId};
 
 use super::Address;
@@ -71,8 +71,21 @@ fn members(entries: &Entries) -> Result<BTreeMap<NodeId, MemberConfig>, ConfigEr
         .iter()
         .filter_map(|name| name.split('.').next()?.parse().ok())
         .collect();
-    let member = |number| Ok((NodeId(number), member(entries, &format!("members.{number}"))?));
-    numbers.into_iter().map(member).collect()
+    let mut members = BTreeMap::<NodeId, MemberConfig>::new();
+    for number in numbers {
+        let mut member = member(entries, &format!("members.{number}"))?;
+        let is_taken = |name: &str| members.values().any(|it| it.name.as_deref() == Some(name));
+        if let Some(name) = &member.name {
+            let error = |why| entries.error(&format!("members.{number}.name"), why);
+            check_name(name).map_err(error)?;
+            if is_taken(name) {
+                return Err(error(format!("another member is called {name}; choose another name")));
+            }
+        }
+        member.name = member.name.or_else(|| default_name(&member.peers, is_taken));
+        members.insert(NodeId(number), member);
+    }
+    Ok(members)
 }
 
 fn member(entries: &Entries, section: &str) -> Result<MemberConfig, ConfigError> {
@@ -95,6 +108,7 @@ fn member(entries: &Entries, section: &str) -> Result<MemberConfig, ConfigError>
         (MemberKind::Data, Some(_)) | (MemberKind::Witness, None) => {}
     }
     Ok(MemberConfig {
+        name: entries.text(&named("name")),
         kind,
         peers: peers.ok_or_else(|| entries.missing(&named("peers")))?,
         postgres,
@@ -124,6 +138,7 @@ fn postgres(entries: &Entries, me: &MemberConfig) -> Result<Option<PostgresConfi
     });
     Ok(Some(PostgresConfig {
         data_dir: PathBuf::from(entries.required_text("postgres.data_dir")?),
+        wal_dir: entries.text("postgres.wal_dir").map(PathBuf::from),
         bin_dir: entries.text("postgres.bin_dir").map(PathBuf::from),
         superuser: entries.required_text("postgres.superuser")?,
         tls: tls(entries, "postgres.tls_")?,

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use pg_replica_protocol::control::Mode;
 
-use super::keys::{KEYS, Key, SECTIONS};
+use super::keys::{KEYS, Key, SECTIONS, ValueKind};
 use super::{PEERS_PORT, POSTGRES_PORT};
 
 /// How long a line of comments may be.
@@ -22,7 +22,8 @@ pub struct TemplateInput {
     /// existing cluster.
     pub node: u64,
     /// The hosts of the first members in the order of their numbers, or only the own host of a node
-    /// that joins. If it is empty, the file lists three members on one host.
+    /// that joins. If it is empty, the file lists three members on one host. `NAME=HOST` also names
+    /// the member.
     pub hosts: Vec<String>,
     /// The networks from which clients may connect.
     pub clients: Vec<String>,
@@ -43,12 +44,18 @@ impl TemplateInput {
         if self.joins() { vec![self.node] } else { (1..=self.first_members()).collect() }
     }
 
+    /// The name that a member was given, and its host.
+    fn host_of(&self, number: u64) -> Option<(Option<&str>, &str)> {
+        let at = if self.joins() { 0 } else { usize::try_from(number - 1).ok()? };
+        let host = self.hosts.get(at)?;
+        Some(host.split_once('=').map_or((None, host), |(name, host)| (Some(name), host)))
+    }
+
     /// The addresses of a member. Members on different hosts use the default ports; members on one
     /// host each need their own.
     fn addresses(&self, number: u64) -> [(String, String); 2] {
-        let at = if self.joins() { Some(0) } else { usize::try_from(number - 1).ok() };
-        let [peers, postgres] = match at.and_then(|at| self.hosts.get(at)) {
-            Some(host) => [(host.as_str(), PEERS_PORT), (host, POSTGRES_PORT)],
+        let [peers, postgres] = match self.host_of(number) {
+            Some((_, host)) => [(host, PEERS_PORT), (host, POSTGRES_PORT)],
             None => {
                 let offset = u16::try_from(number).unwrap_or_default();
                 [("127.0.0.1", PEERS_PORT), ("127.0.0.1", POSTGRES_PORT)]
@@ -102,6 +109,9 @@ impl TemplateInput {
             values.insert("postgres.hba".into(), self.hba());
         }
         for number in self.listed_members() {
+            if let Some((Some(name), _)) = self.host_of(number) {
+                values.insert(format!("members.{number}.name"), format!("{name:?}"));
+            }
             for (key, value) in self.addresses(number) {
                 values.insert(format!("members.{number}.{key}"), value);
             }
@@ -113,7 +123,10 @@ impl TemplateInput {
 /// The text of the file. It is a valid configuration if the networks are.
 #[must_use]
 pub fn template(outline: &TemplateInput) -> String {
-    let values = outline.values();
+    write_all(outline, &outline.values())
+}
+
+fn write_all(outline: &TemplateInput, values: &BTreeMap<String, String>) -> String {
     let mut text = String::new();
     comment(
         &mut text,
@@ -132,13 +145,48 @@ pub fn template(outline: &TemplateInput) -> String {
                     text.push('\n');
                 }
                 let name = format!("members.{number}");
-                write_section(&mut text, &name, section, &values, at == 0);
+                write_section(&mut text, &name, section, values, at == 0);
             }
         } else {
-            write_section(&mut text, section, section, &values, true);
+            write_section(&mut text, section, section, values, true);
         }
     }
     text
+}
+
+/// The file of a member that joins: the settings of the valid file `model`, without what belongs to
+/// that member, its host or the first start of the cluster.
+pub(crate) fn for_new_member(model: &str, outline: &TemplateInput) -> String {
+    const OWN: [&str; 9] = [
+        "node",
+        "join",
+        "members.",
+        "tls.cert",
+        "tls.key",
+        "adopt",
+        "wait_for_",
+        "peers.",
+        "api.hosts",
+    ];
+    let mut values = BTreeMap::new();
+    flatten("", &model.parse().unwrap_or_default(), &mut values);
+    let is_own = |key: &String| OWN.iter().any(|own| key.starts_with(own));
+    let is_for_any_host =
+        |value: &String| ["\"*\"", "\"0.0.0.0"].iter().any(|it| value.starts_with(it));
+    values
+        .retain(|key, value| !is_own(key) && (!key.ends_with(".listen") || is_for_any_host(value)));
+    values.extend(outline.values().into_iter().filter(|(key, _)| is_own(key)));
+    write_all(outline, &values)
+}
+
+/// Collects the keys of a table by their full names, with their values as TOML.
+fn flatten(prefix: &str, table: &toml::Table, values: &mut BTreeMap<String, String>) {
+    for (key, value) in table {
+        match value.as_table() {
+            Some(inner) => flatten(&format!("{prefix}{key}."), inner, values),
+            None => drop(values.insert(format!("{prefix}{key}"), value.to_string())),
+        }
+    }
 }
 
 /// Writes a section with its keys. Only the first member's section has descriptions, and keys that
@@ -170,7 +218,7 @@ fn write_section(
             }
             comment(text, key.about);
         }
-        match values.get(&full_name) {
+        match values.get(&full_name).filter(|_| key.kind != ValueKind::Parameter) {
             Some(value) => {
                 let _ = writeln!(text, "{last} = {value}");
             }
@@ -178,6 +226,12 @@ fn write_section(
                 let _ = writeln!(text, "# {last} = {}", key.example());
             }
             None => {}
+        }
+    }
+    let parameters = values.iter().filter(|_| name == "postgres.parameters");
+    for (key, value) in parameters {
+        if let Some(parameter) = key.strip_prefix("postgres.parameters.") {
+            let _ = writeln!(text, "{parameter:?} = {value}");
         }
     }
 }

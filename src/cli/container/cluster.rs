@@ -4,8 +4,12 @@
 use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
+use std::thread::sleep;
+use std::time::Duration;
 
+use pg_replica_host::mounts::is_mount_point;
 use pg_replica_host::postgres::sibling;
+use pg_replica_host::priority;
 use pg_replica_node::certificate_authority::SharedSecret;
 use pg_replica_protocol::control::Timing;
 use serde_json::Value;
@@ -19,14 +23,9 @@ use super::first_start::{self, FirstStart, Hosts, Volume};
 use super::{CliError, SOCKET_FOLDER, Server, failed, replacement, say};
 
 pub(super) fn start(server: &Server, environment: &Environment) -> Result<(), CliError> {
-    let members = environment.text_or("CLUSTER_MEMBERS", "")?;
-    let members: Vec<String> = members.split(',').map(|host| host.trim().to_owned()).collect();
-    let node = own_number(&members, environment)?;
-    let meaning = "random letters and digits, the same for all members, for example from \
-                   `openssl rand -hex 32`";
-    let secret = environment.required("CLUSTER_SECRET", meaning)?;
-    let secret = SharedSecret::new(&secret)
-        .map_err(|why| CliError::usage(format!("CLUSTER_SECRET: {why}")))?;
+    let (members, node) = wait_until_listed(environment)?;
+    let (secret, lease_ms) = (secret(environment)?, lease_ms(environment)?);
+    priority::lower_programs();
     check_parent(&server.data)?;
     let mut in_container = configuration(server)?;
     let state = sibling(&server.data, "pg_replica");
@@ -40,7 +39,7 @@ pub(super) fn start(server: &Server, environment: &Environment) -> Result<(), Cl
                 is_first_primary = true;
             }
             FirstStart::Standby => {}
-            FirstStart::Successor(number) => {
+            FirstStart::Joins(number) => {
                 in_container.joins_as = Some(number);
                 replacement::begin(number, &state)?;
             }
@@ -58,12 +57,50 @@ pub(super) fn start(server: &Server, environment: &Environment) -> Result<(), Cl
         peers: members,
         secret_file: String::new(),
         raft_port: PEERS_PORT,
-        failover_timeout_ms: Timing::default().lease_ms,
+        failover_timeout_ms: lease_ms,
         mode: environment.text_or("CLUSTER_MODE", "quorum-sync")?,
         bootstrap: is_first_primary,
         in_container: Some(in_container),
     };
     member.run()
+}
+
+pub(super) fn secret(environment: &Environment) -> Result<SharedSecret, CliError> {
+    let meaning = "random letters and digits, the same for all members, for example from \
+                   `openssl rand -hex 32`";
+    let secret = environment.required("CLUSTER_SECRET", meaning)?;
+    SharedSecret::new(&secret).map_err(|why| CliError::usage(format!("CLUSTER_SECRET: {why}")))
+}
+
+fn lease_ms(environment: &Environment) -> Result<u64, CliError> {
+    let Some(text) = environment.text("CLUSTER_LEASE_MS")? else {
+        return Ok(Timing::default().lease_ms);
+    };
+    let wrong = |why: &str| CliError::usage(format!("CLUSTER_LEASE_MS={text}: {why}"));
+    let lease_ms = text.parse().map_err(|_| wrong("expected milliseconds, such as 5000"))?;
+    Timing { lease_ms, ..Timing::default() }.check().map_err(|why| wrong(&why))?;
+    Ok(lease_ms)
+}
+
+/// The members, and the number of this one. If the list is in a file, it can change: then a
+/// container that is not listed waits. Kubernetes would only restart it, more and more slowly.
+fn wait_until_listed(environment: &Environment) -> Result<(Vec<String>, u64), CliError> {
+    let mut has_said = false;
+    loop {
+        let members = environment.text_or("CLUSTER_MEMBERS", "")?;
+        let members: Vec<String> = members.split(',').map(|host| host.trim().to_owned()).collect();
+        match own_number(&members, environment) {
+            Ok(number) => return Ok((members, number)),
+            Err(why) if environment.text("CLUSTER_MEMBERS_FILE")?.is_none() => return Err(why),
+            Err(_) if has_said => {}
+            Err(_) => say(
+                "waiting: CLUSTER_MEMBERS_FILE does not list this container's host name; add it \
+                 there, or with Helm, run `helm upgrade` with a higher value of `members`",
+            ),
+        }
+        has_said = true;
+        sleep(Duration::from_secs(1));
+    }
 }
 
 /// The number of this member: its place in the list of members.
@@ -98,7 +135,7 @@ fn number_of(name: &str, members: &[String]) -> Option<u64> {
 
 /// The node makes copies beside the data directory and moves them into its place.
 fn check_parent(data: &Path) -> Result<(), CliError> {
-    if !data.exists() || !database::is_volume(data) {
+    if !is_mount_point(data) {
         return Ok(());
     }
     Err(CliError::usage(format!(
@@ -150,7 +187,10 @@ fn configuration(server: &Server) -> Result<InContainer, CliError> {
     if !parameters.is_empty() {
         let _ = write!(sections, "\n[postgres.parameters]\n{parameters}");
     }
-    let postgres = format!("socket_dir = \"{SOCKET_FOLDER}\"\n");
+    let mut postgres = format!("socket_dir = \"{SOCKET_FOLDER}\"\n");
+    if let Some(folder) = &server.wal_parent {
+        let _ = writeln!(postgres, "wal_dir = {}", Value::from(folder.display().to_string()));
+    }
     Ok(InContainer { postgres, sections, joins_as: None })
 }
 

@@ -12,11 +12,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use pg_replica_host::account::Account;
-use pg_replica_host::postgres::{remove_file, replace_file};
+use pg_replica_host::mounts::{is_mount_point, mount_points_of};
+use pg_replica_host::postgres::{new_wal_option, remove_file, replace_file};
 use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, Uid, chownat, fstat, mkdirat, openat};
 use rustix::io::Errno;
 
-use crate::config::POSTGRES_PORT;
+use crate::config::{POSTGRES_PORT, resolved};
 
 use super::environment::Environment;
 use super::{CliError, SOCKET_FOLDER, Server, failed, say};
@@ -48,6 +49,11 @@ impl DatabaseOptions {
             )));
         }
         let options = environment.text_or("POSTGRES_INITDB_ARGS", "")?;
+        if options.split_whitespace().any(|it| it.starts_with("--waldir") || it.starts_with("-X")) {
+            let why =
+                "POSTGRES_INITDB_ARGS must not move the WAL: set POSTGRES_INITDB_WALDIR instead";
+            return Err(CliError::usage(why));
+        }
         Ok(Self {
             database: environment.text_or("POSTGRES_DB", &user)?,
             user,
@@ -60,10 +66,15 @@ impl DatabaseOptions {
 
 /// Creates the folders that the server needs, and gives them to its account. The folder above the
 /// data directory changes its owner only if it is the volume, or new: it may be `/var/lib`.
-pub(super) fn give_folders_to(account: &Account, data: &Path) -> io::Result<()> {
+pub(super) fn give_folders_to(
+    account: &Account,
+    data: &Path,
+    wal: Option<&Path>,
+) -> io::Result<()> {
     let parent = data.parent().unwrap_or(data);
     let mut folders = vec![data, Path::new(SOCKET_FOLDER)];
-    if !parent.exists() || is_volume(parent) {
+    folders.extend(wal);
+    if !parent.exists() || is_mount_point(parent) {
         folders.insert(0, parent);
     }
     folders.into_iter().try_for_each(|folder| give_folder_to(account, folder))
@@ -93,25 +104,38 @@ fn give_folder_to(account: &Account, folder: &Path) -> io::Result<()> {
     Ok(chownat(&reached, ".", Some(user), Some(group), AtFlags::empty())?)
 }
 
-/// Whether something is mounted at this folder.
-pub(super) fn is_volume(folder: &Path) -> bool {
-    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
-    folder.parent().is_some_and(|parent| device(folder) != device(parent))
-}
-
-/// Fails if there is a database of the official `postgres` image that PGDATA does not name. The
-/// container would otherwise start with a new, empty one.
-pub(super) fn refuse_other_volume(data: &Path) -> Result<(), CliError> {
-    const OF_OFFICIAL_IMAGE: &str = "/var/lib/postgresql/data";
-    let other = Path::new(OF_OFFICIAL_IMAGE);
-    if data == other || !other.join("PG_VERSION").exists() {
+/// Fails if the database would be lost together with the container, or if there is one of the
+/// official `postgres` image that PGDATA does not name.
+pub(super) fn check_volumes(server: &Server) -> Result<(), CliError> {
+    let (other, data) = (Path::new("/var/lib/postgresql/data"), server.data.display());
+    let is_kept = |folder: &Path| mount_points_of(&resolved(folder)).next().is_some();
+    let (shown, parent) = (other.display(), server.data.parent().unwrap_or(other).display());
+    let why = if !server.data.starts_with(other) && other.join("PG_VERSION").exists() {
+        format!(
+            "there is a database in {shown}, but PGDATA is {data}: set PGDATA={shown} to use it"
+        )
+    } else if !is_missing(server) {
         return Ok(());
-    }
-    Err(CliError::usage(format!(
-        "there is a database in {OF_OFFICIAL_IMAGE}, but PGDATA is {}: set \
-         PGDATA={OF_OFFICIAL_IMAGE} to use it",
-        data.display()
-    )))
+    } else if !server.data.starts_with(other) && is_mount_point(other) {
+        format!(
+            "a volume is mounted at {shown}, but the database would be in {data}: mount the volume \
+             at {parent} instead"
+        )
+    } else if !is_kept(&server.data) {
+        format!(
+            "no volume is mounted at {parent}, so the database would be lost with the container: \
+             add `--volume NAME:{parent}`, or `--tmpfs {parent}:uid=999` for a test"
+        )
+    } else if let Some(wal) = server.wal_parent.as_ref().filter(|wal| !is_kept(wal)) {
+        format!(
+            "no volume is mounted at POSTGRES_INITDB_WALDIR={}, so the WAL would be lost with the \
+             container: mount one there, or unset the variable",
+            wal.display()
+        )
+    } else {
+        return Ok(());
+    };
+    Err(CliError::usage(why))
 }
 
 /// PostgreSQL refuses a data directory that others can enter. Kubernetes gives the group of a
@@ -158,8 +182,7 @@ pub(super) fn create(server: &Server, options: &DatabaseOptions) -> Result<(), C
     let new = empty_new_folder(server)?;
     say(&format!("creating a database in {}", server.data.display()));
     initdb(server, &new, options)?;
-    let unfinished =
-        Server { data: new, programs: server.programs.clone(), options: server.options.clone() };
+    let unfinished = Server { data: new, ..server.clone() };
     let temporary = TemporaryServer::start(&unfinished, &[])?;
     if options.database != "postgres" {
         psql(&unfinished, options, "postgres")
@@ -230,6 +253,7 @@ fn initdb(server: &Server, new: &Path, options: &DatabaseOptions) -> Result<(), 
     if options.password.is_some() {
         command.arg("--pwfile=/dev/stdin");
     }
+    command.args(server.wal_parent.as_deref().map(new_wal_option));
     command.args(&options.initdb_options).stdout(Stdio::null());
     let password = options.password.as_deref().unwrap_or_default();
     run_with_input("initdb", &mut command, Some(&format!("{password}\n")))?;

@@ -1,5 +1,5 @@
-//! What a container without a configuration is: the start of a new cluster, or the successor of a
-//! member that has lost its volume.
+//! What a container without a configuration is: the start of a new cluster, or a new member of
+//! a running one, for example in the place of a member that has lost its volume.
 //!
 //! An empty volume does not tell which, so the container asks the others. Silence is no answer: the
 //! silent one may have the only copy of the data. While a container waits, it tells the others what
@@ -13,7 +13,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::http::StatusCode;
 use futures_util::future::join_all;
-use pg_replica_node::api::Status;
+use pg_replica_node::api::{MemberStatus, Status};
 use pg_replica_node::certificate_authority::SharedSecret;
 use pg_replica_node::http::{self, HttpRequest};
 use pg_replica_node::net::Certificates;
@@ -26,17 +26,15 @@ use tokio::runtime::Builder;
 use tokio::time::sleep;
 use tokio_rustls::TlsConnector;
 
-use crate::config::{API_PORT, PEERS_PORT};
+use crate::config::API_PORT;
 use crate::error::start_runtime;
+use crate::replacement::{host_before, is_alive};
 
-use super::replacement::is_lost_member_of;
 use super::take_over::{CLUSTER, connector};
 use super::{CliError, Server, database, failed, say};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(500);
-/// A member that has reported within this time is alive. Then two containers have its host name.
-const ALIVE_WITHIN_MS: u64 = 10_000;
 const IF_CLUSTER_IS_GONE: &str = "see \"If most volumes are lost\" in docs/containers.md";
 
 /// How a container becomes a member.
@@ -46,8 +44,8 @@ pub(super) enum FirstStart {
     FirstPrimary,
     /// It is a member of a new cluster, and copies the database of the first one.
     Standby,
-    /// It joins the running cluster with this number, in the place of the member that it was.
-    Successor(u64),
+    /// It joins the running cluster with this number, in the place of any member that it was.
+    Joins(u64),
 }
 
 /// What a volume holds. The numbers are system identifiers.
@@ -174,7 +172,7 @@ async fn ask(hosts: impl Iterator<Item = &str>, tls: &TlsConnector) -> Vec<Optio
 /// An error says what the container waits for.
 fn decide(hosts: &Hosts, own: Volume, answers: &[Option<Answer>]) -> Result<FirstStart, String> {
     if let Some(status) = status_of_leader(answers).filter(|status| status.epoch > 0) {
-        return successor(hosts, status);
+        return join(hosts, status);
     }
     let others = || hosts.others().zip(answers);
     let is_member =
@@ -193,7 +191,7 @@ fn decide(hosts: &Hosts, own: Volume, answers: &[Option<Answer>]) -> Result<Firs
     }
     if hosts.position > 1 {
         return match answers.first() {
-            Some(Some(Answer::Node(first))) if first.node == "n1" => Ok(FirstStart::Standby),
+            Some(Some(Answer::Node(first))) if is_first(first) => Ok(FirstStart::Standby),
             _ => Err(format!(
                 "{} has not begun the cluster yet, or has another CLUSTER_SECRET; see its log",
                 hosts.all[0]
@@ -238,27 +236,32 @@ fn status_of_leader(answers: &[Option<Answer>]) -> Option<&Status> {
     leaders.max_by_key(|status| status.raft_term)
 }
 
-fn successor(hosts: &Hosts, status: &Status) -> Result<FirstStart, String> {
-    let address = format!("{}:{PEERS_PORT}", hosts.own());
-    let members = || status.members.iter();
-    let known = members().find(|member| member.address == address);
-    let Some(known) = known.or_else(|| members().find(|it| is_lost_member_of(it, hosts.own())))
-    else {
-        return Err(format!(
-            "the cluster runs, but has no member at {address}; compare CLUSTER_MEMBERS with \
-             `pg_replica members list`"
-        ));
-    };
-    if known.report_age_ms.is_some_and(|age| age <= ALIVE_WITHIN_MS) {
-        return Err(format!("another container runs as {} at {address}", known.node));
+/// Before the cluster has begun, its members have no names.
+fn is_first(status: &Status) -> bool {
+    status.node == status.member("n1").map_or("n1", |member| &member.node)
+}
+
+fn join(hosts: &Hosts, status: &Status) -> Result<FirstStart, String> {
+    let is_at = |member: &MemberStatus, host: &str| host_before(member).eq_ignore_ascii_case(host);
+    let own: Vec<_> = status.members.iter().filter(|it| is_at(it, hosts.own())).collect();
+    if let Some(alive) = own.iter().find(|member| is_alive(member)) {
+        return Err(format!("another container runs as {} at {}", alive.node, alive.address));
     }
-    Ok(FirstStart::Successor(hosts.next_number(status)))
+    // Otherwise a wrong name for the own host would add a member.
+    let is_listed = |member: &&MemberStatus| hosts.all.iter().any(|host| is_at(member, host));
+    if let Some(other) = status.members.iter().find(|it| own.is_empty() && !is_listed(it)) {
+        return Err(format!(
+            "the cluster runs, and has no member at {}; to add one, CLUSTER_MEMBERS must also list \
+             {}",
+            hosts.own(),
+            host_before(other)
+        ));
+    }
+    Ok(FirstStart::Joins(hosts.next_number(status)))
 }
 
 #[cfg(test)]
 mod tests {
-    use pg_replica_node::api::MemberStatus;
-
     use super::Volume::{Empty, OfCluster, Primary, Replica};
     use super::*;
 
@@ -275,7 +278,8 @@ mod tests {
     fn node(number: u64, epoch: u64, leader: Option<u64>, next_number: u64) -> Option<Answer> {
         let member = |number: u64| MemberStatus {
             node: format!("n{number}"),
-            address: format!("db{number}:{PEERS_PORT}"),
+            address: format!("db{number}:7400"),
+            number: NodeId(number),
             report_age_ms: (number == 1).then_some(100),
             ..MemberStatus::default()
         };
@@ -327,8 +331,17 @@ mod tests {
             decide(&hosts(position, 5), Empty, &answers)
         };
         for (position, next_number, expected) in [(4, 6, 9), (5, 6, 10), (4, 9, 9), (4, 11, 14)] {
-            assert_eq!(start(position, next_number), Ok(FirstStart::Successor(expected)));
+            assert_eq!(start(position, next_number), Ok(FirstStart::Joins(expected)));
         }
         assert!(start(1, 6).unwrap_err().contains("another container runs as n1"));
+    }
+
+    #[test]
+    fn a_new_host_joins_only_if_its_list_has_all_members() {
+        let mut seven = hosts(7, 7);
+        let answers = [node(1, 1, Some(1), 6)];
+        assert_eq!(decide(&seven, Empty, &answers), Ok(FirstStart::Joins(7)));
+        seven.all[2] = "typo".into();
+        assert!(decide(&seven, Empty, &answers).unwrap_err().contains("must also list db3"));
     }
 }

@@ -18,15 +18,21 @@ mod take_over;
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use clap::Args;
 use pg_replica_host::account::{Account, SECRET_VARIABLES, hide_memory};
-use pg_replica_host::postgres::Installation;
+use pg_replica_host::postgres::{Installation, sibling};
+use pg_replica_node::http::HttpRequest;
 use rustix::process::geteuid;
+use serde_json::Value;
+use tokio::runtime::Builder;
 
-use crate::error::CliError;
+use crate::config::API_PORT;
+use crate::error::{CliError, start_runtime};
+use crate::screen::print;
 
 use database::DatabaseOptions;
 use environment::Environment;
@@ -43,6 +49,10 @@ const DATA: &str = "/var/lib/postgresql/main";
 const PGCTLTIMEOUT: &str = "2592000";
 /// This variable tells the second process that no other one of this container can run PostgreSQL.
 const FRESH: &str = "_FRESH_CONTAINER";
+/// This variable tells the second process that it is the second one.
+const SUPERVISED: &str = "_SUPERVISED";
+/// How long the health check waits for the node.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The arguments of `pg_replica container`.
 #[derive(Args)]
@@ -50,8 +60,20 @@ const FRESH: &str = "_FRESH_CONTAINER";
 pub(crate) struct Container {
     /// Make the replica of this container a primary, with a timeline of its own. Only for
     /// HA_MODE=native: first stop the old primary, and never start it again as it is.
-    #[arg(long)]
+    #[arg(long, group = "action")]
     promote: bool,
+    /// Stop PostgreSQL for repairs, and keep the container running. A primary hands over first.
+    #[arg(long, group = "action")]
+    stop: bool,
+    /// Start PostgreSQL again after --stop.
+    #[arg(long, group = "action")]
+    start: bool,
+    /// Succeed if this container's server is ready. The health check of the image.
+    #[arg(long, group = "action")]
+    is_ready: bool,
+    /// Print the CA certificate that follows from CLUSTER_SECRET, for routers and clients.
+    #[arg(long, group = "action")]
+    print_ca: bool,
     /// `postgres` with options for the server, or another program to run instead.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -60,8 +82,9 @@ pub(crate) struct Container {
 const VARIABLES: &str = "\
 Environment variables (a name with _FILE reads the value from a file):
   POSTGRES_PASSWORD, POSTGRES_USER, POSTGRES_DB, POSTGRES_INITDB_ARGS, POSTGRES_HOST_AUTH_METHOD,
-  PGDATA          as in the official image of PostgreSQL
-  CLUSTER_MEMBERS, CLUSTER_SECRET, CLUSTER_NODE, CLUSTER_MODE
+  POSTGRES_INITDB_WALDIR, PGDATA
+                  as in the official image of PostgreSQL
+  CLUSTER_MEMBERS, CLUSTER_SECRET, CLUSTER_NODE, CLUSTER_MODE, CLUSTER_LEASE_MS
                   a cluster with automatic failover
   HA_MODE=native, REPLICATION_ROLE, PRIMARY_HOST, PRIMARY_PORT, REPLICATION_USER,
   REPLICATION_PASSWORD
@@ -69,9 +92,12 @@ Environment variables (a name with _FILE reads the value from a file):
 docs/containers.md describes them.";
 
 /// What the modes have in common.
+#[derive(Clone)]
 struct Server {
     programs: Installation,
     data: PathBuf,
+    /// Where a new database keeps its WAL; `None`: in the data directory.
+    wal_parent: Option<PathBuf>,
     /// Options for the server from the command line of the container.
     options: Vec<OsString>,
 }
@@ -107,37 +133,31 @@ impl Container {
             let error = Command::new(&program).args(&self.command[1..]).exec();
             return Err(failed(&format!("cannot run {program}"))(error));
         }
+        let environment = Environment::of_process();
         let data = std::env::var_os("PGDATA").map_or_else(|| DATA.into(), PathBuf::from);
-        let is_first_process = std::process::id() == 1;
-        if geteuid().is_root() || is_first_process {
-            let program = std::env::current_exe().map_err(failed("cannot find this program"))?;
-            let mut command = Command::new(program);
-            command.args(std::env::args_os().skip(1));
-            if geteuid().is_root() {
-                let account = Account::named(USER)
-                    .ok_or_else(|| CliError::usage(format!("there is no user {USER}")))?;
-                let given = database::give_folders_to(&account, &data);
-                given.map_err(failed(&format!("cannot give {} to {USER}", data.display())))?;
-                // Only root may be able to read the files with passwords.
-                for (name, value) in Environment::of_process().secrets_in_files()? {
-                    command.env_remove(format!("{name}_FILE")).env(name, value);
-                }
-                command.env("HOME", "/var/lib/postgresql");
-                account.assume().map_err(failed(&format!("cannot become the user {USER}")))?;
-            }
-            hide_memory();
-            if is_first_process {
-                command.env(FRESH, "1");
-            }
-            return supervisor::supervise(command);
+        let wal_parent = environment.text("POSTGRES_INITDB_WALDIR")?.map(PathBuf::from);
+        let stop_file = sibling(&data, "stopped");
+        if self.print_ca {
+            let [authority, ..] = first_start::as_operator(&cluster::secret(&environment)?)?.pem();
+            print(&String::from_utf8_lossy(&authority.text));
+            return Ok(());
+        }
+        let serves = !(self.promote || self.stop || self.start || self.is_ready);
+        if geteuid().is_root() || (serves && std::env::var_os(SUPERVISED).is_none()) {
+            let command = second_process(&data, wal_parent.as_deref())?;
+            return supervisor::supervise(command, Some(&*stop_file).filter(|_| serves));
         }
         let programs = Installation::find(None, Some(&data));
         let programs = programs.map_err(|why| CliError::usage(why.to_string()))?;
         let words = self.command.into_iter();
         let options = words.skip_while(|word| word == "postgres").collect();
-        let server = Server { programs, data, options };
-        if self.promote {
-            return native::promote(&server);
+        let server = Server { programs, data, wal_parent, options };
+        match () {
+            () if self.promote => return native::promote(&server),
+            () if self.stop => return supervisor::stop(&stop_file),
+            () if self.start => return supervisor::start(&stop_file),
+            () if self.is_ready => return check_ready(&server, &environment),
+            () => {}
         }
         if std::env::var_os(FRESH).is_some() {
             let removed = database::remove_stale_locks(&server.data);
@@ -146,8 +166,49 @@ impl Container {
         database::finish_interrupted_move(&server)?;
         let protected = database::protect(&server.data);
         protected.map_err(failed(&format!("cannot run chmod 700 {}", server.data.display())))?;
-        database::refuse_other_volume(&server.data)?;
-        start(&server, &Environment::of_process())
+        database::check_volumes(&server)?;
+        start(&server, &environment)
+    }
+}
+
+/// The same command again, for a process that is not root. This process gives up root, too.
+fn second_process(data: &Path, wal_parent: Option<&Path>) -> Result<Command, CliError> {
+    let program = std::env::current_exe().map_err(failed("cannot find this program"))?;
+    let mut command = Command::new(program);
+    command.args(std::env::args_os().skip(1)).env(SUPERVISED, "1");
+    if geteuid().is_root() {
+        let account = Account::named(USER)
+            .ok_or_else(|| CliError::usage(format!("there is no user {USER}")))?;
+        let given = database::give_folders_to(&account, data, wal_parent);
+        given.map_err(failed(&format!("cannot give {} to {USER}", data.display())))?;
+        // Only root may be able to read the files with passwords.
+        for (name, value) in Environment::of_process().secrets_in_files()? {
+            command.env_remove(format!("{name}_FILE")).env(name, value);
+        }
+        command.env("HOME", "/var/lib/postgresql");
+        account.assume().map_err(failed(&format!("cannot become the user {USER}")))?;
+    }
+    hide_memory();
+    if std::process::id() == 1 {
+        command.env(FRESH, "1");
+    }
+    Ok(command)
+}
+
+/// Asks the node of a member for `/readiness`. Any other server has to accept connections.
+fn check_ready(server: &Server, environment: &Environment) -> Result<(), CliError> {
+    if environment.text("CLUSTER_MEMBERS")?.is_none() {
+        return database::run("pg_isready", server.command("pg_isready").arg("--host=localhost"));
+    }
+    let (request, address) = (HttpRequest::get("/readiness"), format!("127.0.0.1:{API_PORT}"));
+    let runtime = start_runtime(Builder::new_current_thread())?;
+    let answer = runtime.block_on(request.send(&address, None, HEALTH_TIMEOUT));
+    match answer.map_err(|why| CliError::failed(why.to_string()))? {
+        answer if answer.status == 200 => Ok(()),
+        answer => {
+            let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+            Err(CliError::failed(body["error"].as_str().unwrap_or("the node is not ready")))
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
-use pg_replica_host::postgres::remove_file;
+use pg_replica_host::postgres::{new_wal_option, remove_file};
 
 use super::database::{
     self, DatabaseOptions, TemporaryServer, empty_new_folder, move_up, psql, run,
@@ -167,6 +167,7 @@ fn copy_primary(
         .args(["--checkpoint=fast", "--no-password", "--host", host, "--port", port])
         .args(["--username", &replication.user, "--pgdata"])
         .arg(&new)
+        .args(server.wal_parent.as_deref().map(new_wal_option))
         .env("PGPASSWORD", &replication.password);
     run("pg_basebackup", &mut command)?;
     forget_promotion(&new)?;

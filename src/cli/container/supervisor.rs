@@ -1,50 +1,113 @@
 //! The first process of a container: it starts the real one, passes signals on, and waits for
 //! processes that have lost their parent. Without that, each of them would stay as a zombie.
+//!
+//! It also keeps the container alive while PostgreSQL is stopped for repairs. A file beside the
+//! data directory asks for that, so it lasts when the container is restarted.
 
-use std::io;
+use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
+use std::{fs, io, thread};
 
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use pg_replica_host::postgres::remove_file;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
 
-use super::{CliError, failed};
+use super::{CliError, failed, say};
 use crate::error::start_runtime;
 
-/// Runs the command. This process then ends in the same way.
-pub(super) fn supervise(command: Command) -> Result<(), CliError> {
+/// How often the file is looked at.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// What the file contains once the server has stopped. Until then it is empty.
+const STOPPED: &[u8] =
+    b"`pg_replica container --start` removes this file, and starts PostgreSQL.\n";
+
+/// `pg_replica container --stop`: returns when the server has stopped.
+pub(super) fn stop(file: &Path) -> Result<(), CliError> {
+    let cannot = failed(&format!("cannot use {}", file.display()));
+    fs::write(file, "").map_err(&cannot)?;
+    while fs::read(file).map_err(&cannot)?.is_empty() {
+        thread::sleep(INTERVAL);
+    }
+    say("PostgreSQL has stopped; `pg_replica container --start` starts it again");
+    Ok(())
+}
+
+/// `pg_replica container --start`.
+pub(super) fn start(file: &Path) -> Result<(), CliError> {
+    remove_file(file).map_err(failed(&format!("cannot remove {}", file.display())))
+}
+
+/// Runs the command, except while `stop_file` exists. This process then ends in the same way.
+pub(super) fn supervise(command: Command, stop_file: Option<&Path>) -> Result<(), CliError> {
     let runtime = start_runtime(Builder::new_current_thread())?;
-    let exit_code = runtime.block_on(run(command)).map_err(failed("cannot start"))?;
+    let exit_code = runtime.block_on(run(command, stop_file)).map_err(failed("cannot start"))?;
     if exit_code == 0 { Ok(()) } else { Err(CliError { message: String::new(), exit_code }) }
 }
 
-async fn run(mut command: Command) -> io::Result<u8> {
+async fn run(mut command: Command, stop_file: Option<&Path>) -> io::Result<u8> {
     let mut ended = signal(SignalKind::child())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hang_up = signal(SignalKind::hangup())?;
     let mut quit = signal(SignalKind::quit())?;
-    let child = command.spawn()?.id();
-    let child = i32::try_from(child).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::Other)?;
+    let (mut child, mut is_stopping, mut must_end) = (None, true, false);
     loop {
-        let received = tokio::select! {
-            _ = ended.recv() => None,
-            // PostgreSQL waits for its clients after SIGTERM, and disconnects them after SIGINT.
-            _ = terminate.recv() => Some(Signal::INT),
-            _ = interrupt.recv() => Some(Signal::INT),
-            _ = hang_up.recv() => Some(Signal::HUP),
-            _ = quit.recv() => Some(Signal::QUIT),
-        };
-        if let Some(signal) = received {
-            // An error means that it has just ended.
-            let _ = kill_process(child, signal);
+        let mut to_send = None;
+        match (stop_file.filter(|file| file.exists()), child) {
+            (None, None) => {
+                child = i32::try_from(command.spawn()?.id()).ok().and_then(Pid::from_raw);
+                is_stopping = false;
+            }
+            (Some(_), Some(_)) if !is_stopping => {
+                (to_send, is_stopping) = (Some(Signal::INT), true)
+            }
+            (Some(file), None) => {
+                // A repair may start a server, whose lock file is then not stale.
+                command.env_remove(super::FRESH);
+                note_stopped(file, std::mem::take(&mut is_stopping));
+            }
+            (_, Some(_)) => {}
         }
-        while let Ok(Some((pid, status))) = waitpid(None, WaitOptions::NOHANG) {
-            if pid == child {
+        let received = match to_send {
+            Some(signal) => Some(signal),
+            None => tokio::select! {
+                () = sleep(INTERVAL) => None,
+                _ = ended.recv() => None,
+                // PostgreSQL waits for its clients after SIGTERM, and disconnects them after SIGINT.
+                _ = terminate.recv() => Some(Signal::INT),
+                _ = interrupt.recv() => Some(Signal::INT),
+                _ = hang_up.recv() => Some(Signal::HUP),
+                _ = quit.recv() => Some(Signal::QUIT),
+            },
+        };
+        must_end |= to_send.is_none() && received.is_some_and(|signal| signal != Signal::HUP);
+        match (child, received) {
+            (None, _) if must_end => return Ok(0),
+            // An error means that it has just ended.
+            (Some(child), Some(signal)) => drop(kill_process(child, signal)),
+            (None | Some(_), _) => {}
+        }
+        // Any child: PostgreSQL's processes and the guard have process groups of their own.
+        while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
+            if child.take_if(|child| *child == pid).is_some() && (must_end || !is_stopping) {
                 let by_signal = || status.terminating_signal().map_or(1, |signal| 128 + signal);
                 let code = status.exit_status().unwrap_or_else(by_signal);
                 return Ok(u8::try_from(code).unwrap_or(1));
             }
         }
+    }
+}
+
+/// Answers [`stop`]. The file is not created again if somebody has just removed it.
+fn note_stopped(file: &Path, is_news: bool) {
+    if is_news {
+        say("stopped for repairs, until `pg_replica container --start`");
+    }
+    if fs::metadata(file).is_ok_and(|found| found.len() == 0) {
+        let opened = fs::OpenOptions::new().write(true).open(file);
+        let _ = opened.and_then(|mut file| io::Write::write_all(&mut file, STOPPED));
     }
 }

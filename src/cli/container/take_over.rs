@@ -140,12 +140,8 @@ impl TakeOver {
             write(&self.configuration(state, Some(system_id)))?;
         }
         fs::rename(&unfinished, file).map_err(cannot_write(file))?;
-        let source = self.source();
-        tracing::info!(
-            "n{} is configured in {}; {source} no longer count",
-            self.number(),
-            file.display()
-        );
+        let (source, file) = (self.source(), file.display());
+        tracing::info!("this member is configured in {file}; {source} no longer count");
         Ok(())
     }
 
@@ -245,11 +241,12 @@ impl TakeOver {
         let connector = connector(&instance.tls.member)?;
         let others: Vec<&str> =
             self.peers.iter().map(String::as_str).filter(|host| *host != self.own_host()).collect();
-        tracing::info!(
-            "waiting for a database to copy: asking {} on port {API_PORT}. One member must have \
-             pg_replica.bootstrap = on",
-            others.join(" and ")
-        );
+        let advice = match self.in_container {
+            Some(_) => "",
+            None => ". One member must have pg_replica.bootstrap = on",
+        };
+        let asked = others.join(" and ");
+        tracing::info!("waiting for a database to copy: asking {asked} on port {API_PORT}{advice}");
         loop {
             for host in &others {
                 if let Some(system_id) = database_of(host, &connector).await {

@@ -1,13 +1,44 @@
 //! The log of a node, on its standard error: one line per event.
 
-use std::io;
+use std::io::{self, Write};
+use std::sync::{Arc, OnceLock};
 
+use pg_replica_node::api::StatusBoard;
+use pg_replica_protocol::control::MemberNames;
 use tracing::subscriber::set_global_default;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::{Layer, Registry, fmt};
 
 use crate::config::{LogConfig, LogFormat, LogLevel};
+
+/// Where the log finds the names of the members: in the control state, or until the node has that,
+/// in the configuration file.
+static NAMES: OnceLock<(Arc<StatusBoard>, MemberNames)> = OnceLock::new();
+
+/// From now on, the log calls the members by their names.
+pub(super) fn use_names(board: Arc<StatusBoard>, of_file: MemberNames) {
+    let _ = NAMES.set((board, of_file));
+}
+
+/// The standard error. It gets one whole line at a time.
+struct WithNames;
+
+impl Write for WithNames {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let mut text = String::from_utf8_lossy(line).into_owned();
+        if let Some((board, of_file)) = NAMES.get() {
+            let control = board.snapshot().control.clone();
+            let names = if control.members.is_empty() { of_file } else { &control.names() };
+            text = names.put_into(&text);
+        }
+        io::stderr().write_all(text.as_bytes()).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 /// Sets level and format of the log. Only the first call has an effect.
 pub fn install(log: LogConfig) {
@@ -20,7 +51,7 @@ pub fn install(log: LogConfig) {
         LogLevel::Trace => (LevelFilter::TRACE, LevelFilter::TRACE),
     };
     let filter = Targets::new().with_default(level).with_target("openraft", raft_level);
-    let lines = fmt::layer().with_writer(io::stderr).with_ansi(false).with_target(false);
+    let lines = fmt::layer().with_writer(|| WithNames).with_ansi(false).with_target(false);
     let lines = match log.format {
         LogFormat::Text => lines.boxed(),
         LogFormat::Json => lines.json().flatten_event(true).with_current_span(false).boxed(),

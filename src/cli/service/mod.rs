@@ -4,6 +4,7 @@
 //! and the HTTP interface from `api`.
 #![allow(clippy::disallowed_methods, reason = "a node in production uses real time and tasks")]
 
+mod disks;
 mod logging;
 mod logins;
 mod shutdown;
@@ -28,6 +29,7 @@ use pg_replica_node::http;
 use pg_replica_node::net::OsNetwork;
 use pg_replica_node::runtime::{self, RunError};
 use pg_replica_node::sockets::{Local, Tcp};
+use pg_replica_protocol::ids::UnixTime;
 use sd_notify::NotifyState;
 use tokio::net::{TcpListener, lookup_host};
 use tokio::time::timeout;
@@ -108,7 +110,9 @@ pub async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceE
         .map_err(cannot_listen(&config.api.listen, HTTP_API))?;
 
     let board = StatusBoard::new(config.node, &*config.cluster, OsClock.now());
-    let board = Arc::new(board.with_api_address(config.api_urls().swap_remove(0)));
+    let board = board.with_api_address(config.api_urls().swap_remove(0));
+    let board = Arc::new(board.with_start(UnixTime(OsClock.wall_ms())));
+    logging::use_names(board.clone(), config.names());
     let backend = ClusterClient::new(board.clone(), network.clone(), OsClock, OsEntropy);
     let backend = backend.with_settings_check(postgres.clone().map(settings_check));
     let backend = Arc::new(backend.with_history_reader(postgres.clone().map(history_reader)));

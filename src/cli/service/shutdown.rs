@@ -10,7 +10,8 @@ use pg_replica_host::postgres::OsPostgres;
 use pg_replica_node::api::{Backend, OrderEnd, StatusBoard};
 use pg_replica_node::env::{Clock, Postgres};
 use pg_replica_protocol::control::{Credential, Order};
-use pg_replica_protocol::ha::{Report, Role};
+use pg_replica_protocol::ha::{Report, Role, Takeover};
+use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::{Process, Progress, StopMode};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::{Receiver, channel};
@@ -90,8 +91,21 @@ pub(super) async fn prepare(
         }
         sleep(CHECK_INTERVAL).await;
     }
-    if has_successor(board, backend).await && switch_over(board, backend).await {
-        return;
+    let (control, reports) = (board.snapshot().control.clone(), reports(board, backend).await);
+    let stays = |it: &Report| !it.leaving && it.receiver.is_some() && control.is_candidate(it.node);
+    if reports.iter().any(stays) {
+        let preferred = Takeover::new(&control, &reports, None).successor_for_shutdown();
+        // If the preferred standby is refused, the election may choose any.
+        for to in preferred.map(Some).into_iter().chain([None]) {
+            match switch_over(board, backend, to).await {
+                OrderEnd::Done(_) => return,
+                OrderEnd::Refused(_) if board.snapshot().role == Role::Primary => {}
+                OrderEnd::Refused(_)
+                | OrderEnd::NotAccepted(_)
+                | OrderEnd::InProgress
+                | OrderEnd::Unknown(_) => break,
+            }
+        }
     }
     let Some(postgres) = postgres else { return };
     tracing::info!(%node, "shutting down: {node} is the primary and writes a checkpoint first");
@@ -135,14 +149,6 @@ async fn other_primary_is_leaving(board: &StatusBoard, backend: &dyn Backend) ->
     })
 }
 
-/// Whether a member stays that could become primary.
-async fn has_successor(board: &StatusBoard, backend: &dyn Backend) -> bool {
-    let snapshot = board.snapshot();
-    let leaves = |report: &Report| !report.leaving && report.receiver.is_some();
-    let staying = reports(board, backend).await.into_iter().filter(leaves);
-    staying.into_iter().any(|report| snapshot.control.is_candidate(report.node))
-}
-
 /// Makes PostgreSQL read its configuration again at each SIGHUP, as a service manager expects of a
 /// PostgreSQL service.
 pub(super) async fn reload_on_hangup(postgres: OsPostgres) {
@@ -155,12 +161,11 @@ pub(super) async fn reload_on_hangup(postgres: OsPostgres) {
     }
 }
 
-/// Returns whether another member is the primary now.
-async fn switch_over(board: &StatusBoard, backend: &dyn Backend) -> bool {
+async fn switch_over(board: &StatusBoard, backend: &dyn Backend, to: Option<NodeId>) -> OrderEnd {
     let node = board.snapshot().node;
     tracing::info!(%node, "shutting down: {node} is the primary and switches over first");
     let by = Some(Credential::Node(format!("{node}, which is shutting down")).into());
-    let order = backend.execute_order(backend.new_order_id(), Order::Switchover { to: None }, by);
+    let order = backend.execute_order(backend.new_order_id(), Order::Switchover { to }, by);
     let end = tokio::select! {
         end = order => end,
         () = no_progress(board) => {
@@ -170,7 +175,7 @@ async fn switch_over(board: &StatusBoard, backend: &dyn Backend) -> bool {
         }
     };
     tracing::info!(%node, "switchover before the shutdown: {end}");
-    matches!(end, OrderEnd::Done(_))
+    end
 }
 
 /// Returns once PostgreSQL's progress has not changed for a while.

@@ -9,10 +9,16 @@ use crate::error::{CliError, start_runtime};
 /// Runs the node of this host until it is stopped.
 pub(crate) fn run_until_stopped(loaded: LoadedConfig, with_parent: bool) -> Result<(), CliError> {
     super::install_log(loaded.config.log);
+    super::disks::wait_until_mounted(&loaded.config)?;
     let mut builder = Builder::new_multi_thread();
     // While one thread waits for a busy disk, the other one renews the lease.
     builder.worker_threads(2);
-    priority::raise();
+    if !priority::raise() && !with_parent {
+        tracing::info!(
+            "the node may not raise its priority above PostgreSQL's, so a very busy host can cause \
+             a failover; the limit RLIMIT_NICE would allow it"
+        );
+    }
     account::hide_memory();
     let runtime = start_runtime(builder)?;
     // The main loop is a task, so that it shares these threads with the tasks that it talks to.

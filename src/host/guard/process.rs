@@ -130,7 +130,8 @@ fn log(what: &str) {
 /// forbid either; the guard works without.
 fn protect_from_memory_pressure() {
     let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
-    if mlockall(flags).is_err() {
+    // systemd sets this variable.
+    if mlockall(flags).is_err() && std::env::var_os("INVOCATION_ID").is_some() {
         log("cannot lock its memory, continuing without (allow it with LimitMEMLOCK=infinity)");
     }
     let _ = fs::write("/proc/self/oom_score_adj", "-1000");

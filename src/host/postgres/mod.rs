@@ -39,6 +39,7 @@ pub use configuration::tls::ServerTls;
 pub use data_directory::adopt::{Adopted, adopt};
 pub use data_directory::leave_until_copied;
 pub use data_directory::restore::{Purpose, restore};
+pub use data_directory::wal_folder::new_wal_option;
 pub use files::{remove_file, replace_file, sibling};
 pub use operations::OsPostgres;
 

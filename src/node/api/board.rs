@@ -82,6 +82,7 @@ pub struct StatusBoard {
     is_leaving: AtomicBool,
     /// The address of this node's HTTP interface, such as `https://10.0.0.1:8008`.
     api_address: Option<String>,
+    started_at: UnixTime,
     changes: broadcast::Sender<RoleChange>,
 }
 
@@ -112,7 +113,8 @@ impl StatusBoard {
         let state = BoardState { snapshot: Arc::new(snapshot), counters: Counters::default() };
         let changes = broadcast::channel(ROLE_CHANGES_MAX).0;
         let is_leaving = AtomicBool::new(false);
-        Self { state: Mutex::new(state), is_leaving, api_address: None, changes }
+        let started_at = UnixTime::default();
+        Self { state: Mutex::new(state), is_leaving, api_address: None, started_at, changes }
     }
 
     /// The same board. The reports of this member say that its HTTP interface has this address.
@@ -120,6 +122,12 @@ impl StatusBoard {
     pub fn with_api_address(mut self, address: String) -> Self {
         self.api_address = Some(address);
         self
+    }
+
+    /// The same board. The reports of this member say that its node was started at this time.
+    #[must_use]
+    pub fn with_start(self, started_at: UnixTime) -> Self {
+        Self { started_at, ..self }
     }
 
     /// From now on this member reports that its node is about to shut down.
@@ -259,6 +267,7 @@ impl Observer for StatusBoard {
     fn complete(&self, report: &mut Report) {
         report.leaving = self.is_leaving.load(Ordering::Relaxed);
         report.api.clone_from(&self.api_address);
+        report.started_at = self.started_at;
         // The core does not know every problem, for example that the event log cannot be written.
         let snapshot = &mut self.lock().snapshot;
         report.notices.extend(snapshot.certificate_notice.clone().map(|it| (snapshot.node, it)));
@@ -278,7 +287,9 @@ impl Observer for StatusBoard {
 impl Snapshot {
     fn change_to(&self, to: Role, epoch: Epoch, reason: String) -> RoleChange {
         let (node, cluster) = (self.node, self.cluster.clone());
-        RoleChange { node, cluster, from: self.role, to, epoch, reason }
+        let names = self.control.names();
+        let (name, reason) = (names.of(node), names.put_into(&reason));
+        RoleChange { name, cluster, from: self.role, to, epoch, reason }
     }
 
     fn after(&self, now: Moment, event: &Event, actions: &[Action], core: &Core) -> Self {

@@ -79,6 +79,7 @@ pub fn elect(
 pub fn cluster() -> ControlState {
     let members = (1..=3).map(|n| {
         let member = Member {
+            name: None,
             kind: MemberKind::Data,
             address: format!("10.0.0.{n}:7400"),
             postgres: format!("10.0.0.{n}:5432"),
@@ -177,6 +178,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         problem: None,
         pending_restart: Vec::new(),
         leaving: false,
+        started_at: UnixTime::default(),
         activity: None,
         serves_backup: false,
         replay_hold: None,
@@ -268,6 +270,13 @@ impl TestNode {
         });
         let (id, lease) = armed.expect("the guard gets every renewed lease");
         self.step(ms, Event::GuardArmed { id, lease, ok: true });
+    }
+
+    /// The Raft leader answers a report.
+    pub fn is_answered(&mut self, ms: u64) {
+        let (to, sent) = (NodeId(3), at(ms));
+        let answer = Some(HeartbeatReply { heard: true, ..HeartbeatReply::nothing(Some(to)) });
+        self.step(ms, Event::HeartbeatAnswered { to, sent, answer });
     }
 
     /// The node observes its PostgreSQL.

@@ -302,23 +302,40 @@ fn alive(snapshot: &Snapshot, now: Moment) -> Verdict {
     }
 }
 
-/// A standby is ready if it streams and its lag is small, a witness if the Raft leader answers it.
+/// Whether another member may be stopped next, as far as this one is concerned. It has contact with
+/// the Raft leader. A standby also streams, has caught up, and can be reached by the others.
 fn ready(
     snapshot: &Snapshot,
     reports: &ClusterReports,
     filter: &HealthFilter,
     now: Moment,
 ) -> Verdict {
-    let settings = &snapshot.control.settings;
+    let Snapshot { node, control, .. } = snapshot;
     if snapshot.role == Role::Witness {
-        let lease = Duration::from_millis(snapshot.control.lease_ms());
-        let answered = snapshot.leader_answered_at.is_some_and(|at| now.since(at) <= lease);
-        if answered || snapshot.raft.leads {
-            return Ok(());
-        }
-        return Err(format!("no Raft leader answers the witness {}", snapshot.node));
+        return has_contact_with_leader(snapshot, reports, now);
     }
-    let lag_max = filter.lag_max.or(Some(settings.max_lag_bytes));
-    let filter = HealthFilter { lag_max, streaming: true, ..*filter };
-    replica(snapshot, reports, &filter, now)
+    let lag_max = filter.lag_max.or(Some(control.settings.max_lag_bytes));
+    replica(snapshot, reports, &HealthFilter { lag_max, streaming: true, ..*filter }, now)?;
+    has_contact_with_leader(snapshot, reports, now)?;
+    let own = reports.latest.get(node).map(|(report, _)| report);
+    if !own.is_some_and(|own| own.is_vouched_for) || control.joining.contains(node) {
+        return Err(format!("{node} has not caught up with the primary yet"));
+    }
+    let failed = reports.takeover(control, now).failed_logins_to(*node).pop();
+    failed.map_or(Ok(()), |why| Err(format!("{node}: {why}")))
+}
+
+/// In both directions: the leader answers this member's reports, and its Raft entries arrive.
+fn has_contact_with_leader(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> Verdict {
+    let Snapshot { node, control, raft, .. } = snapshot;
+    let lease = Duration::from_millis(control.lease_ms());
+    let is_answered = snapshot.leader_answered_at.is_some_and(|at| now.since(at) <= lease);
+    if !is_answered && !raft.leads {
+        return Err(format!("no Raft leader answers {node}"));
+    }
+    let of_leader = raft.leader.and_then(|leader| reports.latest.get(&leader));
+    if raft.leader.is_none() || of_leader.is_some_and(|(it, _)| it.version > control.version) {
+        return Err(format!("the entries of the Raft leader have not reached {node}"));
+    }
+    Ok(())
 }

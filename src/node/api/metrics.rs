@@ -92,7 +92,7 @@ impl MetricsPage<'_> {
         let labels = format!(
             "scope=\"{}\",name=\"{}\"",
             escaped(&self.snapshot.cluster),
-            self.snapshot.node
+            self.snapshot.control.names().of(self.snapshot.node)
         );
         let mut out = MetricsWriter { text: String::new(), labels };
         self.patroni(&mut out);

@@ -23,6 +23,7 @@ pub mod fixtures;
 mod health;
 mod history;
 mod metrics;
+mod names;
 mod orders;
 mod page;
 mod patroni;
@@ -130,7 +131,8 @@ pub fn router(board: Arc<StatusBoard>, backend: Arc<dyn Backend>, access: Access
     let api = Arc::new(ApiState { board, backend, report_cache, history_cache, access, refusals });
     let checked = |router: Router<Shared>, Route { path, needs, handler, .. }| {
         let check = from_fn_with_state((api.clone(), needs), rights::check);
-        router.route(path, handler.route_layer(check))
+        let named = from_fn_with_state(api.clone(), names::put_in);
+        router.route(path, handler.route_layer(check).route_layer(named))
     };
     let router = routes().into_iter().fold(Router::new(), checked);
     router.fallback(not_found).method_not_allowed_fallback(method_not_allowed).with_state(api)

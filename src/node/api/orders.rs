@@ -1,6 +1,7 @@
 //! Requests that change the cluster. A valid request becomes an order, and the response says how
 //! the order ended.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -10,7 +11,7 @@ use axum::response::Response;
 use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::{
     Author, ControlState, Credential, Member, MemberChange, MemberKind, MemberTags,
-    NO_SWITCHOVER_SCHEDULED, Order, OrderOutcome,
+    NO_SWITCHOVER_SCHEDULED, Order, OrderOutcome, default_name,
 };
 use pg_replica_protocol::ha::{OperatorRequest, Report, Takeover};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
@@ -27,7 +28,7 @@ impl FromRequest<Shared> for RequestFields {
     type Rejection = ApiError;
 
     /// Reads the JSON object in the body.
-    async fn from_request(request: Request, _: &Shared) -> Result<Self, ApiError> {
+    async fn from_request(request: Request, api: &Shared) -> Result<Self, ApiError> {
         let mut by = request.extensions().get().cloned().unwrap_or(Author::from(Credential::None));
         let mut fields = json_object(request.into_body()).await?;
         // The SQL functions name the role that calls them. For all others the field is unknown.
@@ -36,7 +37,7 @@ impl FromRequest<Shared> for RequestFields {
         {
             *role = name;
         }
-        Ok(Self { fields, by })
+        Ok(Self { fields, by, control: api.board.snapshot().control.clone() })
     }
 }
 
@@ -74,6 +75,8 @@ pub(super) struct RequestFields {
     /// The fields of the body. Each is taken out when it is read; the rest are unknown fields.
     fields: Map<String, Value>,
     by: Author,
+    /// For the names of members.
+    control: Arc<ControlState>,
 }
 
 impl RequestFields {
@@ -82,12 +85,17 @@ impl RequestFields {
             None | Some(Value::Null) => return Ok(None),
             Some(Value::Number(number)) => number.as_u64().map(NodeId),
             Some(Value::String(text)) if text.is_empty() => return Ok(None),
-            Some(Value::String(text)) => text.parse().ok(),
+            Some(Value::String(text)) => Some(self.node_called(&text)?),
             Some(Value::Bool(_) | Value::Array(_) | Value::Object(_)) => None,
         };
-        let why =
-            || ApiError::bad_request(format!("{key} must be the name of a member, such as \"n2\""));
+        let why = || {
+            ApiError::bad_request(format!("{key} must be the name of a member, such as \"db2\""))
+        };
         named.map(Some).ok_or_else(why)
+    }
+
+    fn node_called(&self, name: &str) -> Result<NodeId, ApiError> {
+        self.control.node_called(name).map_err(ApiError::bad_request)
     }
 
     fn flag(&mut self, key: &str) -> Result<Option<bool>, ApiError> {
@@ -417,6 +425,11 @@ pub(super) async fn add_member(
     let missing = |key: &str| ApiError::bad_request(format!("{key} is missing"));
     let node = fields.node("node")?.ok_or_else(|| missing("node"))?;
     let address = fields.text("address")?.ok_or_else(|| missing("address"))?;
+    let name = fields.text("name")?.or_else(|| {
+        // I10: if the order is repeated, the member has that name by now.
+        let is_taken = |name: &str| fields.control.node_called(name).is_ok_and(|it| it != node);
+        default_name(&address.parse().ok()?, is_taken)
+    });
     let witness = fields.flag("witness")?.unwrap_or_default();
     let postgres = fields.text("postgres")?;
     let priority = priority(&mut fields)?.unwrap_or(Member::DEFAULT_PRIORITY);
@@ -439,7 +452,7 @@ pub(super) async fn add_member(
         return Err(ApiError::new(ErrorCode::MemberUnreachable, why));
     }
     let tags = MemberTags::default();
-    let member = Member { kind, address, postgres, store_id, priority, no_failover, tags };
+    let member = Member { name, kind, address, postgres, store_id, priority, no_failover, tags };
     execute(&api, delivery, Order::AddMember { node, member }).await
 }
 
@@ -450,20 +463,21 @@ pub(super) async fn remove_member(
     mut fields: RequestFields,
 ) -> Result<Response, ApiError> {
     let delivery = fields.delivery(&*api.backend)?;
+    let node = fields.node_called(&name)?;
     fields.reject_unknown()?;
-    let node = node_in_path(&name)?;
     execute(&api, delivery, Order::RemoveMember { node }).await
 }
 
-/// `PATCH /members/<node>`: changes the member's tags and addresses.
+/// `PATCH /members/<node>`: changes the member's name, tags and addresses.
 pub(super) async fn tag_member(
     State(api): State<Shared>,
     Path(name): Path<String>,
     mut fields: RequestFields,
 ) -> Result<Response, ApiError> {
     let delivery = fields.delivery(&*api.backend)?;
-    let node = node_in_path(&name)?;
+    let node = fields.node_called(&name)?;
     let change = MemberChange {
+        name: fields.text("name")?,
         address: address(&mut fields, "address")?,
         postgres: address(&mut fields, "postgres")?,
         priority: priority(&mut fields)?,
@@ -473,7 +487,7 @@ pub(super) async fn tag_member(
     };
     let force = fields.flag("force")?.unwrap_or_default();
     fields.reject_unknown()?;
-    let control: std::sync::Arc<ControlState> = api.board.snapshot().control.clone();
+    let control = api.board.snapshot().control.clone();
     let Some(member) = control.members.get(&node) else {
         return Err(ApiError::new(ErrorCode::NotFound, format!("{node} is not a member")));
     };
@@ -508,10 +522,6 @@ fn address(fields: &mut RequestFields, key: &str) -> Result<Option<String>, ApiE
             Err(ApiError::bad_request(format!("{key} must be HOST:PORT, and {text:?} {why}")))
         }
     }
-}
-
-fn node_in_path(name: &str) -> Result<NodeId, ApiError> {
-    name.parse().map_err(|why: String| ApiError::bad_request(why))
 }
 
 fn priority(fields: &mut RequestFields) -> Result<Option<u32>, ApiError> {

@@ -68,8 +68,10 @@ pub struct Configure(pub Value);
 /// Adds a member whose node is already running.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct AddMember {
-    /// Its name.
+    /// Its number, such as `n4`.
     pub node: String,
+    /// Its name. `None`: the host name in its address.
+    pub name: Option<String>,
     /// The address of its node.
     pub address: String,
     /// The address of its PostgreSQL. `None` for a witness.

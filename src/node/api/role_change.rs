@@ -1,13 +1,13 @@
 //! Changes of a node's role, and their reasons.
 
 use pg_replica_protocol::ha::{Action, Core, Role};
-use pg_replica_protocol::ids::{Epoch, NodeId};
+use pg_replica_protocol::ids::Epoch;
 
 /// A change of a node's role, as the log and the hooks get it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoleChange {
-    /// The node whose role changed.
-    pub node: NodeId,
+    /// The name of the member whose role changed.
+    pub name: String,
     /// The cluster's name.
     pub cluster: String,
     /// The role before.

@@ -77,11 +77,10 @@ pub struct Status {
 }
 
 impl Status {
-    /// The member with this name, such as `n2` or `2`.
+    /// The member with this name, or with this number, such as `n2` or `2`.
     #[must_use]
     pub fn member(&self, name: &str) -> Option<&MemberStatus> {
-        let name = name.parse::<NodeId>().ok()?.to_string();
-        self.members.iter().find(|member| member.node == name)
+        self.members.iter().find(|it| it.node == name || name.parse() == Ok(it.number))
     }
 }
 
@@ -101,8 +100,10 @@ pub struct FailoverForecast {
 /// One member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// The member's name.
+    /// The member's name; if it has none, its number as `n2`.
     pub node: String,
+    /// Its number, which its certificate and its configuration file have.
+    pub number: NodeId,
     /// `primary`, `preparing` (elected and not promoted yet), `standby`, `synchronous standby`,
     /// `witness` or `unknown`.
     pub role: String,
@@ -124,6 +125,8 @@ pub struct MemberStatus {
     pub lease_left_ms: Option<u64>,
     /// Whether it is the primary.
     pub is_primary: bool,
+    /// Whether it was added, and has not caught up with the primary yet.
+    pub is_joining: bool,
     /// Whether clients can connect to its PostgreSQL.
     pub accepts_clients: bool,
     /// Why it could not be elected if the primary failed now. Empty if it could.
@@ -382,6 +385,7 @@ fn member(
     let known = control.members.get(&node);
     MemberStatus {
         node: node.to_string(),
+        number: node,
         role: role_text(control, node, valid).into(),
         state: postgres_state(snapshot, node, valid).into(),
         timeline: report.and_then(|r| r.origin).map(|origin| origin.timeline.0),
@@ -392,6 +396,7 @@ fn member(
         has_lease: valid.is_some_and(|report| report.leased),
         lease_left_ms: lease_left(snapshot, now).filter(|_| node == snapshot.node),
         is_primary,
+        is_joining: control.joining.contains(&node),
         accepts_clients: valid.is_some_and(|report| report.accepts_clients),
         failover_obstacles: explained.failover_obstacles,
         waiting_for: explained.waiting_for,

@@ -33,7 +33,7 @@ pub enum BootstrapError {
     /// The Raft store of this member was replaced by an empty one.
     #[error(
         "{node} has an empty Raft store, but cluster {cluster} knows it with another one (was its \
-         disk replaced?); remove the member and add this host under a new number"
+         disk replaced?); see \"Replace a member\" in docs/operations.md"
     )]
     StoreLost {
         /// The cluster.
@@ -138,6 +138,7 @@ pub(super) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> b
     let members = context.config.initial_members.iter().map(|(node, initial)| {
         let store_id = nodes.get(node).map(|n| n.store_id).unwrap_or_default();
         let member = Member {
+            name: initial.name.clone(),
             kind: initial.kind,
             address: initial.address.clone(),
             postgres: initial.postgres.clone(),

@@ -18,6 +18,8 @@ pub const RAFT_ELECTION_MS: (u64, u64) = (350, 400);
 /// A member of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMember {
+    /// What people call it.
+    pub name: Option<String>,
     /// Data member or witness.
     pub kind: MemberKind,
     /// The address of its node.

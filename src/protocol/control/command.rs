@@ -192,6 +192,8 @@ pub enum Order {
 /// A change of a member's addresses and tags.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberChange {
+    /// Its new name.
+    pub name: Option<String>,
     /// The new address of its node.
     pub address: Option<String>,
     /// The new address of its PostgreSQL.
@@ -211,6 +213,7 @@ impl fmt::Display for MemberChange {
         let text = |value: &Option<String>| value.clone();
         let flag = |value: Option<bool>| value.map(|flag| flag.to_string());
         let all = [
+            ("name", text(&self.name)),
             ("address", text(&self.address)),
             ("postgres", text(&self.postgres)),
             ("priority", self.priority.map(|priority| priority.to_string())),

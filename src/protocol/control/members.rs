@@ -9,6 +9,7 @@ use crate::rules::Rules;
 use super::apply::Refusal;
 use super::command::MemberChange;
 use super::history::ClusterEvent;
+use super::names::check_names;
 use super::settings::{Mode, Settings};
 use super::state::{ControlState, Member, MemberKind, OrderOutcome};
 
@@ -182,7 +183,8 @@ impl ControlState {
         if others == 0 {
             return Err(NO_CANDIDATE_LEFT.into());
         }
-        self.members.remove(&node);
+        let name = self.members.remove(&node).and_then(|member| member.name);
+        self.former_names.extend(name.map(|name| (node, name)));
         self.join_order.retain(|other| *other != node);
         self.joining.remove(&node);
         self.removed_members.insert(node);
@@ -218,7 +220,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// Changes a member's addresses and tags: all that are given, or none.
+    /// Changes a member's name, addresses and tags: all that are given, or none.
     pub(super) fn change_member(
         &mut self,
         node: NodeId,
@@ -234,6 +236,7 @@ impl ControlState {
             return Err(format!("the order changes nothing; name an address or a tag of {node}"));
         }
         let mut next = present.clone();
+        next.name = change.name.clone().or(next.name);
         next.address = change.address.clone().unwrap_or(next.address);
         next.postgres = change.postgres.clone().unwrap_or(next.postgres);
         next.priority = change.priority.unwrap_or(next.priority);
@@ -311,8 +314,9 @@ fn reachable_address(text: &str) -> Result<Address, Refusal> {
     Ok(address)
 }
 
-/// Refuses two entries that describe the same node or the same PostgreSQL server.
+/// Refuses two entries that have the same name, node or PostgreSQL server.
 fn check_identities(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
+    check_names(members)?;
     let (mut addresses, mut servers) = (BTreeMap::new(), BTreeMap::new());
     for (node, member) in members {
         if member.store_id == StoreId::default() {

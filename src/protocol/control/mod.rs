@@ -15,6 +15,7 @@ mod command;
 mod evidence;
 mod history;
 mod members;
+mod names;
 mod orders;
 mod outage;
 mod parameters;
@@ -32,6 +33,7 @@ pub use command::{
 pub use evidence::{MissingEvidence, holds_without, missing_evidence};
 pub use history::{ClusterEvent, HistoryEntry};
 pub use members::{NO_CANDIDATE_LEFT, TOO_FEW_FOR_QUORUM_SYNC};
+pub use names::{MemberNames, check_name, default_name};
 pub use orders::NO_SWITCHOVER_SCHEDULED;
 pub use outage::Writes;
 pub use parameters::{

@@ -43,6 +43,8 @@ pub enum MemberKind {
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
+    /// What people call it. Without a name, they use its number.
+    pub name: Option<String>,
     /// Whether it stores the data or only votes.
     pub kind: MemberKind,
     /// The address of its node, `host:port`.
@@ -283,6 +285,8 @@ pub struct ControlState {
     pub quorum_sync_after_copy: bool,
     /// The numbers of removed members. They are never used again (I6).
     pub removed_members: BTreeSet<NodeId>,
+    /// The names that they had, for the history.
+    pub former_names: BTreeMap<NodeId, String>,
     /// The cluster's settings.
     pub settings: Settings,
     /// The roles of certificates and tokens, by their names.

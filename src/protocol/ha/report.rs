@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::control::Timing;
-use crate::ids::{ClusterId, Epoch, NodeId, SystemId, WalPosition};
+use crate::ids::{ClusterId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{
     ArchiveState, AttachedStandby, Check, CheckFailure, Process, Progress, ReplayHold, Side,
     SyncStandbys, TimelineOrigin,
@@ -132,6 +132,8 @@ pub struct Report {
     pub pending_restart: Vec<String>,
     /// Whether its node is about to shut down, and PostgreSQL with it.
     pub leaving: bool,
+    /// When its node was started.
+    pub started_at: UnixTime,
     /// What its node does to PostgreSQL now.
     pub activity: Option<Activity>,
     /// Whether a base backup is being taken from it.

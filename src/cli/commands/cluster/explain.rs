@@ -10,7 +10,7 @@ use crate::screen::{print_json, print_line};
 /// The arguments of `pg_replica explain`.
 #[derive(Debug, Args)]
 pub(crate) struct ExplainArgs {
-    /// Name of the member, such as n2.
+    /// Name of the member, such as db2.
     pub node: String,
     #[command(flatten)]
     pub(super) api: ApiArgs,

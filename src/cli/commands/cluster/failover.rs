@@ -10,7 +10,7 @@ use crate::client::{ApiArgs, ApiClient, ClientError};
 /// The arguments of `pg_replica failover`.
 #[derive(Debug, Args)]
 pub(crate) struct FailoverArgs {
-    /// Standby that becomes the primary, such as n2.
+    /// Standby that becomes the primary, such as db2.
     #[arg(long, value_name = "NODE")]
     pub to: String,
     /// Accept the loss of all commits that the new primary does not have. The old primary's data

@@ -3,10 +3,12 @@
 use clap::{Args, Subcommand};
 use pg_replica_node::api::requests::{AddMember, ChangeMember, RemoveMember};
 use pg_replica_node::api::{MemberStatus, Status};
-use pg_replica_protocol::control::MemberChange;
+use pg_replica_protocol::control::{self, MemberChange};
+use pg_replica_protocol::ids::NodeId;
 use serde_json::Value;
 
 use super::confirm;
+use super::replace::{self, ReplaceArgs, number_of_node};
 use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::{print_json, print_line, table};
 
@@ -24,9 +26,9 @@ pub(crate) struct MembersArgs {
 pub(super) enum MembersCommand {
     /// Show the members with their addresses and tags.
     List,
-    /// Add a member. Its node must be running, and its number must never have been used before.
+    /// Add a member. Its node must be running (`pg_replica init --join` writes its files).
     Add {
-        /// Name of the new member, such as n4.
+        /// Name of the new member, such as db4.
         node: String,
         /// Address at which the other members reach its node (`peers` in its configuration file).
         #[arg(long, value_name = "HOST:PORT")]
@@ -43,11 +45,23 @@ pub(super) enum MembersCommand {
         /// This member must not become primary, not even by a switchover.
         #[arg(long)]
         no_failover: bool,
+        /// The number in its configuration file [default: ask the node, on port 8008].
+        #[arg(long, value_name = "N")]
+        number: Option<u64>,
     },
-    /// Change what a member is used for.
+    /// Replace a member by a new node, which gets its name and its tags.
+    ///
+    /// The new node must be running (`pg_replica init --join` writes its files). A dead member is
+    /// removed at once, and a living one as soon as the new member has caught up. If the command is
+    /// interrupted, run it again.
+    Replace(ReplaceArgs),
+    /// Change the name of a member, or what it is used for.
     Tag {
-        /// Name of the member, such as n4.
+        /// Name of the member, such as db4.
         node: String,
+        /// Its new name.
+        #[arg(long)]
+        name: Option<String>,
         /// If several standbys have the same WAL, the one with the highest priority is elected.
         #[arg(long)]
         priority: Option<u32>,
@@ -64,7 +78,7 @@ pub(super) enum MembersCommand {
     /// Change the addresses at which the others reach a member. Change them in its own
     /// configuration file, too, and restart its node.
     Move {
-        /// Name of the member, such as n4.
+        /// Name of the member, such as db4.
         node: String,
         /// New address of its node (`peers` in its configuration file).
         #[arg(long, value_name = "HOST:PORT")]
@@ -76,10 +90,10 @@ pub(super) enum MembersCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Remove a member. Its number cannot be used again. The primary cannot be removed; switch over
+    /// Remove a member for good. The primary cannot be removed; switch over
     /// first. While there is no primary, only a witness can be removed.
     Remove {
-        /// Name of the member, such as n4.
+        /// Name of the member, such as db4.
         node: String,
         /// Skip the confirmation prompt.
         #[arg(long, short)]
@@ -90,14 +104,20 @@ pub(super) enum MembersCommand {
 pub(super) async fn run(args: &MembersArgs, client: &ApiClient) -> Result<(), ClientError> {
     let response = match args.command.clone() {
         MembersCommand::List => return list(client).await,
-        MembersCommand::Add { node, address, postgres, witness, priority, no_failover } => {
-            let request = AddMember { node, address, postgres, witness, priority, no_failover };
-            client.send_order(request).await?
+        MembersCommand::Add { node, address, postgres, witness, priority, no_failover, number } => {
+            let (number, name) = match node.parse::<NodeId>() {
+                Ok(number) => (number, None),
+                Err(_) => (number_of_node(&address, number).await?, Some(node)),
+            };
+            let node = number.to_string();
+            let new = AddMember { node, name, address, postgres, witness, priority, no_failover };
+            client.send_order(new).await?
         }
-        MembersCommand::Tag { node, priority, no_failover, no_load_balance, no_sync } => {
-            let unchanged = MemberChange::default();
+        MembersCommand::Replace(args) => replace::run(&args, client).await?,
+        MembersCommand::Tag { node, name, priority, no_failover, no_load_balance, no_sync } => {
+            let same = MemberChange::default();
             let tags =
-                MemberChange { priority, no_failover, no_load_balance, no_sync, ..unchanged };
+                MemberChange { name, priority, no_failover, no_load_balance, no_sync, ..same };
             change(client, ChangeMember { node, change: tags, force: false }).await?
         }
         MembersCommand::Move { node, address, postgres, force } => {
@@ -107,8 +127,8 @@ pub(super) async fn run(args: &MembersArgs, client: &ApiClient) -> Result<(), Cl
         MembersCommand::Remove { node, yes } => {
             check_name(&node)?;
             let question = format!(
-                "Remove {node} from the cluster? Its data directory is kept, but its number cannot \
-                 be used again."
+                "Remove {node} from the cluster? Its data directory is kept, but it can only come \
+                 back as a new member."
             );
             confirm(&question, yes)?;
             client.send_order(RemoveMember(node)).await?
@@ -128,12 +148,10 @@ async fn change(client: &ApiClient, request: ChangeMember) -> Result<Value, Clie
 
 /// The name becomes a part of the request's path.
 fn check_name(node: &str) -> Result<(), ClientError> {
-    if node.is_empty() || !node.chars().all(|letter| letter.is_ascii_alphanumeric()) {
-        return Err(ClientError::Usage(format!(
-            "{node:?} is not the name of a member, such as n2"
-        )));
+    if node.parse::<NodeId>().is_ok() {
+        return Ok(());
     }
-    Ok(())
+    control::check_name(node).map_err(ClientError::Usage)
 }
 
 async fn list(client: &ApiClient) -> Result<(), ClientError> {
@@ -147,12 +165,14 @@ async fn list(client: &ApiClient) -> Result<(), ClientError> {
 }
 
 pub(super) fn text(status: &Status) -> String {
-    let heading = ["NODE", "ROLE", "ADDRESS", "POSTGRESQL", "PRIORITY", "RAFT VOTER", "TAGS"];
+    let heading =
+        ["NODE", "NUMBER", "ROLE", "ADDRESS", "POSTGRESQL", "PRIORITY", "RAFT VOTER", "TAGS"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];
     for member in &status.members {
         let votes = status.raft_voters.contains(&member.node);
         rows.push(vec![
             member.node.clone(),
+            member.number.0.to_string(),
             member.role.clone(),
             member.address.clone(),
             if member.postgres.is_empty() { "-".into() } else { member.postgres.clone() },

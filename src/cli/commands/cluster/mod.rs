@@ -11,6 +11,7 @@ mod history;
 mod members;
 mod operator_request;
 mod pause;
+mod replace;
 mod restart;
 mod rights;
 mod status;
@@ -60,7 +61,7 @@ pub(crate) enum CliCommand {
     Purge(operator_request::MemberArgs),
     /// Show or change the settings that all members share.
     Config(config::ConfigArgs),
-    /// Show, add, tag or remove members.
+    /// Show, add, replace, tag or remove members.
     Members(members::MembersArgs),
     /// Show, grant or revoke the roles of people and tools.
     #[command(after_help = rights::ROLES)]

@@ -10,7 +10,7 @@ use crate::client::{ApiArgs, ApiClient, ClientError};
 /// The arguments of these subcommands.
 #[derive(Debug, Args)]
 pub(crate) struct MemberArgs {
-    /// Name of the member, such as n2.
+    /// Name of the member, such as db2.
     pub node: String,
     /// Skip the confirmation prompt.
     #[arg(long, short)]

@@ -28,7 +28,7 @@ const RESTART_LIMIT: Duration = Duration::from_mins(2);
 /// The arguments of `pg_replica restart`.
 #[derive(Debug, Args)]
 pub(crate) struct RestartArgs {
-    /// Name of the member, such as n2.
+    /// Name of the member, such as db2.
     #[arg(required_unless_present = "pending")]
     pub node: Option<String>,
     /// Restart PostgreSQL on every member where a changed parameter waits for it: the standbys one

@@ -21,7 +21,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// The arguments of `pg_replica switchover`.
 #[derive(Debug, Args)]
 pub(crate) struct SwitchoverArgs {
-    /// Standby that becomes the primary, such as n2 [default: the one with the most WAL].
+    /// Standby that becomes the primary, such as db2 [default: the one with the most WAL].
     #[arg(long, value_name = "NODE")]
     pub to: Option<String>,
     /// Switch over at this time, such as "2026-12-24 03:00+01:00". Replaces an earlier schedule.

@@ -33,6 +33,8 @@ pub struct PostgresInstance {
     pub installation: Installation,
     /// The data directory. The node also writes to its parent folder: base backups are made there.
     pub data: PathBuf,
+    /// Where new data directories keep their WAL; `None`: inside of them.
+    pub wal_parent: Option<PathBuf>,
     /// The folder for the socket, the certificates, the server log, and what was moved aside.
     pub home: PathBuf,
     /// `listen_addresses`.

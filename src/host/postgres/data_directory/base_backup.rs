@@ -12,8 +12,7 @@ use crate::guard::kill_copy_tools;
 use crate::postgres::configuration::conninfo::conninfo;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{
-    is_empty, remove_file, remove_folder, replace_file, sibling, sync_file_system, sync_folder,
-    transient,
+    is_empty, remove_file, replace_file, sibling, sync_file_system, sync_folder, transient,
 };
 use crate::postgres::process::POLL_INTERVAL;
 use crate::postgres::process::session::{Session, SessionError, connect_to, session_options};
@@ -21,6 +20,7 @@ use crate::postgres::wal::completeness;
 
 use super::copy_progress::CopyProgress;
 use super::tablespaces::{self, CopiedTablespace};
+use super::wal_folder::{new_wal_option, remove_with_wal};
 use super::{
     QUERY_TIMEOUT, SIZE_TIMEOUT, end_leftover_programs, move_into_place, moved_aside,
     unfinished_rewind, unneeded_file,
@@ -61,6 +61,7 @@ pub(crate) async fn base_backup(
     command.current_dir(&copy).arg("-D").arg(&copy);
     command.args(["-d", &conninfo(instance, source), "-X", "stream", "-c", "fast"]);
     command.arg("--no-password").env("PGOPTIONS", session_options(instance));
+    command.args(instance.wal_parent.as_deref().map(new_wal_option));
     tablespaces::create(instance, &tablespaces)?;
     for CopiedTablespace { from, to } in &tablespaces {
         let escaped = |path: &str| path.replace('=', "\\=");
@@ -76,9 +77,9 @@ pub(crate) async fn base_backup(
         return Err(why);
     }
     replace_file(&copy.join("standby.signal"), b"").map_err(transient)?;
-    sync_file_system(copy.clone()).await.map_err(transient)?;
-    for tablespace in tablespaces {
-        sync_file_system(tablespace.to).await.map_err(transient)?;
+    let folders = [copy.clone(), copy.join("pg_wal")].into_iter();
+    for folder in folders.chain(tablespaces.into_iter().map(|it| it.to)) {
+        sync_file_system(folder).await.map_err(transient)?;
     }
     if is_empty(&instance.data).map_err(transient)? {
         move_into_place(&copy, &instance.data).map_err(transient)?;
@@ -99,7 +100,7 @@ async fn remove_unfinished_copy(instance: &PostgresInstance) -> io::Result<()> {
     // path of the data directory, where the copy will be.
     let folders = vec![copy.clone(), instance.home.clone()];
     let clear = move || {
-        remove_folder(&copy)?;
+        remove_with_wal(&of_instance, &copy)?;
         tablespaces::remove_leftovers(&of_instance)
     };
     end_leftover_programs(folders, clear).await

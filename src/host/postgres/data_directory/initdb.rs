@@ -6,13 +6,14 @@ use pg_replica_protocol::postgres::PostgresError;
 use crate::guard::kill_postgres;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::settings::{self, ServerSettings};
-use crate::postgres::files::{is_empty, remove_folder, sibling, sync_file_system, transient};
+use crate::postgres::files::{is_empty, sibling, sync_file_system, transient};
 use crate::postgres::programs::run;
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 
 use super::copy_progress::CopyProgress;
 use super::roles::create_roles;
+use super::wal_folder::{new_wal_option, remove_with_wal};
 use super::{end_leftover_programs, move_into_place};
 
 /// Creates a database cluster for `cluster`, whose first timeline belongs to `epoch`.
@@ -28,11 +29,11 @@ pub(crate) async fn initdb(
         return Err(PostgresError::Permanent(why));
     }
     let new = sibling(&instance.data, "new");
-    let leftover = new.clone();
+    let (leftover, of_instance) = (new.clone(), instance.clone());
     let clear = move || {
         // A single-user server of an interrupted attempt may still run there.
         kill_postgres(&leftover);
-        remove_folder(&leftover)
+        remove_with_wal(&of_instance, &leftover)
     };
     end_leftover_programs(vec![instance.home.clone()], clear).await.map_err(transient)?;
     let mut command = instance.command("initdb");
@@ -45,6 +46,7 @@ pub(crate) async fn initdb(
         .args(["--data-checksums", "--auth-local", "peer", "--auth-host", "scram-sha-256"])
         // The file system is synced below, once.
         .args(["--no-instructions", "--no-sync"])
+        .args(instance.wal_parent.as_deref().map(new_wal_option))
         // Of two contradicting options, the last one counts.
         .args(&instance.initdb_options);
     progress.watch(&new, run(command)).await?;
@@ -53,7 +55,9 @@ pub(crate) async fn initdb(
     let new_instance = PostgresInstance { data: new.clone(), ..instance.clone() };
     settings::write(&new_instance, &ServerSettings::default()).map_err(transient)?;
     let system_id = ControlFile::read(&new_instance).await?.system_id;
-    sync_file_system(new.clone()).await.map_err(transient)?;
+    for folder in [new.clone(), new.join("pg_wal")] {
+        sync_file_system(folder).await.map_err(transient)?;
+    }
     move_into_place(&new, &instance.data).map_err(transient)?;
     Ok(system_id)
 }

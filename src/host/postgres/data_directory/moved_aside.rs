@@ -12,9 +12,9 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::files::remove_folder;
 
 use super::tablespaces;
+use super::wal_folder::{own_folder_of, remove_with_wal};
 
 /// What the names of these folders contain after the name of the data directory.
 const DATA: &str = "data-aside";
@@ -97,7 +97,7 @@ fn delete_one(instance: &PostgresInstance, folder: &Path) -> io::Result<()> {
             tablespaces::delete(&tablespace)?;
         }
     }
-    remove_folder(folder)
+    remove_with_wal(instance, folder)
 }
 
 /// How many bytes everything has that was moved aside. It does not change there, so its size is
@@ -114,7 +114,9 @@ impl MovedAside {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut sizes = BTreeMap::new();
         for folder in list(instance)? {
-            let size = known.get(&folder).copied().map_or_else(|| size_of(&folder), Ok)?;
+            let parts = own_folder_of(instance, &folder).into_iter().chain([folder.clone()]);
+            let count = || parts.map(|part| size_of(&part)).sum();
+            let size = known.get(&folder).copied().map_or_else(count, Ok)?;
             sizes.insert(folder, size);
         }
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = sizes;

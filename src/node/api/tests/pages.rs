@@ -5,9 +5,9 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::{Method, Request, StatusCode, Version};
 use pg_replica_protocol::control::{Command, Member, MemberKind, Order};
-use pg_replica_protocol::ha::{Event, Report};
+use pg_replica_protocol::ha::{Event, FailedCheck, Report};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
-use pg_replica_protocol::postgres::{Observation, Process, Side};
+use pg_replica_protocol::postgres::{Check, CheckFailure, Observation, Process, Side};
 use serde_json::json;
 
 use crate::api::Status;
@@ -102,7 +102,6 @@ async fn the_lag_of_a_standby_is_measured_by_its_replay_lsn() {
     assert_eq!(api.code("/replica?lag=600").await, 200);
     assert_eq!(api.code("/replica?lag=599").await, 503);
     assert_eq!(api.code("/replica?lag=100&mode=write").await, 200);
-    assert_eq!(api.code("/readiness").await, 200);
     // The Raft leader stops responding: the last known LSN of the primary stays valid.
     api.backend.reports.lock().unwrap().clear();
     api.backend.set_time(4_000);
@@ -249,9 +248,10 @@ async fn a_member_tagged_no_load_balance_gets_no_queries_but_is_ready() {
     let mut control = cluster();
     control.members.get_mut(&NodeId(2)).unwrap().tags.no_load_balance = true;
     node.step(1_050, Event::Control(Arc::new(control)));
+    node.is_answered(1_050);
     let api = TestApi::new(&node, 1_051);
     *api.backend.reports.lock().unwrap() =
-        vec![MemberReport { report: report(1, &primary(1_000)), age_ms: 20 }];
+        heard([report(1, &primary(1_000)), report(2, &standby(900))]);
     for path in ["/replica", "/read-only", "/quorum"] {
         assert_eq!(api.code(path).await, 503, "{path}");
     }
@@ -345,4 +345,56 @@ async fn without_a_raft_leader_the_lag_counts_from_what_the_primary_has_sent_to_
     let api = TestApi::new(&node, 1_301);
     assert_eq!(api.code("/replica?lag=4100&mode=write").await, 200);
     assert_eq!(api.code("/replica?lag=4099&mode=write").await, 503);
+}
+
+fn heard(reports: impl IntoIterator<Item = Report>) -> Vec<MemberReport> {
+    reports.into_iter().map(|report| MemberReport { report, age_ms: 0 }).collect()
+}
+
+#[tokio::test]
+async fn a_standby_is_ready_only_with_contact_in_both_directions_and_after_catching_up() {
+    let why_not = async |is_answered: bool, change: fn(&mut [Report; 3])| {
+        let mut node = TestNode::standby();
+        if is_answered {
+            node.is_answered(1_050);
+        }
+        let mut reports =
+            [report(1, &primary(1_000)), report(2, &standby(900)), report(3, &standby(900))];
+        change(&mut reports);
+        let api = TestApi::new(&node, 1_051);
+        *api.backend.reports.lock().unwrap() = heard(reports);
+        api.get("/readiness").await.1["error"].as_str().unwrap_or_default().to_owned()
+    };
+    assert_eq!(why_not(true, |_| {}).await, "");
+    assert_eq!(why_not(false, |_| {}).await, "no Raft leader answers n2");
+    assert!(why_not(true, |all| all[2].version = u64::MAX).await.contains("have not reached n2"));
+    assert!(why_not(true, |all| all[1].is_vouched_for = false).await.contains("not caught up"));
+    let has_old_address = |all: &mut [Report; 3]| {
+        let check = Check::Login(NodeId(2), "10.0.0.2:5432".into());
+        let failure = CheckFailure::Dead("no answer".into());
+        all[2].failed_checks.push(FailedCheck { check, failure, silent_ms: 0 });
+    };
+    assert!(why_not(true, has_old_address).await.contains("no answer"));
+}
+
+#[tokio::test]
+async fn pages_and_orders_use_the_names_of_the_members() {
+    let (mut node, mut control) = (TestNode::standby(), cluster());
+    for (number, member) in &mut control.members {
+        member.name = Some(format!("db-{}", number.0 - 1));
+    }
+    control.settings.parameters.insert("application_name".into(), "n1".into());
+    node.step(1_050, Event::Control(Arc::new(control)));
+    let api = TestApi::new(&node, 1_051);
+    let status: Status = serde_json::from_value(api.get("/status").await.1).unwrap();
+    assert_eq!((&*status.node, status.primary.as_deref()), ("db-1", Some("db-0")));
+    assert_eq!(status.member("n3").unwrap().node, "db-2");
+    assert!(api.get("/primary").await.1["error"].as_str().unwrap().ends_with("belongs to db-0"));
+    let metrics = api.send(Request::get("/metrics").body(Body::empty()).unwrap()).await.1;
+    assert!(String::from_utf8(metrics).unwrap().contains("name=\"db-1\""));
+    assert!(!api.get("/config").await.1.to_string().contains("db-0"));
+    api.post("/switchover", r#"{"to": "db-2"}"#).await;
+    assert_eq!(api.backend.ordered(), [Order::Switchover { to: Some(NodeId(3)) }]);
+    let unknown = api.post("/switchover", r#"{"to": "db-3"}"#).await.1;
+    assert_eq!(unknown["error"], "\"db-3\" is not a member; the members are db-0, db-1, db-2");
 }

@@ -12,6 +12,7 @@ use crate::rules::Rules;
 
 pub(super) fn member(node: u64) -> Member {
     Member {
+        name: None,
         kind: MemberKind::Data,
         address: format!("n{node}"),
         postgres: format!("pg{node}:5432"),

@@ -170,6 +170,24 @@ fn a_members_addresses_and_tags_are_changed_together_or_not_at_all() {
 }
 
 #[test]
+fn a_name_belongs_to_one_member_and_stays_known_after_its_removal() {
+    let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
+    let name = |id, node, name: &str| {
+        let change = MemberChange { name: Some(name.into()), ..MemberChange::default() };
+        order(id, Order::ChangeMember { node: NodeId(node), change })
+    };
+    assert_done(&mut control, &name(1, 3, "db3"));
+    assert_refused(&mut control, &name(2, 2, "db3"), "called db3 already");
+    assert_refused(&mut control, &name(3, 2, "n3"), "looks like the number");
+    assert_refused(&mut control, &name(4, 2, "a\"b"), "not the name of a member");
+    assert_done(&mut control, &add(5, 4));
+    assert_done(&mut control, &remove(6, 3));
+    assert_done(&mut control, &name(7, 4, "db3"));
+    assert_eq!(control.node_called("db3"), Ok(NodeId(4)));
+    assert_eq!(control.names().put_into("n2, n3"), "n2, db3");
+}
+
+#[test]
 fn members_that_have_swapped_their_addresses_are_recorded_one_after_the_other() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::QuorumSync);
     for (number, member) in (1..).zip(control.members.values_mut()) {

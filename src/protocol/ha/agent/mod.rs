@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::control::ControlState;
-use crate::ids::{ActionId, Epoch, Lsn, Moment, NodeId, WalPosition};
+use crate::ids::{ActionId, Epoch, Lsn, Moment, NodeId, UnixTime, WalPosition};
 use crate::postgres::{Observation, Process, Side, StopMode};
 use crate::rules::Rules;
 
@@ -343,6 +343,7 @@ impl Agent {
             awaited_voters: BTreeSet::new(),
             pending_restart: seen.map_or_else(Vec::new, |seen| seen.pending_restart.clone()),
             leaving: false,
+            started_at: UnixTime::default(),
             activity: self.activity(now),
             serves_backup: seen.is_some_and(|seen| seen.serves_backup),
             cancelled_waits: seen.map_or(0, |seen| seen.cancelled_waits),

@@ -143,18 +143,36 @@ impl<'a> Takeover<'a> {
         }
         let mut obstacles: Vec<String> =
             own_failures(report).map(|it| format!("it {it}")).collect();
-        if let Some(unreachable) = self.unreachable(report.node) {
-            obstacles.push(unreachable.why);
-        } else {
-            let standbys = self.checkers_of(report.node).filter(|it| !self.is_primary(it.node));
-            obstacles.extend(standbys.filter_map(|other| {
-                Some(format!("{} {}", other.node, failed_login(other, report.node)?))
-            }));
-        }
+        obstacles.extend(self.failed_logins_to(report.node));
         obstacles.extend(self.other_timeline(report));
         obstacles.extend(self.too_far_behind(report));
         obstacles.extend(too_much_to_replay(report));
         obstacles
+    }
+
+    /// Which other members cannot log in to the PostgreSQL of this one, and why.
+    #[must_use]
+    pub fn failed_logins_to(&self, node: NodeId) -> Vec<String> {
+        if let Some(unreachable) = self.unreachable(node) {
+            return vec![unreachable.why];
+        }
+        let standbys = self.checkers_of(node).filter(|it| !self.is_primary(it.node));
+        standbys.filter_map(|it| Some(format!("{} {}", it.node, failed_login(it, node)?))).collect()
+    }
+
+    /// The standby to which a primary hands over before its node shuts down; `None` if none is
+    /// ready. Of those with the highest priority, it is the one whose node was started last: in a
+    /// rolling update, that one is not stopped again.
+    #[must_use]
+    pub fn successor_for_shutdown(&self) -> Option<NodeId> {
+        let standbys = self.standbys().filter_map(|node| self.alive.get(&node));
+        let ready = standbys.filter(|it| !it.leaving && it.receiver.is_some()).filter(|it| {
+            self.obstacles_of(it).is_empty() && self.missing_slots(it).next().is_none()
+        });
+        let priority = |node| self.control.members.get(&node).map(|member| member.priority);
+        ready
+            .max_by_key(|it| (priority(it.node), !it.serves_backup, it.started_at))
+            .map(|it| it.node)
     }
 
     /// The users' replication slots of which this standby has no copy yet. It could take over, but

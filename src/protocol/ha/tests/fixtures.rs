@@ -47,6 +47,7 @@ pub(super) fn do_it(control: &mut ControlState, command: &Command) {
 pub(super) fn bootstrapped(nodes: u64, mode: Mode) -> ControlState {
     let members = (1..=nodes).map(|n| {
         let member = Member {
+            name: None,
             kind: MemberKind::Data,
             address: format!("n{n}"),
             postgres: format!("pg{n}:5432"),
@@ -173,6 +174,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         problem: None,
         pending_restart: Vec::new(),
         leaving: false,
+        started_at: UnixTime::default(),
         activity: None,
         serves_backup: false,
         replay_hold: None,

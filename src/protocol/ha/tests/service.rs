@@ -6,7 +6,7 @@ use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, Mode};
 use crate::ha::coordinator::Coordinator;
 use crate::ha::{FailedCheck, Forecast, ReceiverReport, Report, Takeover};
-use crate::ids::{Epoch, Lsn, NodeId, Term};
+use crate::ids::{Epoch, Lsn, NodeId, Term, UnixTime};
 use crate::postgres::{AttachedStandby, Check, CheckFailure, Process, Side};
 use crate::rules::Rules;
 
@@ -284,4 +284,23 @@ fn an_outage_begins_when_postgres_stops_serving_and_not_when_its_node_falls_sile
     let decision = coordinator.decide(at(3_500), &control, Rules::ALL_KEPT).expect("a decision");
     let ended = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 700 };
     assert_eq!(decision.command, ended);
+}
+
+#[test]
+fn a_primary_that_shuts_down_prefers_the_ready_standby_that_was_started_last() {
+    let successor = |priority_of_n3, change: fn(&mut [Report])| {
+        let (mut control, mut reports) = (with_primary(3, Mode::QuorumSync), healthy(3));
+        control.members.get_mut(&NodeId(3)).unwrap().priority += priority_of_n3;
+        for (report, started_at) in reports[1..].iter_mut().zip([20, 10]) {
+            let receiver = ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms: 0 };
+            (report.receiver, report.started_at) = (Some(receiver), UnixTime(started_at));
+        }
+        change(&mut reports);
+        Takeover::new(&control, &reports, None).successor_for_shutdown().map(|node| node.0)
+    };
+    assert_eq!(successor(0, |_| {}), Some(2));
+    assert_eq!(successor(1, |_| {}), Some(3));
+    assert_eq!(successor(0, |all| all[1].leaving = true), Some(3));
+    assert_eq!(successor(0, |all| all[1].failed_checks.push(dead(Check::Disk, 1))), Some(3));
+    assert_eq!(successor(0, |all| all[0].user_slots = ["s".into()].into()), None);
 }

@@ -1,0 +1,133 @@
+//! `pg_replica members replace`: a new node takes the place of a member.
+
+use std::time::Duration;
+
+use clap::Args;
+use pg_replica_host::OsClock;
+use pg_replica_node::api::{MemberStatus, RoutePage, Status};
+use pg_replica_node::env::Clock;
+use pg_replica_node::http::HttpRequest;
+use pg_replica_protocol::ids::NodeId;
+use serde_json::{Value, json};
+
+use super::confirm;
+use crate::client::{ApiClient, ClientError};
+use crate::config::{API_PORT, Address};
+use crate::replacement::{NextStep, Replacement, host_before, is_alive, name_before};
+use crate::screen::print_error;
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The arguments of `pg_replica members replace`.
+#[derive(Clone, Debug, Args)]
+pub(super) struct ReplaceArgs {
+    /// Name of the member, such as db3.
+    node: String,
+    /// Host of the new node, which uses the same ports [default: the host of the member].
+    #[arg(long)]
+    host: Option<String>,
+    /// The number in its configuration file [default: ask the node, on port 8008].
+    #[arg(long, value_name = "N")]
+    number: Option<u64>,
+    /// Skip the confirmation prompt.
+    #[arg(long, short)]
+    yes: bool,
+}
+
+pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value, ClientError> {
+    let status: Status = client.get("/status").await?;
+    let (name, replacement) = plan(args, &status).await?;
+    let host = replacement.address.host();
+    confirm(&format!("Replace {name} by the new node at {host}?"), args.yes)?;
+    let mut said = String::new();
+    loop {
+        let status: Status = client.get("/status").await?;
+        let new = status.members.iter().find(|it| it.number == replacement.new);
+        let is_copying = new.is_some_and(|new| new.is_joining && status.primary.is_some());
+        match replacement.next_step(&status) {
+            NextStep::Done if new.is_none() => {
+                return Err(ClientError::Refused(format!("somebody has removed {name} meanwhile")));
+            }
+            NextStep::Done => {
+                let rest = if is_copying { ", and is copying the database" } else { "" };
+                return Ok(json!({ "message": format!("{name} is now at {host}{rest}") }));
+            }
+            NextStep::Send(order) => match client.send_order(order).await {
+                Ok(_) => {}
+                // The old member may be needed until the new one has the data.
+                Err(ClientError::Refused(_)) if is_copying => {}
+                Err(why) => {
+                    print_error("The replacement is not complete; run the command again.");
+                    return Err(why);
+                }
+            },
+            NextStep::Wait => {}
+        }
+        let news = new.and_then(|new| new.problem.as_ref().or(new.in_progress.as_ref()));
+        if let Some(news) = news.filter(|news| **news != said) {
+            print_error(&format!("{name}: {news}"));
+            said.clone_from(news);
+        }
+        OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
+    }
+}
+
+/// Checks what can be checked before the first order. Returns the member's name, too.
+async fn plan(args: &ReplaceArgs, status: &Status) -> Result<(String, Replacement), ClientError> {
+    let is_begun = |it: &&MemberStatus| it.node != args.node && name_before(it) == args.node;
+    let begun = status.members.iter().find(is_begun);
+    let old = begun.or_else(|| status.member(&args.node)).ok_or_else(|| {
+        let why = format!("{} is not a member; see `pg_replica members list`", args.node);
+        ClientError::Usage(why)
+    })?;
+    let name = name_before(old).to_owned();
+    let successor = status.member(&name).filter(|it| it.number != old.number);
+    let host = args.host.clone().unwrap_or_else(|| host_before(successor.unwrap_or(old)));
+    let address = at_host(&host, &old.address)?;
+    let postgres = (old.role != "witness").then(|| at_host(&host, &old.postgres)).transpose()?;
+    let new = number_of_node(&address.to_string(), args.number).await?;
+    let is_next = successor.map_or(new.0 >= status.next_number, |it| it.number == new);
+    let refusal = if status.primary.as_ref() == Some(&old.node) {
+        format!("{name} is the primary; switch over to another member first")
+    } else if !is_next {
+        format!(
+            "the node at {host} has the number {}, and a new member needs {} or more; give it new \
+             files from `pg_replica init --join`, and empty directories",
+            new.0, status.next_number
+        )
+    } else if is_alive(old) && old.address == address.to_string() {
+        format!("{name} has just reported from {host}; stop it, or name the new host with --host")
+    } else {
+        return Ok((name, Replacement { old: old.number, new, address, postgres }));
+    };
+    Err(ClientError::Refused(refusal))
+}
+
+/// The port of `address` on another host.
+fn at_host(host: &str, address: &str) -> Result<Address, ClientError> {
+    let port = address.rsplit(':').next().unwrap_or_default();
+    let at = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+    at.parse().map_err(|_| ClientError::Usage(format!("{host:?} is no host name or IP address")))
+}
+
+/// The number of the node at `address`, unless it is `given`. The answer needs no trust: the
+/// cluster adds a node only if its certificate has that number.
+pub(super) async fn number_of_node(
+    address: &str,
+    given: Option<u64>,
+) -> Result<NodeId, ClientError> {
+    if let Some(number) = given {
+        return Ok(NodeId(number));
+    }
+    let parsed = address.parse::<Address>();
+    let parsed = parsed.map_err(|why| ClientError::Usage(format!("{address:?} {why}")))?;
+    let api = parsed.at_port(API_PORT).to_string();
+    let answer = HttpRequest::get("/route").send(&api, None, ANSWER_TIMEOUT).await;
+    let page = answer.ok().and_then(|it| serde_json::from_slice::<RoutePage>(&it.body).ok());
+    page.map(|page| page.node).ok_or_else(|| {
+        ClientError::Refused(format!(
+            "no node answers at {api}; start the new node first, or give its number with --number"
+        ))
+    })
+}

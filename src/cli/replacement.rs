@@ -1,0 +1,160 @@
+//! Replaces a member by a node with a new number. The new member gets the name and the tags.
+//!
+//! It takes several orders. Each follows from the status alone, so whoever was interrupted can go
+//! on. `pg_replica members replace` uses this, and so does a container that has lost its volume.
+
+use pg_replica_node::api::requests::{AddMember, ApiRequest, ChangeMember, RemoveMember};
+use pg_replica_node::api::{MemberStatus, Status};
+use pg_replica_protocol::address::Address;
+use pg_replica_protocol::control::MemberChange;
+use pg_replica_protocol::ids::NodeId;
+
+/// A member that has reported within this time is alive.
+const ALIVE_WITHIN_MS: u64 = 10_000;
+
+/// Which member is replaced by which node.
+pub(crate) struct Replacement {
+    pub(crate) old: NodeId,
+    pub(crate) new: NodeId,
+    /// The address of the new node.
+    pub(crate) address: Address,
+    /// The address of its PostgreSQL; `None` for a witness.
+    pub(crate) postgres: Option<Address>,
+}
+
+/// What a replacement needs next.
+#[derive(Debug, PartialEq)]
+pub(crate) enum NextStep {
+    Send(ApiRequest),
+    /// The new member has to catch up first, because the old one is still of use.
+    Wait,
+    Done,
+}
+
+impl Replacement {
+    pub(crate) fn next_step(&self, status: &Status) -> NextStep {
+        let member = |node: NodeId| status.members.iter().find(|it| it.number == node);
+        let Some(old) = member(self.old) else { return NextStep::Done };
+        let Some(new) = member(self.new) else { return NextStep::Send(self.make_room_or_add(old)) };
+        if (new.no_sync, new.no_load_balance) != (old.no_sync, old.no_load_balance) {
+            let (no_sync, no_load_balance) = (Some(old.no_sync), Some(old.no_load_balance));
+            let tags = MemberChange { no_sync, no_load_balance, ..MemberChange::default() };
+            return NextStep::Send(change(new, tags));
+        }
+        let has_caught_up =
+            self.postgres.is_none() || (new.state == "streaming" && !new.is_joining);
+        if is_alive(old) && !has_caught_up {
+            return NextStep::Wait;
+        }
+        NextStep::Send(RemoveMember(self.old.to_string()).into())
+    }
+
+    /// No two members have the same name or address, so the old one gives them up first.
+    fn make_room_or_add(&self, old: &MemberStatus) -> ApiRequest {
+        let (address, postgres) = (self.address.to_string(), self.postgres.as_ref());
+        let postgres = postgres.map(ToString::to_string);
+        let is_in_the_way = old.address == address || Some(&old.postgres) == postgres.as_ref();
+        let name = name_before(old);
+        if name == old.node || is_in_the_way {
+            let lost = |at: &Address| format!("{}:{}", lost_host(old, at.host()), at.port());
+            let given_up = MemberChange {
+                name: Some(format!("{name}.old-{}", old.number.0)),
+                address: Some(lost(&self.address)).filter(|_| is_in_the_way),
+                postgres: self.postgres.as_ref().map(lost).filter(|_| is_in_the_way),
+                ..MemberChange::default()
+            };
+            return change(old, given_up);
+        }
+        let new = AddMember {
+            node: self.new.to_string(),
+            name: Some(name.to_owned()).filter(|name| name.parse::<NodeId>().is_err()),
+            witness: postgres.is_none(),
+            priority: Some(old.priority),
+            no_failover: old.no_failover,
+            address,
+            postgres,
+        };
+        new.into()
+    }
+}
+
+fn change(member: &MemberStatus, change: MemberChange) -> ApiRequest {
+    ChangeMember { node: member.number.to_string(), change, force: true }.into()
+}
+
+/// Whether its node runs.
+pub(crate) fn is_alive(member: &MemberStatus) -> bool {
+    member.report_age_ms.is_some_and(|age| age <= ALIVE_WITHIN_MS)
+}
+
+/// The name that a member had before its replacement began.
+pub(crate) fn name_before(member: &MemberStatus) -> &str {
+    member.node.strip_suffix(&format!(".old-{}", member.number.0)).unwrap_or(&member.node)
+}
+
+/// The host of a member, also after it has given up its addresses.
+pub(crate) fn host_before(member: &MemberStatus) -> String {
+    let host = member.address.parse().map(|at: Address| at.host().to_owned()).unwrap_or_default();
+    let lost = host.strip_prefix(&format!("{}.", member.number));
+    let lost = lost.and_then(|rest| rest.strip_suffix(".invalid"));
+    lost.map_or_else(|| host.clone(), |host| host.replace("_-", ":"))
+}
+
+/// No name in the domain `invalid` ever has an address. A name cannot have the colons of IPv6.
+fn lost_host(member: &MemberStatus, host: &str) -> String {
+    format!("{}.{}.invalid", member.number, host.replace(':', "_-"))
+}
+
+#[cfg(test)]
+mod tests {
+    use pg_replica_protocol::ids::CommandId;
+    use serde_json::Value;
+
+    use super::*;
+
+    fn member(number: u64, name: &str, host: &str) -> MemberStatus {
+        let [address, postgres] = [7400, 5432].map(|port| format!("{host}:{port}"));
+        let (node, number) = (name.to_owned(), NodeId(number));
+        MemberStatus { node, number, address, postgres, priority: 7, ..MemberStatus::default() }
+    }
+
+    /// The next order for a new member 4 on `host`, without its empty fields.
+    fn step(host: &str, members: &[MemberStatus]) -> String {
+        let [address, postgres] =
+            [7400, 5432].map(|port| format!("{host}:{port}").parse().unwrap());
+        let plan =
+            Replacement { old: NodeId(3), new: NodeId(4), address, postgres: Some(postgres) };
+        let order = match plan.next_step(&Status { members: members.into(), ..Status::default() }) {
+            NextStep::Send(order) => order,
+            other @ (NextStep::Wait | NextStep::Done) => return format!("{other:?}"),
+        };
+        let body: Value = serde_json::from_slice(&order.body(CommandId(1))).unwrap();
+        let fields = ["name", "address", "priority"].map(|key| &body[key]);
+        let given = fields.iter().filter(|it| !it.is_null()).map(|it| format!(" {it}"));
+        format!("{} {}{}", order.method, order.path, given.collect::<String>()).replace('"', "")
+    }
+
+    #[test]
+    fn a_dead_member_gives_up_its_name_and_address_and_is_removed_at_once() {
+        let lost = member(3, "db3.old-3", "n3.fd00_-_-3.invalid");
+        assert_eq!((name_before(&lost), &*host_before(&lost)), ("db3", "fd00::3"));
+        let (host, new) = ("[fd00::3]", member(4, "db3", "[fd00::3]"));
+        let first = step(host, &[member(3, "db3", host)]);
+        assert_eq!(first, format!("PATCH /members/n3 db3.old-3 {}", lost.address));
+        assert_eq!(step(host, std::slice::from_ref(&lost)), "POST /members db3 [fd00::3]:7400 7");
+        assert_eq!(step(host, &[lost, new.clone()]), "DELETE /members/n3");
+        assert_eq!(step(host, &[new]), "Done");
+    }
+
+    #[test]
+    fn a_living_member_stays_until_the_new_one_has_caught_up() {
+        assert_eq!(step("b", &[member(3, "db3", "a")]), "PATCH /members/n3 db3.old-3");
+        let old = MemberStatus { report_age_ms: Some(100), ..member(3, "db3.old-3", "a") };
+        let new = MemberStatus { state: "streaming".into(), ..member(4, "db3", "b") };
+        assert_eq!(
+            step("b", &[old.clone(), MemberStatus { is_joining: true, ..new.clone() }]),
+            "Wait"
+        );
+        assert_eq!(step("b", &[old, new]), "DELETE /members/n3");
+    }
+}

@@ -1,0 +1,97 @@
+//! Which disks a node's directories are on.
+//!
+//! If a disk is not mounted, its mount point is an empty directory. A node would take that for a
+//! lost database, and copy the primary's to the root disk.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+
+use crate::postgres::replace_file;
+
+/// The file in the state directory that lists the mount points of the last start.
+pub const RECORD: &str = "mounts";
+const FSTAB: &str = "/etc/fstab";
+
+/// Whether something is mounted at this path.
+#[must_use]
+pub fn is_mount_point(path: &Path) -> bool {
+    let device = |path: &Path| statx(CWD, path, AtFlags::empty(), StatxFlags::BASIC_STATS).ok();
+    let Some(own) = device(path) else { return false };
+    if own.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT) {
+        return own.stx_attributes.contains(StatxAttributes::MOUNT_ROOT);
+    }
+    // Linux before 5.8 does not say it.
+    let number = |it: &rustix::fs::Statx| (it.stx_dev_major, it.stx_dev_minor);
+    device(&path.join("..")).is_some_and(|parent| number(&parent) != number(&own))
+}
+
+/// The mount points above this path and at it, without `/`.
+pub fn mount_points_of(path: &Path) -> impl Iterator<Item = &Path> {
+    path.ancestors().filter(|folder| folder.parent().is_some() && is_mount_point(folder))
+}
+
+/// Fails if one of `folders` belongs on a disk that is not mounted, according to `/etc/fstab` or
+/// to the record.
+pub fn check(folders: &[PathBuf], record: &Path) -> Result<(), String> {
+    let text = |file: &Path| fs::read_to_string(file).unwrap_or_default();
+    let (fstab, recorded) = (text(Path::new(FSTAB)), text(record));
+    let of_fstab = fstab_points(&fstab).map(|point| (point, Path::new(FSTAB)));
+    for (point, source) in of_fstab.chain(recorded.lines().map(|line| (line.into(), record))) {
+        let needed = folders.iter().find(|folder| folder.starts_with(&point));
+        if let Some(folder) = needed.filter(|_| !is_mount_point(&point)) {
+            let [point, folder, source] = [&*point, folder, source].map(Path::display);
+            return Err(format!(
+                "no disk is mounted at {point}, so {folder} would be on the wrong disk; mount it, \
+                 or remove its line from {source} if it is gone for good"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Notes the mount points of `folders`, for [`check`] at the next start.
+pub fn record(folders: &[PathBuf], record: &Path) -> io::Result<()> {
+    // A sandbox of systemd adds mounts, such as that of the state directory. They are no disks.
+    let device = |path: &Path| rustix::fs::stat(path).map(|it| it.st_dev).ok();
+    let points = folders.iter().flat_map(|folder| mount_points_of(folder));
+    let disks: BTreeSet<&Path> = points.filter(|it| device(it) != device(&it.join(".."))).collect();
+    let text: String = disks.iter().map(|point| format!("{}\n", point.display())).collect();
+    if fs::read_to_string(record).unwrap_or_default() == text {
+        return Ok(());
+    }
+    replace_file(record, text.as_bytes())
+}
+
+fn fstab_points(fstab: &str) -> impl Iterator<Item = PathBuf> {
+    let lines = fstab.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let points = lines.filter_map(|line| line.split_whitespace().nth(1));
+    points.filter(|point| *point != "/").map(|point| point.replace("\\040", " ").into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fstab_names_the_mount_points() {
+        let fstab =
+            "# /dev/a /old ext4\nUUID=1 / ext4 defaults\n/dev/b\t/srv/my\\040db xfs nofail\n";
+        assert_eq!(Vec::from_iter(fstab_points(fstab)), [Path::new("/srv/my db")]);
+    }
+
+    #[test]
+    fn a_disk_of_the_last_start_has_to_be_mounted() {
+        let file = std::env::temp_dir().join(format!("pg_replica-mounts-{}", std::process::id()));
+        let folders = ["/proc/self/main", "/nowhere/data/main"].map(PathBuf::from);
+        record(&folders, &file).unwrap();
+        assert_eq!(fs::read_to_string(&file).unwrap(), "/proc\n");
+        assert_eq!(check(&folders, &file), Ok(()));
+        fs::write(&file, "/unused\n/nowhere/data\n").unwrap();
+        let refused = check(&folders, &file).unwrap_err();
+        fs::remove_file(&file).unwrap();
+        assert!(refused.starts_with("no disk is mounted at /nowhere/data,"), "{refused}");
+    }
+}

@@ -1,0 +1,34 @@
+//! WAL on a disk of its own. `pg_wal` is then a link.
+//!
+//! Each data directory has its own folder on that disk, because an old directory keeps its WAL
+//! while a base backup is taken, and after it was moved aside (I7).
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use pg_replica_node::env::Entropy;
+
+use crate::OsEntropy;
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::files::remove_folder;
+
+/// The option of `initdb` and `pg_basebackup` for a new folder in `parent`, which they create. Its
+/// name is random: an old data directory may link to a folder of a disk that was replaced.
+#[must_use]
+pub fn new_wal_option(parent: &Path) -> String {
+    format!("--waldir={}/wal-{:08x}", parent.display(), OsEntropy.next_u64() >> 32)
+}
+
+/// The folder in `postgres.wal_dir` that has the WAL of `data`, unless the present data directory
+/// uses it, too. Somebody may have made one of them with `cp`.
+pub(super) fn own_folder_of(instance: &PostgresInstance, data: &Path) -> Option<PathBuf> {
+    let target = |data: &Path| fs::read_link(data.join("pg_wal")).ok();
+    let folder = target(data).filter(|it| it.parent() == instance.wal_parent.as_deref())?;
+    (target(&instance.data).as_ref() != Some(&folder)).then_some(folder)
+}
+
+/// Deletes a data directory that is not in use, with its WAL.
+pub(super) fn remove_with_wal(instance: &PostgresInstance, data: &Path) -> io::Result<()> {
+    own_folder_of(instance, data).map_or(Ok(()), |folder| remove_folder(&folder))?;
+    remove_folder(data)
+}

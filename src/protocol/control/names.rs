@@ -1,0 +1,133 @@
+//! The names by which people know the members.
+//!
+//! The protocol knows a member by its number, and writes it as `n2`. A member that loses its disk
+//! gets a new number (I8), and keeps its name. Names are put in at the edges of a node: in its log,
+//! and in what its HTTP interface reads and writes.
+
+use std::collections::BTreeMap;
+
+use crate::address::Address;
+use crate::ids::NodeId;
+
+use super::apply::Refusal;
+use super::state::{ControlState, Member};
+
+/// Long enough for a label of DNS, and for what a replacement appends to it.
+const NAME_MAX: usize = 80;
+
+/// Whether a member can have this name. A name must not look like a number, so that every word
+/// means one member.
+pub fn check_name(name: &str) -> Result<(), Refusal> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+    let is_word = name.starts_with(|first: char| first.is_ascii_alphanumeric());
+    if !is_word || name.len() > NAME_MAX || !name.bytes().all(is_allowed) {
+        return Err(format!(
+            "{name:?} is not the name of a member; use up to {NAME_MAX} letters, digits, dots, \
+             hyphens and underscores, as in db2"
+        ));
+    }
+    if name.parse::<NodeId>().is_ok() {
+        return Err(format!("`{name}` looks like the number of a member; choose a name like db2"));
+    }
+    Ok(())
+}
+
+/// The name of a member that was given none: its host name, without the domain unless that name is
+/// taken. `None` for an IP address.
+pub fn default_name(address: &Address, is_taken: impl Fn(&str) -> bool) -> Option<String> {
+    let host = Some(address.host()).filter(|_| !address.is_loopback())?;
+    let short = host.split('.').next().filter(|short| check_name(short).is_ok())?;
+    let is_free = |name: &&str| check_name(name).is_ok() && !is_taken(name);
+    [short, host].into_iter().find(is_free).map(str::to_owned)
+}
+
+/// Refuses a name that is invalid, or that two members have.
+pub(super) fn check_names(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
+    let mut owners = BTreeMap::new();
+    for (node, name) in members.iter().filter_map(|(node, it)| Some((node, it.name.as_ref()?))) {
+        check_name(name)?;
+        if owners.insert(name, node).is_some() {
+            return Err(format!(
+                "there is a member called {name} already; choose another name, or run `pg_replica \
+                 members replace {name}`"
+            ));
+        }
+    }
+    Ok(())
+}
+
+impl ControlState {
+    /// The member that has this name. A number, such as `n2` or `2`, need not be a member's.
+    pub fn node_called(&self, name: &str) -> Result<NodeId, Refusal> {
+        let named = self.members.iter().find(|(_, member)| member.name.as_deref() == Some(name));
+        named.map(|(node, _)| *node).or(name.parse().ok()).ok_or_else(|| {
+            let all: Vec<String> = self.members.keys().map(ToString::to_string).collect();
+            format!("{name:?} is not a member; the members are {}", all.join(", "))
+        })
+    }
+
+    /// The names of the members, and of those that were removed.
+    #[must_use]
+    pub fn names(&self) -> MemberNames {
+        let present = self.members.iter().filter_map(|(node, it)| Some((*node, it.name.clone()?)));
+        MemberNames(self.former_names.clone().into_iter().chain(present).collect())
+    }
+}
+
+/// The members that have a name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemberNames(pub BTreeMap<NodeId, String>);
+
+impl MemberNames {
+    /// What people call this member.
+    #[must_use]
+    pub fn of(&self, node: NodeId) -> String {
+        self.0.get(&node).cloned().unwrap_or_else(|| node.to_string())
+    }
+
+    /// The text with a name in place of each word such as `n2`. Parts of paths, addresses and the
+    /// names in certificates are not words. No name needs escaping, so the text may be JSON.
+    #[must_use]
+    pub fn put_into(&self, text: &str) -> String {
+        const BEGINS_WORD: [char; 6] = [' ', '\n', '"', '(', '=', '`'];
+        let mut named = String::with_capacity(text.len());
+        for piece in text.split_inclusive(BEGINS_WORD) {
+            let digits = piece.strip_prefix('n').unwrap_or_default();
+            let rest = digits.trim_start_matches(|letter: char| letter.is_ascii_digit());
+            let number = digits[..digits.len() - rest.len()].parse().ok();
+            let after = rest.trim_start_matches(['.', ':']);
+            let ends_word = after.is_empty() || after.starts_with(|it| " \n\"'`,;)\\".contains(it));
+            match number.and_then(|number| self.0.get(&NodeId(number))).filter(|_| ends_word) {
+                Some(name) => named.extend([name, rest]),
+                None => named.push_str(piece),
+            }
+        }
+        named
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_words_become_names() {
+        let names = MemberNames([(NodeId(1), "db-0".into()), (NodeId(12), "b".into())].into());
+        assert_eq!(
+            names.put_into(r#"n1: ANY 1 (n12, n2); n1's `explain n1` node=n1 {"n1":"n12."} n1"#),
+            r#"db-0: ANY 1 (b, n2); db-0's `explain db-0` node=db-0 {"db-0":"b."} db-0"#
+        );
+        let unchanged = "n1.main.pg-replica /tls/n1 n1.crt n1:7400 slot_n1 n1x n123 n \u{e9}n1 1";
+        assert_eq!(names.put_into(unchanged), unchanged);
+    }
+
+    #[test]
+    fn the_default_name_is_the_host_name() {
+        let name = |address: &str| default_name(&address.parse().unwrap(), |name| name == "db");
+        assert_eq!(name("db2.example.org:7400").as_deref(), Some("db2"));
+        assert_eq!(name("db.paris:7400").as_deref(), Some("db.paris"));
+        for without in ["db:1", "10.0.0.1:1", "[fd00::1]:1", "localhost:1", "n2:1", "n2.paris:1"] {
+            assert_eq!(name(without), None, "{without}");
+        }
+    }
+}
