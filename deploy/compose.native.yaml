@@ -1,12 +1,9 @@
-# A primary and a replica, without automatic failover: PostgreSQL's own replication. Create the two secrets first:
-#
-#   openssl rand -hex 12 > password && openssl rand -hex 12 > replication-password
-#   docker compose --file compose.native.yaml up --detach --build
+# A primary and a replica, without automatic failover: PostgreSQL's own replication. docs/containers.md has the commands,
+# and creates the two secrets.
+name: pg_replica-native
+
 x-server: &server
-  image: pg_replica
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
+  image: ${PG_REPLICA_IMAGE:-pg_replica}
   secrets: [password, replication]
   restart: always
 
@@ -22,7 +19,7 @@ services:
       <<: *environment
       REPLICATION_ROLE: primary
     volumes: ["primary:/var/lib/postgresql"]
-    ports: ["5432:5432"]
+    ports: ["127.0.0.1:5432:5432"]
   replica:
     <<: *server
     environment:
@@ -30,7 +27,7 @@ services:
       REPLICATION_ROLE: replica
       PRIMARY_HOST: primary
     volumes: ["replica:/var/lib/postgresql"]
-    ports: ["5433:5432"]
+    ports: ["127.0.0.1:5433:5432"]
 
 volumes:
   primary:
@@ -38,6 +35,6 @@ volumes:
 
 secrets:
   password:
-    file: ./password
+    file: ./secrets/password
   replication:
-    file: ./replication-password
+    file: ./secrets/replication

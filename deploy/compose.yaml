@@ -1,19 +1,9 @@
 # A cluster of three members with automatic failover, on one computer. Against the loss of a host, run each member on a
-# host of its own. Create the two secrets first:
-#
-#   openssl rand -hex 32 > cluster-secret && openssl rand -hex 12 > password
-#   docker compose up --detach --build
-#   docker compose exec db1 pg_replica status
-#
-# Then start a router, and a psql whose session survives `docker compose kill` of the primary:
-#
-#   docker compose cp db1:/var/lib/postgresql/main.pg_replica/state/home/tls/ca.crt . && chmod 644 ca.crt
-#   docker compose run --rm app
+# host of its own. docs/containers.md has the commands, and creates the two secrets.
+name: pg_replica
+
 x-member: &member
-  image: pg_replica
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
+  image: ${PG_REPLICA_IMAGE:-pg_replica}
   environment:
     CLUSTER_MEMBERS: db1,db2,db3
     CLUSTER_SECRET_FILE: /run/secrets/cluster
@@ -22,37 +12,41 @@ x-member: &member
   restart: always
   # A primary hands over to a standby before it stops.
   stop_grace_period: 15m
-  ulimits:
-    memlock: -1
+  # Busy containers beside it must not keep a primary from renewing its lease. The default is 1024.
+  cpu_shares: 8192
+  shm_size: 256m
 
 services:
   db1:
     <<: *member
     hostname: db1
     volumes: ["db1:/var/lib/postgresql"]
-    ports: ["5431:5432"]
+    ports: ["127.0.0.1:5431:5432"]
   db2:
     <<: *member
     hostname: db2
     volumes: ["db2:/var/lib/postgresql"]
-    ports: ["5432:5432"]
+    ports: ["127.0.0.1:5432:5432"]
   db3:
     <<: *member
     hostname: db3
     volumes: ["db3:/var/lib/postgresql"]
-    ports: ["5433:5432"]
+    ports: ["127.0.0.1:5433:5432"]
   router:
-    image: pg_replica
+    image: ${PG_REPLICA_IMAGE:-pg_replica}
     profiles: [app]
-    entrypoint: [pg_replica, router, --members, "db1,db2,db3", --ca, /run/ca.crt]
+    command: [pg_replica, router, --members, "db1,db2,db3", --ca, /run/ca.crt]
     volumes: ["./ca.crt:/run/ca.crt:ro"]
+    healthcheck:
+      disable: true
     restart: always
   # It shares the router's network, and so finds the router at localhost.
   app:
-    image: pg_replica
+    image: ${PG_REPLICA_IMAGE:-pg_replica}
     profiles: [app]
     network_mode: service:router
     entrypoint: [psql, --host=localhost, --username=postgres]
+    environment: [PGPASSWORD]
 
 volumes:
   db1:
@@ -61,6 +55,6 @@ volumes:
 
 secrets:
   cluster:
-    file: ./cluster-secret
+    file: ./secrets/cluster
   password:
-    file: ./password
+    file: ./secrets/password

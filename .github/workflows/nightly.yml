@@ -20,7 +20,8 @@ jobs:
           - profiles sockets determinism
           - mutants envelope
           - processes versions
-          - load measure recipes deploy
+          - load measure recipes
+          - deploy
           - security
           - first-commands
     steps:
@@ -28,7 +29,7 @@ jobs:
         with:
           persist-credentials: false
       - uses: Swatinem/rust-cache@9d47c6ad4b02e050fd481d890b2ea34778fd09d6 # v2.7.8
-      - run: cargo install cargo-deb cargo-deny --locked
+      - run: cargo install cargo-deny --locked
       # The seeds follow from the commit: a failure can be repeated, and every commit is tested with others.
       - run: |
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" NIGHTLY_ONLY="${{ matrix.steps }}" \
