@@ -1,0 +1,180 @@
+{{- $labels := include "pg-replica.labels" (list $ "member") }}
+{{- $backup := or .Values.backup.claim .Values.backup.secret }}
+{{- if and .Values.backup.restore (not $backup) }}
+{{- fail "backup.restore needs a repository: set backup.claim or backup.secret" }}
+{{- end }}
+{{- if not (dig "requests" "cpu" "" (.Values.resources | default dict)) }}
+{{- fail "resources.requests.cpu is missing, so a busy pod on the same node could cause a failover: set it, for example to 1" }}
+{{- end }}
+{{- $before := dig "data" "hosts" "" (lookup "v1" "ConfigMap" .Release.Namespace (print .Release.Name "-members")) | splitList "," | len }}
+{{- if and (lt (int .Values.members) $before) (not .Values.membersWereRemoved) }}
+{{- fail (printf "the cluster has %d members, and would go on counting those that are gone: run `pg_replica members remove` for the last ones, then set membersWereRemoved=true" $before) }}
+{{- end }}
+# The list is in a file, so that the cluster can grow without a restart of its members.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}-members
+  labels: {{- $labels | nindent 4 }}
+data:
+  hosts: {{ include "pg-replica.hosts" . }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  serviceName: {{ .Release.Name }}-members
+  replicas: {{ .Values.members }}
+  # The members need each other to begin.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- $labels | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- $labels | nindent 8 }}
+      annotations:
+        kubectl.kubernetes.io/default-container: postgres
+    spec:
+      {{- include "pg-replica.pod" . | nindent 6 }}
+      # A primary hands over to a standby before it stops.
+      terminationGracePeriodSeconds: 900
+      {{- if eq .Values.spread.nodes "required" }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{- $labels | nindent 18 }}
+      {{- end }}
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- $labels | nindent 14 }}
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: {{ eq .Values.spread.zones "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
+          labelSelector:
+            matchLabels: {{- $labels | nindent 14 }}
+      {{- with .Values.backup.restore }}
+      initContainers:
+        # The cluster begins with the database of the first member.
+        - name: restore
+          command: [bash, -c, '[[ $HOSTNAME != *-0 ]] || exec pg_replica-backup restore "$0"', {{ eq . "latest" | ternary "" . | quote }}]
+          {{- include "pg-replica.member" $ | nindent 10 }}
+      {{- end }}
+      containers:
+        - name: postgres
+          args:
+            - postgres
+            {{- if $backup }}
+            - --archive_mode=on
+            - --archive_command=pgbackrest --stanza=main archive-push %p
+            - --archive_timeout=60
+            {{- end }}
+            {{- range $name, $value := .Values.parameters }}
+            - {{ printf "--%s=%s" $name (include "pg-replica.text" $value) | quote }}
+            {{- end }}
+          resources: {{ toJson .Values.resources }}
+          ports:
+            - {name: postgres, containerPort: 5432}
+            - {name: members, containerPort: 7400}
+            - {name: http, containerPort: 8008}
+          # Ready means that the cluster could do without another member. Updates and drains wait for it. There is no
+          # liveness probe: a node that cannot go on ends by itself.
+          readinessProbe:
+            httpGet: {path: /readiness, port: http}
+            periodSeconds: 1
+            timeoutSeconds: 3
+            successThreshold: 2
+          {{- include "pg-replica.member" . | nindent 10 }}
+            - {name: CLUSTER_SECRET_FILE, value: /run/secrets/cluster/cluster}
+            - {name: POSTGRES_PASSWORD_FILE, value: /run/secrets/cluster/password}
+            - {name: CLUSTER_MODE, value: {{ .Values.mode }}}
+            - {name: CLUSTER_LEASE_MS, value: {{ int .Values.leaseMs | quote }}}
+            {{- if .Values.serverCertificateSecret }}
+            - {name: PG_REPLICA_POSTGRES_TLS_CA, value: /run/secrets/server/ca.crt}
+            - {name: PG_REPLICA_POSTGRES_TLS_CERT, value: /run/secrets/server/tls.crt}
+            - {name: PG_REPLICA_POSTGRES_TLS_KEY, value: /run/secrets/server/tls.key}
+            {{- end }}
+        {{- if $backup }}
+        - name: backup
+          command: [pg_replica-backup, schedule]
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+          {{- include "pg-replica.member" . | nindent 10 }}
+        {{- end }}
+      volumes:
+        - {name: temporary, emptyDir: {}}
+        - {name: shared-memory, emptyDir: {medium: Memory}}
+        - name: members
+          configMap: {name: {{ .Release.Name }}-members}
+        - name: secret
+          secret: {secretName: {{ include "pg-replica.secret" . | quote }}, defaultMode: 0440}
+        {{- with .Values.serverCertificateSecret }}
+        - name: certificate
+          secret: {secretName: {{ quote . }}, defaultMode: 0440}
+        {{- end }}
+        {{- with .Values.backup.claim }}
+        - name: backup
+          persistentVolumeClaim: {claimName: {{ quote . }}}
+        {{- end }}
+  volumeClaimTemplates:
+    {{- include "pg-replica.claim" (list "data" .Values.storage.size .Values.storage.class) | nindent 4 }}
+    {{- with .Values.storage.walSize }}
+    {{- include "pg-replica.claim" (list "wal" . $.Values.storage.walClass) | nindent 4 }}
+    {{- end }}
+{{- range $number := until (int .Values.members) }}
+---
+# A pod gets a new IP address at each start, and DNS would hand out its old one for up to 30 s. The address of a Service
+# stays. The members have to reach each other before any of them is ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $.Release.Name }}-{{ $number }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: {{ $.Release.Name }}-{{ $number }}
+  ports:
+    - {name: postgres, port: 5432}
+    - {name: members, port: 7400}
+    - {name: http, port: 8008}
+{{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- $labels | nindent 6 }}
+{{- if .Values.networkPolicy.enabled }}
+---
+# Only members reach each other's nodes.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: pg-replica
+      app.kubernetes.io/instance: {{ .Release.Name }}
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {{- $labels | nindent 14 }}
+    - from:
+        - podSelector:
+            matchLabels: {{- include "pg-replica.labels" (list $ "router") | nindent 14 }}
+        {{- toYaml .Values.networkPolicy.clients | nindent 8 }}
+      ports: [{port: 5432}, {port: 5433}, {port: 8008}, {port: 8009}]
+{{- end }}

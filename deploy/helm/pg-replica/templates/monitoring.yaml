@@ -1,0 +1,28 @@
+{{- if .Values.monitoring.enabled }}
+{{- if not (.Capabilities.APIVersions.Has "monitoring.coreos.com/v1") }}
+{{- fail "monitoring.enabled needs the Prometheus Operator: install it, or let Prometheus collect /metrics from port 8008 of the members" }}
+{{- end }}
+{{- $scope := print .Release.Namespace "/" .Release.Name }}
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ toJson .Values.monitoring.labels }}
+spec:
+  selector:
+    matchLabels: {{- include "pg-replica.labels" (list $ "member") | nindent 6 }}
+  podMetricsEndpoints:
+    - port: http
+      # The alerts expect this job, and a name of its own for each cluster.
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: pg_replica}
+      metricRelabelings:
+        - {action: replace, targetLabel: scope, replacement: {{ $scope }}}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ toJson .Values.monitoring.labels }}
+spec: {{- .Files.Get "alerts.yml" | fromYaml | toYaml | nindent 2 }}
+{{- end }}
