@@ -1,0 +1,36 @@
+- name: Ask for the type of processor
+  ansible.builtin.command: dpkg --print-architecture
+  register: pg_replica_architecture
+  changed_when: false
+  check_mode: false
+
+- name: Copy the packages
+  ansible.builtin.copy:
+    src: "{{ found | first }}"
+    dest: /var/cache/pg_replica-packages/{{ item }}.deb
+    mode: "0644"
+  vars:
+    pattern: "{{ pg_replica_packages }}/{{ item }}_*_{{ pg_replica_architecture.stdout }}.deb"
+    matches: "{{ query('fileglob', pattern) }}"
+    found: "{{ matches if matches | length == 1 else undef('expected one file ' ~ pattern ~ '; correct pg_replica_packages') }}"
+  loop: [pg-replica, "postgresql-{{ pg_replica_postgres }}-pg-replica"]
+
+# pg-replica comes first: it keeps Debian from creating a database of its own.
+- name: Install pg_replica
+  ansible.builtin.apt:
+    deb: /var/cache/pg_replica-packages/pg-replica.deb
+
+- name: Update the lists of packages
+  ansible.builtin.command: apt-get update
+  when: pg_replica_postgres_state == 'latest' or pg_replica_member.number == ''
+  changed_when: false
+
+- name: Install PostgreSQL
+  ansible.builtin.apt:
+    name: postgresql-{{ pg_replica_postgres }}
+    state: "{{ pg_replica_postgres_state }}"
+    install_recommends: false
+
+- name: Install the extension
+  ansible.builtin.apt:
+    deb: /var/cache/pg_replica-packages/postgresql-{{ pg_replica_postgres }}-pg-replica.deb

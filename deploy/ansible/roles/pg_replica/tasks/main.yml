@@ -1,0 +1,60 @@
+- name: Look for what each host has
+  ansible.builtin.shell: |
+    echo "number=$(sed -n 's/^node = //p' /etc/pg_replica/pg_replica.toml)"
+    [ -z "$(ls /var/lib/pg_replica/raft)" ] || echo started
+    [ ! -e {{ pg_replica_data_dir | quote }}/PG_VERSION ] || echo "postgres=$(cat {{ pg_replica_data_dir | quote }}/PG_VERSION)"
+    [ ! -e /etc/pg_replica/tls/secret ] || echo "secret=$(sha256sum </etc/pg_replica/tls/secret | cut -c 1-16)"
+  register: pg_replica_found
+  changed_when: false
+  check_mode: false
+
+- name: Describe each member
+  ansible.builtin.set_fact:
+    pg_replica_member:
+      name: "{{ pg_replica_name }}"
+      host: "{{ pg_replica_address | default(ansible_host) | default(inventory_hostname) }}"
+      number: "{{ pg_replica_found.stdout_lines[0][7:] }}"
+      started: "{{ 'started' in pg_replica_found.stdout_lines }}"
+    pg_replica_secret_text: "{{ pg_replica_secret }}\n"
+  no_log: true
+
+- name: Find the members that have been started
+  ansible.builtin.set_fact:
+    pg_replica_started: "{{ ansible_play_hosts | zip(members) | selectattr('1.started') | selectattr('1.number') | map('first') | list }}"
+    pg_replica_numbers: "{{ members | map(attribute='number') | map('int') | list }}"
+  vars:
+    members: "{{ ansible_play_hosts | map('extract', hostvars, 'pg_replica_member') | list }}"
+
+- name: Check the variables
+  ansible.builtin.assert:
+    that: item.holds
+    fail_msg: "{{ item.otherwise }}"
+    quiet: true
+  loop_control:
+    label: "{{ item.about }}"
+  loop:
+    - about: hosts
+      holds: "{{ pg_replica_started | length > 0 or (ansible_play_hosts | length == groups[pg_replica_group] | length and ansible_play_hosts | length is odd) }}"
+      otherwise: A new cluster needs an odd number of hosts, and all of them at once; add a host, or leave out --limit.
+    - about: version
+      holds: "{{ not pg_replica_packages or pg_replica_postgres | int > 0 }}"
+      otherwise: pg_replica_postgres is missing; set it to a major version of PostgreSQL, such as 15.
+    - about: database
+      holds: "{{ not pg_replica_packages or pg_replica_found.stdout_lines | select('match', 'postgres=') | reject('eq', 'postgres=' ~ pg_replica_postgres) | list == [] }}"
+      otherwise: The database has another major version than pg_replica_postgres; correct the variable, or see docs/operations.md.
+    - about: secret
+      holds: "{{ pg_replica_found.stdout_lines | select('match', 'secret=') | reject('eq', 'secret=' ~ (pg_replica_secret_text | hash('sha256'))[:16]) | list == [] }}"
+      otherwise: This host has another secret than pg_replica_secret; use the content of its file /etc/pg_replica/tls/secret.
+    - about: state
+      holds: "{{ pg_replica_member.number != '' or not pg_replica_member.started }}"
+      otherwise: This host has /var/lib/pg_replica, but no configuration; restore that file, or move the folder away to replace the member.
+
+- name: Install the packages
+  ansible.builtin.import_tasks: install.yml
+  when: pg_replica_packages | length > 0
+
+- name: Start the members
+  ansible.builtin.import_tasks: start.yml
+
+- name: Restart the members that run with old files
+  ansible.builtin.import_tasks: restart.yml

@@ -1,0 +1,72 @@
+- name: Write the secret
+  ansible.builtin.copy:
+    content: "{{ pg_replica_secret_text }}"
+    dest: /etc/pg_replica/tls/secret
+    group: postgres
+    mode: "0640"
+  diff: false
+
+- name: Start the hosts that have a configuration
+  ansible.builtin.systemd: &started
+    name: pg_replica
+    enabled: true
+    state: started
+  when: inventory_hostname in pg_replica_started
+
+- name: Ask the cluster for its members
+  ansible.builtin.command: pg_replica status --json
+  delegate_to: "{{ pg_replica_started | first | default(inventory_hostname) }}"
+  run_once: true
+  register: pg_replica_asked
+  changed_when: false
+  check_mode: false
+  when: pg_replica_started | length > 0
+
+# A new member needs a number that the cluster has never used.
+- name: Number the members
+  ansible.builtin.set_fact:
+    pg_replica_status: "{{ status }}"
+    pg_replica_number: "{{ pg_replica_member.number or (later if pg_replica_started else groups[pg_replica_group].index(inventory_hostname) + 1) }}"
+  vars:
+    status: "{{ pg_replica_asked.stdout | default('{\"members\": [], \"next_number\": 1}') | from_json }}"
+    before: "{{ pg_replica_numbers[:ansible_play_hosts.index(inventory_hostname)] | select('eq', 0) | list | length }}"
+    later: "{{ [status.next_number, pg_replica_numbers | max + 1] | max + before | int }}"
+
+- name: Write the configuration of new members
+  ansible.builtin.template:
+    src: pg_replica.toml.j2
+    dest: /etc/pg_replica/pg_replica.toml
+    mode: "0644"
+    force: false
+    validate: pg_replica check --config %s
+
+- name: Say which clients may connect
+  ansible.builtin.lineinfile:
+    path: /etc/pg_replica/pg_replica.toml
+    regexp: ^hba =
+    line: hba = {{ pg_replica_hba | to_json }}
+    validate: pg_replica check --config %s
+
+- name: Start the new members
+  ansible.builtin.systemd: *started
+
+# A new host with the name of a member replaces that member.
+- name: Let the new members join
+  ansible.builtin.command:
+    argv: "{{ ['pg_replica', 'members'] + (replace if others else add) + ['--number', pg_replica_number | string] }}"
+  vars:
+    pattern: "{{ pg_replica_member.name | regex_escape }}(\\.old-[0-9]+)?$"
+    others: "{{ pg_replica_status.members | selectattr('node', 'match', pattern) | rejectattr('number', 'eq', pg_replica_number | int) | list }}"
+    host: "{{ pg_replica_member.host }}"
+    replace: [replace, "{{ pg_replica_member.name }}", --host, "{{ host }}", --yes]
+    add: [add, "{{ pg_replica_member.name }}", --address, "{{ host }}:7400", --postgres, "{{ host }}:5432"]
+    numbers: "{{ pg_replica_status.members | map(attribute='number') | list }}"
+    # It has to be a member itself.
+    voters: "{{ pg_replica_started | zip(pg_replica_started | map('extract', hostvars, 'pg_replica_number') | map('int')) | selectattr('1', 'in', numbers) | map('first') | list }}"
+  delegate_to: "{{ voters | first | default(inventory_hostname) }}"
+  when: numbers and (others or pg_replica_number | int not in numbers)
+  throttle: 1
+  changed_when: true
+
+- name: Wait for the members
+  ansible.builtin.import_tasks: wait.yml
