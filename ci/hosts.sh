@@ -3,39 +3,51 @@
 # need root, and `enter_namespaces` of ci/lib.sh. A host reaches only the other hosts and the script.
 # shellcheck disable=SC2154
 
-# The root directories from which hosts begin. They can be deleted whenever no test runs.
-#   empty      systemd, and downloaded packages, so that `apt-get install postgresql pgbackrest` needs no network
-#   postgres   the same with these packages installed, to save time
-# shellcheck source=/dev/null
-images=/var/cache/pg_replica/hosts-$(. /etc/os-release && echo "$VERSION_CODENAME")-$(cksum <ci/hosts.sh | cut -d ' ' -f 1)
-
 # The first process of each host, by its address.
 declare -A process
 
-# Creates the images unless they exist. It needs this host's network.
+# Sets $images, the folder with the root directories from which hosts begin, and creates them unless they exist. It needs
+# this host's network. The folder can be deleted whenever no test runs.
+#   empty      systemd, and downloaded packages, so that `apt-get install postgresql pgbackrest` needs no network
+#   postgres   the same with these packages installed, to save time
+#   docker     systemd and Docker
+#   debian     no host, but the base of container images: the essential packages, and the downloaded ones
 provide_images() {
-    local root=$images.new/empty unit packages="adduser logrotate postgresql pgbackrest"
+    # shellcheck source=/dev/null
+    images=/var/cache/pg_replica/hosts-$(. /etc/os-release && echo "$VERSION_CODENAME")-$(declare -f create_images | cksum | cut -d ' ' -f 1)
     [[ ! -d $images ]] || return 0
     need debootstrap
     rm -rf --one-file-system "$images.new"
-    mkdir -p "$root"
-    empty_debian "$root" systemd,systemd-sysv,dbus,iproute2,procps,curl,iputils-arping
-    echo force-unsafe-io >"$root/etc/dpkg/dpkg.cfg.d/unsafe"
-    in_root "$root" "apt-get update && apt-get install --yes --download-only $packages"
-    printf '#!/bin/sh\n# There is no network.\n[ "$1" = update ] || exec /usr/bin/apt-get "$@"\n' >"$root/usr/local/bin/apt-get"
-    chmod +x "$root/usr/local/bin/apt-get"
+    mkdir -p "$images.new"
+    create_images "$images.new"
+    mv "$images.new" "$images"
+}
+
+create_images() {
+    local unit packages="adduser logrotate postgresql pgbackrest" install="apt-get install --yes --no-install-recommends"
+    empty_debian "$1/debian" apt
+    echo force-unsafe-io >"$1/debian/etc/dpkg/dpkg.cfg.d/unsafe"
+    in_root "$1/debian" "apt-get clean && apt-get update &&
+        apt-get install --yes --download-only $packages ca-certificates locales procps"
+    printf '#!/bin/sh\n# There is no network.\n[ "$1" = update ] || exec /usr/bin/apt-get "$@"\n' >"$1/debian/usr/local/bin/apt-get"
+    chmod +x "$1/debian/usr/local/bin/apt-get"
+
+    cp -a "$1/debian" "$1/empty"
+    in_root "$1/empty" "$install systemd systemd-sysv dbus iproute2 procps curl iputils-arping openssh-server sudo python3 python3-apt"
     # These would change the machine, or need a terminal or the internet.
     for unit in getty.target console-getty.service systemd-{sysctl,binfmt}.service e2scrub_reap.service \
         {fstrim,e2scrub_all,apt-daily,apt-daily-upgrade}.timer; do
-        ln -sf /dev/null "$root/etc/systemd/system/$unit"
+        ln -sf /dev/null "$1/empty/etc/systemd/system/$unit"
     done
-    : >"$root/etc/machine-id"
-    cp -a "$root" "$images.new/postgres"
-    in_root "$images.new/postgres" "mkdir -p /etc/postgresql-common/createcluster.d &&
+    : >"$1/empty/etc/machine-id"
+
+    cp -a "$1/empty" "$1/postgres"
+    in_root "$1/postgres" "mkdir -p /etc/postgresql-common/createcluster.d &&
         echo create_main_cluster = false >/etc/postgresql-common/createcluster.d/image.conf &&
         apt-get install --yes $packages"
-    rm "$images".new/*/usr/sbin/policy-rc.d
-    mv "$images.new" "$images"
+    cp -a "$1/empty" "$1/docker"
+    in_root "$1/docker" "$install docker.io containerd runc containernetworking-plugins iptables conntrack openssl postgresql-client"
+    rm "$1"/{empty,postgres,docker}/usr/sbin/policy-rc.d
 }
 
 in_root() {
@@ -43,28 +55,83 @@ in_root() {
         fail "cannot prepare $1: $(tail "$work/log")"
 }
 
-# new_host NUMBER IMAGE [FOLDER:PLACE…]: boots the host nNUMBER at 10.0.0.NUMBER, in which each FOLDER is at its PLACE.
+# new_host NUMBER IMAGE [FOLDER:PLACE…]: boots the host dbNUMBER at 10.0.0.NUMBER, in which each FOLDER is at its PLACE.
+# A host that had this number is gone then, with its disk.
 new_host() {
-    local number=$1 address=10.0.0.$1 folder=$work/n$1
-    mkdir -p "$CI_CGROUP/n$number" "$folder"/{files,temporary,root} || fail "hosts with systemd need cgroup v2"
+    local number=$1 address=10.0.0.$1 folder=$work/db$1 group engine=() place
+    [[ -z ${process[$address]:-} ]] || lose_host "$number"
+    rm -rf "$folder"
+    mkdir -p "$folder"/{files,temporary,root}
+    if [[ $2 == docker ]]; then
+        # An overlay cannot be the upper layer of another.
+        for place in docker containerd kubelet; do
+            mkdir "$folder/$place"
+            engine+=("$folder/$place:/var/lib/$place")
+        done
+    fi
     (
-        echo "$BASHPID" >"$CI_CGROUP/n$number/cgroup.procs"
+        for group in $(test_cgroups); do
+            # An engine needs the controllers. If they are in cgroup v2, that is the only hierarchy.
+            [[ $2 == docker || $(stat -fc %T "${group%/*}") == cgroup2fs ]] || continue
+            join_cgroup "$group" "db$number.$BASHPID"
+        done
         exec unshare --net --uts --ipc --mount --cgroup --pid --fork --kill-child \
-            bash -euc "$(declare -f boot); boot \"\$@\"" boot "$folder" "$images/$2" "${@:3}"
+            bash -euc "$(declare -f boot mount_cgroups); boot \"\$@\"" boot "$folder" "$images/$2" "${@:3}" "${engine[@]}"
     ) >"$folder/console" 2>&1 &
-    wait_for "n$number boots" pgrep -x -P $! systemd
+    wait_for "db$number boots" pgrep -x -P $! systemd
     process[$address]=$(pgrep -x -P $! systemd)
     connect_host "$number" "${process[$address]}"
-    wait_for "systemd runs on n$number" ssh "root@$address" 'systemctl is-system-running'
+    wait_for "systemd runs on db$number" ssh "root@$address" 'systemctl is-system-running'
+}
+
+lose_host() {
+    ip link delete "host$1"
+    kill -9 "${process[10.0.0.$1]}"
+    wait_for "db$1 is gone" test ! -e "/proc/${process[10.0.0.$1]}"
+    unset "process[10.0.0.$1]"
+}
+
+# Moves this shell into a new control group below GROUP.
+join_cgroup() {
+    local folder file
+    for folder in "$1" "$1/$2"; do
+        mkdir -p "$folder"
+        for file in cpuset.cpus cpuset.mems; do
+            [[ ! -e $folder/$file || -e $folder/cgroup.controllers ]] || cat "$folder/../$file" >"$folder/$file"
+        done
+    done
+    # A group gets the processors like one process. So a busy machine would starve all hosts.
+    [[ ! -e $1/cpu.shares ]] || echo 8192 >"$1/cpu.shares"
+    echo "$BASHPID" >"$1/$2/cgroup.procs"
+}
+
+# Gives a new host the hierarchies in which it has a control group of its own.
+mount_cgroups() {
+    local controllers folder
+    if [[ $1 != */docker || $(wc -l </proc/self/cgroup) == 1 ]]; then
+        mount -t cgroup2 cgroup2 sys/fs/cgroup
+        return
+    fi
+    mount -t tmpfs -o mode=755 tmpfs sys/fs/cgroup
+    while IFS=: read -r _ controllers _; do
+        folder=sys/fs/cgroup/${controllers#name=}
+        case $controllers in
+            "") mkdir "${folder}unified" && mount -t cgroup2 cgroup2 "${folder}unified" ;;
+            name=*) mkdir "$folder" && mount -t cgroup -o "none,$controllers" cgroup "$folder" ;;
+            *) mkdir "$folder" && mount -t cgroup -o "$controllers" cgroup "$folder" ;;
+        esac
+    done </proc/self/cgroup
 }
 
 # Runs in the namespaces of a new host.
 boot() {
-    local folder=$1 image=$2 shared
+    local folder=$1 image=$2 shared setting
     hostname "${folder##*/}"
     mount -t overlay overlay -o "lowerdir=$image,upperdir=$folder/files,workdir=$folder/temporary" "$folder/root"
     cd "$folder/root" || exit
     echo "${folder##*/}" >etc/hostname
+    echo "127.0.0.1 localhost ${folder##*/}" >etc/hosts
+    : >etc/resolv.conf
     for shared in "${@:3}"; do
         mkdir -p "./${shared#*:}"
         mount --bind "${shared%:*}" "./${shared#*:}"
@@ -75,12 +142,19 @@ boot() {
     mount --bind proc/sys/net proc/sys/net
     mount -o remount,bind,ro proc/sys
     mount -t sysfs -o ro sysfs sys
-    mount -t cgroup2 cgroup2 sys/fs/cgroup
+    mount_cgroups "$image"
     mount -t tmpfs -o mode=755 tmpfs dev
     cp -a /dev/{null,zero,full,random,urandom,tty} dev
     mkdir dev/{pts,shm} .machine
     mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts
     ln -s pts/ptmx dev/ptmx
+    # The kubelet reads the kernel's log, and insists on these settings. Plain files stand in for them.
+    ln -s null dev/kmsg
+    for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
+        kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
+        echo "${setting#*=}" >"dev/.${setting##*/}"
+        mount --bind "dev/.${setting##*/}" "proc/sys/${setting%=*}"
+    done
     cat /proc/sys/kernel/random/uuid >dev/.boot_id
     mount --bind dev/.boot_id proc/sys/kernel/random/boot_id
     pivot_root . .machine
@@ -107,4 +181,42 @@ scp() {
     local to=${last#*:} address=${last%%:*}
     [[ $to == /* ]] || to=/root/$to
     cp -a --no-preserve=ownership "${sources[@]}" "/proc/${process[${address#root@}]}/root$to"
+}
+
+# Lets `docker` on this machine use the engine of the host NUMBER, and builds the artifacts with it. There is no
+# registry, so the base of the image is a Debian from debootstrap, as the official one is.
+build_with_docker() {
+    mkdir -p "$work/bin"
+    ln -sf "$images/docker/usr/bin/docker" "$work/bin"
+    ln -sfn "/proc/${process[10.0.0.$1]}/root/run" "$work/engine"
+    export PATH=$work/bin:$PATH DOCKER_HOST=unix://$work/engine/docker.sock
+    wait_for "Docker runs" docker info
+    tar --create --directory "$images/debian" . |
+        docker import --change 'ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin' - debian:bookworm-slim >/dev/null
+    deploy/build tarball image >"$work/log" 2>&1 || fail "cannot build the image: $(tail -n 20 "$work/log")"
+}
+
+# Sets $tools to a folder with these programs from conda-forge. It needs this host's network, once.
+provide_tools() {
+    local conda folder
+    folder=/var/cache/pg_replica/tools-$(cksum <<<"$*" | cut -d ' ' -f 1)
+    tools=$folder/bin
+    [[ ! -e $folder/complete ]] || return 0
+    conda=$(command -v micromamba || command -v mamba || command -v conda) || fail "$* need micromamba, mamba or conda"
+    rm -rf "$folder"
+    "$conda" create --yes --quiet --prefix "$folder" --override-channels --channel conda-forge "$@" >/dev/null
+    touch "$folder/complete"
+}
+
+# Downloads with this function and with the machine's network, and then runs the script again without that network.
+# download_and_isolate FUNCTION ARGUMENT-OF-THE-SCRIPT…
+download_and_isolate() {
+    enter_namespaces "" "${@:2}"
+    provide_images
+    "$1"
+    if [[ ! -e $work/downloaded ]]; then
+        touch "$work/downloaded"
+        exec unshare --net "$script" "${@:2}"
+    fi
+    create_network
 }

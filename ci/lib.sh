@@ -63,10 +63,7 @@ enter_namespaces() {
     if outside; then
         ((EUID == 0)) || { echo "$script needs root, for namespaces and mounts" >&2 && exit 3; }
         work=$(mktemp -d "/var/tmp/pg_replica-${script##*/}.XXXXXX")
-        # For hosts with systemd.
-        CI_CGROUP=$(findmnt -nft cgroup2 -o TARGET || true)$(sed -n 's/^0:://p' /proc/self/cgroup)/${work##*/}
-        export CI_CGROUP
-        trap 'rm -rf --one-file-system "$work"; [[ ! -d $CI_CGROUP ]] || find "$CI_CGROUP" -depth -type d -delete' EXIT
+        trap 'rm -rf --one-file-system "$work"; find $(test_cgroups) -depth -type d -delete 2>/dev/null || true' EXIT
         # shellcheck disable=SC2086
         CI_WORK=$work unshare $1 --mount --pid --fork --kill-child --mount-proc "$script" "${@:2}"
         exit
@@ -75,6 +72,15 @@ enter_namespaces() {
     mount --make-rprivate /
 }
 script=ci/tests/${0##*/}
+
+# The control groups for this script's hosts, one in each hierarchy of the machine, below the script's own.
+test_cgroups() {
+    local controllers path
+    while IFS=: read -r _ controllers path; do
+        if [[ -n $controllers ]]; then findmnt -nft cgroup -O "$controllers" -o TARGET; else findmnt -nft cgroup2 -o TARGET; fi |
+            sed "s|\$|${path%/}/${work##*/}|"
+    done </proc/self/cgroup
+}
 
 # Creates the root directory of a new Debian of this host's release, with these packages (a,b,c) beside the
 # essential ones and apt. Installing a package there starts no service.

@@ -1,0 +1,44 @@
+# shellcheck shell=bash
+# Runs the commands of docs/ as they are written. It needs $work.
+# shellcheck disable=SC2154
+
+documents=$PWD/docs
+
+# commands DOCUMENT HEADING: prints the commands up to this heading.
+commands() {
+    awk -v end="$2" '$0 == end { exit } /^```/ { inside = !inside; if (!inside) print ""; next } inside' "$documents/$1"
+}
+
+# commands_below DOCUMENT HEADING: prints the commands from this heading to the next one.
+commands_below() {
+    awk -v begin="$2" '/^ *```/ { inside = !inside; indent = index($0, "`"); next }
+        !inside && /^##+ / { below = $0 == begin } below && inside { print substr($0, indent) }' "$documents/$1" | grep '' ||
+        echo "fail '$1 has no commands below $2'"
+}
+
+# Goes to the user's own computer: a home, and a folder with the artifacts, which is $downloads.
+become_user() {
+    export HOME=$work/home
+    downloads=$HOME/downloads
+    mkdir -p "$downloads"
+    cp target/artifacts/* "$downloads"
+    cd "$downloads" || exit
+    # If a command of `run` fails, the trap runs while the standard error is still redirected.
+    exec {errors}>&2
+    trap '(($? == 0)) || tail -n 30 "$work/output" >&$errors' EXIT
+    run "unpack" < <(commands_below packages.md '## Unpack')
+}
+
+# run TITLE: runs the commands that it reads. What they print is shown only if something fails.
+run() {
+    echo "== $1"
+    cat >"$work/commands"
+    # shellcheck source=/dev/null
+    . "$work/commands" >>"$work/output" 2>&1 </dev/null
+}
+
+# Fails if more than 2 minutes have passed since $begun.
+expect_quick_start() {
+    echo "   $((SECONDS - begun)) s from the artifacts to a cluster that has survived kill -9"
+    ((SECONDS - begun < 120)) || fail "more than 2 minutes"
+}
