@@ -4,6 +4,12 @@
   changed_when: false
   check_mode: false
 
+- name: Create a folder for the packages
+  ansible.builtin.file:
+    path: /var/cache/pg_replica-packages
+    state: directory
+    mode: "0755"
+
 - name: Copy the packages
   ansible.builtin.copy:
     src: "{{ found | first }}"

@@ -2,6 +2,7 @@
   ansible.builtin.copy:
     content: "{{ pg_replica_secret_text }}"
     dest: /etc/pg_replica/tls/secret
+    owner: root
     group: postgres
     mode: "0640"
   diff: false
@@ -36,16 +37,18 @@
   ansible.builtin.template:
     src: pg_replica.toml.j2
     dest: /etc/pg_replica/pg_replica.toml
+    owner: root
     mode: "0644"
     force: false
-    validate: pg_replica check --config %s
+    # Through a pipe, because the program would become the owner of the temporary file, who cannot read the secret.
+    validate: &check sh -c "cat %s | pg_replica check --config /dev/stdin"
 
 - name: Say which clients may connect
   ansible.builtin.lineinfile:
     path: /etc/pg_replica/pg_replica.toml
     regexp: ^hba =
     line: hba = {{ pg_replica_hba | to_json }}
-    validate: pg_replica check --config %s
+    validate: *check
 
 - name: Start the new members
   ansible.builtin.systemd: *started
