@@ -149,7 +149,7 @@ boot() {
     mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts
     ln -s pts/ptmx dev/ptmx
     # The kubelet reads the kernel's log, and insists on these settings. Plain files stand in for them.
-    ln -s null dev/kmsg
+    [[ $image != */docker ]] || ln -s null dev/kmsg
     for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
         kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
         echo "${setting#*=}" >"dev/.${setting##*/}"
