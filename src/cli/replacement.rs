@@ -1,7 +1,8 @@
 //! Replaces a member by a node with a new number. The new member gets the name and the tags.
 //!
-//! It takes several orders. Each follows from the status alone, so whoever was interrupted can go
-//! on. `pg_replica members replace` uses this, and so does a container that has lost its volume.
+//! It takes several orders. Each follows from the status alone, so a caller that was interrupted
+//! can go on. `pg_replica members replace` uses this, and so does a container that has lost its
+//! volume.
 
 use pg_replica_node::api::requests::{AddMember, ApiRequest, ChangeMember, RemoveMember};
 use pg_replica_node::api::{MemberStatus, Status};

@@ -27,11 +27,18 @@ impl ConfigArgs {
     /// Reads and checks the configuration, including environment variables and `--set`. A program
     /// that runs as root becomes the node's user here, so it must have no other thread yet.
     pub(crate) fn load(&self) -> Result<LoadedConfig, ConfigError> {
+        self.load_in_two_steps()?
+    }
+
+    /// The same. The outer error is a mistake in the file. The inner one is about what the file
+    /// names, such as a certificate or a device, which may still appear.
+    pub(crate) fn load_in_two_steps(
+        &self,
+    ) -> Result<Result<LoadedConfig, ConfigError>, ConfigError> {
         let overrides = Overrides::new(std::env::vars_os(), &self.set)?;
         let variable = || std::env::var_os(FILE_VARIABLE).map(PathBuf::from);
         let file = self.config.clone().or_else(variable);
         let (file, config, owner) = read_file(file.as_deref(), &overrides)?;
-        give_up_root(&config, owner)?;
-        LoadedConfig::of(file, config)
+        Ok(give_up_root(&config, owner).and_then(|()| LoadedConfig::of(file, config)))
     }
 }

@@ -76,7 +76,7 @@ async fn run(mut command: Command, stop_file: Option<&Path>) -> io::Result<u8> {
             None => tokio::select! {
                 () = sleep(INTERVAL) => None,
                 _ = ended.recv() => None,
-                // PostgreSQL waits for its clients after SIGTERM, and disconnects them after SIGINT.
+                // After SIGTERM, PostgreSQL would wait for its clients.
                 _ = terminate.recv() => Some(Signal::INT),
                 _ = interrupt.recv() => Some(Signal::INT),
                 _ = hang_up.recv() => Some(Signal::HUP),

@@ -12,7 +12,7 @@ use crate::config::{Config, resolved};
 use crate::error::CliError;
 
 const INTERVAL: Duration = Duration::from_millis(100);
-/// After so many checks the node ends, so that `systemctl start` fails. The service starts it again.
+/// After so many checks the node ends, so that `systemctl start` fails. systemd tries again.
 const CHECKS: u32 = 100;
 
 /// Waits until the directories of the configuration are on the disks where they belong.
