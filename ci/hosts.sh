@@ -197,6 +197,7 @@ build_with_docker() {
 }
 
 # Sets $tools to a folder with these programs from conda-forge. It needs this host's network, once.
+# shellcheck disable=SC2034 # The caller reads $tools.
 provide_tools() {
     local conda folder
     folder=/var/cache/pg_replica/tools-$(cksum <<<"$*" | cut -d ' ' -f 1)

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Kubernetes on three hosts of ci/hosts.sh, from the programs in $tools. The first host also has the control plane and
 # DNS. As in most clusters, DNS keeps its answers for 30 s.
-# shellcheck disable=SC2029,SC2154
+# shellcheck disable=SC2029,SC2087,SC2154
 
 kubeconfig=/etc/kubernetes/super-admin.conf
 
