@@ -33,36 +33,48 @@ pub fn mount_points_of(path: &Path) -> impl Iterator<Item = &Path> {
     path.ancestors().filter(|folder| folder.parent().is_some() && is_mount_point(folder))
 }
 
-/// Fails if one of `folders` belongs on a disk that is not mounted, according to `/etc/fstab` or
-/// to the record.
-pub fn check(folders: &[PathBuf], record: &Path) -> Result<(), String> {
-    let text = |file: &Path| fs::read_to_string(file).unwrap_or_default();
-    let (fstab, recorded) = (text(Path::new(FSTAB)), text(record));
-    let of_fstab = fstab_points(&fstab).map(|point| (point, Path::new(FSTAB)));
-    for (point, source) in of_fstab.chain(recorded.lines().map(|line| (line.into(), record))) {
-        let needed = folders.iter().find(|folder| folder.starts_with(&point));
-        if let Some(folder) = needed.filter(|_| !is_mount_point(&point)) {
-            let [point, folder, source] = [&*point, folder, source].map(Path::display);
-            return Err(format!(
-                "no disk is mounted at {point}, so {folder} would be on the wrong disk; mount it, \
-                 or remove its line from {source} if it is gone for good"
-            ));
-        }
-    }
-    Ok(())
+/// The directories of a node, and the record of their mount points.
+#[derive(Clone, Debug, Default)]
+pub struct Disks {
+    /// The directories, without links.
+    pub folders: Vec<PathBuf>,
+    /// The file [`RECORD`].
+    pub record: PathBuf,
 }
 
-/// Notes the mount points of `folders`, for [`check`] at the next start.
-pub fn record(folders: &[PathBuf], record: &Path) -> io::Result<()> {
-    // A sandbox of systemd adds mounts, such as that of the state directory. They are no disks.
-    let device = |path: &Path| rustix::fs::stat(path).map(|it| it.st_dev).ok();
-    let points = folders.iter().flat_map(|folder| mount_points_of(folder));
-    let disks: BTreeSet<&Path> = points.filter(|it| device(it) != device(&it.join(".."))).collect();
-    let text: String = disks.iter().map(|point| format!("{}\n", point.display())).collect();
-    if fs::read_to_string(record).unwrap_or_default() == text {
-        return Ok(());
+impl Disks {
+    /// Fails if a directory belongs on a disk that is not mounted, according to `/etc/fstab` or to
+    /// the record.
+    pub fn check(&self) -> Result<(), String> {
+        let text = |file: &Path| fs::read_to_string(file).unwrap_or_default();
+        let (fstab, recorded) = (text(Path::new(FSTAB)), text(&self.record));
+        let of_fstab = fstab_points(&fstab).map(|point| (point, Path::new(FSTAB)));
+        let of_record = recorded.lines().map(|line| (line.into(), &*self.record));
+        for (point, source) in of_fstab.chain(of_record) {
+            let needed = self.folders.iter().find(|folder| folder.starts_with(&point));
+            if let Some(folder) = needed.filter(|_| !is_mount_point(&point)) {
+                let [point, folder, source] = [&*point, folder, source].map(Path::display);
+                return Err(format!(
+                    "no disk is mounted at {point}, so {folder} would be on the wrong disk; mount \
+                     it, or remove its line from {source} if it is gone for good"
+                ));
+            }
+        }
+        Ok(())
     }
-    replace_file(record, text.as_bytes())
+
+    /// Notes the present mount points, for [`Self::check`].
+    pub fn record(&self) -> io::Result<()> {
+        // A sandbox of systemd adds mounts, such as that of the state directory. They are no disks.
+        let device = |path: &Path| rustix::fs::stat(path).map(|it| it.st_dev).ok();
+        let points = self.folders.iter().flat_map(|folder| mount_points_of(folder));
+        let disks: BTreeSet<_> = points.filter(|it| device(it) != device(&it.join(".."))).collect();
+        let text: String = disks.iter().map(|point| format!("{}\n", point.display())).collect();
+        if fs::read_to_string(&self.record).unwrap_or_default() == text {
+            return Ok(());
+        }
+        replace_file(&self.record, text.as_bytes())
+    }
 }
 
 fn fstab_points(fstab: &str) -> impl Iterator<Item = PathBuf> {
@@ -86,11 +98,12 @@ mod tests {
     fn a_disk_of_the_last_start_has_to_be_mounted() {
         let file = std::env::temp_dir().join(format!("pg_replica-mounts-{}", std::process::id()));
         let folders = ["/proc/self/main", "/nowhere/data/main"].map(PathBuf::from);
-        record(&folders, &file).unwrap();
+        let disks = Disks { folders: folders.into(), record: file.clone() };
+        disks.record().unwrap();
         assert_eq!(fs::read_to_string(&file).unwrap(), "/proc\n");
-        assert_eq!(check(&folders, &file), Ok(()));
+        assert_eq!(disks.check(), Ok(()));
         fs::write(&file, "/unused\n/nowhere/data\n").unwrap();
-        let refused = check(&folders, &file).unwrap_err();
+        let refused = disks.check().unwrap_err();
         fs::remove_file(&file).unwrap();
         assert!(refused.starts_with("no disk is mounted at /nowhere/data,"), "{refused}");
     }

@@ -158,6 +158,7 @@ where
             let [port] = free_ports();
             let instance = PostgresInstance {
                 wal_parent: None,
+                disks: pg_replica_host::mounts::Disks::default(),
                 node: NodeId(node),
                 cluster: "contract".into(),
                 installation: installation.clone(),

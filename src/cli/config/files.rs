@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pg_replica_host::account::Account;
-use pg_replica_host::mounts::is_mount_point;
+use pg_replica_host::mounts::{self, Disks, is_mount_point};
 use pg_replica_host::postgres::{Installation, PostgresInstance};
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
@@ -27,6 +27,7 @@ pub const FILES: [&str; 2] = ["./pg_replica.toml", "/etc/pg_replica/pg_replica.t
 const FILE_MAX: u64 = 1 << 20;
 
 /// A valid configuration, with the contents of the files that it names.
+#[derive(Clone)]
 pub struct LoadedConfig {
     /// The configuration file.
     pub file: PathBuf,
@@ -70,6 +71,7 @@ impl LoadedConfig {
             installation,
             data: postgres.data_dir.clone(),
             wal_parent: postgres.wal_dir.clone(),
+            disks: config.disks(),
             home: config.home_dir(),
             listen: postgres.listen.clone(),
             port: postgres.address.port(),
@@ -83,6 +85,16 @@ impl LoadedConfig {
             parameters: postgres.parameters.clone(),
             locks_programs: postgres.lock_programs,
         }))
+    }
+}
+
+impl Config {
+    /// Links are followed as far as their targets exist.
+    pub(crate) fn disks(&self) -> Disks {
+        let postgres = self.postgres.iter();
+        let of_postgres = postgres.flat_map(|it| it.wal_dir.iter().chain([&it.data_dir]));
+        let folders = of_postgres.chain([&self.state_dir]).map(|folder| resolved(folder));
+        Disks { folders: folders.collect(), record: self.state_dir.join(mounts::RECORD) }
     }
 }
 

@@ -43,27 +43,39 @@ struct FoundProcess {
 
 /// A postmaster. Its pidfd never refers to another process, even if that gets the same ID.
 #[derive(Debug)]
-pub(super) struct KnownServer {
+pub(crate) struct KnownServer {
     pid: Pid,
     pidfd: OwnedFd,
 }
 
 impl KnownServer {
     /// The postmaster that runs on this data directory, according to `postmaster.pid`.
-    pub(super) fn of(data: &Path) -> Option<Self> {
+    pub(crate) fn of(data: &Path) -> Option<Self> {
         let text = fs::read_to_string(data.join("postmaster.pid")).ok()?;
         let pid = Pid::from_raw(text.lines().next()?.parse().ok().filter(|it| *it > 0)?)?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
         is_server_process(pid, data).then_some(Self { pid, pidfd })
     }
 
-    pub(super) fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         let mut pidfd = [PollFd::new(&self.pidfd, PollFlags::IN)];
         poll(&mut pidfd, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
     }
 
+    /// Whether it runs on another directory than the one that is at `data` now: its own was
+    /// renamed, or its disk was detached. If that cannot be found out, the answer is no.
+    pub(super) fn has_left(&self, data: &Path) -> bool {
+        let identity = |path: &Path| fs::metadata(path).map(|it| (it.dev(), it.ino()));
+        let own = identity(Path::new(&format!("/proc/{}/cwd", self.pid.as_raw_nonzero())));
+        match (own, identity(data)) {
+            (Ok(own), Ok(present)) => own != present,
+            (Ok(_), Err(error)) => error.kind() == io::ErrorKind::NotFound,
+            (Err(_), _) => false,
+        }
+    }
+
     /// Sends SIGKILL to the postmaster and its children, and returns their process IDs.
-    fn kill(&self) -> BTreeSet<i32> {
+    pub(crate) fn kill(&self) -> BTreeSet<i32> {
         // A stopped postmaster does not wait for its children, so their IDs cannot be used again.
         if self.has_ended() || pidfd_send_signal(&self.pidfd, Signal::STOP).is_err() {
             return BTreeSet::new();
@@ -332,9 +344,12 @@ mod tests {
             }
             fs::write(data.join("postmaster.pid"), format!("{}\n", server.id())).unwrap();
             let known = KnownServer::of(&data);
+            let has_left = || known.as_ref().unwrap().has_left(&data);
+            let before = has_left();
             fs::rename(&data, folder.join("renamed")).unwrap();
+            let is_noticed = !before && has_left();
             let killed = kill_known_postgres(&data, known.as_ref());
-            (Vec::new(), killed == 2 && !server.wait().unwrap().success())
+            (Vec::new(), is_noticed && killed == 2 && !server.wait().unwrap().success())
         }));
     }
 

@@ -232,6 +232,10 @@ impl GuardProcess {
                 GuardReply::Done
             }
             GuardRequest::Disarm(epoch) => {
+                // A node that has just started cannot see such a server, and takes it for ended.
+                if let Some(server) = self.server.take_if(|it| it.has_left(&self.plan.data)) {
+                    server.kill();
+                }
                 self.armed = self.armed.filter(|armed| armed.epoch != epoch);
                 GuardReply::Done
             }

@@ -14,6 +14,7 @@ use tokio::net::UnixListener;
 use tokio::process::Command;
 
 use crate::account::SECRET_VARIABLES;
+use crate::mounts::Disks;
 use crate::postgres::files::remove_file;
 
 use super::installation::Installation;
@@ -35,6 +36,8 @@ pub struct PostgresInstance {
     pub data: PathBuf,
     /// Where new data directories keep their WAL; `None`: inside of them.
     pub wal_parent: Option<PathBuf>,
+    /// The disks that have to be mounted before a data directory is created.
+    pub disks: Disks,
     /// The folder for the socket, the certificates, the server log, and what was moved aside.
     pub home: PathBuf,
     /// `listen_addresses`.

@@ -41,6 +41,7 @@ pub(crate) async fn base_backup(
     let Some((primary, standbys)) = sources.split_last() else {
         return Err(PostgresError::Transient("there is no member to copy".into()));
     };
+    instance.disks.check().map_err(PostgresError::Transient)?;
     let client = connect_to(instance, &primary.address).await?;
     check_version(instance, primary, &client).await?;
     check_is_primary(primary, &client).await?;

@@ -8,9 +8,12 @@ mod query;
 mod stream_refusal;
 
 use std::fmt::Display;
+use std::sync::{Arc, PoisonError};
 
 use pg_replica_protocol::postgres::{Observation, PostgresError, Process, Side};
 use tokio::sync::Mutex;
+
+use crate::guard::KnownServer;
 
 use super::configuration::instance::PostgresInstance;
 use super::data_directory::is_unneeded;
@@ -34,6 +37,8 @@ pub(super) struct Observer {
     /// The connection with the prepared queries. A new connection for each observation would cost
     /// the server a new process, and planning them again.
     session: Mutex<Option<PreparedSession>>,
+    /// The server that was seen last.
+    known: std::sync::Mutex<Option<Arc<KnownServer>>>,
     idle_replay: IdleReplay,
     refusals: StreamRefusals,
     cancelled_waits: CancelledWaits,
@@ -60,8 +65,32 @@ impl Observer {
         self.cancelled_waits.total()
     }
 
-    /// Observes the server without changing it.
+    /// Observes the server.
+    ///
+    /// A server goes on if its data directory is renamed, or its disk is detached. Nothing at the
+    /// path shows it then. It is killed before it is reported as down, because the cluster elects
+    /// another primary at once on that report (I1).
     pub(super) async fn observe(
+        &self,
+        instance: &PostgresInstance,
+        sessions: &KeptSessions,
+        upstream: &FollowedUpstream,
+    ) -> Result<Observation, PostgresError> {
+        let known = {
+            let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+            if known.as_ref().is_none_or(|server| server.has_ended()) {
+                *known = KnownServer::of(&instance.data).map(Arc::new);
+            }
+            known.clone()
+        };
+        let seen = self.observe_at_path(instance, sessions, upstream).await?;
+        if let (Some(server), Process::Down { .. }) = (known, seen.process) {
+            server.kill();
+        }
+        Ok(seen)
+    }
+
+    async fn observe_at_path(
         &self,
         instance: &PostgresInstance,
         sessions: &KeptSessions,
@@ -155,6 +184,9 @@ fn has_database(instance: &PostgresInstance) -> Result<bool, PostgresError> {
     let exists = version.try_exists().map_err(|error| unknown(&error))?;
     if !exists && may_serve_clients(&instance.data) {
         return Err(unknown(&"PG_VERSION is missing, but PostgreSQL is running there"));
+    }
+    if !exists {
+        instance.disks.check().map_err(PostgresError::Transient)?;
     }
     Ok(exists && !is_unneeded(&instance.data).map_err(|error| unknown(&error))?)
 }
