@@ -39,7 +39,8 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
     let status: Status = client.get("/status").await?;
     let (name, replacement) = plan(args, &status).await?;
     let host = replacement.address.host();
-    confirm(&format!("Replace {name} by the new node at {host}?"), args.yes)?;
+    let old = replacement.old.0;
+    confirm(&format!("Replace {name} (number {old}) by the new node at {host}?"), args.yes)?;
     let mut said = String::new();
     loop {
         let status: Status = client.get("/status").await?;
@@ -75,7 +76,11 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
 
 /// Checks what can be checked before the first order. Returns the member's name, too.
 async fn plan(args: &ReplaceArgs, status: &Status) -> Result<(String, Replacement), ClientError> {
-    let is_begun = |it: &&MemberStatus| it.node != args.node && name_before(it) == args.node;
+    // Numbers only grow, so an older member of that name is not the successor of another.
+    let holder = status.member(&args.node).map(|it| it.number);
+    let is_begun = |it: &&MemberStatus| {
+        name_before(it) == args.node && holder.is_none_or(|holder| holder > it.number)
+    };
     let begun = status.members.iter().find(is_begun);
     let old = begun.or_else(|| status.member(&args.node)).ok_or_else(|| {
         let why = format!("{} is not a member; see `pg_replica members list`", args.node);
