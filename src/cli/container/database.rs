@@ -13,14 +13,14 @@ use std::process::{Command, Stdio};
 
 use pg_replica_host::account::Account;
 use pg_replica_host::mounts::{is_mount_point, mount_points_of};
-use pg_replica_host::postgres::{new_wal_option, remove_file, replace_file};
+use pg_replica_host::postgres::{new_wal_option, remove_file, replace_file, sibling};
 use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, Uid, chownat, fstat, mkdirat, openat};
 use rustix::io::Errno;
 
 use crate::config::{POSTGRES_PORT, resolved};
 
 use super::environment::Environment;
-use super::{CliError, SOCKET_FOLDER, Server, failed, say};
+use super::{CliError, DATA, SOCKET_FOLDER, Server, failed, say};
 
 /// This file in the folder `new` says that everything there is complete.
 const COMPLETE: &str = "complete";
@@ -114,8 +114,16 @@ pub(super) fn check_volumes(server: &Server) -> Result<(), CliError> {
         format!(
             "there is a database in {shown}, but PGDATA is {data}: set PGDATA={shown} to use it"
         )
+    } else if let Some(wal) = missing_wal_folder(&server.data) {
+        format!("the WAL of the database belongs in {}: mount its volume there", wal.display())
     } else if !is_missing(server) {
         return Ok(());
+    } else if let Some(found) = overlooked_database(&server.data) {
+        let found = found.display();
+        format!(
+            "there is a database in {found}, but PGDATA is {data}: set PGDATA={found} to use it, \
+             or set PGDATA to another folder for a new database"
+        )
     } else if !server.data.starts_with(other) && is_mount_point(other) {
         format!(
             "a volume is mounted at {shown}, but the database would be in {data}: mount the volume \
@@ -136,6 +144,26 @@ pub(super) fn check_volumes(server: &Server) -> Result<(), CliError> {
         return Ok(());
     };
     Err(CliError::usage(why))
+}
+
+/// Where `pg_wal` links to, if nothing is there.
+fn missing_wal_folder(data: &Path) -> Option<PathBuf> {
+    let link = data.join("pg_wal");
+    fs::read_link(&link).ok().filter(|_| !link.exists())
+}
+
+/// A database elsewhere on the volume, if nobody has chosen PGDATA. A member of a cluster creates
+/// no second database: it copies the cluster's.
+fn overlooked_database(data: &Path) -> Option<PathBuf> {
+    let is_first_start = data == Path::new(DATA) && !sibling(data, "pg_replica").exists();
+    let volume = data.parent().filter(|_| is_first_start)?;
+    let inside = |folder: &PathBuf| {
+        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path()).filter(|path| !path.starts_with(data))
+    };
+    let near: Vec<PathBuf> = inside(&volume.to_owned()).collect();
+    let mut all = near.iter().cloned().chain(near.iter().flat_map(inside)).chain([volume.into()]);
+    all.find(|folder| folder.join("global/pg_control").exists())
 }
 
 /// PostgreSQL refuses a data directory that others can enter. Kubernetes gives the group of a

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use clap::Args;
 use pg_replica_host::account::{Account, SECRET_VARIABLES, hide_memory};
-use pg_replica_host::postgres::{Installation, sibling};
+use pg_replica_host::postgres::Installation;
 use pg_replica_node::http::HttpRequest;
 use rustix::process::geteuid;
 use serde_json::Value;
@@ -136,7 +136,7 @@ impl Container {
         let environment = Environment::of_process();
         let data = std::env::var_os("PGDATA").map_or_else(|| DATA.into(), PathBuf::from);
         let wal_parent = environment.text("POSTGRES_INITDB_WALDIR")?.map(PathBuf::from);
-        let stop_file = sibling(&data, "stopped");
+        let stop_file = supervisor::stop_file(&data);
         if self.print_ca {
             let [authority, ..] = first_start::as_operator(&cluster::secret(&environment)?)?.pem();
             print(&String::from_utf8_lossy(&authority.text));
@@ -145,7 +145,7 @@ impl Container {
         let serves = !(self.promote || self.stop || self.start || self.is_ready);
         if geteuid().is_root() || (serves && std::env::var_os(SUPERVISED).is_none()) {
             let command = second_process(&data, wal_parent.as_deref())?;
-            return supervisor::supervise(command, Some(&*stop_file).filter(|_| serves));
+            return supervisor::supervise(command, Some(&*data).filter(|_| serves));
         }
         let programs = Installation::find(None, Some(&data));
         let programs = programs.map_err(|why| CliError::usage(why.to_string()))?;

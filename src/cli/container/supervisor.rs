@@ -4,12 +4,13 @@
 //! It also keeps the container alive while PostgreSQL is stopped for repairs. A file beside the
 //! data directory asks for that, so it lasts when the container is restarted.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use pg_replica_host::postgres::remove_file;
+use pg_replica_host::guard::kill_postgres;
+use pg_replica_host::postgres::{remove_file, sibling};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
@@ -23,6 +24,11 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// What the file contains once the server has stopped. Until then it is empty.
 const STOPPED: &[u8] =
     b"`pg_replica container --start` removes this file, and starts PostgreSQL.\n";
+
+/// The file that keeps the server of this data directory stopped.
+pub(super) fn stop_file(data: &Path) -> PathBuf {
+    sibling(data, "stopped")
+}
 
 /// `pg_replica container --stop`: returns when the server has stopped.
 pub(super) fn stop(file: &Path) -> Result<(), CliError> {
@@ -40,14 +46,14 @@ pub(super) fn start(file: &Path) -> Result<(), CliError> {
     remove_file(file).map_err(failed(&format!("cannot remove {}", file.display())))
 }
 
-/// Runs the command, except while `stop_file` exists. This process then ends in the same way.
-pub(super) fn supervise(command: Command, stop_file: Option<&Path>) -> Result<(), CliError> {
+/// Runs the command, except while `data` is stopped. This process then ends in the same way.
+pub(super) fn supervise(command: Command, data: Option<&Path>) -> Result<(), CliError> {
     let runtime = start_runtime(Builder::new_current_thread())?;
-    let exit_code = runtime.block_on(run(command, stop_file)).map_err(failed("cannot start"))?;
+    let exit_code = runtime.block_on(run(command, data)).map_err(failed("cannot start"))?;
     if exit_code == 0 { Ok(()) } else { Err(CliError { message: String::new(), exit_code }) }
 }
 
-async fn run(mut command: Command, stop_file: Option<&Path>) -> io::Result<u8> {
+async fn run(mut command: Command, data: Option<&Path>) -> io::Result<u8> {
     let mut ended = signal(SignalKind::child())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -56,7 +62,7 @@ async fn run(mut command: Command, stop_file: Option<&Path>) -> io::Result<u8> {
     let (mut child, mut is_stopping, mut must_end) = (None, true, false);
     loop {
         let mut to_send = None;
-        match (stop_file.filter(|file| file.exists()), child) {
+        match (data.filter(|data| stop_file(data).exists()), child) {
             (None, None) => {
                 child = i32::try_from(command.spawn()?.id()).ok().and_then(Pid::from_raw);
                 is_stopping = false;
@@ -64,10 +70,10 @@ async fn run(mut command: Command, stop_file: Option<&Path>) -> io::Result<u8> {
             (Some(_), Some(_)) if !is_stopping => {
                 (to_send, is_stopping) = (Some(Signal::INT), true)
             }
-            (Some(file), None) => {
+            (Some(data), None) => {
                 // A repair may start a server, whose lock file is then not stale.
                 command.env_remove(super::FRESH);
-                note_stopped(file, std::mem::take(&mut is_stopping));
+                note_stopped(data, std::mem::take(&mut is_stopping));
             }
             (_, Some(_)) => {}
         }
@@ -102,8 +108,11 @@ async fn run(mut command: Command, stop_file: Option<&Path>) -> io::Result<u8> {
 }
 
 /// Answers [`stop`]. The file is not created again if somebody has just removed it.
-fn note_stopped(file: &Path, is_news: bool) {
+fn note_stopped(data: &Path, is_news: bool) {
+    let file = &stop_file(data);
     if is_news {
+        // The server of an interrupted first start. That start will begin again.
+        kill_postgres(&data.join("new"));
         say("stopped for repairs, until `pg_replica container --start`");
     }
     if fs::metadata(file).is_ok_and(|found| found.len() == 0) {
