@@ -37,10 +37,14 @@ impl Replacement {
         let member = |node: NodeId| status.members.iter().find(|it| it.number == node);
         let Some(old) = member(self.old) else { return NextStep::Done };
         let Some(new) = member(self.new) else { return NextStep::Send(self.make_room_or_add(old)) };
-        if (new.no_sync, new.no_load_balance) != (old.no_sync, old.no_load_balance) {
-            let (no_sync, no_load_balance) = (Some(old.no_sync), Some(old.no_load_balance));
-            let tags = MemberChange { no_sync, no_load_balance, ..MemberChange::default() };
-            return NextStep::Send(change(new, tags));
+        let tags = |of: &MemberStatus| MemberChange {
+            no_sync: Some(of.no_sync),
+            no_load_balance: Some(of.no_load_balance),
+            delay_seconds: Some(of.delay_seconds),
+            ..MemberChange::default()
+        };
+        if tags(new) != tags(old) {
+            return NextStep::Send(change(new, tags(old)));
         }
         let has_caught_up =
             self.postgres.is_none() || (new.state == "streaming" && !new.is_joining);
@@ -72,6 +76,7 @@ impl Replacement {
             witness: postgres.is_none(),
             priority: Some(old.priority),
             no_failover: old.no_failover,
+            no_vote: old.no_vote,
             address,
             postgres,
         };

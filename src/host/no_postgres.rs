@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pg_replica_node::env::{Guard, GuardError, Postgres};
 use pg_replica_node::event_log::RecentHistory;
 use pg_replica_protocol::ha::GuardDeadline;
-use pg_replica_protocol::ids::{ClusterId, Epoch, Moment, NodeId, SystemId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
     SyncStandbys, TimelineOrigin, Upstream,
@@ -86,8 +86,12 @@ impl<P: Postgres> Postgres for DataMemberOnly<P> {
         self.server()?.set_parameters(parameters).await
     }
 
-    async fn maintain(&self, members: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
-        self.server()?.maintain(members).await
+    async fn maintain(
+        &self,
+        members: &BTreeSet<NodeId>,
+        relayed: &BTreeMap<NodeId, Lsn>,
+    ) -> Result<(), PostgresError> {
+        self.server()?.maintain(members, relayed).await
     }
 
     async fn checkpoint(&self) -> Result<(), PostgresError> {

@@ -228,7 +228,7 @@ impl fmt::Display for SyncStandbys {
 /// The server to copy, to rewind to, or to stream from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upstream {
-    /// The member, which is the primary.
+    /// The member: the primary, or a standby that passes its WAL on.
     pub node: NodeId,
     /// The address of its PostgreSQL.
     pub address: String,
@@ -373,6 +373,8 @@ pub struct Observation {
     pub system_id: Option<SystemId>,
     /// The cluster whose node ran `initdb` for this database; `None` if no node did.
     pub created_by: Option<ClusterId>,
+    /// Whether `pg_replica adopt` has prepared the directory, or the one that it is a copy of.
+    pub is_adopted: bool,
     /// Why no server can be started on the directory; `None` if one can, or runs. An unusable
     /// directory has no `flush_lsn`.
     pub unusable: Option<Unusable>,
@@ -391,8 +393,8 @@ pub struct Observation {
     /// Whether the directory has all the WAL that it needs to become consistent. After a rewind it
     /// has not, until it has streamed the WAL that the source wrote during the rewind.
     pub complete: bool,
-    /// Whether the directory was restored from a backup, and has not caught up with a primary since
-    /// then. Commits that this member had confirmed before may be missing.
+    /// Whether the directory was restored from a backup or adopted without the last commits, and
+    /// has not caught up with a primary since. Commits that it had confirmed may be missing.
     pub restored: bool,
     /// The flush LSN: the end of the last whole record on this disk.
     ///
@@ -458,6 +460,7 @@ impl Observation {
         Self {
             system_id: None,
             created_by: None,
+            is_adopted: false,
             unusable: None,
             ever_started: false,
             process: Process::Down { clean: true },

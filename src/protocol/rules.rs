@@ -222,6 +222,18 @@ rules! {
     discount_member_that_went_back: CountMemberThatWentBack,
     /// L6: an election waits for all members, instead of relying on one that has restarted.
     gather_after_restart: ElectWithoutGathering,
+    /// I3: commits wait for at most one standby fewer per witness.
+    spare_one_standby_per_witness: LowerKWithoutWitness,
+    /// Commits wait for fewer standbys while only a witness keeps the majority.
+    wait_for_fewer_after_site_loss: KeepKAfterSiteLoss,
+    /// I2: a recovery skips the epochs that only the lost members may have begun.
+    skip_epochs_of_lost_members: RecoverWithoutEpochJump,
+    /// I1: a member that was declared lost stops when it reaches one that has recovered.
+    stop_when_declared_lost: IgnoreRecovery,
+    /// The first election after a recovery waits for all remaining members.
+    await_all_after_recovery: ElectBeforeAllRecovered,
+    /// I1: after a restart of most voters, an election waits for each zone without voters.
+    await_far_zone_after_restart: ElectWithoutFarZone,
     /// L6: that wait lasts for as long as the crash recovery of a missing member advances.
     await_recovery: ElectDuringRecovery,
 }

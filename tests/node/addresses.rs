@@ -1,4 +1,4 @@
-//! A cluster whose hosts all get new addresses, and one in which a host is replaced.
+//! Clusters whose hosts get new addresses, are replaced, or are lost.
 
 use std::fs;
 use std::process::{Child, Stdio};
@@ -146,4 +146,92 @@ fn a_replaced_member_keeps_its_name_and_its_tags() {
     until_done(&nodes, "purge db3 --yes");
     nodes.await_streaming();
     within(Duration::from_secs(60), "the old WAL is deleted", || wal_folders() == 1);
+}
+
+#[test]
+fn a_primary_whose_data_directory_is_renamed_is_killed() {
+    let Some(_) = installation() else { return };
+    let folder = Folder::in_memory("renamed");
+    folder.secret();
+    let nodes = Nodes::start(&folder, [(); 3].map(|()| free_ports()));
+    nodes.await_streaming();
+    let primary = |nodes: &Nodes| {
+        let status = nodes.status()?;
+        Some(status.member(status.primary.as_ref()?)?.number.0)
+    };
+    let first = primary(&nodes).expect("there is a primary");
+    let [data, renamed] = ["data", "old"].map(|it| folder.root().join(format!("n{first}/{it}")));
+    fs::rename(data, &renamed).expect("it can be renamed");
+    within(Duration::from_secs(60), "a failover", || primary(&nodes).is_some_and(|it| it != first));
+    assert_eq!(kill_postgres(&renamed), 0, "the former primary is still running");
+}
+
+#[test]
+fn one_member_goes_on_with_its_settings_after_the_others_were_declared_lost() {
+    let Some(_) = installation() else { return };
+    let folder = Folder::in_memory("recover");
+    folder.secret();
+    let ports = [(); 3].map(|()| free_ports());
+    let mut nodes = Nodes::start(&folder, ports);
+    nodes.await_streaming();
+    nodes.command("config set parameters.work_mem=7MB").expect("it is valid");
+    let recover = "recover --lost db2,db3 --yes";
+    assert!(nodes.command(recover).unwrap_err().contains("is not lost"));
+    for (_, mut lost) in nodes.processes.drain(1..).rev() {
+        kill_process(Pid::from_child(&lost), Signal::TERM).expect("it runs");
+        lost.wait().expect("it ends");
+    }
+    let refused = nodes.command("recover --lost db2 --yes").unwrap_err();
+    assert!(refused.contains("db3 does not answer"), "{refused}");
+    for _ in 0..2 {
+        assert!(nodes.command(recover).expect("it works").contains("db1 is primary"));
+    }
+    assert!(nodes.command("config show").expect("it answers").contains("7MB"));
+
+    for number in [2, 3] {
+        nodes.start_node(number, ports[number as usize - 1][2], (1..).zip(ports).collect());
+        let log = folder.path(&format!("n{number}.log"));
+        let is_told = || fs::read_to_string(&log).is_ok_and(|it| it.contains("was declared lost"));
+        within(Duration::from_secs(60), "it learns that it is lost", is_told);
+    }
+    let status = nodes.status().expect("it answers");
+    assert_eq!((status.recoveries, status.members.len(), status.epoch > 100), (1, 1, true));
+}
+
+#[test]
+fn a_member_that_only_the_lost_ones_knew_stops_too() {
+    let Some(_) = installation() else { return };
+    let folder = Folder::in_memory("unknown");
+    folder.secret();
+    let (ports, own) = ([(); 3].map(|()| free_ports()), free_ports());
+    let start = |nodes: &mut Nodes, number: usize| {
+        nodes.start_node(number as u64, ports[number - 1][2], (1..).zip(ports).collect());
+    };
+    let stop = |(_, mut node): (u64, Child)| {
+        kill_process(Pid::from_child(&node), Signal::TERM).expect("it runs");
+        node.wait().expect("it ends");
+    };
+    let mut nodes = Nodes::start(&folder, ports);
+    nodes.await_streaming();
+    stop(nodes.processes.remove(0));
+    // Commands go to db2 while db1 is away.
+    nodes.ports.swap(0, 1);
+    nodes.start_node(4, own[2], vec![(4, own)]);
+    let add =
+        format!("members add n4 --address 127.0.0.1:{} --postgres 127.0.0.1:{}", own[0], own[1]);
+    within(Duration::from_secs(60), "db4 has joined", || {
+        drop(nodes.command(&add));
+        nodes.status().is_some_and(|it| it.member("n4").is_some_and(|it| it.state == "streaming"))
+    });
+    nodes.processes.drain(..).rev().for_each(stop);
+
+    nodes.ports = ports;
+    start(&mut nodes, 1);
+    within(Duration::from_secs(60), "a recovery", || {
+        nodes.command("recover --lost db2,db3 --yes").is_ok()
+    });
+    nodes.start_node(4, own[2], vec![(4, own)]);
+    let log = folder.path("n4.log");
+    let is_told = || fs::read_to_string(&log).is_ok_and(|it| it.contains("-> removed"));
+    within(Duration::from_secs(60), "it learns that it is no member", is_told);
 }

@@ -204,12 +204,41 @@ fn an_adopted_database_keeps_its_rows() {
 }
 
 #[test]
-fn a_standby_cannot_be_adopted() {
+fn a_standby_without_the_roles_cannot_be_adopted() {
     let Some(database) = ExistingDatabase::new("standby") else { return };
     let signal = database.data().join("standby.signal");
     fs::write(&signal, "").expect("it can be written");
     database.assert_refused("belongs to a standby");
     assert!(!database.data().join("pg_replica.conf").exists(), "a refused database is not changed");
+}
+
+#[test]
+fn a_standby_that_lacks_commits_becomes_primary_only_if_the_loss_is_accepted() {
+    let Some(primary) = ExistingDatabase::new("ahead") else { return };
+    let Some(mut standby) = ExistingDatabase::new("behind") else { return };
+    primary.start();
+    let roles = standby.program("adopt").arg("--print-sql").output().expect("it runs");
+    primary.psql(&output_text(&roles));
+    primary.psql("create table kept as select 1");
+    fs::remove_dir_all(standby.data()).expect("it exists");
+    let (data, port) = (standby.folder.path("data"), primary.port.to_string());
+    let source = ["-h", "127.0.0.1", "-p", &port, "-U", "postgres", "-c", "fast"];
+    standby.tool("pg_basebackup", &[&["-RND", &data], &source[..]].concat());
+    standby.start();
+    standby.stop("fast");
+    primary.psql("insert into kept values (2)");
+    primary.stop("fast");
+
+    let system_id = standby.adopt();
+    standby.run(&system_id);
+    let log = standby.folder.root().join("node.log");
+    within(START_TIMEOUT, "it says why it waits", || log_of(&log).contains("with all commits"));
+    assert!(standby.end_node());
+    let accepted = standby.program("adopt").args(["--yes", "--accept-data-loss"]).output();
+    assert!(accepted.expect("it runs").status.success());
+    standby.run(&system_id);
+    standby.wait_for_write("insert into kept values (3)");
+    assert_eq!(standby.psql("select count(*) from kept"), "2");
 }
 
 /// The part of docs/backup.md between `begin` and `end`.

@@ -97,7 +97,7 @@ fn a_standby_whose_parameters_are_too_low_is_restarted_with_those_of_the_primary
         primary.accept_clients().await.unwrap();
         wait_until(&cluster, 2, "pauses", |seen| seen.replay_hold.is_some()).await;
         // The other steps of the maintenance may find the server gone.
-        let _ = standby.maintain(&[NodeId(1)].into()).await;
+        let _ = standby.maintain(&[NodeId(1)].into(), &[].into()).await;
         wait_until(&cluster, 2, "ends", |seen| matches!(seen.process, Process::Down { .. })).await;
         standby.start(&StartMode::Standby { upstream: None }).await.unwrap();
         follow(&cluster, 2, 1, 1).await;
@@ -134,7 +134,7 @@ fn a_stopped_postmaster_and_missing_database_files_show_in_a_new_login() {
 fn an_observation_names_the_slots_of_users() {
     run(1, false, async |cluster| {
         bootstrap(&cluster, 1, SyncStandbys::default()).await;
-        cluster.server(1).maintain(&[NodeId(2)].into()).await.unwrap();
+        cluster.server(1).maintain(&[NodeId(2)].into(), &[].into()).await.unwrap();
         execute(&cluster, 1, &["select pg_create_physical_replication_slot('backup')"]).await;
         let seen = cluster.server(1).observe().await.unwrap();
         assert_eq!(Vec::from_iter(seen.user_slots), ["backup"]);

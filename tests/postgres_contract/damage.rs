@@ -178,7 +178,7 @@ fn the_wal_of_an_absent_member_is_given_up_when_the_disk_has_less_room_than_it_t
         bootstrap(&cluster, 1, SyncStandbys::default()).await;
         change_parameters(&cluster, 1, &[("wal_keep_size", "0")]).await;
         let server = cluster.server(1);
-        server.maintain(&[NodeId(2)].into()).await.unwrap();
+        server.maintain(&[NodeId(2)].into(), &[].into()).await.unwrap();
         let oldest = text(&cluster, 1, OLDEST).await;
         for row in 0..4 {
             assert_eq!(cluster.write(1, row, WRITE_TIMEOUT).await, WriteResult::Acknowledged);

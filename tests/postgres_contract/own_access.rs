@@ -63,7 +63,7 @@ fn locked_views_and_damaged_roles_stop_no_failover() {
         // The new primary has restored everything, so new logins work again.
         cluster.server(3).stop(StopMode::Fast).await.unwrap();
         start_with_upstream(&cluster, 3, &upstream(&cluster, 2, 2)).await;
-        cluster.server(3).maintain(&[].into()).await.unwrap();
+        cluster.server(3).maintain(&[].into(), &[].into()).await.unwrap();
     });
 }
 
@@ -74,7 +74,7 @@ fn a_role_that_a_user_has_created_under_the_nodes_name_gets_no_rights() {
         let planted = "drop role replica_spare; create role app createrole; set role app; \
              create role replica_spare; grant replica_spare to app";
         run_as_superuser(&cluster, 1, "postgres", &[planted]).await;
-        cluster.server(1).maintain(&[].into()).await.unwrap();
+        cluster.server(1).maintain(&[].into(), &[].into()).await.unwrap();
         let superusers = "select rolname::text, pg_has_role('app', oid, 'member') from pg_roles \
              where rolsuper and rolname like 'replica_spare%'";
         let row = cluster.client(1).await.unwrap().query_one(superusers, &[]).await.unwrap();
@@ -144,7 +144,7 @@ fn a_certificate_of_the_ca_logs_in_only_while_it_is_that_of_a_member() {
         let client = cluster.client(1).await.unwrap();
         for _ in 0..50 {
             // It also fails to drop the slot while that is in use.
-            drop(primary.maintain(&[].into()).await);
+            drop(primary.maintain(&[].into(), &[].into()).await);
             if client.query("select from pg_stat_ssl where ssl", &[]).await.unwrap().is_empty() {
                 let refused = cluster.server(2).check(&login).await.unwrap_err();
                 return assert!(format!("{refused:?}").contains("certificate"), "{refused:?}");
@@ -173,7 +173,7 @@ fn sessions_of_members_end_when_a_ca_is_not_trusted_any_more() {
         std::fs::write(&trusted, [std::fs::read(&trusted).unwrap(), other.text].concat()).unwrap();
         primary.update_logins(&members).unwrap();
         for _ in 0..60 {
-            primary.maintain(&[NodeId(2)].into()).await.unwrap();
+            primary.maintain(&[NodeId(2)].into(), &[].into()).await.unwrap();
             let now = sessions().await;
             if !now.is_empty() && now.iter().all(|session| !before.contains(session)) {
                 return;

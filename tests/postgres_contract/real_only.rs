@@ -287,7 +287,7 @@ fn a_role_whose_commits_do_not_wait_for_standbys_loses_that_setting() {
         cluster.restart_node(1);
         let server = cluster.server(1);
         assert_eq!(server.observe().await.unwrap().sync, wanted);
-        server.maintain(&[NodeId(2)].into()).await.unwrap();
+        server.maintain(&[NodeId(2)].into(), &[].into()).await.unwrap();
         assert_eq!(server.observe().await.unwrap().sync, wanted);
         let client = cluster.client(1).await.unwrap();
         let left = "select from pg_db_role_setting where setconfig::text ~ 'synchronous_commit'";
@@ -309,7 +309,7 @@ fn a_parameter_that_only_the_node_may_set_is_restored() {
         let text = fs::read_to_string(&main).unwrap() + "full_page_writes = off\n";
         fs::write(&main, text.as_bytes()).unwrap();
         run_sql(&cluster, 1, "select pg_reload_conf()").await;
-        server.maintain(&[].into()).await.unwrap();
+        server.maintain(&[].into(), &[].into()).await.unwrap();
         let shown = async || {
             const SHOWN: &str = "select current_setting('fsync'), current_setting('work_mem'), \
                  current_setting('random_page_cost'), current_setting('full_page_writes')";
@@ -333,7 +333,7 @@ fn commits_whose_clients_did_not_wait_for_standbys_are_counted() {
         cluster.extend_lease(1, Epoch(1), Duration::from_hours(1)).await;
         let server = cluster.server(1);
         assert_eq!(cluster.write(1, 1, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-        server.maintain(&[].into()).await.unwrap();
+        server.maintain(&[].into(), &[].into()).await.unwrap();
         server.set_sync_standbys(&sync(1, 1, &[2])).await.unwrap();
         // The second statement commits twice. Its second commit does not wait for a standby.
         let twice = "do $$ begin insert into rows values (3); commit; \
@@ -350,7 +350,7 @@ fn commits_whose_clients_did_not_wait_for_standbys_are_counted() {
             let error = committed.expect_err("a failover could lose the row");
             assert_eq!(error.code(), Some(&SqlState::TRANSACTION_RESOLUTION_UNKNOWN));
         }
-        server.maintain(&[].into()).await.unwrap();
+        server.maintain(&[].into(), &[].into()).await.unwrap();
         assert_eq!(server.observe().await.unwrap().cancelled_waits, 2);
     });
 }
@@ -437,7 +437,7 @@ fn a_database_with_a_tablespace_can_be_copied_again_and_purged() {
         let client = cluster.client(2).await.unwrap();
         let row = client.query_one("select number from quick", &[]).await.unwrap();
         assert_eq!(row.get::<_, i32>(0), 7);
-        standby.maintain(&[NodeId(1)].into()).await.unwrap();
+        standby.maintain(&[NodeId(1)].into(), &[].into()).await.unwrap();
         assert!(standby.observe().await.unwrap().moved_aside_bytes > 20 << 20);
         standby.purge().await.unwrap();
         wait_until(&cluster, 2, "purged", |seen| seen.moved_aside_bytes == 0).await;
@@ -546,15 +546,15 @@ fn a_promoted_standby_archives_what_the_former_primary_did_not() {
             }
         }
         cluster.server(1).accept_clients().await.unwrap();
-        cluster.server(1).maintain(&[NodeId(2)].into()).await.unwrap();
-        cluster.server(2).maintain(&[NodeId(1)].into()).await.unwrap();
+        cluster.server(1).maintain(&[NodeId(2)].into(), &[].into()).await.unwrap();
+        cluster.server(2).maintain(&[NodeId(1)].into(), &[].into()).await.unwrap();
         for row in 2..5 {
             assert_eq!(cluster.write(1, row, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
             run_sql(&cluster, 1, "select pg_switch_wal()").await;
         }
         wait_for_rows(&cluster, 2, &[1, 2, 3, 4]).await;
         for node in [1, 2] {
-            cluster.server(node).maintain(&[NodeId(3 - node)].into()).await.unwrap();
+            cluster.server(node).maintain(&[NodeId(3 - node)].into(), &[].into()).await.unwrap();
         }
         let state = cluster.server(1).observe().await.unwrap().archive.unwrap();
         assert!(state.waiting_files >= 3, "{state:?}");

@@ -197,7 +197,7 @@ pub(crate) async fn a_new_primary_still_has_the_wal_that_the_other_members_need<
     wait_for_rows(&cluster, 3, &[1]).await;
     let update_slots = async |node: u64| {
         let others = (1..=3).filter(|other| *other != node).map(NodeId).collect();
-        cluster.server(node).maintain(&others).await.unwrap();
+        cluster.server(node).maintain(&others, &[].into()).await.unwrap();
     };
     update_slots(1).await;
     update_slots(2).await;

@@ -52,7 +52,7 @@ fn a_subscription_confirms_no_row_that_the_standbys_lack() {
         publisher.batch_execute("insert into rows values (2)").await.unwrap();
         wait_for_rows(&cluster, 2, &[1, 2]).await;
 
-        server.maintain(&[NodeId(2)].into()).await.unwrap();
+        server.maintain(&[NodeId(2)].into(), &[].into()).await.unwrap();
         cluster.server(2).stop(StopMode::Immediate).await.unwrap();
         publisher.batch_execute("insert into rows values (3)").await.unwrap();
         let waits = "select from pg_stat_activity \

@@ -18,7 +18,7 @@ use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode, RaftOptions
 use pg_replica_node::runtime::wire;
 use pg_replica_protocol::control::{Applied, Command, EndReason, FencingProof};
 use pg_replica_protocol::ha::GuardDeadline;
-use pg_replica_protocol::ids::{ClusterId, Epoch, Moment, NodeId, StoreId, SystemId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
     SyncStandbys, TimelineOrigin, Upstream,
@@ -104,7 +104,11 @@ impl Postgres for Unused {
     ) -> Result<(), PostgresError> {
         Ok(())
     }
-    async fn maintain(&self, _: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
+    async fn maintain(
+        &self,
+        _: &BTreeSet<NodeId>,
+        _: &BTreeMap<NodeId, Lsn>,
+    ) -> Result<(), PostgresError> {
         match *self {}
     }
     async fn checkpoint(&self) -> Result<(), PostgresError> {

@@ -21,6 +21,7 @@ fn bootstrap_command() -> Command {
         priority: 100,
         no_failover: false,
         tags: MemberTags::default(),
+        zone: None,
     };
     Command::Bootstrap {
         cluster: "blue".into(),

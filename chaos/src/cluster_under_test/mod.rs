@@ -49,6 +49,8 @@ pub struct ClusterView {
     pub leader: Option<(u64, NodeId)>,
     /// The members, and whether each keeps data.
     pub members: BTreeMap<NodeId, bool>,
+    /// Whether only one member votes, which then has to be the Raft leader.
+    pub has_one_voter: bool,
     /// Whether automatic failover is paused.
     pub paused: bool,
     /// Whether a switchover is scheduled or in progress.

@@ -299,6 +299,7 @@ fn parse_view(page: &Value, all: &[NodeId], synchronous: bool) -> Option<Cluster
     Some(ClusterView {
         epoch: leader.and_then(|one| one["timeline"].as_u64()).unwrap_or_default(),
         raft_leader_unreachable: false,
+        has_one_voter: false,
         primary: leader.and_then(node_of),
         leader: None,
         members: all.iter().map(|node| (*node, true)).collect(),

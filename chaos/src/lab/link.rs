@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use pg_replica_host::OsEntropy;
+use pg_replica_host::{OsEntropy, priority};
 use pg_replica_node::env::Entropy;
 use sim::env::fabric::LinkFault;
 use sim::scenario::{Fault, LinkFlaw, Plan};
@@ -26,6 +26,9 @@ use super::{Direction, Lab, LabName, Probe};
 
 /// More than the size of any packet.
 const PACKET_MAX: usize = 1 << 16;
+/// Each packet costs this program two system calls. With the usual 1,500 bytes, it would pass on
+/// too few megabytes per second for a base backup.
+const MTU: i32 = 32_000;
 /// The current faults of each direction.
 pub(super) type Faults = Arc<Mutex<BTreeMap<Direction, LinkFault>>>;
 
@@ -82,6 +85,8 @@ impl RelayedLink {
         };
         let (stop, stopped) = oneshot::channel::<()>();
         let relaying = thread::spawn(move || {
+            // A cable does not wait for a core.
+            priority::raise();
             runtime.block_on(async move {
                 tokio::select! {
                     _ = stopped => {}
@@ -106,7 +111,7 @@ fn open_tap((namespace, name): (&str, &str), runtime: &Handle) -> io::Result<Tun
     run_inside(namespace, move || {
         let _runtime = runtime.enter();
         // Programs of the host must not inherit it.
-        let ends = Tun::builder().name(&name).tap().close_on_exec().build();
+        let ends = Tun::builder().name(&name).tap().mtu(MTU).close_on_exec().build();
         let mut ends = ends.map_err(io::Error::other)?;
         ends.pop().ok_or_else(|| io::Error::other("the `tap` interface was not created"))
     })

@@ -204,6 +204,7 @@ impl FaultInjector for World {
         let old_primary = former.find(|server| Some(*server) != primary).filter(exists);
         let newest = evidence.last_ack().map(|ack| ack.sync.standbys.clone()).unwrap_or_default();
         Roles {
+            zones: self.plan.cluster.zones.clone(),
             members: members.keys().copied().filter(exists).collect(),
             data: members.iter().filter(|(_, data)| **data).map(|(node, _)| *node).collect(),
             primary,

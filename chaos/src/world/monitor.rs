@@ -1,7 +1,7 @@
 //! Monitors all members during a run: each member's own view of the cluster, asked from within its
 //! namespace, and the standbys that stream from the primary.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -119,7 +119,9 @@ impl World {
                     Some((server, session)) if server == primary => session,
                     Some(_) | None => self.superuser_session(primary).await?,
                 };
-                Ok::<_, String>((self.query_replication(&session).await?, session))
+                let mut positions = self.query_replication(&session).await?;
+                self.add_relayed(&mut positions).await;
+                Ok::<_, String>((positions, session))
             };
             let Ok(Ok((positions, session))) = timeout(ANSWER_TIMEOUT, asking).await else {
                 continue;
@@ -130,11 +132,30 @@ impl World {
         }
     }
 
+    /// Asks the standbys of a zone for members that stream from them.
+    async fn add_relayed(&self, positions: &mut ReplayPositions) {
+        let direct: BTreeSet<NodeId> = positions.replay_lsn.keys().copied().collect();
+        let primary = self.primary();
+        let is_missing = |node: &NodeId| !direct.contains(node) && Some(*node) != primary;
+        let cluster = &self.plan.cluster;
+        let zones = cluster.zones.iter().filter(|_| !cluster.no_vote.is_empty());
+        for zone in zones.filter(|zone| zone.iter().any(is_missing)) {
+            for relay in zone.intersection(&direct) {
+                if let Ok(session) = self.superuser_session(*relay).await
+                    && let Ok(relayed) = self.query_replication(&session).await
+                {
+                    positions.replay_lsn.extend(relayed.replay_lsn);
+                }
+            }
+        }
+    }
+
     async fn query_replication(
         &self,
         session: &PostgresSession,
     ) -> Result<ReplayPositions, String> {
-        let question = "select pg_current_wal_lsn(), host(client_addr), replay_lsn \
+        let question = "select case when pg_is_in_recovery() then pg_last_wal_replay_lsn() \
+             else pg_current_wal_lsn() end, host(client_addr), replay_lsn \
              from (select) as one left join pg_stat_replication \
              on state = 'streaming' and replay_lsn is not null";
         let rows = session.ask(question).await?;
@@ -247,7 +268,8 @@ impl World {
         if self.view().is_some_and(|view| !view.sync_standbys_complete) {
             return Some("not all standbys that should confirm commits do so".into());
         }
-        if !others.is_empty() && self.leader() == Some(primary) {
+        let has_one_voter = self.view().is_some_and(|view| view.has_one_voter);
+        if !others.is_empty() && !has_one_voter && self.leader() == Some(primary) {
             return Some(format!("{primary} is both the primary and the Raft leader"));
         }
         None

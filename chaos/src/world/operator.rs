@@ -140,7 +140,11 @@ impl World {
             }
             return end;
         }
-        if !is_first {
+        if matches!(order, Order::Recover { .. }) {
+            // It replaces the Raft logs. A host without one fails the verdict anyway.
+            self.hosts().into_iter().for_each(|node| drop(self.cluster.keep_raft_log(node)));
+        }
+        if !is_first || !order.is_proposed() {
             return self.ask_until_known(id, order).await;
         }
         let at = self.now();
@@ -167,7 +171,8 @@ impl World {
             if self.now() >= limit {
                 break;
             }
-            let hosts = self.hosts();
+            let mut hosts = self.hosts();
+            hosts.retain(|it| !matches!(order, Order::Recover { lost } if lost.contains(it)));
             let Some(to) = hosts.get(attempt % hosts.len().max(1)) else { break };
             match self.cluster.send_order(*to, id, order, began).await {
                 None | Some(OrderOutcome::Pending) => {}

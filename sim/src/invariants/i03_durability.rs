@@ -10,10 +10,10 @@
 //! **The required number** is computed here, from the mode that the operator chose and from the
 //! members that vote, have the data and may become primary. The synchronous standbys in the control
 //! state only tell when a change has taken effect. At the end of the run every change must have
-//! taken effect.
+//! taken effect. Until then, each witness may stand in for one standby, but never for the last one.
 //!
-//! **Assumptions.** Rows that an operator gave up by a forced failover may be lost. After a change
-//! to `async` mode the earlier commits are covered by I4 instead.
+//! **Assumptions.** Rows that an operator gave up by a forced failover or a recovery may be lost.
+//! After a change to `async` mode the earlier commits are covered by I4 instead.
 //!
 //! **Counter-tests.** The tests below, and the mutants of I3 in `docs/safety.md`.
 
@@ -44,12 +44,23 @@ struct RequiredConfirmations {
     /// What was required in each epoch. Lower than `now` only until a change of the mode or the
     /// members has taken effect.
     least: BTreeMap<Epoch, u32>,
+    /// The most witnesses that have voted in each epoch.
+    witnesses: BTreeMap<Epoch, u32>,
+    /// The same for the newest state.
+    witnesses_now: u32,
+    /// What the newest recorded set waits for, if there is one.
+    recorded: Option<u32>,
 }
 
 impl RequiredConfirmations {
     fn control(&mut self, state: &ControlState) {
         let (epoch, before) = (state.elected.epoch, self.now);
         self.now = required_confirmations(state);
+        let witnesses = voters(state).filter(|node| !state.keeps_data(*node)).count();
+        let most = self.witnesses.entry(epoch).or_insert(self.witnesses_now);
+        self.witnesses_now = u32::try_from(witnesses).unwrap_or(u32::MAX);
+        *most = self.witnesses_now.max(*most);
+        self.recorded = state.sync.target().map(|set| set.confirmations);
         // One state can contain both an election and a change, if nobody saw the state between
         // them.
         let least = self.least.entry(epoch).or_insert(before);
@@ -62,8 +73,17 @@ impl RequiredConfirmations {
     }
 
     fn least(&self, epoch: Epoch) -> u32 {
-        self.least.get(&epoch).copied().unwrap_or_default()
+        let [least, witnesses] =
+            [&self.least, &self.witnesses].map(|it| it.get(&epoch).copied().unwrap_or_default());
+        least.saturating_sub(witnesses).max(least.min(1))
     }
+}
+
+/// Of an even number of members without `no_vote`, the last one does not vote.
+fn voters(state: &ControlState) -> impl Iterator<Item = NodeId> {
+    let may_vote = || state.join_order.iter().copied().filter(|node| !state.has_no_vote(*node));
+    let count = may_vote().count();
+    may_vote().take(count.saturating_sub((count + 1) % 2))
 }
 
 /// The confirming standbys and the primary must be a majority of the voters that may become
@@ -72,10 +92,7 @@ fn required_confirmations(state: &ControlState) -> u32 {
     if state.settings.mode == Mode::Async {
         return 0;
     }
-    let members = state.join_order.len();
-    // With an even number of members, the last one does not vote.
-    let voters = state.join_order.iter().take(members.saturating_sub((members + 1) % 2));
-    let electable = voters.filter(|node| {
+    let electable = voters(state).filter(|node| {
         let member = state.members.get(node);
         let is_electable = member.is_some_and(|m| m.kind == MemberKind::Data && !m.no_failover);
         is_electable && !state.joining.contains(node)
@@ -113,9 +130,8 @@ impl Durability {
     }
 
     pub(super) fn control(&mut self, at: Duration, state: &ControlState) {
-        if let Some(ended) = epoch_ended_by_force(state) {
-            self.forced_epochs.insert(ended);
-        }
+        self.forced_epochs.extend(epoch_ended_by_force(state));
+        self.forced_epochs.extend(state.recovery.as_ref().map(|recovery| recovery.epoch));
         let now = required_confirmations(state) == 0;
         if now || self.asynchronous_now {
             // The earlier requirement was in force until this state, even if this state ends it.
@@ -153,7 +169,8 @@ impl Durability {
             findings.add_violation(Invariant::I3, at, what);
         }
         if let Some((epoch, least)) = self.required.least.last_key_value()
-            && *least < self.required.now
+            && let least = self.required.recorded.map_or(*least, |recorded| recorded.min(*least))
+            && least < self.required.now
         {
             let what = format!(
                 "in {epoch} commits still need only {least} standby confirmations instead of {}",

@@ -8,7 +8,7 @@
 //!
 //! **Assumptions.** Nobody can know what the old primary acknowledged after its last WAL position
 //! that reached the others; that can be as much as it writes during one lease. This part is
-//! measured, but it is not a violation. A failover that an operator forced may lose more.
+//! measured, but it is not a violation. A forced failover or a recovery may lose more.
 //!
 //! **Counter-tests.** The tests below, and the mutants of I4 in `docs/safety.md`.
 
@@ -65,6 +65,7 @@ impl BoundedLoss {
         {
             self.forced_epochs.insert(handover.from);
         }
+        self.forced_epochs.extend(state.recovery.as_ref().map(|recovery| recovery.epoch));
     }
 
     /// An election has taken effect. `state` is the newest control state, before or after it.

@@ -5,7 +5,8 @@
 //! ID of a removed member is never used again, and the elected primary is a data member.
 //!
 //! **Assumptions.** A removed member may acknowledge commits until the end of a lease that it got
-//! before. After that it may only acknowledge the late commits that I1 allows.
+//! before. After that it may only acknowledge the late commits that I1 allows. A recovery begins a
+//! new Raft group, whose first voters are not compared with those of the old one.
 //!
 //! **Counter-tests.** The tests below, and the mutants of I6 in `docs/safety.md`.
 
@@ -34,6 +35,8 @@ pub(super) struct Membership {
     /// The same for the highest term so far.
     newest: Option<LeaderVoters>,
     removed_members: BTreeSet<NodeId>,
+    /// The terms with which recoveries began.
+    first_terms: BTreeSet<Term>,
 }
 
 impl Membership {
@@ -56,7 +59,10 @@ impl Membership {
         if self.newest.as_ref().is_none_or(|seen| seen.term <= view.term) {
             self.newest = Some(current);
         }
-        let Some(before) = before else { return };
+        let is_same_group = |seen: &LeaderVoters| {
+            self.first_terms.range(seen.term..view.term).all(|it| *it == seen.term)
+        };
+        let Some(before) = before.filter(is_same_group) else { return };
         let changed: Vec<String> =
             before.voters.symmetric_difference(&view.voters).map(ToString::to_string).collect();
         if changed.len() > 1 {
@@ -73,6 +79,7 @@ impl Membership {
 
     pub(super) fn control(&mut self, at: Duration, state: &ControlState, findings: &mut Findings) {
         self.removed_members.extend(&state.removed_members);
+        self.first_terms.extend(state.recovery.as_ref().map(|recovery| recovery.first_term()));
         if let Some(returned) =
             state.members.keys().find(|node| self.removed_members.contains(node))
         {

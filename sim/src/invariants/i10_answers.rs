@@ -8,6 +8,7 @@
 //!
 //! **Assumptions.** The answer "unknown" is allowed. But if the operator kept asking for
 //! [`RECORDED_WITHIN`] after all faults had ended, the order must be in the control state.
+//! A recovery forgets what only the lost members knew of an order, so that order may run again.
 //!
 //! **Counter-tests.** The tests below, and the mutants of I10 in `docs/safety.md`.
 
@@ -36,6 +37,8 @@ pub(super) struct Answers {
     stopped_asking: BTreeMap<CommandId, Duration>,
     /// When the last fault had ended.
     healed: Option<Duration>,
+    /// The orders that a recovery has forgotten.
+    given_up: BTreeSet<CommandId>,
 }
 
 impl Answers {
@@ -68,6 +71,18 @@ impl Answers {
                 findings.add_violation(Invariant::I10, at, what);
             }
         }
+    }
+
+    /// A recovery has begun with this state.
+    pub(super) fn recovered(&mut self, state: &ControlState) {
+        let is_forgotten = |id: &CommandId| state.outcome_of(*id) != self.recorded.get(id);
+        let forgotten: Vec<_> = self.recorded.keys().copied().filter(is_forgotten).collect();
+        for id in forgotten {
+            self.recorded.remove(&id);
+            self.started.remove(&id);
+            self.given_up.insert(id);
+        }
+        self.current_handover = None;
     }
 
     /// The newest control state.
@@ -114,7 +129,7 @@ impl Answers {
 
     /// The end of the run. `settled`: the cluster had recovered and had time to finish all orders.
     pub(super) fn finish(&self, at: Duration, settled: bool, findings: &mut Findings) {
-        for (id, sent) in &self.sent {
+        for (id, sent) in self.sent.iter().filter(|(id, _)| !self.given_up.contains(id)) {
             let recorded = self.recorded.get(id);
             let what = match (self.answers.get(id), recorded) {
                 (None, _) => {

@@ -6,15 +6,17 @@
 //! the product derives from these events name the primary of every epoch, and no outage is open.
 //!
 //! **Assumptions.** In `async` mode a failover can lose the end of the log. The new primary then
-//! writes it again, so the check at the end also holds in this mode.
+//! writes it again, so the check at the end also holds in this mode. A recovery loses the events
+//! that only the lost members knew, unless they are in the log already.
 //!
 //! **Counter-tests.** The tests below, and the mutants of I11 in `docs/safety.md`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pg_replica_events::Rows;
 use pg_replica_node::event_log::{ClusterHistory, OUTAGES, PRIMARIES, RecentHistory};
+use pg_replica_protocol::control::ClusterEvent::PrimaryPromoted;
 use pg_replica_protocol::control::{ControlState, HistoryEntry};
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
@@ -29,6 +31,8 @@ pub(super) struct EventLog {
     history: BTreeMap<u64, HistoryEntry>,
     /// The promoted primary of each epoch.
     primaries: BTreeMap<Epoch, NodeId>,
+    /// The numbers of the entries that no remaining member knew at a recovery.
+    given_up: BTreeSet<u64>,
 }
 
 impl EventLog {
@@ -36,6 +40,9 @@ impl EventLog {
     pub(super) fn control(&mut self, state: &ControlState) {
         let known = self.history.last_key_value().map_or(0, |(number, _)| *number);
         let new = state.history.iter().rev().take_while(|entry| entry.number > known);
+        if let Some(first) = new.clone().last().filter(|_| state.recovery.is_some()) {
+            self.given_up.extend(self.history.range(first.previous + 1..).map(|(it, _)| *it));
+        }
         self.history.extend(new.map(|entry| (entry.number, entry.clone())));
         let promoted = state.timelines.iter().map(|(epoch, record)| (*epoch, record.primary));
         self.primaries.extend(promoted);
@@ -80,8 +87,9 @@ impl EventLog {
     }
 
     fn missing(&self, rows: &[Row]) -> Option<&HistoryEntry> {
-        let logged: std::collections::BTreeSet<u64> = events(rows).collect();
-        self.history.values().find(|entry| !logged.contains(&entry.number))
+        let logged: BTreeSet<u64> = events(rows).collect();
+        let mut kept = self.history.values().filter(|entry| !self.given_up.contains(&entry.number));
+        kept.find(|entry| !logged.contains(&entry.number))
     }
 
     /// Derives the tables from the log, with the functions of the product.
@@ -98,8 +106,14 @@ impl EventLog {
         let derived: BTreeMap<u64, String> = promoted
             .filter_map(|row| Some((row["epoch"].as_u64()?, row["node"].as_str()?.to_owned())))
             .collect();
+        let is_given_up = |epoch: Epoch| {
+            let mut entries = self.given_up.iter().map(|number| &self.history[number]);
+            entries.any(|it| it.epoch == epoch && matches!(it.event, PrimaryPromoted { .. }))
+        };
+        let decided = self.primaries.iter();
+        let decided = decided.filter(|(it, _)| derived.contains_key(&it.0) || !is_given_up(**it));
         let decided: BTreeMap<u64, String> =
-            self.primaries.iter().map(|(epoch, node)| (epoch.0, node.to_string())).collect();
+            decided.map(|(epoch, node)| (epoch.0, node.to_string())).collect();
         if derived != decided {
             return Err(format!("the log says that {derived:?} were primary, not {decided:?}"));
         }

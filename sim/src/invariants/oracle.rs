@@ -214,7 +214,9 @@ impl Oracle {
         let at = (self.true_time)();
         let inner = &mut *self.lock();
         let leading = inner.raft_views.iter().filter(|(_, view)| view.leads);
-        let leader = leading.max_by_key(|(_, view)| view.term).map(|(node, _)| *node);
+        let leader = leading.max_by_key(|(_, view)| view.term);
+        // The only voter cannot hand the lead to anybody.
+        let leader = leader.filter(|(_, view)| view.voters.len() != 1).map(|(node, _)| *node);
         inner.liveness.set_raft_leader(leader);
         inner.liveness.check_servers(at, view, &mut inner.findings);
     }
@@ -439,6 +441,9 @@ impl Inner {
         self.membership.control(at, state, findings);
         self.durability.control(at, state);
         self.bounded_loss.control(state);
+        if state.recoveries() > self.newest.recoveries() {
+            self.answers.recovered(state);
+        }
         self.answers.control(at, state, findings);
         self.event_log.control(state);
         self.rare.control_changed(&self.newest, state);

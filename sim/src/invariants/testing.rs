@@ -81,6 +81,7 @@ pub(super) fn state(version: u64, epoch: u64, primary: Option<u64>) -> ControlSt
         priority: 100,
         no_failover: false,
         tags: MemberTags::default(),
+        zone: None,
     };
     let mut state = ControlState { version, cluster: "test".into(), ..ControlState::default() };
     state.members = (1..=3).map(|n| (NodeId(n), member(n))).collect::<BTreeMap<_, _>>();

@@ -476,6 +476,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
                     fault.extra = fault.extra.max(*delay / 2);
                     fault.jitter = fault.jitter.max(*delay / 2);
                 }
+                LinkFlaw::Latency { delay } => fault.extra = fault.extra.max(*delay),
                 LinkFlaw::Reorder { percent } => {
                     let held = Duration::from_millis(u64::from(*percent));
                     fault.jitter = fault.jitter.max(held);

@@ -72,6 +72,8 @@ pub struct Directory {
     pub system_id: SystemId,
     /// The cluster whose node created the database; `None` if no node did.
     pub created_by: Option<ClusterId>,
+    /// Whether `pg_replica adopt` has prepared it, or the one that it was copied from.
+    pub is_adopted: bool,
     /// Whether a server ever ran in the directory, or in the one that it was copied from.
     pub ever_started: bool,
     /// Whether the control file says that the server was shut down cleanly.
@@ -113,6 +115,7 @@ impl Directory {
         Self {
             system_id,
             created_by,
+            is_adopted: false,
             ever_started: false,
             clean: true,
             standby_signal: false,

@@ -343,7 +343,11 @@ impl Postgres for SimPostgres {
         Ok(())
     }
 
-    async fn maintain(&self, _members: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
+    async fn maintain(
+        &self,
+        _members: &BTreeSet<NodeId>,
+        _: &BTreeMap<NodeId, Lsn>,
+    ) -> Result<(), PostgresError> {
         // The model keeps all WAL for every member, until a fault recycles it for all of them, as
         // if the replication slots had exceeded their limit.
         Ok(())
@@ -493,6 +497,7 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
     };
     observation.system_id = Some(directory.system_id);
     observation.created_by = directory.created_by;
+    observation.is_adopted = directory.is_adopted;
     observation.ever_started = directory.ever_started;
     observation.unusable = directory.unusable().filter(|_| state.running.is_none());
     if observation.damage().is_some() {

@@ -195,7 +195,11 @@ impl RunningServer<'_> {
                 let diverges_at = receiver.diverges_at;
                 let usable = records
                     .partition_point(|record| diverges_at.is_none_or(|lsn| record.end <= lsn));
+                let before = self.dir.origin();
                 self.dir.receive(&records[..usable], history);
+                if self.dir.origin() != before {
+                    self.announce_timeline();
+                }
                 self.begin_flush();
             }
         }
@@ -219,6 +223,7 @@ impl RunningServer<'_> {
     /// The received WAL is on the disk: confirms it, and begins to replay it.
     pub(super) fn on_received_flushed(&mut self) {
         self.confirm();
+        self.send_wal();
         let typical = Duration::from_millis(1);
         let span = self.core.stream.long_tail(typical, Duration::from_millis(400));
         let earliest = self.run.replay.back().map_or(Duration::ZERO, |(at, _)| *at);

@@ -141,8 +141,11 @@ impl Server {
     }
 
     /// Creates a database from before the cluster's bootstrap.
-    pub fn create_existing_database(&self) {
-        self.0.state().directory = Some(foreign());
+    pub fn create_existing_database(&self, is_complete: bool) {
+        let behind = || Directory::new(FOREIGN_SYSTEM_ID, None, Epoch::default()).backup();
+        let mut directory = if is_complete { foreign() } else { behind() };
+        directory.is_adopted = true;
+        self.0.state().directory = Some(directory);
     }
 
     /// Replaces the host by an empty one.

@@ -1,5 +1,5 @@
-//! The primary's side of replication: it accepts standbys, sends them the flushed WAL and receives
-//! their confirmations.
+//! The sending side of replication, on a primary or a relay: it accepts standbys, sends them the
+//! flushed WAL and receives their confirmations.
 //!
 //! Each standby has one replication slot. While a walsender serves an old connection, the slot is
 //! active, and a new connection is refused until the primary has noticed that the old one is dead.
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pg_replica_protocol::ids::Lsn;
-use pg_replica_protocol::postgres::{KEEPALIVE, Side, WAL_SENDER_TIMEOUT};
+use pg_replica_protocol::postgres::{KEEPALIVE, Side, Upstream, WAL_SENDER_TIMEOUT};
 
 use super::durable::Record;
 use super::process::RunningServer;
@@ -195,11 +195,11 @@ impl RunningServer<'_> {
             let why = "number of requested standby connections exceeds max_wal_senders";
             return Err((why.to_owned(), false));
         }
-        if self.run.side == Side::Standby && self.dir.upstream.is_some() {
-            return Err((
-                "this server has an upstream; cascading replication is not modelled".to_owned(),
-                false,
-            ));
+        let is_of_other_epoch = |upstream: &Upstream| upstream.epoch != request.epoch;
+        if self.run.side == Side::Standby
+            && self.dir.upstream.as_ref().is_some_and(is_of_other_epoch)
+        {
+            return Err(("this server follows the primary of another epoch".to_owned(), false));
         }
         if request.system_id != self.dir.system_id {
             let why = format!(

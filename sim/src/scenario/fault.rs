@@ -203,6 +203,11 @@ pub enum LinkFlaw {
         /// The maximum delay. Each message has a random delay.
         delay: Duration,
     },
+    /// The link is long: all messages take the same time, so they stay in order.
+    Latency {
+        /// That time.
+        delay: Duration,
+    },
     /// Messages arrive twice.
     Duplicate {
         /// Percentage of the messages.
@@ -541,6 +546,7 @@ impl fmt::Display for LinkFlaw {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Loss { percent } => write!(f, "{percent} % message loss"),
+            Self::Latency { delay } => write!(f, "latency of {}", write_duration(*delay)),
             Self::Delay { delay } => write!(f, "delay of up to {}", write_duration(*delay)),
             Self::Duplicate { percent } => write!(f, "{percent} % duplicated messages"),
             Self::Reorder { percent } => write!(f, "{percent} % reordered messages"),

@@ -1,5 +1,6 @@
 //! The orders that an operator can send in a scenario.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -77,6 +78,18 @@ pub enum Order {
         /// Whether load balancers send no queries to it. `None`: unchanged.
         no_load_balance: Option<bool>,
     },
+    /// Remove or set a member's tag `no_vote`.
+    SetVote {
+        /// The member.
+        target: Target,
+        /// Whether it is to vote.
+        votes: bool,
+    },
+    /// Declare a majority lost. This does not go through Raft, and may be repeated.
+    Recover {
+        /// The members that are lost.
+        lost: BTreeSet<NodeId>,
+    },
     /// Ask one member to restart, reload, reinitialise or purge. This does not go through Raft, so
     /// it has no ID and I10 does not cover it.
     Request {
@@ -105,6 +118,12 @@ impl Order {
         Self::Tag { target, priority: 1, no_failover: false, no_sync: None, no_load_balance: None }
     }
 
+    /// Whether it goes through Raft, so that it has an ID and I10 covers it.
+    #[must_use]
+    pub fn is_proposed(&self) -> bool {
+        !matches!(self, Self::Request { .. } | Self::Recover { .. })
+    }
+
     /// The target that the order names.
     #[must_use]
     pub fn target(&self) -> Option<Target> {
@@ -117,10 +136,12 @@ impl Order {
             Self::Switchover { to }
             | Self::ScheduleSwitchover { to, .. }
             | Self::Failover { to, .. } => to.as_mut(),
-            Self::Remove { target } | Self::Tag { target, .. } | Self::Request { target, .. } => {
-                Some(target)
-            }
+            Self::Remove { target }
+            | Self::Tag { target, .. }
+            | Self::SetVote { target, .. }
+            | Self::Request { target, .. } => Some(target),
             Self::CancelSwitchover
+            | Self::Recover { .. }
             | Self::Pause
             | Self::Resume
             | Self::Add { .. }
@@ -162,6 +183,12 @@ impl fmt::Display for Order {
                 write!(f, "tag {target} with priority {priority}{barred}")?;
                 no_sync.map_or(Ok(()), |tag| write!(f, ", no_sync {tag}"))?;
                 no_load_balance.map_or(Ok(()), |tag| write!(f, ", no_load_balance {tag}"))
+            }
+            Self::SetVote { target, votes: true } => write!(f, "give {target} a vote"),
+            Self::SetVote { target, votes: false } => write!(f, "take the vote of {target}"),
+            Self::Recover { lost } => {
+                f.write_str("recover without")?;
+                lost.iter().try_for_each(|node| write!(f, " {node}"))
             }
             Self::Grant(holder) => write!(f, "grant a role to {holder}"),
             Self::Revoke(holder) => write!(f, "revoke the role of {holder}"),

@@ -62,6 +62,7 @@ pub struct Cluster {
     /// Whether the plan begins before the bootstrap, and not when the cluster is ready.
     pub before_bootstrap: bool,
     /// The members whose hosts have an existing database, from which the cluster is bootstrapped.
+    /// Only the last one has all of it; the others are standbys that were behind.
     pub existing: BTreeSet<NodeId>,
     /// Timeouts and intervals.
     pub timing: Timing,
@@ -76,6 +77,10 @@ pub struct Cluster {
     pub priorities: BTreeMap<NodeId, u32>,
     /// Members that automatic failover never elects.
     pub no_failover: BTreeSet<NodeId>,
+    /// Members that do not vote.
+    pub no_vote: BTreeSet<NodeId>,
+    /// The members of zone 1, zone 2, and so on.
+    pub zones: Vec<BTreeSet<NodeId>>,
 }
 
 /// The clients.
@@ -202,6 +207,13 @@ impl Cluster {
     #[must_use]
     pub fn keeps_data(&self, node: NodeId) -> bool {
         (1..=self.nodes).contains(&node.0)
+    }
+
+    /// The name of this member's zone; `None` if it is in none.
+    #[must_use]
+    pub fn zone_of(&self, node: NodeId) -> Option<String> {
+        let index = self.zones.iter().position(|zone| zone.contains(&node))?;
+        Some(format!("z{}", index + 1))
     }
 }
 

@@ -24,7 +24,7 @@ use super::order::Order;
 use super::plan::{
     Bounds, Cluster, EndPrimary, Expect, FORMAT, Overlap, Plan, PlanEvent, Workload,
 };
-use super::read_event::{Known, read_event, read_mode};
+use super::read_event::{Known, read_event, read_members, read_mode};
 use super::swarm::{Profile, read_swarm};
 use super::target::Target;
 use super::text::{
@@ -263,12 +263,17 @@ fn read_cluster(fields: Option<Fields<'_>>) -> Result<Cluster, BadInput> {
         snapshot_every: SNAPSHOT_EVERY,
         priorities: std::collections::BTreeMap::new(),
         no_failover: BTreeSet::new(),
+        no_vote: BTreeSet::new(),
+        zones: Vec::new(),
         existing: BTreeSet::new(),
     };
     let Some(mut fields) = fields else { return Ok(cluster) };
     cluster.nodes = fields.integer("nodes")?.unwrap_or(cluster.nodes);
     cluster.witnesses = fields.integer("witnesses")?.unwrap_or(0);
-    check_size(cluster.nodes, cluster.witnesses).map_err(|why| fields.error(why))?;
+    cluster.no_vote = read_data_members(&mut fields, &cluster, "no_vote")?;
+    let voting = cluster.nodes - cluster.no_vote.len() as u64;
+    check_size(voting, cluster.witnesses).map_err(|why| fields.error(why))?;
+    cluster.zones = read_zones(&mut fields, &cluster)?;
     if fields.has("mode") {
         cluster.mode = read_mode(&mut fields)?;
     }
@@ -338,6 +343,22 @@ fn read_tags(fields: &mut Fields<'_>, cluster: &mut Cluster) -> Result<(), BadIn
     cluster.no_failover = read_data_members(fields, cluster, "no_failover")?;
     cluster.existing = read_data_members(fields, cluster, "existing_database")?;
     Ok(())
+}
+
+fn read_zones(
+    fields: &mut Fields<'_>,
+    cluster: &Cluster,
+) -> Result<Vec<BTreeSet<NodeId>>, BadInput> {
+    let (mut zones, mut free) = (Vec::new(), cluster.members().collect::<BTreeSet<_>>());
+    for value in fields.list("zones")?.unwrap_or_default() {
+        let zone = read_members(&value, fields.source(), "zones")?;
+        if let Some(node) = zone.iter().find(|node| !free.remove(node)) {
+            let why = format!("member {} does not exist, or is in two zones", node.0);
+            return Err(fields.source().error(&value.span, why));
+        }
+        zones.push(zone);
+    }
+    Ok(zones)
 }
 
 fn read_data_members(
@@ -561,6 +582,9 @@ pub(super) fn check_target(event: &PlanEvent, plan: &Plan) -> Result<(), String>
             Target::Node(node) if event.fault.is_about_postgres() && is_witness(node, plan) => {
                 return Err(format!("member {} is a witness and has no PostgreSQL", node.0));
             }
+            Target::Zone(number) if !(1..=cluster.zones.len()).contains(&number) => {
+                return Err(format!("`zones` has no zone {number}"));
+            }
             Target::SyncStandby
             | Target::Standby
             | Target::Standbys
@@ -568,6 +592,7 @@ pub(super) fn check_target(event: &PlanEvent, plan: &Plan) -> Result<(), String>
             | Target::Others
             | Target::OldPrimary
             | Target::Node(_)
+            | Target::Zone(_)
             | Target::Primary
             | Target::Leader
             | Target::One

@@ -5,6 +5,7 @@
     reason = "a reader accepts one kind of value and rejects all others"
 )]
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -18,13 +19,14 @@ use super::fault::{
 use super::order::Order;
 use super::plan::PlanEvent;
 use super::target::{Side, Target};
-use super::text::{BadInput, Fields, Item, Span, Value, parse_duration};
+use super::text::{BadInput, Fields, Item, Source, Span, Value, parse_duration};
 
 /// The faults that `read_fault` reads by name. [`PostgresFlaw`] and [`SocketFlaw`] have the others.
 const FAULTS: &[&str] = &[
     "partition",
     "loss",
     "delay",
+    "latency",
     "duplicate",
     "reorder",
     "crash",
@@ -120,7 +122,7 @@ fn read_fault(
             let ports = parsed(fields, "ports")?.unwrap_or(Ports::All);
             Fault::Partition { shape, ports }
         }
-        "loss" | "delay" | "duplicate" | "reorder" => read_link(kind, fields, known)?,
+        "loss" | "delay" | "latency" | "duplicate" | "reorder" => read_link(kind, fields, known)?,
         "crash" => {
             Fault::Crash { process: process(fields)?, target: target(fields, "target", known)? }
         }
@@ -243,9 +245,9 @@ fn read_sides(fields: &Fields<'_>, list: &[Value], known: &Known) -> Result<Shap
 }
 
 fn read_link(kind: &str, fields: &mut Fields<'_>, known: &Known) -> Result<Fault, BadInput> {
-    let flaw = if kind == "delay" {
-        let value = fields.require("by")?;
-        LinkFlaw::Delay { delay: value.duration(fields.source(), "by")? }
+    let flaw = if matches!(kind, "delay" | "latency") {
+        let delay = fields.require("by")?.duration(fields.source(), "by")?;
+        if kind == "delay" { LinkFlaw::Delay { delay } } else { LinkFlaw::Latency { delay } }
     } else {
         let Some(percent) = fields.percent("percent")? else {
             return Err(fields.error(format!("the fault `{kind}` needs `percent`")));
@@ -317,7 +319,7 @@ fn read_order(fields: &mut Fields<'_>, known: &mut Known) -> Result<Fault, BadIn
     }
     let order = order_named(&value, fields, known)?;
     let name = fields.integer("name")?.map(|name| u32::try_from(name).unwrap_or(u32::MAX));
-    if name.is_some() && matches!(order, Order::Request { .. }) {
+    if name.is_some() && !order.is_proposed() {
         return Err(
             fields.error("this order goes directly to the member and has no ID; remove `name`")
         );
@@ -375,6 +377,12 @@ fn order_named(
             let holder = fields.require("holder")?.text(fields.source(), "holder")?.to_owned();
             if kind == "grant" { Order::Grant(holder) } else { Order::Revoke(holder) }
         }
+        "give-vote" | "take-vote" => {
+            Order::SetVote { target: target(fields, "target", known)?, votes: kind == "give-vote" }
+        }
+        "recover" => Order::Recover {
+            lost: read_members(&fields.require("lost")?, fields.source(), "lost")?,
+        },
         "tag" => Order::Tag {
             target: target(fields, "target", known)?,
             priority: u32::try_from(fields.integer("priority")?.unwrap_or(100)).unwrap_or(u32::MAX),
@@ -388,11 +396,26 @@ fn order_named(
                 format!(
                     "unknown order {kind:?}; expected one of switchover, schedule-switchover, \
                      cancel-switchover, failover, pause, resume, add, remove, set-mode, set-lease, \
-                     set-max-lag, set-parameter, tag, grant, revoke, restart, reload, reinit, purge"
+                     set-max-lag, set-parameter, tag, give-vote, take-vote, recover, grant, \
+                     revoke, restart, reload, reinit, purge"
                 ),
             ));
         }
     })
+}
+
+/// Reads a list of members' numbers.
+pub(super) fn read_members(
+    value: &Value,
+    source: &Source<'_>,
+    key: &str,
+) -> Result<BTreeSet<NodeId>, BadInput> {
+    match &value.item {
+        Item::List(numbers) if !numbers.is_empty() => {
+            numbers.iter().map(|number| number.integer(source, key).map(NodeId)).collect()
+        }
+        _ => Err(source.error(&value.span, format!("`{key}` needs members, such as [1, 2]"))),
+    }
 }
 
 /// Reads the required field `mode`.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pg_replica_node::api::requests::{
     AddMember, ApiRequest, CancelSwitchover, ChangeMember, Configure, Failover, GrantRole,
-    MemberRequest, Pause, RemoveMember, RevokeRole, Switchover,
+    MemberRequest, Pause, Recover, RemoveMember, RevokeRole, Switchover,
 };
 use pg_replica_protocol::control::{AccessRole, MemberChange};
 use pg_replica_protocol::ids::{NodeId, UnixTime};
@@ -63,6 +63,14 @@ impl Order {
                     ..MemberChange::default()
                 };
                 ChangeMember { node, change, force: false }.into()
+            }
+            Self::SetVote { votes, .. } => {
+                let change = MemberChange { no_vote: Some(!votes), ..MemberChange::default() };
+                ChangeMember { node, change, force: false }.into()
+            }
+            Self::Recover { lost } => {
+                Recover { lost: lost.iter().map(ToString::to_string).collect(), preview: false }
+                    .into()
             }
             Self::Request { request, .. } => MemberRequest { node, request: *request }.into(),
         }

@@ -160,7 +160,8 @@ pub(super) fn read_swarm(
     let nodes = numbers(&mut fields, "nodes")?.unwrap_or(vec![base.cluster.nodes]);
     let witnesses = numbers(&mut fields, "witnesses")?.unwrap_or(vec![base.cluster.witnesses]);
     for (nodes, witnesses) in nodes.iter().flat_map(|n| witnesses.iter().map(move |w| (*n, *w))) {
-        check_size(nodes, witnesses).map_err(|why| fields.error(why))?;
+        let voting = nodes.saturating_sub(base.cluster.no_vote.len() as u64);
+        check_size(voting, witnesses).map_err(|why| fields.error(why))?;
     }
     base.cluster.nodes = nodes.iter().copied().min().unwrap_or(3);
     base.cluster.witnesses = 0;

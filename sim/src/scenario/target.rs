@@ -1,5 +1,6 @@
 //! Targets: the members that a fault hits. A target is resolved when the fault happens.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -32,6 +33,8 @@ pub enum Target {
     All,
     /// The member with this number.
     Node(NodeId),
+    /// All members of the zone with this number.
+    Zone(usize),
 }
 
 /// One side of a partition.
@@ -60,6 +63,8 @@ pub struct Roles {
     pub leader: Option<NodeId>,
     /// The synchronous standbys.
     pub sync_standbys: Vec<NodeId>,
+    /// The members of each zone.
+    pub zones: Vec<BTreeSet<NodeId>>,
 }
 
 impl Target {
@@ -107,6 +112,9 @@ impl Target {
             Self::Others => others(&roles.members),
             Self::All => roles.members.clone(),
             Self::Node(node) => vec![node],
+            Self::Zone(number) => {
+                roles.zones.get(number.wrapping_sub(1)).into_iter().flatten().copied().collect()
+            }
         }
     }
 
@@ -124,6 +132,7 @@ impl Target {
             Self::Others => "others",
             Self::All => "all",
             Self::Node(_) => "node",
+            Self::Zone(_) => "zone",
         }
     }
 }
@@ -132,6 +141,7 @@ impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Node(node) => write!(f, "node:{}", node.0),
+            Self::Zone(number) => write!(f, "zone:{number}"),
             Self::Primary
             | Self::Leader
             | Self::Standby
@@ -155,9 +165,12 @@ impl FromStr for Target {
             let number = number.parse().map_err(|_| format!("invalid member number {number:?}"))?;
             return Ok(Self::Node(NodeId(number)));
         }
+        if let Some(number) = text.strip_prefix("zone:") {
+            return number.parse().map(Self::Zone).map_err(|_| format!("invalid zone {number:?}"));
+        }
         Self::NAMED.into_iter().find(|target| target.name() == text).ok_or_else(|| {
             let names: Vec<&str> = Self::NAMED.iter().map(|target| target.name()).collect();
-            format!("unknown target {text:?}; expected one of {}, node:N", names.join(", "))
+            format!("unknown target {text:?}; expected one of {}, node:N, zone:N", names.join(", "))
         })
     }
 }

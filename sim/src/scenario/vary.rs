@@ -71,6 +71,7 @@ fn names_members_of(event: &PlanEvent, plan: &Plan) -> bool {
         | Target::SyncStandby
         | Target::OldPrimary
         | Target::One
+        | Target::Zone(_)
         | Target::Minority
         | Target::MajorityWithPrimary
         | Target::Others

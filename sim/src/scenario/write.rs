@@ -1,6 +1,9 @@
 //! Writes a plan as a scenario file. Reading the file returns the same plan.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
+
+use pg_replica_protocol::ids::NodeId;
 
 use pg_replica_protocol::ha::OperatorRequest;
 use toml::{Table, Value};
@@ -64,11 +67,19 @@ fn cluster_table(cluster: &Cluster) -> Table {
         put(&mut priorities, &node.0.to_string(), i64::from(*priority));
     }
     put(&mut table, "priorities", priorities);
-    let barred: Vec<Value> = cluster.no_failover.iter().map(|node| integer(node.0)).collect();
-    put(&mut table, "no_failover", barred);
-    let existing: Vec<Value> = cluster.existing.iter().map(|node| integer(node.0)).collect();
-    put(&mut table, "existing_database", existing);
+    put(&mut table, "no_failover", numbers(&cluster.no_failover));
+    put(&mut table, "existing_database", numbers(&cluster.existing));
+    if !cluster.no_vote.is_empty() {
+        put(&mut table, "no_vote", numbers(&cluster.no_vote));
+    }
+    if !cluster.zones.is_empty() {
+        put(&mut table, "zones", cluster.zones.iter().map(numbers).collect::<Vec<_>>());
+    }
     table
+}
+
+fn numbers(members: &BTreeSet<NodeId>) -> Vec<Value> {
+    members.iter().map(|node| integer(node.0)).collect()
 }
 
 /// The key in `[cluster]` for a duration of the cluster's settings. It has no unit, because the
@@ -192,6 +203,10 @@ fn link_fields(table: &mut Table, links: &Links, flaw: &LinkFlaw) {
             put(table, "fault", "delay");
             put(table, "by", span(*delay));
         }
+        LinkFlaw::Latency { delay } => {
+            put(table, "fault", "latency");
+            put(table, "by", span(*delay));
+        }
         LinkFlaw::Duplicate { percent } => {
             put(table, "fault", "duplicate");
             put(table, "percent", i64::from(*percent));
@@ -229,19 +244,20 @@ fn disk_fields(table: &mut Table, target: &str, flaw: DiskFlaw) {
 }
 
 fn order_fields(table: &mut Table, order: &Order) {
+    let names_successor = matches!(
+        order,
+        Order::Switchover { .. } | Order::ScheduleSwitchover { .. } | Order::Failover { .. }
+    );
+    let key = if names_successor { "to" } else { "target" };
+    put_some(table, key, order.target().map(|target| target.to_string()));
     let name = match order {
-        Order::Switchover { to } => {
-            put_some(table, "to", to.map(|to| to.to_string()));
-            "switchover"
-        }
-        Order::ScheduleSwitchover { to, due } => {
-            put_some(table, "to", to.map(|to| to.to_string()));
+        Order::Switchover { .. } => "switchover",
+        Order::ScheduleSwitchover { due, .. } => {
             put(table, "due", span(*due));
             "schedule-switchover"
         }
         Order::CancelSwitchover => "cancel-switchover",
-        Order::Failover { to, accept_data_loss } => {
-            put_some(table, "to", to.map(|to| to.to_string()));
+        Order::Failover { accept_data_loss, .. } => {
             put(table, "accept_data_loss", *accept_data_loss);
             "failover"
         }
@@ -252,10 +268,7 @@ fn order_fields(table: &mut Table, order: &Order) {
             put(table, "witness", *witness);
             "add"
         }
-        Order::Remove { target } => {
-            put(table, "target", target.to_string());
-            "remove"
-        }
+        Order::Remove { .. } => "remove",
         Order::SetMode(mode) => {
             put(table, "mode", mode.name());
             "set-mode"
@@ -277,23 +290,25 @@ fn order_fields(table: &mut Table, order: &Order) {
             put(table, "value", value.clone());
             "set-parameter"
         }
-        Order::Tag { target, priority, no_failover, no_sync, no_load_balance } => {
-            put(table, "target", target.to_string());
+        Order::Tag { priority, no_failover, no_sync, no_load_balance, .. } => {
             put(table, "priority", i64::from(*priority));
             put(table, "no_failover", *no_failover);
             put_some(table, "no_sync", *no_sync);
             put_some(table, "no_load_balance", *no_load_balance);
             "tag"
         }
-        Order::Request { target, request } => {
-            put(table, "target", target.to_string());
-            match request {
-                OperatorRequest::Restart => "restart",
-                OperatorRequest::Reload => "reload",
-                OperatorRequest::Reinitialise => "reinit",
-                OperatorRequest::Purge => "purge",
-            }
+        Order::SetVote { votes: true, .. } => "give-vote",
+        Order::SetVote { votes: false, .. } => "take-vote",
+        Order::Recover { lost } => {
+            put(table, "lost", numbers(lost));
+            "recover"
         }
+        Order::Request { request, .. } => match request {
+            OperatorRequest::Restart => "restart",
+            OperatorRequest::Reload => "reload",
+            OperatorRequest::Reinitialise => "reinit",
+            OperatorRequest::Purge => "purge",
+        },
     };
     put(table, "order", name);
 }

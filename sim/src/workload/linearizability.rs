@@ -41,7 +41,9 @@ impl Consistency {
             let Fault::Order { order, .. } = &event.fault else { return false };
             matches!(
                 order,
-                Order::SetMode(Mode::Async) | Order::Failover { accept_data_loss: true, .. }
+                Order::SetMode(Mode::Async)
+                    | Order::Failover { accept_data_loss: true, .. }
+                    | Order::Recover { .. }
             )
         });
         if plan.cluster.mode == Mode::QuorumSync && !gives_up {

@@ -175,6 +175,7 @@ impl World {
             postgres: format!("{node}-postgres:5432"),
             priority: cluster.priorities.get(&node).copied().unwrap_or(1),
             no_failover: cluster.no_failover.contains(&node),
+            no_vote: cluster.no_vote.contains(&node),
         };
         cluster.members().map(|node| (node, member(node))).collect()
     }
@@ -193,6 +194,7 @@ impl World {
         let config = Arc::new(NodeConfig {
             node,
             cluster: CLUSTER.into(),
+            zone: self.plan.cluster.zone_of(node),
             initial_members,
             // The simulated network finds a member by its number.
             addresses: BTreeMap::new(),
@@ -205,7 +207,7 @@ impl World {
             rules: self.rules,
         });
         if self.plan.cluster.existing.contains(&node) {
-            server.create_existing_database();
+            server.create_existing_database(self.plan.cluster.existing.last() == Some(&node));
         }
         let runs_schedule = self.plan.schedules_switchover();
         let member = MemberHost { host, server, guard, config, runs_schedule, destroyed: false };
@@ -421,9 +423,16 @@ impl World {
                 if *node == primary {
                     member.server.could_acknowledge_now()
                 } else {
-                    member.server.streams_from(primary)
+                    self.gets_wal_of(&member.server, primary)
                 }
             })
+    }
+
+    /// Whether a server streams from the primary, or from a relay that does.
+    fn gets_wal_of(&self, server: &Server, primary: NodeId) -> bool {
+        let relay = self.oracle.newest().relay_of(server.node());
+        let relay = relay.filter(|it| server.streams_from(*it)).and_then(|it| self.member(it));
+        relay.as_ref().map_or(server, |relay| &relay.server).streams_from(primary)
     }
 
     pub(super) fn view(&self) -> WorldView {
@@ -449,7 +458,7 @@ impl World {
                 side: server.side().unwrap_or(Side::Standby),
                 up: server.process() == ServerProcess::Up,
                 position,
-                streaming_from: primary.filter(|primary| server.streams_from(*primary)),
+                streaming_from: primary.filter(|primary| self.gets_wal_of(server, *primary)),
                 lag_bytes: end.ahead_of(own),
                 configured: server.has_parameters(&newest.settings.parameters),
             }

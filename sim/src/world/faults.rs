@@ -122,6 +122,7 @@ impl FaultInjector for World {
         let before = newest.timelines.values().rev().map(|record| record.primary);
         let target = newest.sync.target();
         Roles {
+            zones: self.plan.cluster.zones.clone(),
             members: newest.members.keys().copied().filter(exists).collect(),
             data: newest.data_members().filter(exists).collect(),
             primary,

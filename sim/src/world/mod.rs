@@ -446,7 +446,8 @@ impl World {
 
     /// Crashes as many members as a majority can do without, and returns them.
     fn crash_minority(&self) -> Vec<NodeId> {
-        let members: Vec<NodeId> = self.data_members().into_iter().collect();
+        let mut members: Vec<NodeId> = self.data_members().into_iter().collect();
+        members.retain(|node| !self.plan.cluster.no_vote.contains(node));
         let most = members.len().saturating_sub(1) / 2;
         // A member during a rewind or base backup has no usable data, so it cannot belong to the
         // majority.

@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use pg_replica_node::api::OrderEnd;
 use pg_replica_node::api::requests::{AddMember, ApiRequest};
+use pg_replica_node::runtime::RecoverRequest;
 use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::control::{
     AccessRole, Applied, Command, Grant, Member, MemberChange, MemberKind, MemberTags,
     Order as ControlOrder, OrderOutcome, SettingsChange,
 };
-use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 
 use crate::env::clock::{WALL_START, sleep, true_now};
 use crate::env::endpoint::Endpoint;
 use crate::env::engine;
+use crate::env::rt::SimRt;
 use crate::invariants::OrderAnswer;
 use crate::nemesis::FaultInjector;
 use crate::scenario::{Answer, Order, Target, wall_time};
@@ -25,6 +26,8 @@ use super::cluster::World;
 
 /// Timeout of one request.
 const ASK_DEADLINE: Duration = Duration::from_secs(2);
+/// The same for a recovery.
+const RECOVER_DEADLINE: Duration = Duration::from_secs(10);
 /// Interval between two requests.
 const ASK_INTERVAL: Duration = Duration::from_millis(400);
 /// How long an order is repeated before its outcome counts as unknown.
@@ -51,7 +54,7 @@ enum Delivery {
     /// As a message to any member, which proposes it to Raft.
     Proposal(ControlOrder),
     /// As a message to the member that is to do it.
-    Direct(NodeId, OperatorRequest),
+    Direct(NodeId, Request<SimRt>),
 }
 
 impl World {
@@ -168,7 +171,7 @@ impl World {
             self.start_host(*node);
         }
         let Some(delivery) = self.delivery(order).await else { return OrderAnswer::Unknown };
-        let is_checked = first && !matches!(order, Order::Request { .. });
+        let is_checked = first && order.is_proposed();
         if is_checked {
             self.oracle.order_sent(id);
         }
@@ -200,9 +203,11 @@ impl World {
 
     /// Sends a request once. A node accepts it only from a member, so it comes from the node's own
     /// host, as if the operator had used the HTTP interface there.
-    async fn ask_member(&self, node: NodeId, request: OperatorRequest) -> OrderAnswer {
-        let request = Request::OperatorRequest(request);
-        let call = self.exchange.operator_call(Endpoint::Host(node), node, request, ASK_DEADLINE);
+    async fn ask_member(&self, node: NodeId, request: Request<SimRt>) -> OrderAnswer {
+        // Before a recovery, the member waits for all others.
+        let limit =
+            if matches!(request, Request::Recover(_)) { RECOVER_DEADLINE } else { ASK_DEADLINE };
+        let call = self.exchange.operator_call(Endpoint::Host(node), node, request, limit);
         OrderAnswer::Known(match call.await {
             Ok(Response::Accepted(what)) => OrderOutcome::Done(what),
             Ok(Response::Refused(why)) => OrderOutcome::Refused(why),
@@ -240,10 +245,7 @@ impl World {
     }
 
     /// Sends a request to one of the members.
-    async fn ask(
-        &self,
-        request: Request<crate::env::rt::SimRt>,
-    ) -> Option<Response<crate::env::rt::SimRt>> {
+    async fn ask(&self, request: Request<SimRt>) -> Option<Response<SimRt>> {
         let to = self.next_host()?;
         self.exchange.operator_call(Endpoint::Operator, to, request, ASK_DEADLINE).await.ok()
     }
@@ -305,7 +307,19 @@ impl World {
                     MemberChange { priority, no_failover, no_sync, no_load_balance, ..unchanged };
                 ControlOrder::ChangeMember { node: to?, change }
             }
-            Order::Request { request, .. } => return Some(Delivery::Direct(to?, *request)),
+            Order::SetVote { votes, .. } => {
+                let change = MemberChange { no_vote: Some(!votes), ..MemberChange::default() };
+                ControlOrder::ChangeMember { node: to?, change }
+            }
+            Order::Recover { lost } => {
+                let (lost, by) = (lost.clone(), "the operator".into());
+                let request = RecoverRequest { lost, is_preview: false, by };
+                let decider = request.decider(&self.oracle.newest())?;
+                return Some(Delivery::Direct(decider, Request::Recover(request)));
+            }
+            Order::Request { request, .. } => {
+                return Some(Delivery::Direct(to?, Request::OperatorRequest(*request)));
+            }
         }))
     }
 
@@ -325,6 +339,7 @@ impl World {
             priority: priority.unwrap_or(Member::DEFAULT_PRIORITY),
             no_failover,
             tags: MemberTags::default(),
+            zone: None,
         };
         Some(ControlOrder::AddMember { node, member })
     }

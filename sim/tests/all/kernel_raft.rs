@@ -10,7 +10,9 @@ use pg_replica_node::env::{Network, Postgres};
 use pg_replica_node::event_log::RecentHistory;
 use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode, RaftOptions};
 use pg_replica_protocol::control::{Command, Order};
-use pg_replica_protocol::ids::{ClusterId, CommandId, Epoch, Moment, NodeId, StoreId, SystemId};
+use pg_replica_protocol::ids::{
+    ClusterId, CommandId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId,
+};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
     SyncStandbys, TimelineOrigin, Upstream,
@@ -69,7 +71,7 @@ impl Postgres for NoPostgres {
     async fn set_parameters(&self, _: &std::collections::BTreeMap<String, String>) -> Result<()> {
         Ok(())
     }
-    async fn maintain(&self, _: &BTreeSet<NodeId>) -> Result<()> {
+    async fn maintain(&self, _: &BTreeSet<NodeId>, _: &BTreeMap<NodeId, Lsn>) -> Result<()> {
         unreachable!("this test runs no PostgreSQL")
     }
     async fn checkpoint(&self) -> Result<()> {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use pg_replica_host::postgres::{PostgresInstance, adopt};
+use pg_replica_host::postgres::{PostgresInstance, adopt, statements_for_roles};
 use tokio::runtime::Builder;
 
 use crate::config::{ConfigArgs, LoadedConfig, LogConfig, LogFormat, LogLevel};
@@ -23,15 +23,22 @@ pub(super) struct Adopt {
     /// in /etc/postgresql.
     #[arg(long, value_name = "DIR")]
     config_dir: Option<PathBuf>,
+    /// Only print the SQL that creates the roles. A standby needs them from its primary.
+    #[arg(long)]
+    print_sql: bool,
+    /// Let this standby become the first primary, even if it may lack the last commits.
+    #[arg(long)]
+    accept_data_loss: bool,
     /// Skip the confirmation prompt.
     #[arg(long)]
     yes: bool,
 }
 
 const PREPARATION: &str = "\
-Shut down PostgreSQL first. Then run this command on the host of the database. In the configuration
-file, postgres.data_dir must be its data directory. The other members need empty data directories:
-they will copy the database. docs/getting-started.md describes all steps.";
+Shut down PostgreSQL first: the primary, and then its standbys. Then run this command on each host
+whose data you want to keep. In the configuration file, postgres.data_dir must be its data
+directory. The other members will copy the database. docs/getting-started.md describes all steps,
+and docs/move-from-patroni.md those for a cluster with standbys.";
 
 impl Adopt {
     pub(super) fn run(self) -> Result<(), CliError> {
@@ -42,14 +49,18 @@ impl Adopt {
                  host of the database",
             ));
         };
+        if self.print_sql {
+            print(&statements_for_roles(&plan));
+            return Ok(());
+        }
         let data = plan.data.display().to_string();
         let question = format!(
-            "Prepare {data} for cluster {}? This creates three roles and adds a line to \
-             postgresql.conf. From then on, pg_replica starts and stops this PostgreSQL.",
+            "Prepare {data} for cluster {}? This adds a line to postgresql.conf, and on a primary \
+             creates three roles. From then on, pg_replica starts and stops this PostgreSQL.",
             plan.cluster
         );
         cluster::confirm(&question, self.yes)?;
-        prepare(&loaded, &plan, self.config_dir.as_deref())
+        prepare(&loaded, &plan, self.config_dir.as_deref(), self.accept_data_loss)
     }
 }
 
@@ -58,9 +69,11 @@ pub(super) fn prepare(
     loaded: &LoadedConfig,
     plan: &PostgresInstance,
     config_dir: Option<&Path>,
+    accept_data_loss: bool,
 ) -> Result<(), CliError> {
     install_log(LogConfig { format: LogFormat::Text, level: LogLevel::Warn });
-    let adopted = start_runtime(Builder::new_current_thread())?.block_on(adopt(plan, config_dir));
+    let adopted = adopt(plan, config_dir, accept_data_loss);
+    let adopted = start_runtime(Builder::new_current_thread())?.block_on(adopted);
     let adopted = adopted.map_err(CliError::failed)?;
     let system_id = adopted.system_id.0;
     print(&format!(
@@ -69,6 +82,18 @@ pub(super) fn prepare(
         plan.installation,
         adopted.timeline.0
     ));
+    if adopted.lacks_commits {
+        print(
+            "This standby has not seen its primary shut down, so it may lack commits: it will \
+             follow a member that has them all, and if there is none, repeat this with \
+             --accept-data-loss.\n",
+        );
+    }
+    if adopted.is_standby && !loaded.config.wait_for_first_copy {
+        print(
+            "For quorum-sync from the first write, set `wait_for_first_copy = true` everywhere.\n",
+        );
+    }
     let what = if loaded.config.adopt == Some(adopted.system_id) {
         "The configuration of this member names the database already"
     } else {

@@ -9,7 +9,7 @@ use super::Cli;
 /// The commands by task. Every command that is not hidden has to be in one group.
 pub(super) const GROUPS: [(&str, &[&str]); 7] = [
     ("See what the cluster does", &["status", "explain", "history"]),
-    ("Change the primary", &["switchover", "failover", "pause", "resume"]),
+    ("Change the primary", &["switchover", "failover", "recover", "pause", "resume"]),
     ("Change the cluster", &["config", "members", "rights"]),
     ("Maintain one member", &["restart", "reload", "reinit", "purge"]),
     ("Set up a member", &["init", "certs", "check", "adopt", "restore", "run", "container"]),

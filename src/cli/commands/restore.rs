@@ -68,6 +68,6 @@ impl Restore {
             print("Now start the node of this host.\n");
             return Ok(());
         }
-        adopt::prepare(&loaded, &plan, None)
+        adopt::prepare(&loaded, &plan, None, false)
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
-use pg_replica_protocol::control::{MemberKind, check_parameter, is_own_parameter};
+use pg_replica_protocol::control::{MemberKind, check_parameter, check_zone, is_own_parameter};
 use pg_replica_protocol::ids::NodeId;
 
 use super::Address;
@@ -65,6 +65,7 @@ pub(super) fn own_member(
 /// Every other check of this module.
 pub(super) fn all(config: &Config) -> Checked {
     voters(config)?;
+    config.zone.as_deref().map_or(Ok(()), check_zone).map_err(|why| config.error("zone", why))?;
     adoption(config)?;
     addresses(config)?;
     certificates(config)?;
@@ -81,19 +82,25 @@ fn voters(config: &Config) -> Checked {
     if config.join {
         return Ok(());
     }
-    let count = config.members.len();
+    let is_idle = |member: &MemberConfig| member.no_vote && member.kind == MemberKind::Witness;
+    if let Some((node, _)) = config.members.iter().find(|(_, member)| is_idle(member)) {
+        let why = "a witness does nothing but vote; remove this line, or the member";
+        return Err(config.error(&format!("members.{}.no_vote", node.0), why));
+    }
+    let count = config.members.values().filter(|member| !member.no_vote).count();
     if count.is_multiple_of(2) {
         return Err(config.error(
             "members",
             format!(
-                "there are {count} members, which tolerate no more failures than {}; make their \
+                "there are {count} voters, which tolerate no more failures than {}; make their \
                  number odd: add one, for example a witness (`kind = \"witness\"`), or remove one",
-                count - 1
+                count.saturating_sub(1)
             ),
         ));
     }
-    let is_candidate =
-        |member: &MemberConfig| member.kind == MemberKind::Data && !member.no_failover;
+    let is_candidate = |member: &MemberConfig| {
+        member.kind == MemberKind::Data && !member.no_failover && !member.no_vote
+    };
     if !config.members.values().any(is_candidate) {
         return Err(config.error(
             "members",

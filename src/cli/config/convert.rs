@@ -24,6 +24,7 @@ impl Config {
                 postgres: member.postgres.as_ref().map(ToString::to_string).unwrap_or_default(),
                 priority: member.priority,
                 no_failover: member.no_failover,
+                no_vote: member.no_vote,
             };
             (*node, initial_members)
         });
@@ -35,6 +36,7 @@ impl Config {
             node: self.node,
             cluster: self.cluster.clone(),
             initial_members: initial_members.collect(),
+            zone: self.zone.clone(),
             addresses: addresses.collect(),
             settings: Settings { parameters: self.parameters(), ..self.settings.clone() },
             adopts: self.adopt,

@@ -31,7 +31,8 @@ impl Overrides {
         for (name, value) in variables {
             let Some(name) = name.to_str() else { continue };
             let Some(rest) = name.strip_prefix(keys::PREFIX) else { continue };
-            if is_reserved(rest) {
+            // Kubernetes sets an empty variable for a label that the pod does not have.
+            if is_reserved(rest) || (rest == "ZONE" && value.is_empty()) {
                 continue;
             }
             let source = ConfigSource::Variable(name.to_owned());

@@ -138,6 +138,13 @@ pub(crate) const KEYS: &[Key] = &[
          and copies of WAL that `pg_rewind` would remove. It must not be inside `data_dir`.",
     ),
     key(
+        "zone",
+        Text,
+        Optional("\"berlin\""),
+        "Where this host is: a data centre, or another group of hosts that may fail together. \
+         `pg_replica status` says what the loss of each zone would mean.",
+    ),
+    key(
         "join",
         Flag,
         Value("false"),
@@ -197,6 +204,13 @@ pub(crate) const KEYS: &[Key] = &[
         Value("false"),
         "Set it to `true` if this member must not become primary, not even by a switchover. In \
          `quorum-sync` mode, it then does not count in the majority that commits wait for.",
+    ),
+    key(
+        "members.N.no_vote",
+        Flag,
+        Value("false"),
+        "Set it to `true` for a member whose loss must not stop anything, such as a read replica. \
+         It does not vote, and does not become primary.",
     ),
     key(
         "peers.listen",

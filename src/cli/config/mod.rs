@@ -63,6 +63,8 @@ pub struct Config {
     pub user: String,
     /// Whether the node joins an existing cluster. `members` then only gives addresses.
     pub join: bool,
+    /// Where this host is, such as a data centre.
+    pub zone: Option<String>,
     /// The first members of the cluster.
     pub members: BTreeMap<NodeId, MemberConfig>,
     /// The address at which the node listens for the other members.
@@ -110,6 +112,8 @@ pub struct MemberConfig {
     pub priority: u32,
     /// Whether it must not become primary.
     pub no_failover: bool,
+    /// Whether it does not vote.
+    pub no_vote: bool,
 }
 
 /// The configuration of the HTTP interface.

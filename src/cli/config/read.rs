@@ -36,6 +36,7 @@ pub fn read(file: &str, text: &str, overrides: &Overrides) -> Result<Config, Con
         allow_cleartext: entries.flag("tls.allow_cleartext"),
         postgres: postgres(&entries, me)?,
         user: entries.required_text("postgres.user")?,
+        zone: entries.text("zone"),
         adopt: adopt(&entries)?,
         wait_for_first_copy: entries.flag("wait_for_first_copy"),
         settings: settings(&entries)?,
@@ -114,6 +115,7 @@ fn member(entries: &Entries, section: &str) -> Result<MemberConfig, ConfigError>
         postgres,
         priority: number_u32(entries, &named("priority")),
         no_failover: entries.flag(&named("no_failover")),
+        no_vote: entries.flag(&named("no_vote")),
     })
 }
 

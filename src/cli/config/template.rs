@@ -157,8 +157,9 @@ fn write_all(outline: &TemplateInput, values: &BTreeMap<String, String>) -> Stri
 /// The file of a member that joins: the settings of the valid file `model`, without what belongs to
 /// that member, its host or the first start of the cluster.
 pub(crate) fn for_new_member(model: &str, outline: &TemplateInput) -> String {
-    const OWN: [&str; 9] = [
+    const OWN: [&str; 10] = [
         "node",
+        "zone",
         "join",
         "members.",
         "tls.cert",

@@ -233,7 +233,7 @@ impl TakeOver {
         let instance = loaded.postgres_instance()?.expect("every member has a PostgreSQL here");
         if self.bootstrap {
             let adopted =
-                adopt(&instance, Some(&self.config_dir)).await.map_err(CliError::failed)?;
+                adopt(&instance, Some(&self.config_dir), false).await.map_err(CliError::failed)?;
             tracing::info!("the cluster begins with the database in {}", self.data_dir.display());
             return Ok(adopted.system_id);
         }

@@ -93,6 +93,7 @@ pub(crate) fn status_notes(status: &Status) -> Vec<String> {
         lines.push(format!("NO WRITES: clients cannot commit; see `pg_replica explain {primary}`"));
     }
     lines.extend(status.failover.iter().map(|forecast| forecast.summary.clone()));
+    lines.extend(status.zones.iter().map(|zone| zone.summary.clone()));
     if let (None, Some(why)) = (&status.primary, &status.epoch_end_reason) {
         lines.push(format!("why epoch {} ended: {why}", status.epoch));
     }
@@ -173,6 +174,14 @@ fn member_notes(member: &MemberStatus) -> Vec<String> {
     if let Some(in_progress) = &member.in_progress {
         lines.push(format!("{node}: {in_progress}"));
     }
+    if member.delay_seconds > 0 {
+        lines.push(format!(
+            "{node}: replays {} s late; after a failover or a restart, the primary has to keep \
+             that much WAL for it",
+            member.delay_seconds
+        ));
+    }
+    lines.extend(member.relay.iter().map(|relay| format!("{node}: streams from {relay}")));
     if member.cancelled_waits > 0 {
         lines.push(format!(
             "{node}: since the node started, clients have cancelled {} commits that were waiting \

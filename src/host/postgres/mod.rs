@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pg_replica_node::env::Postgres;
 use pg_replica_node::event_log::RecentHistory;
-use pg_replica_protocol::ids::{ClusterId, Epoch, Moment, NodeId, SystemId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
     SyncStandbys, TimelineOrigin, Upstream,
@@ -39,6 +39,7 @@ pub use configuration::tls::ServerTls;
 pub use data_directory::adopt::{Adopted, adopt};
 pub use data_directory::leave_until_copied;
 pub use data_directory::restore::{Purpose, restore};
+pub use data_directory::roles::statements_for_roles;
 pub use data_directory::wal_folder::new_wal_option;
 pub use files::{remove_file, replace_file, sibling};
 pub use operations::OsPostgres;
@@ -101,8 +102,12 @@ impl Postgres for OsPostgres {
         self.run(self.change_parameters(parameters)).await
     }
 
-    async fn maintain(&self, members: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
-        self.do_maintenance(members).await
+    async fn maintain(
+        &self,
+        members: &BTreeSet<NodeId>,
+        relayed: &BTreeMap<NodeId, Lsn>,
+    ) -> Result<(), PostgresError> {
+        self.do_maintenance(members, relayed).await
     }
 
     async fn checkpoint(&self) -> Result<(), PostgresError> {

@@ -18,6 +18,7 @@ use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId, UnixTime};
 use serde_json::Value;
 
 use crate::env::{Clock, Entropy, Network, NetworkError, Peer};
+use crate::runtime::RecoverRequest;
 use crate::runtime::wire::{MemberReport, Request, Response};
 
 use super::board::StatusBoard;
@@ -37,6 +38,8 @@ const PENDING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the outcome of an order that may have been accepted: longer than a forced
 /// failover may take, plus the election of a Raft leader.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long a member may take to ask all others before a recovery, also over slow links.
+const RECOVER_DEADLINE: Duration = Duration::from_secs(30);
 /// How long to look for a Raft leader that accepts the order.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -122,6 +125,8 @@ pub trait Backend: Send + Sync + 'static {
         node: NodeId,
         operator_request: OperatorRequest,
     ) -> BoxFuture<'_, OrderEnd>;
+    /// Asks the remaining members to go on without a lost majority.
+    fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderEnd>;
     /// Whether this host accepts the new settings. An error says why not.
     fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), String>>;
     /// The cluster's history from the event log of this host's PostgreSQL: the last `limit` events,
@@ -327,10 +332,26 @@ where
                 | Response::Hello { .. }
                 | Response::Addresses(_)
                 | Response::Reports { .. }
+                | Response::Survey(_)
+                | Response::LastRecovery { .. }
                 | Response::Accepted(_),
             ) => Attempt::Uncertain(unexpected_response(leader.node)),
             Err(why) if why.outcome_unknown() => Attempt::Uncertain(why.to_string()),
             Err(why) => Attempt::NotAccepted(why.to_string()),
+        }
+    }
+
+    /// Sends a request that does not go through Raft.
+    async fn ask_member(&self, peer: &Peer, request: Request<Rt>, limit: Duration) -> OrderEnd {
+        let node = peer.node;
+        match self.network.call(peer, request, limit).await {
+            Ok(Response::Accepted(what)) => OrderEnd::Done(what),
+            Ok(Response::Refused(why)) => OrderEnd::Refused(why),
+            Ok(_) => OrderEnd::Refused(unexpected_response(node)),
+            Err(why) if why.outcome_unknown() => {
+                OrderEnd::Unknown(format!("{why}; whether {node} executes the request is unknown"))
+            }
+            Err(why) => OrderEnd::Refused(why.to_string()),
         }
     }
 
@@ -423,19 +444,21 @@ where
             let Some(peer) = self.member(node) else {
                 return OrderEnd::Refused(format!("{node} is not a member"));
             };
-            match self
-                .network
-                .call(&peer, Request::OperatorRequest(operator_request), REQUEST_DEADLINE)
+            self.ask_member(&peer, Request::OperatorRequest(operator_request), REQUEST_DEADLINE)
                 .await
-            {
-                Ok(Response::Accepted(what)) => OrderEnd::Done(what),
-                Ok(Response::Refused(why)) => OrderEnd::Refused(why),
-                Ok(_) => OrderEnd::Refused(unexpected_response(node)),
-                Err(why) if why.outcome_unknown() => OrderEnd::Unknown(format!(
-                    "{why}; whether {node} executes the request is unknown"
-                )),
-                Err(why) => OrderEnd::Refused(why.to_string()),
-            }
+        }
+        .boxed()
+    }
+
+    fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderEnd> {
+        async move {
+            let decider = request.decider(&self.board.snapshot().control);
+            let Some(peer) = decider.and_then(|node| self.member(node)) else {
+                return OrderEnd::Refused("no member with data would remain".into());
+            };
+            // Its store ID has changed if it has just decided the same for somebody else.
+            let peer = Peer { store_id: StoreId::default(), ..peer };
+            self.ask_member(&peer, Request::Recover(request), RECOVER_DEADLINE).await
         }
         .boxed()
     }

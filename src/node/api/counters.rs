@@ -109,6 +109,8 @@ impl Counters {
             | Command::SettleSync { .. }
             | Command::Join { .. }
             | Command::MemberMoved { .. }
+            | Command::NoteZone { .. }
+            | Command::SetRelays { .. }
             | Command::NotePrimaryPosition { .. }
             | Command::NoteKnownWal { .. }
             | Command::WritesStopped { .. }
@@ -175,6 +177,7 @@ fn reason_label(why: &EndReason) -> &'static str {
         EndReason::PostgresStopped => "postgres_stopped",
         EndReason::PostgresFailed(_) => "postgres_failed",
         EndReason::CannotServe { .. } => "cannot_serve",
+        EndReason::MajorityLost => "majority_lost",
         EndReason::Operator => "operator",
     }
 }

@@ -45,6 +45,9 @@ impl MemberFacts<'_> {
             explained.failover_obstacles.push("a witness votes and stores no data".into());
             return explained;
         }
+        if member.tags.no_vote {
+            explained.failover_obstacles.push("tagged no_vote".into());
+        }
         if member.no_failover {
             explained.failover_obstacles.push("tagged no_failover".into());
         }
@@ -126,6 +129,9 @@ impl MemberFacts<'_> {
             return;
         }
         self.explain_streaming(report, explained);
+        if self.control.has_no_vote(self.node) {
+            return;
+        }
         let is_quorum_sync = self.control.settings.mode == Mode::QuorumSync;
         if is_quorum_sync && !is_synchronous(self.control, self.node) {
             explained.waiting_for.push("enough WAL to become a synchronous standby".into());
@@ -135,18 +141,19 @@ impl MemberFacts<'_> {
     }
 
     fn explain_streaming(&self, report: &Report, explained: &mut Explanation) {
-        let Some(primary) = self.control.elected.primary else { return };
+        let upstream = self.control.relay_of(self.node).or(self.control.elected.primary);
+        let Some(upstream) = upstream else { return };
         let waiting_for = match report.receiver {
-            Some(receiver) if receiver.upstream == primary => return,
+            Some(receiver) if receiver.upstream == upstream => return,
             Some(receiver) => {
-                format!("a switch of its WAL stream from {} to {primary}", receiver.upstream)
+                format!("a switch of its WAL stream from {} to {upstream}", receiver.upstream)
             }
             None => match report.replay_hold {
                 Some(hold) => format!(
-                    "its WAL stream from {primary}, which starts only after the \
+                    "its WAL stream from {upstream}, which starts only after the \
                                        replay has caught up; {hold}"
                 ),
-                None => format!("its WAL stream from {primary} to start"),
+                None => format!("its WAL stream from {upstream} to start"),
             },
         };
         explained.waiting_for.push(waiting_for);

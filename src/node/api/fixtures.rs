@@ -35,8 +35,8 @@ use crate::api::{Access, Backend, Caller, LeaderReports, OrderEnd, StatusBoard, 
 use crate::certificate_authority::SharedSecret;
 use crate::http::serve;
 use crate::net::Certificates;
-use crate::runtime::Observer;
 use crate::runtime::wire::MemberReport;
+use crate::runtime::{Observer, RecoverRequest};
 use crate::sockets::Tcp;
 
 pub fn at(ms: u64) -> Moment {
@@ -87,6 +87,7 @@ pub fn cluster() -> ControlState {
             priority: 1,
             no_failover: false,
             tags: MemberTags::default(),
+            zone: None,
         };
         (NodeId(n), member)
     });
@@ -159,6 +160,8 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         observed: true,
         system_id: seen.system_id,
         created_by: seen.created_by,
+        may_be_first: false,
+        zone: None,
         process: seen.process,
         side: seen.side,
         origin: seen.history.last().copied(),
@@ -414,6 +417,12 @@ impl Backend for FakeBackend {
             _ => OrderEnd::Done(format!("{operator_request} of {node}")),
         };
         async move { end }.boxed()
+    }
+
+    fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderEnd> {
+        let lost: Vec<String> = request.lost.iter().map(ToString::to_string).collect();
+        let what = if request.is_preview { "would go on" } else { "goes on" };
+        Box::pin(async move { OrderEnd::Done(format!("{what} without {}", lost.join(", "))) })
     }
 
     fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), String>> {

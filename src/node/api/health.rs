@@ -129,6 +129,9 @@ fn takes_queries(snapshot: &Snapshot) -> Verdict {
     if member.is_some_and(|member| member.tags.no_load_balance) {
         return Err(format!("{} has the tag no_load_balance", snapshot.node));
     }
+    if member.is_some_and(|member| member.tags.delay_seconds > 0) {
+        return Err(format!("{} delays its replay on purpose", snapshot.node));
+    }
     Ok(())
 }
 
@@ -311,7 +314,10 @@ fn ready(
     now: Moment,
 ) -> Verdict {
     let Snapshot { node, control, .. } = snapshot;
-    if snapshot.role == Role::Witness {
+    // A delayed standby never catches up.
+    if snapshot.role == Role::Witness
+        || control.members.get(node).is_some_and(|it| it.tags.delay_seconds > 0)
+    {
         return has_contact_with_leader(snapshot, reports, now);
     }
     let lag_max = filter.lag_max.or(Some(control.settings.max_lag_bytes));

@@ -60,7 +60,8 @@ pub use role_change::RoleChange;
 pub use route::RoutePage;
 pub use schedule::begin_scheduled_switchovers;
 pub use status::{
-    ASYNC_WITHOUT_FENCE, FailoverForecast, MemberStatus, Status, bytes_text, duration_text,
+    ASYNC_WITHOUT_FENCE, FailoverForecast, MemberStatus, Status, ZoneStatus, bytes_text,
+    duration_text,
 };
 
 use pg_replica_protocol::control::{AccessRole, Author, OperatorRequest};
@@ -163,6 +164,7 @@ fn routes() -> Vec<Route> {
         route(Method::POST, "/switchover", Operator, orders::switchover),
         route(Method::DELETE, "/switchover", Operator, orders::cancel_switchover),
         route(Method::POST, "/failover", Operator, orders::failover),
+        route(Method::POST, "/recover", Admin, orders::recover),
         route(Method::POST, "/members", Admin, orders::add_member),
         route(Method::PATCH, "/members/{node}", Admin, orders::tag_member),
         route(Method::DELETE, "/members/{node}", Admin, orders::remove_member),

@@ -17,6 +17,8 @@ use pg_replica_protocol::ha::{OperatorRequest, Report, Takeover};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 use serde_json::{Map, Value, json};
 
+use crate::runtime::RecoverRequest;
+
 use super::cluster_client::{Backend, OrderEnd};
 use super::response::{ApiError, ErrorCode, json_response};
 use super::{ApiState, Shared, rights, settings};
@@ -116,6 +118,12 @@ impl RequestFields {
                 }
             },
         }
+    }
+
+    fn small_number(&mut self, key: &str) -> Result<Option<u32>, ApiError> {
+        let why =
+            |_| ApiError::bad_request(format!("{key} must be a whole number up to 4294967295"));
+        self.number(key)?.map(u32::try_from).transpose().map_err(why)
     }
 
     pub(super) fn text(&mut self, key: &str) -> Result<Option<String>, ApiError> {
@@ -327,6 +335,33 @@ pub(super) async fn operator_request(
     tracing::info!("{by} requests: {operator_request} {node}");
     let end = api.backend.operator_request(node, operator_request).await;
     record_request(&api, by, node, operator_request, end.clone()).await;
+    answer_of_member(end)
+}
+
+/// `POST /recover` with `lost`, a list of members. With `preview`, it only says what would be kept.
+pub(super) async fn recover(
+    State(api): State<Shared>,
+    mut fields: RequestFields,
+) -> Result<Response, ApiError> {
+    let names = fields.fields.remove("lost").and_then(|it| serde_json::from_value(it).ok());
+    let names: Vec<String> = names.filter(|it: &Vec<_>| !it.is_empty()).ok_or_else(|| {
+        ApiError::bad_request("lost must be a list of members, such as [\"db1\", \"db2\"]")
+    })?;
+    // If the request is repeated, the names belong to removed members by now.
+    let former = |name: &String| fields.control.former_names.iter().rfind(|it| it.1 == name);
+    let node = |name: &String| {
+        fields.node_called(name).or_else(|why| former(name).map(|it| *it.0).ok_or(why))
+    };
+    let lost = names.iter().map(node).collect::<Result<_, _>>()?;
+    let is_preview = fields.flag("preview")?.unwrap_or_default();
+    // It does not go through Raft, and may be repeated without an ID.
+    fields.number("id")?;
+    let by = fields.by.to_string();
+    fields.reject_unknown()?;
+    answer_of_member(api.backend.recover(RecoverRequest { lost, is_preview, by }).await)
+}
+
+fn answer_of_member(end: OrderEnd) -> Result<Response, ApiError> {
     match end {
         OrderEnd::Done(what) => Ok(json_response(StatusCode::OK, &json!({ "message": what }))),
         OrderEnd::InProgress => Ok(json_response(StatusCode::ACCEPTED, &json!({}))),
@@ -432,8 +467,9 @@ pub(super) async fn add_member(
     });
     let witness = fields.flag("witness")?.unwrap_or_default();
     let postgres = fields.text("postgres")?;
-    let priority = priority(&mut fields)?.unwrap_or(Member::DEFAULT_PRIORITY);
+    let priority = fields.small_number("priority")?.unwrap_or(Member::DEFAULT_PRIORITY);
     let no_failover = fields.flag("no_failover")?.unwrap_or_default();
+    let no_vote = fields.flag("no_vote")?.unwrap_or_default();
     fields.reject_unknown()?;
     let kind = if witness { MemberKind::Witness } else { MemberKind::Data };
     let postgres = match (postgres, kind) {
@@ -451,8 +487,9 @@ pub(super) async fn add_member(
         let why = format!("cannot add {node}: its node is still starting; try again");
         return Err(ApiError::new(ErrorCode::MemberUnreachable, why));
     }
-    let tags = MemberTags::default();
-    let member = Member { name, kind, address, postgres, store_id, priority, no_failover, tags };
+    let (tags, zone) = (MemberTags { no_vote, ..MemberTags::default() }, None);
+    let member =
+        Member { name, kind, address, postgres, store_id, priority, no_failover, tags, zone };
     execute(&api, delivery, Order::AddMember { node, member }).await
 }
 
@@ -480,10 +517,12 @@ pub(super) async fn tag_member(
         name: fields.text("name")?,
         address: address(&mut fields, "address")?,
         postgres: address(&mut fields, "postgres")?,
-        priority: priority(&mut fields)?,
+        priority: fields.small_number("priority")?,
         no_failover: fields.flag("no_failover")?,
         no_load_balance: fields.flag("no_load_balance")?,
         no_sync: fields.flag("no_sync")?,
+        no_vote: fields.flag("no_vote")?,
+        delay_seconds: fields.small_number("delay_seconds")?,
     };
     let force = fields.flag("force")?.unwrap_or_default();
     fields.reject_unknown()?;
@@ -522,12 +561,6 @@ fn address(fields: &mut RequestFields, key: &str) -> Result<Option<String>, ApiE
             Err(ApiError::bad_request(format!("{key} must be HOST:PORT, and {text:?} {why}")))
         }
     }
-}
-
-fn priority(fields: &mut RequestFields) -> Result<Option<u32>, ApiError> {
-    let Some(number) = fields.number("priority")? else { return Ok(None) };
-    let why = |_| ApiError::bad_request("priority must be a whole number up to 4294967295");
-    u32::try_from(number).map(Some).map_err(why)
 }
 
 /// Sends the order and responds with its outcome.

@@ -152,7 +152,7 @@ fn xlog(observed: &Observation) -> Value {
 fn tags(control: &ControlState, node: NodeId) -> Option<Value> {
     let member = control.members.get(&node)?;
     let mut tags = Map::new();
-    if member.no_failover {
+    if member.no_failover || member.tags.no_vote {
         tags.insert("nofailover".into(), true.into());
     }
     if member.priority != 1 {

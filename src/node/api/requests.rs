@@ -57,6 +57,15 @@ pub struct Failover {
     pub accept_data_loss: bool,
 }
 
+/// Lets the remaining members go on without a majority that is lost.
+#[derive(Clone, Debug, Serialize)]
+pub struct Recover {
+    /// The members that are gone for good.
+    pub lost: Vec<String>,
+    /// Change nothing, and say what would be kept.
+    pub preview: bool,
+}
+
 /// Switches automatic failover off (`true`) or on again.
 #[derive(Clone, Copy, Debug)]
 pub struct Pause(pub bool);
@@ -82,6 +91,8 @@ pub struct AddMember {
     pub priority: Option<u32>,
     /// It must not become primary.
     pub no_failover: bool,
+    /// It does not vote.
+    pub no_vote: bool,
 }
 
 /// Changes a member's tags or addresses.
@@ -140,6 +151,12 @@ impl From<CancelSwitchover> for ApiRequest {
 impl From<Failover> for ApiRequest {
     fn from(request: Failover) -> Self {
         Self::new(Method::POST, "/failover", json!(request))
+    }
+}
+
+impl From<Recover> for ApiRequest {
+    fn from(request: Recover) -> Self {
+        Self::new(Method::POST, "/recover", json!(request))
     }
 }
 

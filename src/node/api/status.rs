@@ -2,8 +2,10 @@
 //!
 //! The command line reads the same types that are written here.
 
+use std::collections::BTreeSet;
+
 use pg_replica_protocol::control::{ControlState, HandoverKind, MemberKind, Mode, Writes};
-use pg_replica_protocol::ha::{Activity, Forecast, Report, Role};
+use pg_replica_protocol::ha::{Activity, Forecast, Report, Role, ZoneLoss};
 pub(super) use pg_replica_protocol::ids::millis;
 use pg_replica_protocol::ids::{Lsn, Moment, NodeId};
 use pg_replica_protocol::postgres::{ArchiveState, Process, Progress};
@@ -65,6 +67,10 @@ pub struct Status {
     pub outage: bool,
     /// What would happen if the primary failed now; `None` while there is no primary.
     pub failover: Option<FailoverForecast>,
+    /// What the loss of each zone would mean. Empty while there is no primary.
+    pub zones: Vec<ZoneStatus>,
+    /// How often a majority was declared lost.
+    pub recoveries: u64,
     /// Why this node cannot do what the cluster state requires.
     pub problem: Option<String>,
     /// Why this node could not get the other members' reports from the Raft leader. If it is set,
@@ -93,6 +99,19 @@ pub struct FailoverForecast {
     pub expected_ms: Option<u64>,
     /// Why they might not go on.
     pub obstacles: Vec<String>,
+    /// The answer as one sentence.
+    pub summary: String,
+}
+
+/// What would happen if all members of a zone failed now.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ZoneStatus {
+    /// The zone's name.
+    pub zone: String,
+    /// Its members.
+    pub members: Vec<String>,
+    /// Whether writes would go on by themselves.
+    pub writes_go_on: bool,
     /// The answer as one sentence.
     pub summary: String,
 }
@@ -172,6 +191,14 @@ pub struct MemberStatus {
     pub no_load_balance: bool,
     /// Whether commits wait for it only if too few other standbys are connected.
     pub no_sync: bool,
+    /// Whether it has the tag `no_vote`.
+    pub no_vote: bool,
+    /// For how long it delays its replay.
+    pub delay_seconds: u32,
+    /// Its zone.
+    pub zone: Option<String>,
+    /// The standby from which it streams; `None` if it streams from the primary.
+    pub relay: Option<String>,
     /// The changed parameters of its PostgreSQL that wait for a restart.
     pub pending_restart: Vec<String>,
 }
@@ -279,6 +306,8 @@ pub(super) fn status(snapshot: &Snapshot, reports: &ClusterReports, now: Moment)
         election_obstacle: reports.election_obstacle.clone().filter(|_| control.has_no_primary()),
         outage: matches!(control.writes, Writes::Stopped { .. }),
         failover: forecast(snapshot, reports, now),
+        zones: zones(control, reports, now),
+        recoveries: control.recoveries(),
         problem: snapshot.problem.clone(),
         raft_leader_unreachable: reports.leader_unreachable.clone(),
         members: members(snapshot, reports, now),
@@ -322,6 +351,24 @@ pub(super) fn forecast(
             obstacles,
         },
     })
+}
+
+fn zones(control: &ControlState, reports: &ClusterReports, now: Moment) -> Vec<ZoneStatus> {
+    let takeover = reports.takeover(control, now);
+    let zones = control.zones().into_iter().filter(|_| control.primary_is_promoted());
+    let status = |(zone, members): (&str, BTreeSet<NodeId>)| {
+        let (writes_go_on, what) = match takeover.loss_of(&members) {
+            ZoneLoss::NothingLost => (true, "nothing would be lost, and writes would go on"),
+            ZoneLoss::LastCommitsLost => (true, "writes would go on without the last commits"),
+            ZoneLoss::WritesWait => (false, "writes would wait for it, or for an operator"),
+            ZoneLoss::NeedsRecover => (false, "the cluster would need `pg_replica recover`"),
+            ZoneLoss::EverythingLost => (false, "only a backup would be left"),
+        };
+        let members: Vec<String> = members.iter().map(ToString::to_string).collect();
+        let summary = format!("If zone {zone} ({}) failed now, {what}", members.join(", "));
+        ZoneStatus { zone: zone.to_owned(), members, writes_go_on, summary }
+    };
+    zones.map(status).collect()
 }
 
 fn next_number(control: &ControlState) -> u64 {
@@ -422,6 +469,10 @@ fn member(
         no_failover: known.is_some_and(|m| m.no_failover),
         no_load_balance: known.is_some_and(|m| m.tags.no_load_balance),
         no_sync: known.is_some_and(|m| m.tags.no_sync),
+        no_vote: control.has_no_vote(node),
+        delay_seconds: known.map_or(0, |m| m.tags.delay_seconds),
+        zone: known.and_then(|m| m.zone.clone()),
+        relay: control.relay_of(node).map(|relay| relay.to_string()),
         pending_restart: report.map(|r| r.pending_restart.clone()).unwrap_or_default(),
     }
 }

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 
-use pg_replica_protocol::ids::{ClusterId, Epoch, Moment, NodeId, SystemId};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
     SyncStandbys, TimelineOrigin, Upstream,
@@ -203,6 +203,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// - It keeps the WAL that `members` would need to stream from this server, or to be rewound to
     ///   it, if it became the primary. WAL that was kept for others is released. A standby keeps
     ///   what its upstream keeps at that moment. There is a limit to how much WAL is kept.
+    ///   The `relayed` members stream from a standby, and have WAL up to these LSNs.
     /// - It restores settings that only the node may change, if a user has changed them.
     ///
     /// **If it fails or is cancelled**, some of this may not be done. **A second call is
@@ -210,6 +211,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     fn maintain(
         &self,
         members: &BTreeSet<NodeId>,
+        relayed: &BTreeMap<NodeId, Lsn>,
     ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
     /// Begins a checkpoint and returns. A shutdown has less to write after it, and clients can

@@ -124,7 +124,9 @@ fn remove_zero_characters(value: &mut Value) {
 
 fn subject(event: &ClusterEvent) -> String {
     match event {
-        ClusterEvent::ClusterCreated { .. } => "cluster".into(),
+        ClusterEvent::ClusterCreated { .. } | ClusterEvent::ClusterRecovered { .. } => {
+            "cluster".into()
+        }
         ClusterEvent::PrimaryElected { .. }
         | ClusterEvent::PrimaryPromoted { .. }
         | ClusterEvent::EpochEnded { .. }

@@ -18,6 +18,9 @@ pub const PRIMARIES: Table = Table { name: "replica.primaries", key: "id" };
 pub const OUTAGES: Table = Table { name: "replica.outages", key: "id" };
 /// What operators ordered, and how it ended.
 pub const ORDERS: Table = Table { name: "replica.orders", key: "id" };
+/// The newest primary and outage of each history. After a recovery, the log may have the beginning
+/// of one that no remaining member knows, and so no event ends it. The next one does.
+const NEWEST: Table = Table { name: "replica.newest", key: "id" };
 
 /// The projection.
 #[derive(Debug)]
@@ -65,10 +68,17 @@ struct OrderRow {
     message: String,
 }
 
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct NewestRow {
+    id: Uuid,
+    primary_id: Uuid,
+    outage_id: Uuid,
+}
+
 impl Projection for ClusterHistory {
     const NAME: &'static str = "cluster history";
     const VERSION: u32 = 1;
-    const TABLES: &'static [Table] = &[PRIMARIES, OUTAGES, ORDERS];
+    const TABLES: &'static [Table] = &[PRIMARIES, OUTAGES, ORDERS, NEWEST];
 
     fn apply(event: &Event, rows: &mut Rows) -> Result<(), Stop> {
         let Some((epoch, what)) = read(event)? else { return Ok(()) };
@@ -76,7 +86,7 @@ impl Projection for ClusterHistory {
         let epoch = EpochOfHistory { history: event.id.as_u64_pair().0, epoch };
         match what {
             ClusterEvent::PrimaryElected { node } => {
-                rows.put(&PRIMARIES, PrimaryRow::elected(epoch, node, at))
+                begin_primary(rows, PrimaryRow::elected(epoch, node, at))
             }
             ClusterEvent::PrimaryPromoted { timeline, start_lsn, .. } => {
                 let primary = rows.get::<PrimaryRow>(&PRIMARIES, epoch.id())?;
@@ -93,18 +103,16 @@ impl Projection for ClusterHistory {
                     primary.reason = Some(outage.reason.clone());
                     rows.put(&PRIMARIES, primary)?;
                 }
-                if begins_outage { rows.put(&OUTAGES, outage) } else { Ok(()) }
+                if begins_outage { begin_outage(rows, outage) } else { Ok(()) }
             }
             ClusterEvent::WritesStopped { node, reason, planned, down_ms } => {
-                rows.put(&OUTAGES, OutageRow::begun(event, node, reason, planned, down_ms))
+                begin_outage(rows, OutageRow::begun(event, node, reason, planned, down_ms))
             }
             ClusterEvent::WritesResumed { node, outage, up_ms } => {
                 let id = Uuid::from_u64_pair(epoch.history, outage);
-                let Some(mut outage) = rows.get::<OutageRow>(&OUTAGES, id)? else { return Ok(()) };
-                // The two times may come from the clocks of two hosts.
-                outage.ended_at = Some((at - Duration::from_millis(up_ms)).max(outage.began_at));
-                outage.next_primary = Some(node);
-                rows.put(&OUTAGES, outage)
+                let (newest, at) = (newest(rows, id)?, at - Duration::from_millis(up_ms));
+                end_outage(rows, id, at, Some(&node))?;
+                end_outage(rows, newest.outage_id, at, Some(&node))
             }
             ClusterEvent::OrderGiven { id, order, by, outcome, message } => {
                 let ended_at = (outcome != "in progress").then_some(at);
@@ -118,6 +126,7 @@ impl Projection for ClusterHistory {
                 rows.put(&ORDERS, OrderRow { ended_at: Some(at), outcome, message, ..order })
             }
             ClusterEvent::ClusterCreated { .. }
+            | ClusterEvent::ClusterRecovered { .. }
             | ClusterEvent::MemberAdded { .. }
             | ClusterEvent::MemberCaughtUp { .. }
             | ClusterEvent::MemberChanged { .. }
@@ -125,6 +134,44 @@ impl Projection for ClusterHistory {
             | ClusterEvent::SettingsChanged { .. } => Ok(()),
         }
     }
+}
+
+/// `id` is any ID of the history.
+fn newest(rows: &mut Rows, id: Uuid) -> Result<NewestRow, Stop> {
+    let id = Uuid::from_u64_pair(id.as_u64_pair().0, 0);
+    Ok(rows.get(&NEWEST, id)?.unwrap_or(NewestRow { id, ..NewestRow::default() }))
+}
+
+fn begin_primary(rows: &mut Rows, primary: PrimaryRow) -> Result<(), Stop> {
+    let newest = newest(rows, primary.id)?;
+    let former = rows.get::<PrimaryRow>(&PRIMARIES, newest.primary_id)?;
+    if let Some(former) = former.filter(|former| former.ended_at.is_none()) {
+        rows.put(&PRIMARIES, PrimaryRow { ended_at: Some(primary.elected_at), ..former })?;
+    }
+    rows.put(&NEWEST, NewestRow { primary_id: primary.id, ..newest })?;
+    rows.put(&PRIMARIES, primary)
+}
+
+fn begin_outage(rows: &mut Rows, outage: OutageRow) -> Result<(), Stop> {
+    let newest = newest(rows, outage.id)?;
+    end_outage(rows, newest.outage_id, outage.began_at, None)?;
+    rows.put(&NEWEST, NewestRow { outage_id: outage.id, ..newest })?;
+    rows.put(&OUTAGES, outage)
+}
+
+/// Does nothing if the outage has ended already.
+fn end_outage(
+    rows: &mut Rows,
+    id: Uuid,
+    at: OffsetDateTime,
+    next_primary: Option<&str>,
+) -> Result<(), Stop> {
+    let outage = rows.get::<OutageRow>(&OUTAGES, id)?;
+    let Some(mut outage) = outage.filter(|outage| outage.ended_at.is_none()) else { return Ok(()) };
+    // The two times may come from the clocks of two hosts.
+    outage.ended_at = Some(at.max(outage.began_at));
+    outage.next_primary = next_primary.map(str::to_owned);
+    rows.put(&OUTAGES, outage)
 }
 
 /// An epoch. The log can also have those of an earlier cluster.

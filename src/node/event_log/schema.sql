@@ -35,6 +35,9 @@ CREATE TABLE replica.orders (
 );
 COMMENT ON TABLE replica.orders IS 'what operators ordered, and how it ended';
 
+CREATE TABLE replica.newest (id uuid PRIMARY KEY, primary_id uuid, outage_id uuid);
+COMMENT ON TABLE replica.newest IS 'for the node: the newest rows of primaries and outages';
+
 CREATE VIEW replica.availability AS
 WITH months AS (
     SELECT month, greatest(month, began) AS begins, least(month + interval '1 month', now() AT TIME ZONE 'UTC') AS ends

@@ -170,6 +170,9 @@ impl Purpose {
             | wire::Request::Hello
             | wire::Request::Addresses
             | wire::Request::Reports
+            | wire::Request::Recover(_)
+            | wire::Request::Survey { .. }
+            | wire::Request::LastRecovery { .. }
             | wire::Request::OperatorRequest(_) => Self::Other,
         }
     }

@@ -57,6 +57,8 @@ impl PeerKind {
             Request::Stamped(_, request) => return self.admits(from, request, term),
             // A node needs these before it is a member. They change nothing.
             Request::Hello | Request::Addresses | Request::HasSent(_) => return Ok(()),
+            // A lost member needs this one. The answer depends on who asks.
+            Request::LastRecovery { .. } => return Ok(()),
             _ if self == Self::Outsider => return Err("it is not a member of this cluster"),
             Request::Recall => return Ok(()),
             Request::Append(request) => &request.vote,
@@ -71,7 +73,10 @@ impl PeerKind {
             Request::Propose(command) if matches!(**command, Command::MemberMoved { .. }) => {
                 return Ok(());
             }
-            Request::Propose(_) | Request::OperatorRequest(_) => {
+            Request::Propose(_)
+            | Request::OperatorRequest(_)
+            | Request::Recover(_)
+            | Request::Survey { .. } => {
                 return (self == Self::Trusted).then_some(()).ok_or("it is no member with data");
             }
         };

@@ -1,6 +1,6 @@
 //! Starts a new cluster.
 //!
-//! The first members are listed in the configuration. The one with the lowest number initialises
+//! The first members are listed in the configuration. The voter with the lowest number initialises
 //! Raft, but only after all others have answered that they belong to the same cluster and have no
 //! Raft log yet. The others wait for it.
 //!
@@ -18,6 +18,7 @@ use pg_replica_protocol::ids::{NodeId, StoreId};
 use crate::env::{Network, Peer};
 
 use super::NodeEnv;
+use super::config::InitialMember;
 use super::node::{NodeContext, NodeInput};
 use super::raft::{Proposal, RaftNode};
 use super::wire::{Request, Response};
@@ -84,7 +85,7 @@ pub(super) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
             let _ = context.inbox.send(NodeInput::Fatal(error.into())).await;
             return;
         }
-        let is_first = context.config.initial_members.keys().next() == Some(&own);
+        let is_first = voters(&context).next().is_some_and(|(node, _)| *node == own);
         let all_are_new = replies.len() + 1 == context.config.initial_members.len()
             && replies.values().all(|reply| !reply.initialised);
         if is_first && all_are_new {
@@ -92,6 +93,11 @@ pub(super) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
         }
         E::Rt::sleep(HELLO_INTERVAL).await;
     }
+}
+
+/// The first voters. The Raft leader adds the other members as learners.
+fn voters<E: NodeEnv>(context: &NodeContext<E>) -> impl Iterator<Item = (&NodeId, &InitialMember)> {
+    context.config.initial_members.iter().filter(|(_, member)| !member.no_vote)
 }
 
 struct HelloReply {
@@ -118,7 +124,7 @@ async fn ask_initial_members<E: NodeEnv>(context: &NodeContext<E>) -> BTreeMap<N
 }
 
 async fn start_raft<E: NodeEnv>(context: &NodeContext<E>, replies: &BTreeMap<NodeId, HelloReply>) {
-    let members = context.config.initial_members.iter().map(|(node, member)| {
+    let members = voters(context).map(|(node, member)| {
         let store_id =
             replies.get(node).map_or_else(|| context.raft.store_id(), |reply| reply.store_id);
         (*node, RaftNode { address: member.address.clone(), store_id })
@@ -134,9 +140,18 @@ pub(super) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> b
     if !context.raft.control().cluster.is_empty() {
         return true;
     }
-    let nodes = context.raft.nodes();
+    let nodes = context.raft.nodes().into_iter();
+    let mut store_ids: BTreeMap<_, _> = nodes.map(|(node, it)| (node, it.store_id)).collect();
+    if store_ids.len() < context.config.initial_members.len() {
+        for (node, reply) in ask_initial_members(context).await {
+            store_ids.entry(node).or_insert(reply.store_id);
+        }
+        if store_ids.len() < context.config.initial_members.len() {
+            return false;
+        }
+    }
     let members = context.config.initial_members.iter().map(|(node, initial)| {
-        let store_id = nodes.get(node).map(|n| n.store_id).unwrap_or_default();
+        let store_id = store_ids.get(node).copied().unwrap_or_default();
         let member = Member {
             name: initial.name.clone(),
             kind: initial.kind,
@@ -145,7 +160,8 @@ pub(super) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> b
             store_id,
             priority: initial.priority,
             no_failover: initial.no_failover,
-            tags: MemberTags::default(),
+            tags: MemberTags { no_vote: initial.no_vote, ..MemberTags::default() },
+            zone: None,
         };
         (*node, member)
     });

@@ -30,6 +30,8 @@ pub struct InitialMember {
     pub priority: u32,
     /// Whether automatic failover never elects this member.
     pub no_failover: bool,
+    /// Whether it does not vote.
+    pub no_vote: bool,
 }
 
 /// Where a configuration file says that a member is.
@@ -48,6 +50,8 @@ pub struct NodeConfig {
     pub node: NodeId,
     /// The cluster's name.
     pub cluster: String,
+    /// Where this host is, such as a data centre.
+    pub zone: Option<String>,
     /// The first members of a new cluster, including this one. Empty for a node that joins a
     /// cluster.
     pub initial_members: BTreeMap<NodeId, InitialMember>,

@@ -85,6 +85,8 @@ impl<E: NodeEnv> Node<E> {
         report.awaited_voters = standing::awaited_voters(&self.context);
         report.notices = self.context.senders().notices(sent);
         report.notices.extend(standing::notice(&self.context, sent).map(|it| (report.node, it)));
+        report.notices.extend(self.context.recoveries.notice(sent).map(|it| (report.node, it)));
+        report.zone.clone_from(&self.context.config.zone);
         self.context.observer.complete(&mut report);
         let context = self.context.clone();
         if to != context.config.node {
@@ -213,7 +215,9 @@ pub(super) async fn maintain_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) 
             continue;
         }
         let others = control.data_members().filter(|node| *node != own).collect();
-        let why = match context.env.postgres().maintain(&others).await {
+        let relayed = control.relays.keys();
+        let relayed = relayed.filter_map(|it| Some((*it, control.known_wal.get(it)?.flush_lsn)));
+        let why = match context.env.postgres().maintain(&others, &relayed.collect()).await {
             Ok(()) => String::new(),
             Err(why) => why.to_string(),
         };

@@ -5,8 +5,9 @@
 //! after the other. `record_history` writes the event log. `serve` answers other members as far
 //! as `admission` allows, `wire` defines the messages, and `bootstrap` starts a new cluster.
 //! `moved_members` finds members at new addresses, `senders` tells a member from a copy of its
-//! host, and `standing` says whether this process may act as its member. The protocol is in
-//! `src/protocol`, and everything about the host is behind [`env`](crate::env).
+//! host, and `standing` says whether this process may act as its member. `lost_majority` is
+//! `pg_replica recover`. The protocol is in `src/protocol`, and everything about the host is behind
+//! [`env`](crate::env).
 
 use crate::env::{Env, Network};
 
@@ -14,6 +15,7 @@ mod admission;
 mod bootstrap;
 mod config;
 mod execute;
+mod lost_majority;
 mod moved_members;
 mod node;
 mod observer;
@@ -30,6 +32,7 @@ pub use bootstrap::BootstrapError;
 pub use config::{
     Addresses, InitialMember, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY,
 };
+pub use lost_majority::RecoverRequest;
 pub use node::{RunError, run};
 pub use observer::{NoObserver, Observer};
 pub use senders::{Doubt, OwnProcess, Stamp};

@@ -10,8 +10,8 @@ use futures_util::future::{Either, select};
 use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ha::{Action, Core, Event, OperatorRequest, RaftView, Report, RequestId};
-use pg_replica_protocol::ids::{Moment, NodeId, StoreId, Term};
-use tokio::sync::{Semaphore, mpsc};
+use pg_replica_protocol::ids::{Moment, NodeId, StoreId, Term, UnixTime};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::env::{Clock, Guard, NetworkError, Peer, ReplyTo};
 use crate::refusal_log::RefusalLog;
@@ -21,6 +21,7 @@ use super::config::NodeConfig;
 use super::execute::{
     GuardCommand, await_end_of_postgres, drive_guard, drive_postgres, maintain_postgres,
 };
+use super::lost_majority::{self, DatabaseCopy, Recoveries};
 use super::moved_members;
 use super::observer::Observer;
 use super::operations::{QUEUED_OPERATIONS_MAX, QueuedOperation};
@@ -54,6 +55,9 @@ pub enum RunError {
     /// The Raft store failed while the node was running.
     #[error("the Raft store failed and the node has to stop; a primary stops when its lease ends")]
     StoreFailed,
+    /// A recovery has replaced the Raft group. The caller runs the node again, as after a crash.
+    #[error("a majority was declared lost, and the node begins again with a new Raft store")]
+    Recovered,
 }
 
 /// What the loop receives.
@@ -70,6 +74,8 @@ pub(super) enum NodeInput<E: NodeEnv> {
     Reports { reply: ReplyTo<Response<E::Rt>> },
     /// An operator's request for this member's PostgreSQL.
     OperatorRequest { operator_request: OperatorRequest, reply: ReplyTo<Response<E::Rt>> },
+    /// A question about this member's database, before a recovery.
+    DatabaseCopy { reply: oneshot::Sender<DatabaseCopy> },
     /// An error after which the node has to stop.
     Fatal(RunError),
 }
@@ -96,6 +102,7 @@ pub(super) struct NodeContext<E: NodeEnv> {
     pub(super) refusals: RefusalLog,
     senders: Mutex<Senders>,
     pub(super) awaited: Mutex<standing::Awaited>,
+    pub(super) recoveries: Recoveries,
     /// Is closed when the node ends, which stops all tasks. It never has a permit.
     ended: Arc<Semaphore>,
 }
@@ -207,6 +214,7 @@ pub async fn run<E: NodeEnv>(
         refusals: RefusalLog::default(),
         senders: Mutex::default(),
         awaited: Mutex::default(),
+        recoveries: Recoveries::default(),
         ended,
     });
     let error = run_loop(&context, events).await;
@@ -216,16 +224,12 @@ pub async fn run<E: NodeEnv>(
     Err(error)
 }
 
-/// Starts all tasks and runs the loop. Returns the error that ended it.
-async fn run_loop<E: NodeEnv>(
-    context: &Arc<NodeContext<E>>,
-    mut events: mpsc::Receiver<NodeInput<E>>,
-) -> RunError {
-    let mut core = Core::new(context.config.node, context.config.rules);
+fn start_tasks<E: NodeEnv>(context: &Arc<NodeContext<E>>) -> Node<E> {
     context.spawn(serve::serve(context.clone()));
     context.spawn(bootstrap::bootstrap_cluster(context.clone()));
     context.spawn(standing::keep_standing(context.clone()));
     context.spawn(watch_raft(context.clone()));
+    context.spawn(lost_majority::keep_asking(context.clone()));
     moved_members::look_for_all(context);
 
     let (guard_commands, commands) = mpsc::channel(GUARD_COMMANDS_MAX);
@@ -238,13 +242,22 @@ async fn run_loop<E: NodeEnv>(
     context.spawn(context.raft.clone().save_primary_positions());
 
     let pending_replies = BTreeMap::new();
-    let mut node = Node {
+    Node {
         context: context.clone(),
         pending_replies,
         guard_commands,
         queued_operations,
         next_request: 0,
-    };
+    }
+}
+
+/// Starts all tasks and runs the loop. Returns the error that ended it.
+async fn run_loop<E: NodeEnv>(
+    context: &Arc<NodeContext<E>>,
+    mut events: mpsc::Receiver<NodeInput<E>>,
+) -> RunError {
+    let mut core = Core::new(context.config.node, context.config.rules);
+    let mut node = start_tasks(context);
     let mut actions = Vec::new();
     if is_other_cluster(context, &context.raft.control()) {
         return other_cluster_error(context, &context.raft.control()).into();
@@ -282,6 +295,10 @@ async fn run_loop<E: NodeEnv>(
                 let request = node.add_pending_reply(PendingReply::Operator(reply));
                 Event::OperatorRequest { request, operator_request }
             }
+            Some(NodeInput::DatabaseCopy { reply }) => {
+                let _ = reply.send(database_copy(&core));
+                continue;
+            }
             Some(NodeInput::Fatal(error)) => return error,
         };
         node.step(&mut core, event, &mut actions).await;
@@ -299,6 +316,15 @@ fn other_cluster_error<E: NodeEnv>(
 ) -> BootstrapError {
     let (own, found) = (context.config.cluster.clone(), control.cluster.clone());
     BootstrapError::OtherCluster { own, found }
+}
+
+fn database_copy(core: &Core) -> DatabaseCopy {
+    let seen = core.postgres();
+    let replayed_ms = seen.and_then(|seen| seen.server?.replayed_ms);
+    DatabaseCopy {
+        position: seen.and_then(|it| it.position()),
+        last_commit: replayed_ms.map(UnixTime),
+    }
 }
 
 fn reports_of<Rt: AsyncRuntime + Send + Sync>(core: &Core, now: Moment) -> Response<Rt> {

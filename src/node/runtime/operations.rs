@@ -250,11 +250,11 @@ pub(super) fn outcome_of<T>(result: Result<T, PostgresError>) -> Outcome<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeMap, BTreeSet};
     use std::sync::{Mutex, PoisonError};
     use std::task::Waker;
 
-    use pg_replica_protocol::ids::{ClusterId, Moment, NodeId, SystemId};
+    use pg_replica_protocol::ids::{ClusterId, Lsn, Moment, NodeId, SystemId};
     use pg_replica_protocol::postgres::{
         Check, CheckFailure, Observation, RewindReport, StartMode, StopMode, SyncStandbys, Upstream,
     };
@@ -341,7 +341,11 @@ mod tests {
         ) -> Result<(), PostgresError> {
             Ok(())
         }
-        async fn maintain(&self, _: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
+        async fn maintain(
+            &self,
+            _: &BTreeSet<NodeId>,
+            _: &BTreeMap<NodeId, Lsn>,
+        ) -> Result<(), PostgresError> {
             Ok(())
         }
         async fn checkpoint(&self) -> Result<(), PostgresError> {

@@ -74,6 +74,9 @@ pub struct OwnProcess {
     standing: Mutex<Standing>,
     /// The standing has changed.
     pub(super) changed: Notify,
+    /// The members that have answered with another store ID, as they do after a recovery.
+    other_stores: Mutex<BTreeSet<NodeId>>,
+    pub(super) met_other_store: Notify,
 }
 
 impl OwnProcess {
@@ -85,6 +88,8 @@ impl OwnProcess {
             sent: Mutex::default(),
             standing: Mutex::new(Standing::Unproven(None)),
             changed: Notify::new(),
+            other_stores: Mutex::default(),
+            met_other_store: Notify::new(),
         }
     }
 
@@ -97,9 +102,19 @@ impl OwnProcess {
         deadline: Duration,
     ) -> Result<Response<Rt>, NetworkError> {
         let request = Request::Stamped(self.stamp(version), Box::new(request));
-        let response = network.call(peer, request, deadline).await?;
+        let response = network.call(peer, request, deadline).await;
+        if let Err(NetworkError::WrongStoreId(node)) = response {
+            lock(&self.other_stores).insert(node);
+            self.met_other_store.notify_one();
+        }
+        let response = response?;
         let Response::Doubted { doubt, address } = &response else { return Ok(response) };
         Ok(Response::Refused(self.note_doubt(peer.node, *doubt, address)))
+    }
+
+    /// The members that have answered with another store ID since the last call.
+    pub(super) fn take_other_stores(&self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut lock(&self.other_stores))
     }
 
     /// Answers a member that has dialled this one.
@@ -309,6 +324,9 @@ pub(super) fn speaks_for_member<Rt: AsyncRuntime + Send + Sync>(request: &Reques
         | Request::Addresses
         | Request::Reports
         | Request::OperatorRequest(_)
+        | Request::Recover(_)
+        | Request::Survey { .. }
+        | Request::LastRecovery { .. }
         | Request::HasSent(_) => false,
     }
 }

@@ -11,12 +11,12 @@ use pg_replica_protocol::ids::NodeId;
 
 use crate::env::{Clock, Incoming, Network, ReplyTo};
 
-use super::NodeEnv;
 use super::admission::PeerKind;
 use super::execute::{pass_heartbeat_to_loop, promise_lease, submit_for_caller};
 use super::node::{NodeContext, NodeInput};
 use super::senders::{self, Claim};
 use super::wire::{Request, Response};
+use super::{NodeEnv, lost_majority};
 
 /// How long to wait for the leader's reply to a relayed heartbeat.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(300);
@@ -71,6 +71,16 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E
         Request::Reports => drop(context.inbox.send(NodeInput::Reports { reply }).await),
         Request::OperatorRequest(operator_request) => {
             drop(context.inbox.send(NodeInput::OperatorRequest { operator_request, reply }).await)
+        }
+        Request::Recover(request) => {
+            let decided = lost_majority::recover(&context, request).await;
+            reply.send(decided.map_or_else(Response::Refused, Response::Accepted));
+        }
+        Request::Survey { lost } => {
+            reply.send(Response::Survey(Box::new(lost_majority::survey(&context, lost).await)));
+        }
+        Request::LastRecovery { known } => {
+            reply.send(lost_majority::last_recovery(&context, from, known));
         }
         request @ (Request::Append(_)
         | Request::Vote(_)

@@ -13,14 +13,15 @@ use futures_util::stream::FuturesUnordered;
 use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::ha::{Event, Standing};
 use pg_replica_protocol::ids::{Moment, NodeId};
+use tokio::sync::oneshot;
 
 use crate::env::{Clock, Disk};
 
-use super::NodeEnv;
 use super::node::NodeContext;
 use super::raft::{FILE, Progress};
 use super::senders::lock;
 use super::wire::{Request, Response};
+use super::{NodeEnv, lost_majority};
 
 /// How long the others are asked if only the node has restarted, and not its host.
 const SHORT_LIMIT: Duration = Duration::from_millis(100);
@@ -119,6 +120,13 @@ fn standing<E: NodeEnv>(context: &NodeContext<E>, waits_for: Duration) -> Standi
 /// that time begins with the first sign of another member: alone, this one can do nothing anyway.
 async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) {
     let (own, raft, clock) = (context.config.node, &context.raft, context.env.clock());
+    // The others may have gone on without this member while its host was off.
+    let (asked_all, has_asked_all) = oneshot::channel();
+    let asker = context.clone();
+    context.spawn(async move {
+        lost_majority::ask_all(&asker).await;
+        let _ = asked_all.send(());
+    });
     let mut silent = raft.control().voters();
     let mut needed = answers_needed(&silent, own);
     silent.remove(&own);
@@ -138,6 +146,9 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
             let until = *until.get_or_insert(clock.now() + raft.gather_limit());
             *lock(&context.awaited) = Awaited((needed > 0).then(|| (silent.clone(), until)));
         }
+    }
+    if has_booted {
+        let _ = has_asked_all.await;
     }
     raft.end_asking(others, raft.gather_limit()).await;
 }

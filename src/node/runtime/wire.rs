@@ -1,17 +1,20 @@
 //! The messages between members.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::{SnapshotMetaOf, VoteOf};
 use openraft_rt::AsyncRuntime;
-use pg_replica_protocol::control::{Applied, Command};
+use pg_replica_protocol::control::{Applied, Command, ControlState};
 use pg_replica_protocol::ha::{Ask, HeartbeatReply, OperatorRequest, Report};
-use pg_replica_protocol::ids::StoreId;
+use pg_replica_protocol::ids::{ClusterId, NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 
 use super::config::Addresses;
+use super::lost_majority::{RecoverRequest, Survey};
 use super::raft::{Progress, TypeConfig};
 use super::senders::{Doubt, Stamp};
 
@@ -64,6 +67,18 @@ pub enum Request<Rt: AsyncRuntime + Send + Sync> {
     Reports,
     /// An operator's request for the PostgreSQL of the member that receives it.
     OperatorRequest(OperatorRequest),
+    /// An operator's request to go on without a lost majority.
+    Recover(RecoverRequest),
+    /// How is this member, and does one of these answer it? Asked before a recovery.
+    Survey {
+        /// The members that are said to be lost.
+        lost: BTreeSet<NodeId>,
+    },
+    /// Does this member know another recovery than the sender?
+    LastRecovery {
+        /// The ID of the last recovery that the sender knows.
+        known: Option<u64>,
+    },
 }
 
 /// A member's latest report, as the Raft leader has it.
@@ -116,7 +131,7 @@ pub enum Response<Rt: AsyncRuntime + Send + Sync> {
         /// Whether Raft was ever initialised on it.
         initialised: bool,
         /// The store IDs of the members in its control state.
-        members: std::collections::BTreeMap<pg_replica_protocol::ids::NodeId, StoreId>,
+        members: BTreeMap<NodeId, StoreId>,
     },
     /// To `Addresses`.
     Addresses(Addresses),
@@ -127,7 +142,16 @@ pub enum Response<Rt: AsyncRuntime + Send + Sync> {
         /// Why no primary is elected, if the cluster needs one.
         obstacle: Option<String>,
     },
-    /// To `OperatorRequest`: what will be done.
+    /// To `Survey`.
+    Survey(Box<Survey>),
+    /// To `LastRecovery`.
+    LastRecovery {
+        /// The first control state after that other recovery.
+        first: Option<Box<ControlState>>,
+        /// The cluster of which the answering node takes itself for a member.
+        member_of: Option<ClusterId>,
+    },
+    /// To `OperatorRequest` and `Recover`: what will be done.
     Accepted(String),
     /// The request was not carried out, for this reason.
     Refused(String),
@@ -158,6 +182,9 @@ impl<Rt: AsyncRuntime + Send + Sync> Clone for Request<Rt> {
             Self::Addresses => Self::Addresses,
             Self::Reports => Self::Reports,
             Self::OperatorRequest(operator_request) => Self::OperatorRequest(*operator_request),
+            Self::Recover(request) => Self::Recover(request.clone()),
+            Self::Survey { lost } => Self::Survey { lost: lost.clone() },
+            Self::LastRecovery { known } => Self::LastRecovery { known: *known },
         }
     }
 }
@@ -188,6 +215,10 @@ impl<Rt: AsyncRuntime + Send + Sync> Clone for Response<Rt> {
                 Self::Reports { heard: heard.clone(), obstacle: obstacle.clone() }
             }
             Self::Addresses(addresses) => Self::Addresses(addresses.clone()),
+            Self::Survey(survey) => Self::Survey(survey.clone()),
+            Self::LastRecovery { first, member_of } => {
+                Self::LastRecovery { first: first.clone(), member_of: *member_of }
+            }
             Self::Accepted(what) => Self::Accepted(what.clone()),
             Self::Refused(why) => Self::Refused(why.clone()),
         }

@@ -91,6 +91,8 @@ impl ControlState {
             Command::MemberMoved { node, from, address, postgres } => {
                 self.member_moved(*node, from, address, postgres)
             }
+            Command::NoteZone { node, zone } => self.note_zone(*node, zone.as_deref()),
+            Command::SetRelays { epoch, relays } => self.set_relays(*epoch, relays),
             Command::NotePrimaryPosition { epoch, position } => {
                 self.note_primary_position(*epoch, *position)
             }
@@ -150,9 +152,15 @@ impl ControlState {
 
     /// Ends the current epoch. From here on no lease of this epoch is renewed (L2), and the next
     /// election may begin.
-    fn end_epoch(&mut self, epoch: Epoch, why: &EndReason, down_ms: u64) -> Result<(), Refusal> {
+    pub(super) fn end_epoch(
+        &mut self,
+        epoch: Epoch,
+        why: &EndReason,
+        down_ms: u64,
+    ) -> Result<(), Refusal> {
         let node = self.require_current_epoch(epoch)?.to_string();
         self.elected.primary = None;
+        self.relays.clear();
         self.elected.end_reason = Some(why.clone());
         self.unserved_epochs =
             if let EndReason::CannotServe { in_a_row, .. } = why { *in_a_row } else { 0 };
@@ -186,7 +194,7 @@ impl ControlState {
         }
         let reuses_epoch = !rules.new_epoch_per_election() && self.has_had_primary();
         let epoch = if reuses_epoch { after } else { after.next() };
-        self.check_sync(sync, primary, epoch)?;
+        self.check_sync(sync, primary, epoch, rules)?;
         let forced = self.accepts_data_loss(after);
         if !forced {
             self.check_evidence(election, rules)?;
@@ -272,6 +280,7 @@ impl ControlState {
         sync: &SyncStandbys,
         primary: NodeId,
         epoch: Epoch,
+        rules: Rules,
     ) -> Result<(), Refusal> {
         if sync.epoch != epoch {
             return Err(format!(
@@ -279,7 +288,8 @@ impl ControlState {
                 sync.epoch.0, epoch.0
             ));
         }
-        if sync.confirmations != self.confirmations() {
+        let allowed = self.least_confirmations(rules)..=self.confirmations();
+        if !allowed.contains(&sync.confirmations) {
             return Err(format!(
                 "commits have to wait for {} standbys, not {}",
                 self.confirmations(),
@@ -371,7 +381,7 @@ impl ControlState {
         if version != self.sync.version {
             return Err(SYNC_HAS_CHANGED.into());
         }
-        let checked = self.check_sync(target, primary, epoch);
+        let checked = self.check_sync(target, primary, epoch, rules);
         if rules.never_degrade_to_async() {
             checked?;
         }
@@ -470,10 +480,11 @@ impl ControlState {
     /// Whether an operator accepted that the election after `epoch` may lose commits.
     #[must_use]
     pub fn accepts_data_loss(&self, epoch: Epoch) -> bool {
-        self.handover.as_ref().is_some_and(|handover| {
-            handover.from == epoch
-                && handover.kind == HandoverKind::Failover { accept_data_loss: true }
-        })
+        self.recovery.as_ref().is_some_and(|recovery| recovery.epoch == epoch)
+            || self.handover.as_ref().is_some_and(|handover| {
+                handover.from == epoch
+                    && handover.kind == HandoverKind::Failover { accept_data_loss: true }
+            })
     }
 }
 

@@ -14,6 +14,7 @@ use crate::postgres::{SyncStandbys, TimelineOrigin};
 use super::rights::{Author, Grant};
 use super::settings::{Settings, SettingsChange};
 use super::state::{Member, MemberKind, OrderOutcome, ToMember};
+use super::zones::{relays_sentence, zone_sentence};
 
 /// Why an epoch ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +37,8 @@ pub enum EndReason {
         /// How many epochs in a row have ended like this, this one included.
         in_a_row: u32,
     },
+    /// An operator has declared a majority of the members lost.
+    MajorityLost,
     /// An operator ordered a switchover or failover.
     Operator,
 }
@@ -51,6 +54,7 @@ impl fmt::Display for EndReason {
             Self::CannotServe { why, .. } => {
                 write!(f, "the primary could not serve clients: {why}")
             }
+            Self::MajorityLost => f.write_str("a majority of the members was lost"),
             Self::Operator => f.write_str("an operator ordered it"),
         }
     }
@@ -206,6 +210,10 @@ pub struct MemberChange {
     pub no_load_balance: Option<bool>,
     /// Whether commits are not to wait for it.
     pub no_sync: Option<bool>,
+    /// Whether it is not to vote.
+    pub no_vote: Option<bool>,
+    /// For how long it is to delay its replay.
+    pub delay_seconds: Option<u32>,
 }
 
 impl fmt::Display for MemberChange {
@@ -220,6 +228,8 @@ impl fmt::Display for MemberChange {
             ("no_failover", flag(self.no_failover)),
             ("no_load_balance", flag(self.no_load_balance)),
             ("no_sync", flag(self.no_sync)),
+            ("no_vote", flag(self.no_vote)),
+            ("delay_seconds", self.delay_seconds.map(|seconds| seconds.to_string())),
         ];
         let given = all.into_iter().filter_map(|(name, value)| Some(format!("{name} {}", value?)));
         f.write_str(&given.collect::<Vec<_>>().join(", "))
@@ -365,6 +375,20 @@ pub enum Command {
         /// The new address of its PostgreSQL; empty for a witness.
         postgres: String,
     },
+    /// Records the zone that a member's node has reported.
+    NoteZone {
+        /// The member.
+        node: NodeId,
+        /// Its zone.
+        zone: Option<String>,
+    },
+    /// Says which members stream from a standby instead of the primary.
+    SetRelays {
+        /// The epoch of the primary.
+        epoch: Epoch,
+        /// Each such member, and that standby.
+        relays: BTreeMap<NodeId, NodeId>,
+    },
     /// Records a recent WAL position of the primary.
     NotePrimaryPosition {
         /// The epoch of the primary.
@@ -472,6 +496,8 @@ impl fmt::Display for Command {
             Self::MemberMoved { node, from, address, .. } => {
                 write!(f, "{node} has moved from {from} to {address}")
             }
+            Self::NoteZone { node, zone } => f.write_str(&zone_sentence(*node, zone.as_deref())),
+            Self::SetRelays { relays, .. } => f.write_str(&relays_sentence(relays)),
             Self::NotePrimaryPosition { epoch, position } => {
                 write!(
                     f,

@@ -163,7 +163,10 @@ fn missing_without(
             let (config, went_back) =
                 (config.clone(), reports.keys().copied().filter(went_back).collect());
             let is_barred = |node: &NodeId| {
-                control.members.get(node).is_some_and(|member| member.no_failover)
+                control
+                    .members
+                    .get(node)
+                    .is_some_and(|member| member.no_failover && !member.tags.no_vote)
                     && reports[node] > Some(chosen_position)
             };
             let barred = reports.keys().copied().filter(is_barred).collect();

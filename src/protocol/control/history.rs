@@ -46,6 +46,11 @@ pub enum ClusterEvent {
         cluster: String,
         members: Vec<String>,
     },
+    /// An operator has declared these members lost, and the others go on without them.
+    ClusterRecovered {
+        lost: Vec<String>,
+        by: String,
+    },
     PrimaryElected {
         node: String,
     },

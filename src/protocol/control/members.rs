@@ -1,5 +1,6 @@
 //! The members: who may be added and removed, who votes, and for whom commits wait.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::address::Address;
@@ -11,7 +12,7 @@ use super::command::MemberChange;
 use super::history::ClusterEvent;
 use super::names::check_names;
 use super::settings::{Mode, Settings};
-use super::state::{ControlState, Member, MemberKind, OrderOutcome};
+use super::state::{ControlState, Member, MemberKind, MemberTags, OrderOutcome};
 
 /// Why `quorum-sync` is refused, and a removal that would leave too few members for it.
 pub const TOO_FEW_FOR_QUORUM_SYNC: &str =
@@ -19,6 +20,9 @@ pub const TOO_FEW_FOR_QUORUM_SYNC: &str =
 /// Why the removal of the last possible primary is refused.
 pub const NO_CANDIDATE_LEFT: &str =
     "no member that has the data and may become primary would be left";
+
+/// PostgreSQL's limit for `recovery_min_apply_delay` is a little above this.
+const DELAY_SECONDS_MAX: u32 = 24 * 86_400;
 
 impl ControlState {
     /// The members that store the data.
@@ -47,7 +51,7 @@ impl ControlState {
     /// Whether `node` may become primary.
     #[must_use]
     pub fn is_candidate(&self, node: NodeId) -> bool {
-        self.members.get(&node).is_some_and(|m| m.kind == MemberKind::Data && !m.no_failover)
+        self.members.get(&node).is_some_and(Member::is_candidate)
     }
 
     /// The candidates that have the data. Members that were added and have not caught up yet are
@@ -56,14 +60,36 @@ impl ControlState {
         self.candidates().filter(|node| !self.joining.contains(node))
     }
 
+    /// Whether `node` has the tag `no_vote`.
+    #[must_use]
+    pub fn has_no_vote(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.tags.no_vote)
+    }
+
     /// The members that vote in Raft. Their number is always odd, because one more voter than an
-    /// odd number tolerates no more failures. If the number of members is even, the one that was
-    /// added last is a learner until another one is added.
+    /// odd number tolerates no more failures. If the members without `no_vote` are an even number,
+    /// the last one of them is a learner until there is another one.
     #[must_use]
     pub fn voters(&self) -> BTreeSet<NodeId> {
-        let members = self.join_order.len();
-        let odd = if members % 2 == 1 { members } else { members.saturating_sub(1) };
-        self.join_order.iter().copied().take(odd).collect()
+        let mut voters = self.may_vote();
+        voters.truncate(voters.len().saturating_sub(1) | 1);
+        voters.into_iter().collect()
+    }
+
+    /// The members without `no_vote`, in the order in which they get votes.
+    fn may_vote(&self) -> Vec<NodeId> {
+        self.join_order.iter().copied().filter(|node| !self.has_no_vote(*node)).collect()
+    }
+
+    /// The PostgreSQL parameters of one member: the cluster's, and its delay.
+    #[must_use]
+    pub fn parameters_of(&self, node: NodeId) -> Cow<'_, BTreeMap<String, String>> {
+        let mut parameters = Cow::Borrowed(&self.settings.parameters);
+        let delay = self.members.get(&node).map_or(0, |member| member.tags.delay_seconds);
+        if delay > 0 {
+            parameters.to_mut().insert("recovery_min_apply_delay".into(), format!("{delay}s"));
+        }
+        parameters
     }
 
     /// I3: how many standbys have to confirm a commit. Together with the primary they are a
@@ -83,6 +109,29 @@ impl ControlState {
                 u32::try_from(electable / 2).unwrap_or(u32::MAX).max(1)
             }
         }
+    }
+
+    /// I3: how many standbys have to confirm a commit while the others are gone. A witness lets
+    /// Raft keep its majority with one data member fewer, so each one stands in for a standby.
+    #[must_use]
+    pub fn least_confirmations(&self, rules: Rules) -> u32 {
+        let witnesses = self.voters().into_iter().filter(|node| !self.keeps_data(*node)).count();
+        let spared = match rules.spare_one_standby_per_witness() {
+            true => u32::try_from(witnesses).unwrap_or(u32::MAX),
+            false => u32::MAX,
+        };
+        let usual = self.confirmations();
+        usual.saturating_sub(spared).max(usual.min(1))
+    }
+
+    /// For how many standbys commits wait while so many are there.
+    #[must_use]
+    pub fn confirmations_with(&self, standbys: usize, rules: Rules) -> u32 {
+        if !rules.wait_for_fewer_after_site_loss() {
+            return self.confirmations();
+        }
+        let standbys = u32::try_from(standbys).unwrap_or(u32::MAX);
+        standbys.clamp(self.least_confirmations(rules), self.confirmations())
     }
 
     /// Adds a member. A data member is `joining` until it has caught up with the primary.
@@ -169,10 +218,10 @@ impl ControlState {
         if let Some(handover) = self.handover.as_ref().filter(|h| h.to == Some(node)) {
             return Err(format!("{node} is to become primary: {handover} is in progress"));
         }
-        let left = self.members.len() - 1;
-        if left < 3 && left.is_multiple_of(2) {
+        let left = self.may_vote().iter().filter(|other| **other != node).count();
+        if left < 3 && left.is_multiple_of(2) && !member.tags.no_vote {
             return Err(format!(
-                "without {node} the cluster would have {left} members and tolerate no failure; add \
+                "without {node} the cluster would have {left} voters and tolerate no failure; add \
                  a replacement first"
             ));
         }
@@ -183,17 +232,18 @@ impl ControlState {
         if others == 0 {
             return Err(NO_CANDIDATE_LEFT.into());
         }
+        self.forget_member(node, format!("{node} was removed"));
+        Ok(OrderOutcome::Done(format!("{node} was removed")))
+    }
+
+    pub(super) fn forget_member(&mut self, node: NodeId, what: String) {
         let name = self.members.remove(&node).and_then(|member| member.name);
         self.former_names.extend(name.map(|name| (node, name)));
         self.join_order.retain(|other| *other != node);
         self.joining.remove(&node);
         self.removed_members.insert(node);
         self.known_wal.remove(&node);
-        self.note(
-            ClusterEvent::MemberRemoved { node: node.to_string() },
-            format!("{node} was removed"),
-        );
-        Ok(OrderOutcome::Done(format!("{node} was removed")))
+        self.note(ClusterEvent::MemberRemoved { node: node.to_string() }, what);
     }
 
     /// Records the addresses at which a member was found. Another member may still have them on
@@ -244,6 +294,12 @@ impl ControlState {
         let tags = &mut next.tags;
         tags.no_load_balance = change.no_load_balance.unwrap_or(tags.no_load_balance);
         tags.no_sync = change.no_sync.unwrap_or(tags.no_sync);
+        tags.no_vote = change.no_vote.unwrap_or(tags.no_vote);
+        tags.delay_seconds = change.delay_seconds.unwrap_or(tags.delay_seconds);
+        let changes_vote = tags.no_vote != present.tags.no_vote;
+        if changes_vote && tags.no_vote {
+            self.check_loss_of_vote(node)?;
+        }
         if let Some(address) = &change.address {
             reachable_address(address)?;
         }
@@ -256,17 +312,51 @@ impl ControlState {
         let others = self.joined_candidates().filter(|other| *other != node).count();
         let mode = self.settings.mode;
         let needed = if mode == Mode::QuorumSync { 2 } else { 1 };
-        if change.no_failover == Some(true) && others < needed {
+        let tags = [("no_failover", change.no_failover), ("no_vote", change.no_vote)];
+        if let Some((tag, _)) = tags.iter().find(|(_, it)| *it == Some(true) && others < needed) {
             return Err(format!(
-                "{node} cannot get the tag no_failover: too few other members may become primary \
+                "{node} cannot get the tag {tag}: too few other members may become primary \
                  ({others}; {mode} needs {needed})"
             ));
         }
         self.members = members;
-        let what = format!("{node} was changed: {change}");
+        let mut what = format!("{node} was changed: {change}");
+        if changes_vote {
+            // It takes no other member's vote.
+            self.join_order.sort_by_key(|other| *other == node);
+            what.extend(self.even_number_of_voters());
+        }
         self.note(ClusterEvent::MemberChanged { node: node.to_string() }, what.clone());
         self.begin_quorum_sync_after_copy();
         Ok(OrderOutcome::Done(what))
+    }
+
+    fn check_loss_of_vote(&self, node: NodeId) -> Result<(), Refusal> {
+        // An election may choose the last primary whatever its tags are.
+        if self.elected.last_primary == Some(node) {
+            return Err(format!("{node} is the primary; switch over to another member first"));
+        }
+        if let Some(handover) = self.handover.as_ref().filter(|it| it.to == Some(node)) {
+            return Err(format!("{node} is to become primary: {handover} is in progress"));
+        }
+        if self.may_vote().len() == 3 {
+            return Err(format!(
+                "without the vote of {node} the cluster would have 2 voters and tolerate no \
+                 failure; give another member a vote first"
+            ));
+        }
+        Ok(())
+    }
+
+    fn even_number_of_voters(&self) -> Option<String> {
+        let may_vote = self.may_vote();
+        let last = may_vote.last().filter(|_| may_vote.len().is_multiple_of(2))?;
+        let count = may_vote.len();
+        Some(format!(
+            "; {count} voters would tolerate no more failures than {}, so {last} does not vote \
+             until their number is odd",
+            count - 1
+        ))
     }
 }
 
@@ -276,14 +366,14 @@ pub(super) fn check_bootstrap(
     settings: &Settings,
 ) -> Result<(), Refusal> {
     settings.check()?;
-    if members.len().is_multiple_of(2) {
+    let voters = members.values().filter(|member| !member.tags.no_vote).count();
+    if voters.is_multiple_of(2) {
         return Err(format!(
-            "the cluster has {} members, and an even number tolerates no more failures than one \
-             member fewer; add a witness, or leave one member out",
-            members.len()
+            "the cluster has {voters} voters, and an even number tolerates no more failures than \
+             one voter fewer; add a witness, or leave one member out"
         ));
     }
-    let candidates = members.values().filter(|m| m.kind == MemberKind::Data && !m.no_failover);
+    let candidates = members.values().filter(|member| member.is_candidate());
     match (candidates.count(), settings.mode) {
         (0, _) => return Err("no member may become primary".into()),
         (1, Mode::QuorumSync) => return Err(TOO_FEW_FOR_QUORUM_SYNC.into()),
@@ -314,11 +404,29 @@ fn reachable_address(text: &str) -> Result<Address, Refusal> {
     Ok(address)
 }
 
+fn check_tags(node: NodeId, member: &Member) -> Result<(), Refusal> {
+    let MemberTags { no_vote, delay_seconds, .. } = member.tags;
+    if no_vote && member.kind == MemberKind::Witness {
+        return Err(format!("{node} is a witness, which does nothing but vote; remove it instead"));
+    }
+    if delay_seconds > 0 && !no_vote {
+        return Err(format!(
+            "{node} can have a delay only with the tag no_vote, or a failover might wait for it; \
+             change both in one command"
+        ));
+    }
+    if delay_seconds > DELAY_SECONDS_MAX {
+        return Err(format!("a delay can be at most {DELAY_SECONDS_MAX} seconds (24 days)"));
+    }
+    Ok(())
+}
+
 /// Refuses two entries that have the same name, node or PostgreSQL server.
 fn check_identities(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
     check_names(members)?;
     let (mut addresses, mut servers) = (BTreeMap::new(), BTreeMap::new());
     for (node, member) in members {
+        check_tags(*node, member)?;
         if member.store_id == StoreId::default() {
             // I8: without a store ID, a member that lost its disk could not be told from the one
             // that voted.

@@ -14,6 +14,7 @@ mod apply;
 mod command;
 mod evidence;
 mod history;
+mod lost_majority;
 mod members;
 mod names;
 mod orders;
@@ -25,6 +26,7 @@ mod snapshot;
 mod state;
 #[cfg(test)]
 mod tests;
+mod zones;
 
 pub use apply::Applied;
 pub use command::{
@@ -32,6 +34,7 @@ pub use command::{
 };
 pub use evidence::{MissingEvidence, holds_without, missing_evidence};
 pub use history::{ClusterEvent, HistoryEntry};
+pub use lost_majority::Recovery;
 pub use members::{NO_CANDIDATE_LEFT, TOO_FEW_FOR_QUORUM_SYNC};
 pub use names::{MemberNames, check_name, default_name};
 pub use orders::NO_SWITCHOVER_SCHEDULED;
@@ -46,3 +49,4 @@ pub use state::{
     ControlState, ElectedPrimary, Handover, HandoverKind, Member, MemberKind, MemberTags,
     OrderOutcome, OrderRecord, ScheduledSwitchover, SyncConfigs, TimelineRecord,
 };
+pub use zones::check_zone;

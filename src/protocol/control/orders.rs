@@ -204,6 +204,9 @@ impl ControlState {
             Some(member) if member.kind == MemberKind::Witness => {
                 Err(format!("{node} is a witness and has no data, so it cannot become primary"))
             }
+            Some(member) if member.tags.no_vote => Err(format!(
+                "{node} has the tag no_vote; remove the tag before you make it primary"
+            )),
             Some(member) if member.no_failover => Err(format!(
                 "{node} has the tag no_failover; remove the tag before you make it primary"
             )),
@@ -346,7 +349,7 @@ impl ControlState {
         self.note(event, what);
     }
 
-    fn record_outcome(&mut self, id: CommandId, outcome: OrderOutcome) {
+    pub(super) fn record_outcome(&mut self, id: CommandId, outcome: OrderOutcome) {
         let Some(known) = self.orders.iter_mut().find(|known| known.id == id) else { return };
         let (word, message) = outcome.parts();
         let event =

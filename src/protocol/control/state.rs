@@ -13,6 +13,7 @@ use crate::postgres::{SyncStandbys, TimelineOrigin};
 
 use super::command::{EndReason, Order};
 use super::history::HistoryEntry;
+use super::lost_majority::Recovery;
 use super::outage::Writes;
 use super::rights::Grant;
 
@@ -60,6 +61,8 @@ pub struct Member {
     pub no_failover: bool,
     /// Further tags.
     pub tags: MemberTags,
+    /// Where it is, such as a data centre. Its node reports that.
+    pub zone: Option<String>,
 }
 
 /// What a member is not used for, although it could be.
@@ -69,11 +72,21 @@ pub struct MemberTags {
     pub no_load_balance: bool,
     /// Commits wait for it only while too few other standbys are connected.
     pub no_sync: bool,
+    /// It does not vote and never becomes primary, so its loss stops nothing.
+    pub no_vote: bool,
+    /// It replays each commit only so long after it was made. Needs `no_vote`.
+    pub delay_seconds: u32,
 }
 
 impl Member {
     /// The priority of a member for which none is given.
     pub const DEFAULT_PRIORITY: u32 = 100;
+
+    /// Whether it may become primary.
+    #[must_use]
+    pub fn is_candidate(&self) -> bool {
+        self.kind == MemberKind::Data && !self.no_failover && !self.tags.no_vote
+    }
 }
 
 /// The result of the last election, and whether it is still in force.
@@ -287,6 +300,8 @@ pub struct ControlState {
     pub removed_members: BTreeSet<NodeId>,
     /// The names that they had, for the history.
     pub former_names: BTreeMap<NodeId, String>,
+    /// The last time that an operator declared a majority lost; `None` if that never happened.
+    pub recovery: Option<Recovery>,
     /// The cluster's settings.
     pub settings: Settings,
     /// The roles of certificates and tokens, by their names.
@@ -312,6 +327,8 @@ pub struct ControlState {
     pub timeline_history: Vec<TimelineOrigin>,
     /// The synchronous standbys.
     pub sync: SyncConfigs,
+    /// The members that stream from a standby of their zone in this epoch, each with that standby.
+    pub relays: BTreeMap<NodeId, NodeId>,
     /// A recent WAL position of the primary, so that a new Raft leader that never heard from this
     /// primary can limit the loss of a failover (I4). Recorded each time the primary has written a
     /// certain part of `max_lag_bytes`.

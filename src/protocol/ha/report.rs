@@ -78,6 +78,8 @@ pub struct Report {
     pub system_id: Option<SystemId>,
     /// The cluster whose node created that database; `None` if no node did.
     pub created_by: Option<ClusterId>,
+    /// Whether that database may become the first primary of a cluster that takes it over.
+    pub may_be_first: bool,
     /// What its PostgreSQL process is doing.
     pub process: Process,
     /// Whether PostgreSQL is in recovery.
@@ -132,6 +134,8 @@ pub struct Report {
     pub pending_restart: Vec<String>,
     /// Whether its node is about to shut down, and PostgreSQL with it.
     pub leaving: bool,
+    /// The zone in its configuration.
+    pub zone: Option<String>,
     /// When its node was started.
     pub started_at: UnixTime,
     /// What its node does to PostgreSQL now.

@@ -99,6 +99,9 @@ impl Core {
             |control: &ControlState| control.timelines.keys().next_back().copied();
         let is_other_primary = control.elected != self.control.elected;
         let is_promoted = newest_timeline(&control) != newest_timeline(&self.control);
+        if control.relay_of(self.me) != self.control.relay_of(self.me) {
+            self.agent.change_upstream();
+        }
         self.control = control;
         if let Some(coordinator) = &mut self.coordinator {
             coordinator.on_control(&self.control, self.now);

@@ -29,6 +29,7 @@ pub(super) async fn view(node: NodeId) -> Option<ClusterView> {
     let members = page.members.iter();
     Some(ClusterView {
         epoch: page.epoch,
+        has_one_voter: page.raft_voters.len() == 1,
         raft_leader_unreachable: page.raft_leader_unreachable.is_some(),
         primary: primary.and_then(|member| node_named(&member.node)),
         leader: page

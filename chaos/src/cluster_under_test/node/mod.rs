@@ -109,6 +109,7 @@ impl NodeCluster {
             "cluster = \"chaos\"\nnode = {}\nstate_dir = \"{folder}/state\"\njoin = {joining}\n",
             node.0
         );
+        text.extend(cluster.zone_of(node).map(|zone| format!("zone = \"{zone}\"\n")));
         let members: Vec<NodeId> = if joining { vec![node] } else { cluster.members().collect() };
         for member in members {
             let (peers, postgres) = Self::listens(member);
@@ -121,6 +122,7 @@ impl NodeCluster {
             let priority = cluster.priorities.get(&member).copied().unwrap_or(1);
             let no_failover = cluster.no_failover.contains(&member);
             let _ = writeln!(text, "priority = {priority}\nno_failover = {no_failover}");
+            let _ = writeln!(text, "no_vote = {}", cluster.no_vote.contains(&member));
         }
         let _ = write!(
             text,

@@ -46,8 +46,10 @@ pub(super) async fn read(
         let log = fs::read_to_string(cluster.node_log(node));
         let log = log.map_err(|error| format!("cannot read the log of {node}: {error}"))?;
         let logged = logged_entries(&log, run_start);
-        let StoredLog { commands, voters } = read_store(cluster, node, &source).await?;
-        let first = commands.first().map_or(0, |(index, _)| *index);
+        let StoredLog { commands, voters, mut recovered } =
+            read_store(cluster, node, &source).await?;
+        let first = commands.first().map(|(index, _)| *index);
+        let first = first.or(recovered.as_ref().map(|it| it.version)).unwrap_or_default();
         let compacted = earlier.range(..first).map(|(index, command)| (*index, command.clone()));
         let commands: Vec<_> = compacted.chain(commands).collect();
         if let Some((first, _)) = commands.first().filter(|(first, _)| *first > 16) {
@@ -57,11 +59,16 @@ pub(super) async fn read(
             return Err(format!("the log of {node} has no times at which entries were applied"));
         }
         if !lost.contains(&node) {
-            history.violations.extend(missing_in_store(node, &logged, &commands));
+            // A recovery has moved the earlier entries aside.
+            let kept = logged.range(recovered.as_ref().map_or(0, |first| first.version)..);
+            history.violations.extend(missing_in_store(node, kept, &commands));
         }
         history.violations.extend(multiple_voter_changes(node, &voters));
         let mut state = ControlState::default();
         for (index, (command, proposed_at)) in commands {
+            if let Some(first) = recovered.take_if(|first| first.version < index) {
+                state = (*first).clone();
+            }
             let applied = state.apply(&command, proposed_at, Rules::ALL_KEPT);
             // An entry that was committed, but not applied here before the end, had no effect here.
             let Some((at, message)) = logged.get(&index) else { continue };
@@ -112,18 +119,19 @@ struct StoredLog {
     commands: Vec<(u64, TimedCommand)>,
     /// The voters, from this entry on.
     voters: Vec<(u64, BTreeSet<u64>)>,
+    /// The state with which the log began again after a recovery.
+    recovered: Option<Arc<ControlState>>,
 }
 
 /// I8: an entry that a member logged as applied is in its store, unless a snapshot covers it.
-fn missing_in_store(
+fn missing_in_store<'a>(
     node: NodeId,
-    logged: &BTreeMap<u64, (Duration, String)>,
+    logged: impl Iterator<Item = (&'a u64, &'a (Duration, String))>,
     commands: &[(u64, TimedCommand)],
 ) -> Option<(&'static str, String)> {
     let stored: BTreeSet<u64> = commands.iter().map(|(index, _)| *index).collect();
-    let mut missing = logged
-        .iter()
-        .filter(|(index, (_, message))| message != BY_SNAPSHOT && !stored.contains(*index));
+    let mut missing =
+        logged.filter(|(index, (_, message))| message != BY_SNAPSHOT && !stored.contains(*index));
     let (index, (_, message)) = missing.next()?;
     let what =
         format!("{node} applied entry {index} (`{message}`), which is missing in its Raft store");
@@ -163,7 +171,7 @@ async fn read_store(
 
 async fn read_log(store: &mut Store<OsDisk>) -> std::io::Result<StoredLog> {
     let entries = RaftLogReader::<TypeConfig<TokioRuntime>>::try_get_log_entries(store, ..).await?;
-    let mut stored = StoredLog::default();
+    let mut stored = StoredLog { recovered: store.first_after_recovery(), ..StoredLog::default() };
     for entry in entries {
         let index = entry.log_id.index;
         match entry.payload {
@@ -261,10 +269,10 @@ mod tests {
     fn missing_entries_and_multiple_voter_changes_are_reported() {
         let command = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Operator, down_ms: 0 };
         let logged = |index, message: &str| (index, (Duration::ZERO, message.to_owned()));
-        let log = [logged(3, BY_SNAPSHOT), logged(4, "a"), logged(5, "b")].into();
+        let log = BTreeMap::from([logged(3, BY_SNAPSHOT), logged(4, "a"), logged(5, "b")]);
         let both = [4, 5].map(|index| (index, (command.clone(), UnixTime::default())));
-        assert_eq!(missing_in_store(NodeId(1), &log, &both), None);
-        let (invariant, what) = missing_in_store(NodeId(1), &log, &both[..1]).unwrap();
+        assert_eq!(missing_in_store(NodeId(1), log.iter(), &both), None);
+        let (invariant, what) = missing_in_store(NodeId(1), log.iter(), &both[..1]).unwrap();
         assert_eq!(invariant, "I8");
         assert!(what.contains("entry 5 (`b`)"), "{what}");
         let voters = |index, all: &[u64]| (index, all.iter().copied().collect());

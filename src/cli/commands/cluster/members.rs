@@ -1,8 +1,12 @@
 //! `pg_replica members`: the members of the cluster.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
+use pg_replica_host::OsClock;
 use pg_replica_node::api::requests::{AddMember, ChangeMember, RemoveMember};
 use pg_replica_node::api::{MemberStatus, Status};
+use pg_replica_node::env::Clock;
 use pg_replica_protocol::control::{self, MemberChange};
 use pg_replica_protocol::ids::NodeId;
 use serde_json::Value;
@@ -10,7 +14,10 @@ use serde_json::Value;
 use super::confirm;
 use super::replace::{self, ReplaceArgs, number_of_node};
 use crate::client::{ApiArgs, ApiClient, ClientError};
-use crate::screen::{print_json, print_line, table};
+use crate::screen::{print_error, print_json, print_line, table};
+
+const VOTERS_CHANGE_WITHIN: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The arguments of `pg_replica members`.
 #[derive(Debug, Args)]
@@ -45,6 +52,9 @@ pub(super) enum MembersCommand {
         /// This member must not become primary, not even by a switchover.
         #[arg(long)]
         no_failover: bool,
+        /// This member does not vote and does not become primary, so its loss stops nothing.
+        #[arg(long)]
+        no_vote: bool,
         /// The number in its configuration file [default: ask the node, on port 8008].
         #[arg(long, value_name = "N")]
         number: Option<u64>,
@@ -74,6 +84,13 @@ pub(super) enum MembersCommand {
         /// `true`: commits wait for this member only while too few other standbys are connected.
         #[arg(long)]
         no_sync: Option<bool>,
+        /// `true`: this member does not vote and does not become primary, so its loss stops
+        /// nothing.
+        #[arg(long)]
+        no_vote: Option<bool>,
+        /// Replay each commit only so many seconds after it was made. Needs the tag no_vote.
+        #[arg(long, value_name = "SECONDS")]
+        delay_seconds: Option<u32>,
     },
     /// Change the addresses at which the others reach a member. Change them in its own
     /// configuration file, too, and restart its node.
@@ -104,20 +121,51 @@ pub(super) enum MembersCommand {
 pub(super) async fn run(args: &MembersArgs, client: &ApiClient) -> Result<(), ClientError> {
     let response = match args.command.clone() {
         MembersCommand::List => return list(client).await,
-        MembersCommand::Add { node, address, postgres, witness, priority, no_failover, number } => {
-            let (number, name) = match node.parse::<NodeId>() {
-                Ok(number) => (number, None),
-                Err(_) => (number_of_node(&address, number).await?, Some(node)),
+        MembersCommand::Add {
+            node,
+            address,
+            postgres,
+            witness,
+            priority,
+            no_failover,
+            no_vote,
+            number,
+        } => {
+            let (node, name) = number_and_name(node, &address, number).await?;
+            let new = AddMember {
+                node,
+                name,
+                address,
+                postgres,
+                witness,
+                priority,
+                no_failover,
+                no_vote,
             };
-            let node = number.to_string();
-            let new = AddMember { node, name, address, postgres, witness, priority, no_failover };
             client.send_order(new).await?
         }
         MembersCommand::Replace(args) => replace::run(&args, client).await?,
-        MembersCommand::Tag { node, name, priority, no_failover, no_load_balance, no_sync } => {
+        MembersCommand::Tag {
+            node,
+            name,
+            priority,
+            no_failover,
+            no_load_balance,
+            no_sync,
+            no_vote,
+            delay_seconds,
+        } => {
             let same = MemberChange::default();
-            let tags =
-                MemberChange { name, priority, no_failover, no_load_balance, no_sync, ..same };
+            let tags = MemberChange {
+                name,
+                priority,
+                no_failover,
+                no_load_balance,
+                no_sync,
+                no_vote,
+                delay_seconds,
+                ..same
+            };
             change(client, ChangeMember { node, change: tags, force: false }).await?
         }
         MembersCommand::Move { node, address, postgres, force } => {
@@ -131,11 +179,39 @@ pub(super) async fn run(args: &MembersArgs, client: &ApiClient) -> Result<(), Cl
                  back as a new member."
             );
             confirm(&question, yes)?;
-            client.send_order(RemoveMember(node)).await?
+            remove(client, node).await?
         }
     };
     client.print_outcome(&response);
     Ok(())
+}
+
+/// Raft goes on counting the member's vote for a moment. The host must not be switched off before.
+async fn remove(client: &ApiClient, node: String) -> Result<Value, ClientError> {
+    let response = client.send_order(RemoveMember(node)).await?;
+    let limit = OsClock.now() + VOTERS_CHANGE_WITHIN;
+    while let Ok(status) = client.get::<Status>("/status").await
+        && let Some(voter) = status.raft_voters.iter().find(|it| status.member(it).is_none())
+    {
+        if OsClock.now() > limit {
+            print_error(&format!("Raft still counts on {voter}; if it runs, leave it running."));
+            break;
+        }
+        OsClock.sleep_until(OsClock.now() + CHECK_INTERVAL).await;
+    }
+    Ok(response)
+}
+
+/// The user may have named a new member by its number.
+async fn number_and_name(
+    given: String,
+    address: &str,
+    number: Option<u64>,
+) -> Result<(String, Option<String>), ClientError> {
+    Ok(match given.parse::<NodeId>() {
+        Ok(number) => (number.to_string(), None),
+        Err(_) => (number_of_node(address, number).await?.to_string(), Some(given)),
+    })
 }
 
 async fn change(client: &ApiClient, request: ChangeMember) -> Result<Value, ClientError> {
@@ -189,8 +265,14 @@ fn tags(member: &MemberStatus) -> String {
         ("no_failover", member.no_failover),
         ("no_load_balance", member.no_load_balance),
         ("no_sync", member.no_sync),
+        ("no_vote", member.no_vote),
     ];
-    let set: Vec<&str> =
-        all.into_iter().filter(|(_, is_set)| *is_set).map(|(tag, _)| tag).collect();
+    let set = all.into_iter().filter(|(_, is_set)| *is_set).map(|(tag, _)| tag.to_owned());
+    let delay = Some(member.delay_seconds).filter(|seconds| *seconds > 0);
+    let set: Vec<String> = set
+        .chain(delay.map(|seconds| format!("delay {seconds} s")))
+        .chain(member.zone.iter().map(|zone| format!("zone {zone}")))
+        .chain(member.relay.iter().map(|relay| format!("streams from {relay}")))
+        .collect();
     if set.is_empty() { "-".into() } else { set.join(", ") }
 }

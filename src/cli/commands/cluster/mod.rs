@@ -11,6 +11,7 @@ mod history;
 mod members;
 mod operator_request;
 mod pause;
+mod recover;
 mod replace;
 mod restart;
 mod rights;
@@ -44,6 +45,12 @@ pub(crate) enum CliCommand {
     Switchover(switchover::SwitchoverArgs),
     /// Replace a failed primary by hand, when automatic failover is off or refused.
     Failover(failover::FailoverArgs),
+    /// Go on with the remaining members after a majority is lost for good.
+    ///
+    /// The remaining members keep their data, settings and history. Commits that only the lost
+    /// members have are lost. Switch the lost hosts off first: if they run and reach no remaining
+    /// member, there are two primaries.
+    Recover(recover::RecoverArgs),
     /// Switch off automatic failover.
     ///
     /// A primary that loses contact with the majority of the members is still stopped, so that
@@ -77,6 +84,7 @@ pub(super) async fn run(subcommand: CliCommand) -> Result<(), ClientError> {
         CliCommand::History(args) => history::run(&args, &ApiClient::new(&args.api)).await,
         CliCommand::Switchover(args) => switchover::run(&args, &ApiClient::new(&args.api)).await,
         CliCommand::Failover(args) => failover::run(&args, &ApiClient::new(&args.api)).await,
+        CliCommand::Recover(args) => recover::run(&args, &ApiClient::new(&args.api)).await,
         CliCommand::Pause(args) => pause::run(true, &ApiClient::new(&args.api)).await,
         CliCommand::Resume(args) => pause::run(false, &ApiClient::new(&args.api)).await,
         CliCommand::Restart(args) => restart::run(&args, &ApiClient::new(&args.api)).await,

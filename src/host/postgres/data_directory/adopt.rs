@@ -1,5 +1,5 @@
-//! `node adopt`: preparing an existing database so that a new cluster can take it over. Repeating
-//! it changes nothing.
+//! `pg_replica adopt`: preparing an existing database, or a standby of it, so that a new cluster
+//! can take it over. Repeating it changes nothing.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -9,11 +9,15 @@ use pg_replica_protocol::ids::{SystemId, Timeline};
 use rustix::process::geteuid;
 
 use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::names::NODE_ROLE;
 use crate::postgres::configuration::settings::{self, ServerSettings};
 use crate::postgres::files::{remove_file, replace_file, sync_file_system};
 use crate::postgres::process::postmaster::is_running;
+use crate::postgres::wal::completeness;
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::{self, TimelineEpochs};
+use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
+use crate::postgres::wal::waldump::WalReader;
 
 use super::roles::create_roles;
 use super::{check_startable, unneeded_file};
@@ -32,32 +36,75 @@ pub struct Adopted {
     pub system_id: SystemId,
     /// The timeline that it is on.
     pub timeline: Timeline,
+    /// Whether it is a standby's copy.
+    pub is_standby: bool,
+    /// Whether that copy may lack commits. It then cannot become the first primary.
+    pub lacks_commits: bool,
 }
 
 /// Prepares the instance's data directory, whose server must be stopped. `config_dir` is the folder
-/// of `postgresql.conf`; without it, the data directory and Debian's folder are searched.
+/// of `postgresql.conf`; without it, the data directory and Debian's folder are searched. With
+/// `accept_data_loss`, a standby may become the first primary although it may lack commits.
 pub async fn adopt(
     instance: &PostgresInstance,
     config_dir: Option<&Path>,
+    accept_data_loss: bool,
 ) -> Result<Adopted, String> {
-    let control = check(instance).await?;
+    let (control, is_standby) = check(instance).await?;
     let data = instance.data.display();
     let cannot_prepare = |why: io::Error| format!("cannot prepare {data}: {why}");
+    let timeline = control.timeline.max(newest_with_wal(&instance.data));
+    let lacks_commits =
+        is_standby && !accept_data_loss && !has_all_commits(instance, &control, timeline).await?;
     let signal = instance.data.join("standby.signal");
     instance.prepare().map_err(cannot_prepare)?;
     remove_file(&unneeded_file(&instance.data)).map_err(cannot_prepare)?;
     copy_configuration(instance, config_dir)?;
     settings::write(instance, &ServerSettings::default()).map_err(cannot_prepare)?;
-    // The roles are created by a single-user server, which does not start as a standby.
-    remove_file(&signal).map_err(cannot_prepare)?;
-    create_roles(instance, &instance.data).await.map_err(|why| why.to_string())?;
+    if !is_standby {
+        // The roles are created by a single-user server, which does not start as a standby.
+        remove_file(&signal).map_err(cannot_prepare)?;
+        create_roles(instance, &instance.data).await.map_err(|why| why.to_string())?;
+    }
     replace_file(&signal, b"").map_err(cannot_prepare)?;
+    let mark = if lacks_commits { completeness::set_restored } else { completeness::set_complete };
+    mark(&instance.data).map_err(cannot_prepare)?;
+    let mut epochs = TimelineEpochs::read(&instance.data).map_err(cannot_prepare)?;
+    epochs.is_adopted = true;
+    epochs.write(&instance.data).map_err(cannot_prepare)?;
     sync_file_system(instance.data.clone()).await.map_err(cannot_prepare)?;
-    Ok(Adopted { system_id: control.system_id, timeline: control.timeline })
+    Ok(Adopted { system_id: control.system_id, timeline, is_standby, lacks_commits })
 }
 
-/// Refuses a directory that a cluster could not take over safely.
-async fn check(instance: &PostgresInstance) -> Result<ControlFile, String> {
+/// A primary that shuts down sends its last record to the standbys that are connected.
+async fn has_all_commits(
+    instance: &PostgresInstance,
+    control: &ControlFile,
+    timeline: Timeline,
+) -> Result<bool, String> {
+    let history = TimelineHistory::read(&instance.data, timeline).map_err(|why| why.to_string())?;
+    let wal = WalReader::new(instance, control.segment_bytes);
+    let start_lsn = history.start_lsn().unwrap_or_default();
+    let ends = wal.ends_with_shutdown(timeline, control.checkpoint, start_lsn).await;
+    ends.map_err(|why| why.to_string())
+}
+
+/// Whether a standby has the node's role. No server runs that could be asked, but the names of
+/// roles are stored as they are, in one of the shared catalogs.
+fn has_role(data: &Path) -> io::Result<bool> {
+    let name = format!("{NODE_ROLE}\0");
+    for entry in fs::read_dir(data.join("global"))? {
+        let entry = entry?;
+        let bytes = if entry.file_type()?.is_file() { fs::read(entry.path())? } else { continue };
+        if bytes.windows(name.len()).any(|window| window == name.as_bytes()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Refuses a directory that a cluster could not take over safely. Says whether it is a standby's.
+async fn check(instance: &PostgresInstance) -> Result<(ControlFile, bool), String> {
     let data = instance.data.display();
     check_startable(instance).map_err(|why| why.to_string())?;
     check_stopped(instance)?;
@@ -72,21 +119,25 @@ async fn check(instance: &PostgresInstance) -> Result<ControlFile, String> {
     let control = ControlFile::read(instance).await.map_err(|why| why.to_string())?;
     // An interrupted attempt may have created standby.signal already.
     let was_prepared = instance.data.join(settings::FILE).exists();
-    let is_standby = instance.data.join("standby.signal").exists() && !was_prepared;
-    if control.in_recovery || is_standby {
+    let has_signal = instance.data.join("standby.signal").exists();
+    let is_standby = control.in_recovery || (has_signal && !was_prepared);
+    if is_standby
+        && !has_role(&instance.data).map_err(|why| format!("cannot read {data}: {why}"))?
+    {
         return Err(format!(
-            "{data} belongs to a standby: run this on the primary's host instead. This member will \
-             copy the primary and move its own directory aside"
+            "{data} belongs to a standby, which cannot create the roles that the nodes need: start \
+             the servers again, and run the statements of `pg_replica adopt --print-sql` on the \
+             primary first"
         ));
     }
     // The server that creates the roles recovers what an interrupted attempt has left.
-    if !control.clean && !was_prepared {
+    if !control.clean && !was_prepared && !is_standby {
         return Err(format!(
             "PostgreSQL was not shut down cleanly on {data}: start it once more as before, and \
              stop it with `pg_ctl stop -m fast`"
         ));
     }
-    Ok(control)
+    Ok((control, is_standby))
 }
 
 /// Fails if PostgreSQL is running on the data directory, or could not run there.

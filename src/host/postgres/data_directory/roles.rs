@@ -202,7 +202,7 @@ pub(super) async fn create_roles(
     let mut child = command.spawn().map_err(transient)?;
     if let Some(mut pipe) = child.stdin.take() {
         // With -j, a statement ends with a semicolon and an empty line.
-        let sql = statements(instance).replace(";\n", ";\n\n");
+        let sql = statements_for_roles(instance).replace(";\n", ";\n\n");
         pipe.write_all(sql.as_bytes()).await.map_err(transient)?;
     }
     let output = child.wait_with_output().await.map_err(transient)?;
@@ -219,7 +219,9 @@ pub(super) async fn create_roles(
     Ok(())
 }
 
-fn statements(instance: &PostgresInstance) -> String {
+/// The SQL that creates the roles, for a superuser in the database `postgres`.
+#[must_use]
+pub fn statements_for_roles(instance: &PostgresInstance) -> String {
     let Roles { all } = Roles::of(instance);
     let create = |role: &Role| {
         format!(

@@ -69,6 +69,7 @@ async fn read_files(
     Ok(Observation {
         system_id: Some(control.system_id),
         created_by: epochs.created_by,
+        is_adopted: epochs.is_adopted,
         ever_started: epochs.started,
         process: if is_down { Process::Down { clean: control.clean } } else { process },
         side: if is_standby { Side::Standby } else { Side::Primary },

@@ -41,6 +41,7 @@ pub(super) fn interpret(
     Ok(Observation {
         system_id: Some(state.run.system_id),
         created_by: epochs.created_by,
+        is_adopted: epochs.is_adopted,
         ever_started: true,
         process: Process::Up,
         side,

@@ -58,8 +58,11 @@ impl OsPostgres {
              (select name from pg_ls_waldir() where name ~ '^[0-9A-F]{24}$' \
                  order by substr(name, 9) limit 1), \
              pg_size_bytes(current_setting('wal_segment_size'))::text";
-        // The first eight digits of a WAL file's name.
-        const TIMELINE: &str = "select left(pg_walfile_name(pg_current_wal_lsn()), 8)";
+        // The first eight digits of a WAL file's name. The upstream may be a relay.
+        const TIMELINE: &str = "select case when pg_is_in_recovery() \
+             then (select upper(lpad(to_hex(received_tli), 8, '0')) \
+                 from pg_stat_get_wal_receiver()) \
+             else left(pg_walfile_name(pg_current_wal_lsn()), 8) end";
         let instance = self.instance();
         let client = self.session().await?;
         let own = user_slots::read(&client).await?;
@@ -73,7 +76,7 @@ impl OsPostgres {
         let upstream = self.upstream_session(address).await?;
         let of_upstream = user_slots::read(&upstream).await?;
         let timeline = upstream.row(TIMELINE, REMOTE_TIMEOUT).await?;
-        let timeline = timeline.text(0).unwrap_or_default();
+        let Some(timeline) = timeline.text(0) else { return Ok(()) };
         let segment_bytes = row.number(3).unwrap_or(16 << 20);
         let standby = user_slots::Standby {
             restart_point: slots::restart_point(&client).await?,

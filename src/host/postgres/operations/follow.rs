@@ -88,7 +88,9 @@ impl OsPostgres {
         pending_promotion::refuse(seen, None)?;
         let mut epochs = TimelineEpochs::read(&instance.data).map_err(transient)?;
         epochs.forget_after(seen.history.last().map(|origin| origin.timeline).unwrap_or_default());
-        if info.history.is_none() {
+        if let Some(history) = &info.history {
+            epochs.learn_from_primary(history, upstream.epoch);
+        } else {
             let timeline = timeline_of_promotion(&seen.history, upstream.epoch);
             epochs.expect_promotion(timeline, upstream.epoch);
         }

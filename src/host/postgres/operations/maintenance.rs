@@ -2,11 +2,11 @@
 //! and for the archive, copying those of users, restoring settings and roles, and counting commits
 //! whose clients did not wait for standbys.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::ids::{Lsn, NodeId};
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::names::slot_name;
@@ -22,6 +22,7 @@ impl OsPostgres {
     pub(in crate::postgres) async fn do_maintenance(
         &self,
         members: &BTreeSet<NodeId>,
+        relayed: &BTreeMap<NodeId, Lsn>,
     ) -> Result<(), PostgresError> {
         // None of these steps may prevent the others.
         let state = self.0.clone();
@@ -41,7 +42,7 @@ impl OsPostgres {
         let restored = self.restore_settings(&client).await;
         let replay = self.restart_if_parameters_too_low(&client).await;
         let archive = self.maintain_archive(&client).await;
-        let slots = self.update_slots(&client, members).await;
+        let slots = self.update_slots(&client, members, relayed).await;
         let user_slots = self.maintain_user_slots().await;
         access.and(slots).and(restored).and(replay).and(archive).and(user_slots).and(read)
     }
@@ -104,6 +105,7 @@ impl OsPostgres {
         &self,
         client: &Session,
         members: &BTreeSet<NodeId>,
+        relayed: &BTreeMap<NodeId, Lsn>,
     ) -> Result<(), PostgresError> {
         const IN_RECOVERY: &str = "select pg_is_in_recovery()";
         let present = slots::read(client).await?;
@@ -126,7 +128,9 @@ impl OsPostgres {
             let restart_point = slots::restart_point(client).await?;
             slots::changes_on_standby(&present, members, &needed, restart_point)
         } else {
-            slots::changes_on_primary(&present, members)
+            let mut changes = slots::changes_on_primary(&present, members);
+            changes.extend(slots::advances_of_relayed(&present, relayed));
+            changes
         };
         let mut failed = None;
         for change in changes {

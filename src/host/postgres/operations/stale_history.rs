@@ -118,8 +118,8 @@ fn check_upstream_history(
     )))
 }
 
-/// I3: the same for an upstream that is itself a standby and is about to be promoted. `wal_end` is
-/// the end of its WAL.
+/// I3: the same for an upstream that is itself a standby: a relay, or one that is about to be
+/// promoted. `wal_end` is the end of its WAL.
 fn check_upstream_in_recovery(
     seen: &Observation,
     wal_end: Option<Lsn>,
@@ -129,8 +129,8 @@ fn check_upstream_in_recovery(
     }
     let end = |lsn: Option<Lsn>| lsn.map_or("an unknown position".into(), |lsn| lsn.to_string());
     Err(PostgresError::Transient(format!(
-        "cannot follow the upstream before it is promoted: this standby's WAL ends at {}, and that \
-         of the upstream at {}",
+        "cannot follow a standby that has less WAL: this one's ends at {}, and that of the \
+         upstream at {}",
         end(seen.flush_lsn),
         end(wal_end)
     )))

@@ -83,7 +83,7 @@ pub(crate) async fn restart_point(client: &Session) -> Result<Lsn, SessionError>
     Ok(row.text(0).and_then(parse_lsn).unwrap_or_default())
 }
 
-/// The changes on a primary. It never advances slots itself: the members do that by streaming.
+/// The changes on a primary. The members that stream from it advance their slots themselves.
 pub(crate) fn changes_on_primary(present: &Slots, members: &BTreeSet<NodeId>) -> Vec<SlotChange> {
     let mut changes = drops(present, members);
     for member in members {
@@ -96,6 +96,21 @@ pub(crate) fn changes_on_primary(present: &Slots, members: &BTreeSet<NodeId>) ->
         }
     }
     changes
+}
+
+/// On a primary: the slots of members that stream from a standby advance by what they report.
+pub(crate) fn advances_of_relayed(
+    present: &Slots,
+    relayed: &BTreeMap<NodeId, Lsn>,
+) -> impl Iterator<Item = SlotChange> {
+    relayed.iter().filter_map(|(node, has)| {
+        let slot = present.get(node).filter(|slot| !slot.active)?;
+        // The member's own queries no longer renew that, so it would stay for good.
+        if slot.holds_back_vacuum {
+            return Some(SlotChange::Drop(*node));
+        }
+        (slot.restart_lsn? < *has).then_some(SlotChange::Advance(*node, *has))
+    })
 }
 
 /// The changes on a standby with this last restart point.
@@ -193,6 +208,14 @@ mod tests {
         let present = slots(&[(2, true, Some(90)), (3, false, Some(10)), (4, false, Some(5))]);
         let changes = changes_on_primary(&present, &members(&[2, 3, 5]));
         assert_eq!(changes, [SlotChange::Drop(NodeId(4)), SlotChange::Create(NodeId(5))]);
+    }
+
+    #[test]
+    fn the_slot_of_a_member_with_a_relay_follows_its_reports() {
+        let present = slots(&[(2, true, Some(10)), (3, false, Some(10)), (4, false, Some(70))]);
+        let relayed = [2, 3, 4].map(|node| (NodeId(node), Lsn(50))).into();
+        let changes: Vec<_> = advances_of_relayed(&present, &relayed).collect();
+        assert_eq!(changes, [SlotChange::Advance(NodeId(3), Lsn(50))]);
     }
 
     #[test]

@@ -56,11 +56,11 @@ impl Drop for UpstreamPing {
 async fn ping(instance: PostgresInstance, address: String, last_answer: LastAnswer) {
     loop {
         if let Ok(session) = connect_to(&instance, &address).await {
-            while let Ok(row) = session.row(IS_PRIMARY, ANSWER_TIMEOUT).await
-                && row.is_true(0)
-            {
-                let now = Some(Instant::now());
-                *last_answer.lock().unwrap_or_else(PoisonError::into_inner) = now;
+            while let Ok(row) = session.row(IS_PRIMARY, ANSWER_TIMEOUT).await {
+                if row.is_true(0) {
+                    let now = Some(Instant::now());
+                    *last_answer.lock().unwrap_or_else(PoisonError::into_inner) = now;
+                }
                 OsClock.sleep_until(OsClock.now().next_tick(INTERVAL)).await;
             }
         }

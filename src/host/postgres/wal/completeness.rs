@@ -50,7 +50,7 @@ pub(crate) fn set_inconsistent(data: &Path) -> io::Result<()> {
     replace_file(&sibling(data, FILE), b"")
 }
 
-/// The directory was restored from a backup, as a standby.
+/// The directory was restored from a backup as a standby, or adopted without the last commits.
 pub(crate) fn set_restored(data: &Path) -> io::Result<()> {
     replace_file(&sibling(data, FILE), RESTORED.as_bytes())
 }

@@ -32,6 +32,9 @@ pub(crate) struct TimelineEpochs {
     format: u32,
     /// The cluster whose node ran `initdb`; `None` if the database is older than any cluster.
     pub(crate) created_by: Option<ClusterId>,
+    /// Whether `pg_replica adopt` has prepared the directory.
+    #[serde(default)]
+    pub(crate) is_adopted: bool,
     /// A timeline that is missing here was created before the cluster managed the directory.
     epochs: BTreeMap<Timeline, Epoch>,
     /// A promotion that was requested and whose new timeline was not seen yet: its epoch, and the
@@ -53,6 +56,7 @@ impl TimelineEpochs {
         Self {
             format: FORMAT,
             created_by: None,
+            is_adopted: false,
             epochs: BTreeMap::new(),
             requested_promotion: None,
             started: true,
@@ -160,6 +164,19 @@ impl TimelineEpochs {
     /// The upstream is about to be promoted in `epoch` and creates this timeline.
     pub(crate) fn expect_promotion(&mut self, timeline: Timeline, epoch: Epoch) {
         self.epochs.insert(timeline, epoch);
+    }
+
+    /// An adopted standby has no epoch yet from which the others would follow. It takes them from
+    /// its first primary, which has this history in `epoch`.
+    pub(crate) fn learn_from_primary(&mut self, history: &TimelineHistory, epoch: Epoch) {
+        if !self.is_adopted || self.has_any() {
+            return;
+        }
+        let before_cluster = u64::from(history.timeline.0).saturating_sub(epoch.0);
+        let all = history.switches.iter().map(|switch| switch.timeline).chain([history.timeline]);
+        for timeline in all.filter(|timeline| u64::from(timeline.0) > before_cluster) {
+            self.epochs.insert(timeline, Epoch(u64::from(timeline.0) - before_cluster));
+        }
     }
 
     /// Adds the epochs to a timeline history.

@@ -61,6 +61,31 @@ impl<'a> WalReader<'a> {
         checkpoint: Lsn,
         start_lsn: Lsn,
     ) -> Result<Lsn, PostgresError> {
+        let at = self.last_record(timeline, checkpoint, start_lsn).await?;
+        // pg_waldump may have named the first incomplete record instead of the last complete one.
+        Ok(self.end_of_record(timeline, at).await.unwrap_or(at))
+    }
+
+    /// Whether that WAL ends with the checkpoint of a shutdown. A primary writes that record last,
+    /// so a copy that has it has every commit.
+    pub(crate) async fn ends_with_shutdown(
+        &self,
+        timeline: Timeline,
+        checkpoint: Lsn,
+        start_lsn: Lsn,
+    ) -> Result<bool, PostgresError> {
+        let at = self.last_record(timeline, checkpoint, start_lsn).await?;
+        let printed = self.first_record(timeline, at).await;
+        Ok(printed.is_ok_and(|printed| printed.contains("desc: CHECKPOINT_SHUTDOWN")))
+    }
+
+    /// Where the last record of that WAL begins.
+    async fn last_record(
+        &self,
+        timeline: Timeline,
+        checkpoint: Lsn,
+        start_lsn: Lsn,
+    ) -> Result<Lsn, PostgresError> {
         let from = if start_lsn > checkpoint { self.start_of_file(start_lsn) } else { checkpoint };
         let last = self.last_file(timeline, from);
         let last_record = match self.dump(timeline, from, last, &["--quiet"]).await {
@@ -77,14 +102,12 @@ impl<'a> WalReader<'a> {
                 at.and_then(|(_, rest)| rest.split(':').next()).and_then(parse_lsn)
             }
         };
-        let Some(at) = last_record else {
-            return Err(PostgresError::Transient(format!(
+        last_record.ok_or_else(|| {
+            PostgresError::Transient(format!(
                 "cannot find the end of the WAL of {timeline} after {from}: pg_waldump printed \
                  something unexpected"
-            )));
-        };
-        // pg_waldump may have named the first incomplete record instead of the last complete one.
-        Ok(self.end_of_record(timeline, at).await.unwrap_or(at))
+            ))
+        })
     }
 
     /// The first WAL file of a timeline begins with a copy of the previous timeline's WAL, up to

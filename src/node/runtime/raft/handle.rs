@@ -254,6 +254,18 @@ impl<E: NodeEnv> RaftHandle<E> {
         self.0.store.save_boot_mark(&mark).await
     }
 
+    /// Saves the first control state after a recovery. The store begins again with it when it is
+    /// opened the next time.
+    pub async fn save_recovery(&self, first: &ControlState) -> std::io::Result<()> {
+        self.0.store.save_recovery(first).await
+    }
+
+    /// The control state with which the store began again; `None` if it never did.
+    #[must_use]
+    pub fn first_after_recovery(&self) -> Option<Arc<ControlState>> {
+        self.0.store.first_after_recovery()
+    }
+
     /// Where Raft finds the members that are not at their recorded addresses.
     pub(in crate::runtime) fn new_addresses(&self) -> &NewAddresses {
         &self.0.new_addresses
@@ -349,6 +361,9 @@ impl<E: NodeEnv> RaftHandle<E> {
             | Request::Hello
             | Request::Addresses
             | Request::Reports
+            | Request::Recover(_)
+            | Request::Survey { .. }
+            | Request::LastRecovery { .. }
             | Request::OperatorRequest(_) => Response::Refused("not a Raft message".into()),
         }
     }

@@ -4,10 +4,12 @@
 //! `handle` is what the rest of the node uses. `store` keeps the Raft log and the vote on disk, on
 //! top of `file`, and `state_machine` the control state. `network` sends Raft's messages, and
 //! `membership` plans changes of the voters. `promise` renews leases while there is no leader.
-//! `recall` makes up for a store that is older than it was.
+//! `recall` makes up for a store that is older than it was, and `begin_again` replaces its
+//! content after `pg_replica recover`.
 //! `ticks` saves CPU time by pausing the library's timers. `watch` is a channel whose order a
 //! simulation can repeat.
 
+mod begin_again;
 mod error;
 mod file;
 mod handle;

@@ -30,6 +30,7 @@ use tokio::sync::oneshot;
 
 use crate::env::Disk;
 
+use super::begin_again::begin_again;
 use super::error::OpenError;
 use super::file::{self, FileState, MARKER, WriteGate};
 use super::types::{Entry, LogId, Membership, Payload, StoredMembership, TypeConfig, Vote};
@@ -41,15 +42,17 @@ pub const FILE: &str = "raft.redb";
 /// of [`Command`](pg_replica_protocol::control::Command).
 const FORMAT: u32 = 1;
 
-const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
-const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
-const IDENTITY: &str = "identity";
-const VOTE: &str = "vote";
-const PURGED: &str = "purged";
-const APPLIED: &str = "applied";
-const CONTROL: &str = "control";
-const PRIMARY_POSITION: &str = "primary_position";
+pub(super) const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
+pub(super) const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
+pub(super) const IDENTITY: &str = "identity";
+pub(super) const VOTE: &str = "vote";
+pub(super) const PURGED: &str = "purged";
+pub(super) const APPLIED: &str = "applied";
+pub(super) const CONTROL: &str = "control";
+pub(super) const PRIMARY_POSITION: &str = "primary_position";
 const BOOT_MARK: &str = "boot_mark";
+/// The first control state after the last recovery.
+const RECOVERY: &str = "recovery";
 
 /// The member that a store belongs to.
 #[derive(Clone, Debug)]
@@ -150,6 +153,7 @@ struct RaftLogCache {
     purged: Option<LogId>,
     primary_position: Option<WalPosition>,
     boot_mark: Option<String>,
+    first_after_recovery: Option<Arc<ControlState>>,
 }
 
 impl RaftLogCache {
@@ -254,6 +258,16 @@ impl<D: Disk> Store<D> {
 
     pub(super) async fn save_boot_mark(&self, mark: &str) -> io::Result<()> {
         self.save(BOOT_MARK, serde_json::to_vec(mark)?).await
+    }
+
+    pub(super) async fn save_recovery(&self, first: &ControlState) -> io::Result<()> {
+        self.save(RECOVERY, serde_json::to_vec(first)?).await
+    }
+
+    /// The control state with which the store began again; `None` if it never did.
+    #[must_use]
+    pub fn first_after_recovery(&self) -> Option<Arc<ControlState>> {
+        self.cache().first_after_recovery.clone()
     }
 
     /// The writes in progress.
@@ -457,7 +471,7 @@ fn open_file<F: redb::StorageBackend>(
         FileState::Damaged(cause) => return Err(OpenError::Damaged { file: FILE, cause }),
         // On a damaged file, redb may panic instead of returning an error.
         FileState::Sound(copy) => {
-            let contents = file::catch_panic(|| read(copy))
+            let contents = file::catch_panic(|| read(&copy))
                 .unwrap_or_else(|cause| Err(ReadError::Damaged(cause.to_string())));
             (false, contents.map_err(OpenError::from)?)
         }
@@ -468,7 +482,9 @@ fn open_file<F: redb::StorageBackend>(
     let gate = WriteGate::default();
     let database = Some(file::open(file, new, &gate).map_err(unusable)?);
     let contents = match known {
-        Some(contents) => contents,
+        Some(contents) => gate
+            .allow_writes(|| carry_out_recovery(&database, contents, owner))
+            .map_err(unusable)?,
         None => gate.allow_writes(|| create_store(&database, owner)).map_err(unusable)?,
     };
     let store = OpenStore {
@@ -480,6 +496,25 @@ fn open_file<F: redb::StorageBackend>(
         rules,
     };
     Ok((store, contents.stored))
+}
+
+/// Begins again if a recovery was saved that the control state does not have yet.
+fn carry_out_recovery(
+    database: &Option<Database>,
+    contents: Contents,
+    owner: &StoreOwner,
+) -> Result<Contents, redb::Error> {
+    let is_new =
+        |first: &Arc<ControlState>| first.recoveries() > contents.stored.control.recoveries();
+    let Some(first) = contents.cache.first_after_recovery.clone().filter(is_new) else {
+        return Ok(contents);
+    };
+    let store_id = first.members.get(&owner.node).map_or(owner.new_store_id, |own| own.store_id);
+    let identity = Identity { store_id, ..contents.identity };
+    let identity = serde_json::to_vec(&identity).map_err(io::Error::from)?;
+    commit(database, Durability::Immediate, |it| begin_again(it, &first, &identity))?;
+    let contents = database.as_ref().and_then(|database| read(database).ok()?);
+    contents.ok_or_else(|| io::Error::other("the recovered store cannot be read").into())
 }
 
 /// Writes the identity into a new store.
@@ -537,7 +572,7 @@ impl<E: Into<redb::Error>> From<E> for ReadError {
 }
 
 /// Reads the whole store. Returns `None` if nothing was ever written to it.
-fn read(database: Database) -> Result<Option<Contents>, ReadError> {
+fn read(database: &Database) -> Result<Option<Contents>, ReadError> {
     let transaction = database.begin_read()?;
     let meta = match transaction.open_table(META) {
         Ok(meta) => meta,
@@ -577,6 +612,7 @@ fn read(database: Database) -> Result<Option<Contents>, ReadError> {
         purged: value(&meta, PURGED)?,
         primary_position: value(&meta, PRIMARY_POSITION)?,
         boot_mark: value(&meta, BOOT_MARK)?,
+        first_after_recovery: value(&meta, RECOVERY)?.map(Arc::new),
     };
     Ok(Some(Contents { identity, cache, stored }))
 }

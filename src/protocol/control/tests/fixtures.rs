@@ -20,6 +20,7 @@ pub(super) fn member(node: u64) -> Member {
         priority: 1,
         no_failover: false,
         tags: MemberTags::default(),
+        zone: None,
     }
 }
 

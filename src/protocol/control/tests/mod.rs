@@ -6,6 +6,7 @@ mod history;
 mod members;
 mod orders;
 mod rights;
+mod sites;
 mod sync;
 mod texts;
 mod timelines;

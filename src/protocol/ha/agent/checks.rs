@@ -109,9 +109,10 @@ impl Core {
         if !is_up {
             return Vec::new();
         }
-        let members = self.control.members.iter();
-        let others =
-            members.filter(|(node, _)| **node != self.me && self.control.keeps_data(**node));
+        // A failover needs no login to or from a member without a vote.
+        let matters = |node| self.control.keeps_data(node) && !self.control.has_no_vote(node);
+        let members = self.control.members.iter().filter(|_| matters(self.me));
+        let others = members.filter(|(node, _)| **node != self.me && matters(**node));
         let logins = others.map(|(node, member)| Check::Login(*node, member.postgres.clone()));
         [Check::Disk, Check::OwnLogin].into_iter().chain(logins).collect()
     }

@@ -49,8 +49,8 @@ impl LeaderContact {
         if leader == Some(me) || (leader.is_some() && self.unanswered < RELAY_AFTER) {
             return leader;
         }
-        let others: Vec<NodeId> =
-            control.members.keys().copied().filter(|node| *node != me).collect();
+        let others = control.members.keys().copied().filter(|node| *node != me);
+        let others: Vec<NodeId> = others.filter(|node| !control.has_no_vote(*node)).collect();
         self.relay_turn = self.relay_turn.wrapping_add(1);
         others.get(self.relay_turn % others.len().max(1)).copied().or(leader)
     }

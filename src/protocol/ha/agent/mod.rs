@@ -23,6 +23,7 @@ mod operator_requests;
 mod postgres_view;
 mod reconcile;
 mod rejoin;
+mod sources;
 mod standing;
 mod timeouts;
 mod waits;
@@ -196,10 +197,17 @@ impl Agent {
         self.postgres.last()?.history.last().map(|origin| origin.epoch)
     }
 
-    /// Whether the data directory is not managed by this cluster yet: no epoch created any of its
-    /// timelines.
+    /// Whether this cluster knows nothing of the newest timeline of the data directory: no epoch
+    /// created it, and it was not adopted.
     fn is_unmanaged(&self) -> bool {
-        self.newest_epoch() == Some(Epoch::default())
+        self.newest_epoch() == Some(Epoch::default()) && !self.has_adopted_copy()
+    }
+
+    /// Whether the data directory was adopted, and has no WAL of this cluster yet.
+    fn has_adopted_copy(&self) -> bool {
+        self.postgres.last().is_some_and(|seen| {
+            seen.is_adopted && seen.history.iter().all(|origin| origin.epoch == Epoch::default())
+        })
     }
 
     /// Whether this member may be running a primary that no observation has shown yet.
@@ -249,6 +257,11 @@ impl Agent {
         let told = self.told_down.map_or(Duration::ZERO, |(at, down)| down + now.since(at));
         let down = self.last_served.map_or(told, |last| now.since(last));
         u64::try_from(down.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// What the last upstream has refused says nothing about the next one.
+    pub(super) fn change_upstream(&mut self) {
+        self.directory.forget_refusal();
     }
 
     /// A stop has returned: no PostgreSQL process runs any more.
@@ -317,6 +330,7 @@ impl Agent {
             observed: seen.is_some(),
             system_id: seen.and_then(|seen| seen.system_id),
             created_by: seen.and_then(|seen| seen.created_by),
+            may_be_first: seen.is_some_and(|it| it.is_adopted && it.is_usable() && !it.restored),
             process: seen.map_or(Process::Down { clean: true }, |seen| seen.process),
             side: seen.map_or(Side::Standby, |seen| seen.side),
             origin: seen.and_then(|seen| seen.history.last().copied()),
@@ -343,6 +357,7 @@ impl Agent {
             awaited_voters: BTreeSet::new(),
             pending_restart: seen.map_or_else(Vec::new, |seen| seen.pending_restart.clone()),
             leaving: false,
+            zone: None,
             started_at: UnixTime::default(),
             activity: self.activity(now),
             serves_backup: seen.is_some_and(|seen| seen.serves_backup),

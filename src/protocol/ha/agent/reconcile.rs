@@ -20,6 +20,7 @@ use super::fencing::is_of_other_cluster;
 use super::instructions::ConfiguredUpstream;
 use super::postgres_view::HUNG_LIMIT;
 use super::rejoin::{Relation, Repair, compare};
+use super::sources::{base_backup, upstream};
 use super::timeouts::is_down_too_long;
 use crate::ha::action::Operation;
 use crate::ha::event::OperatorRequest;
@@ -131,7 +132,7 @@ impl Situation<'_> {
         if !self.rules.apply_cluster_parameters() {
             return None;
         }
-        let wanted = &self.control.settings.parameters;
+        let wanted = &*self.control.parameters_of(self.me);
         let rejected = self.agent.rejected_parameters.as_ref();
         let rejected = rejected.is_some_and(|(rejected, _)| rejected == wanted);
         let changed = self.seen.parameters != *wanted && !rejected;
@@ -184,14 +185,21 @@ impl Situation<'_> {
     }
 
     fn before_bootstrap(&self) -> NextStep {
-        if self.seen.system_id.is_some() && self.seen.system_id != self.control.system_id {
+        // Until the bootstrap, the control state does not name the database to take over.
+        let is_early = self.seen.is_adopted && self.control.cluster.is_empty();
+        if self.seen.system_id.is_some()
+            && self.seen.system_id != self.control.system_id
+            && !is_early
+        {
             return NextStep::NeedsOperator(
                 "the data directory holds a database of another origin; create the cluster from it \
                  (`pg_replica adopt`), or empty the directory"
                     .into(),
             );
         }
-        NextStep::Nothing
+        // The first election compares the adopted copies, and a standby knows its end once it runs.
+        let is_compared = self.agent.has_adopted_copy() && self.control.keeps_data(self.me);
+        if is_compared { self.detach_or_recover() } else { NextStep::Nothing }
     }
 
     /// I1, I5: with a lease, step by step towards a primary. Without one, a standby is at most
@@ -413,7 +421,7 @@ impl Situation<'_> {
         if !self.control.timelines.contains_key(&epoch) {
             return self.before_promotion(upstream);
         }
-        if self.waits_for_other_upstream(Some(&upstream)) {
+        if self.waits_for_other_upstream(self.relay(epoch).as_ref().or(Some(&upstream))) {
             return NextStep::stop(StopMode::Immediate);
         }
         if self.seen.system_id.is_none() {
@@ -424,9 +432,9 @@ impl Situation<'_> {
                 self.base_backup(upstream)
             });
         }
-        // An unmanaged directory is a copy from before the cluster took over its database. Its WAL
-        // cannot be compared, so it is replaced. Directories of other clusters were refused before,
-        // so another system identifier can only come from a failed first start.
+        // The WAL of an unmanaged directory cannot be compared, so it is replaced. Directories of
+        // other clusters were refused before, so another system identifier can only come from a
+        // failed first start.
         let needs_base_backup = self.has_other_system_id()
             || self.seen.damage().is_some()
             || self.agent.directory.needs_base_backup
@@ -439,7 +447,7 @@ impl Situation<'_> {
             Relation::CanFollow | Relation::Unknown if self.agent.directory.refusal.is_some() => {
                 self.replace_directory(self.base_backup(upstream))
             }
-            Relation::CanFollow => self.follow(upstream),
+            Relation::CanFollow => self.follow(self.relay(epoch).unwrap_or(upstream)),
             Relation::Diverged { .. } if !self.rules.rewind_diverged_standby() => {
                 self.follow(upstream)
             }
@@ -586,10 +594,9 @@ impl Situation<'_> {
     }
 
     /// Whether only a start can tell where the WAL ends, and a start without an upstream is enough.
-    /// An unmanaged directory is replaced, so its end does not matter. But before the first
-    /// promotion it may be the database that the cluster takes over.
+    /// An unmanaged directory is replaced, so its end does not matter.
     fn needs_crash_recovery(&self) -> bool {
-        let will_be_kept = !self.agent.is_unmanaged() || !self.control.has_had_primary();
+        let will_be_kept = !self.agent.is_unmanaged();
         will_be_kept && self.seen.is_usable() && self.seen.flush_lsn.is_none() && self.seen.complete
     }
 
@@ -668,17 +675,11 @@ impl Situation<'_> {
         let epoch = if uses_old_epoch { Epoch(epoch.0 - 1) } else { epoch };
         upstream(self.control, node, epoch)
     }
-}
 
-pub(super) fn upstream(control: &ControlState, node: NodeId, epoch: Epoch) -> Option<Upstream> {
-    Some(Upstream { node, address: control.members.get(&node)?.postgres.clone(), epoch })
-}
-
-/// A base backup of one of the other standbys, or of the primary.
-pub(super) fn base_backup(control: &ControlState, me: NodeId, primary: Upstream) -> Operation {
-    let standbys = control.joined_candidates().filter(|node| *node != me && *node != primary.node);
-    let sources = standbys.filter_map(|node| upstream(control, node, primary.epoch));
-    Operation::BaseBackup(sources.chain([primary.clone()]).collect())
+    /// The standby from which this member streams instead of the primary.
+    fn relay(&self, epoch: Epoch) -> Option<Upstream> {
+        self.upstream(self.control.relay_of(self.me)?, epoch)
+    }
 }
 
 /// The switchover that is to end this epoch.

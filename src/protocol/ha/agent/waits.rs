@@ -19,7 +19,8 @@ use crate::postgres::{Process, StartMode, StopMode};
 
 use super::fencing::is_of_other_cluster;
 use super::instructions::ConfiguredUpstream;
-use super::reconcile::{NextStep, base_backup, upstream};
+use super::reconcile::NextStep;
+use super::sources::{base_backup, upstream};
 use crate::ha::action::{Action, Operation};
 use crate::ha::core::Core;
 use crate::ha::event::{OperatorRequest, Standing};

@@ -6,18 +6,17 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::time::Duration;
 
 use crate::control::{
     Command, ControlState, EndReason, FencingProof, HandoverKind, MissingEvidence, holds_without,
     missing_evidence,
 };
-use crate::ids::{Epoch, Moment, NodeId, SystemId, WalPosition};
+use crate::ids::{Epoch, Moment, NodeId, WalPosition};
 use crate::postgres::SyncStandbys;
 use crate::rules::Rules;
 
-use super::{Decision, Takeover};
+use super::{Decision, Obstacle, Takeover};
 use crate::ha::report::Report;
 
 /// How long an election waits for members that are alive and have not detached yet. One of them may
@@ -31,118 +30,7 @@ const SUCCESSOR_GRACE: Duration = Duration::from_secs(2);
 const MUCH_WAL: u64 = 64 << 20;
 
 /// Each detached member and the end of its WAL. `None` if it has no database.
-type Positions = BTreeMap<NodeId, Option<WalPosition>>;
-
-/// Why no primary can be elected now.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Obstacle {
-    /// Reports are missing.
-    Evidence(MissingEvidence),
-    /// The last primary may accept writes until then.
-    LeaseUntil(Moment),
-    /// These members are alive and have not detached yet.
-    AwaitingReports(BTreeSet<NodeId>),
-    /// L6: only these members can show that no disk has lost commits in a restart.
-    Gathering(BTreeSet<NodeId>),
-    /// No member that may become primary has reported.
-    NoCandidate,
-    /// An operator wants this member as the next primary, and it has not reported.
-    RequestedIsSilent(NodeId),
-    /// I4: the best candidate would lose too much.
-    TooFarBehind {
-        /// The best candidate.
-        best: NodeId,
-        /// How many bytes of WAL it lacks.
-        behind_bytes: u64,
-        /// How many it may lack.
-        max_lag_bytes: u64,
-    },
-    /// I4: these voters may know a later WAL position of the last primary.
-    UnheardVoters(BTreeSet<NodeId>),
-    /// An operator has paused automatic failover.
-    Paused,
-    /// Bootstrap: these data members have not reported yet.
-    BootstrapAwaits(BTreeSet<NodeId>),
-    /// Bootstrap: this member has a database that is not the cluster's.
-    BootstrapOverData(NodeId),
-    /// Bootstrap: no member that is alive has the database that the cluster takes over.
-    NothingToAdopt(SystemId),
-    /// Bootstrap: all of these have the database that the cluster takes over.
-    AdoptedTwice(BTreeSet<NodeId>),
-}
-
-impl fmt::Display for Obstacle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Evidence(missing) => write!(f, "no primary can be elected yet: {missing}"),
-            Self::LeaseUntil(_) => f.write_str(
-                "waiting until the lease of the last primary has expired: it may still accept \
-                 writes",
-            ),
-            Self::AwaitingReports(nodes) => {
-                write!(f, "waiting for the WAL position of {}", list(nodes))
-            }
-            Self::Gathering(nodes) => write!(
-                f,
-                "waiting for {} to boot (up to gather_ms) and to finish crash recovery: other \
-                 members have restarted, and their disks may have lost the last commits",
-                list(nodes)
-            ),
-            Self::NoCandidate => f.write_str(
-                "no member that may become primary has reported its WAL position; start one, or \
-                 remove the no_failover tag from a running one",
-            ),
-            Self::RequestedIsSilent(node) => write!(
-                f,
-                "{node}, which was requested as the new primary, has not reported its WAL \
-                 position; start it, or run `pg_replica failover` with another member"
-            ),
-            Self::TooFarBehind { best, behind_bytes, max_lag_bytes } => write!(
-                f,
-                "the best candidate, {best}, is {behind_bytes} bytes behind the last primary, and \
-                 max_lag_bytes is {max_lag_bytes}; start the last primary again, or run \
-                 `pg_replica failover --accept-data-loss`"
-            ),
-            Self::UnheardVoters(nodes) => write!(
-                f,
-                "no primary can be elected yet: the Raft leader has not heard from {} since the \
-                 last primary failed, so it cannot tell how much WAL would be lost; check their \
-                 nodes and network, or run `pg_replica failover --accept-data-loss`",
-                list(nodes)
-            ),
-            Self::Paused => f.write_str(
-                "automatic failover is paused; run `pg_replica resume` or `pg_replica failover`",
-            ),
-            Self::BootstrapAwaits(nodes) => write!(
-                f,
-                "the first start of the cluster has to look at every data directory; start {}, or \
-                 read there in the node's log why PostgreSQL cannot be observed",
-                list(nodes)
-            ),
-            Self::BootstrapOverData(node) => write!(
-                f,
-                "{node} has a database of another origin; create the cluster from it (`pg_replica \
-                 adopt`), or empty its data directory"
-            ),
-            Self::NothingToAdopt(system_id) => write!(
-                f,
-                "the cluster takes over the database with system identifier {}, and no running \
-                 member has it; start the member that has it",
-                system_id.0
-            ),
-            Self::AdoptedTwice(nodes) => write!(
-                f,
-                "{} all have the database that the cluster takes over; keep it on one of them and \
-                 empty the data directories of the others, which then get a base backup",
-                list(nodes)
-            ),
-        }
-    }
-}
-
-fn list(nodes: &BTreeSet<NodeId>) -> String {
-    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-}
+pub(super) type Positions = BTreeMap<NodeId, Option<WalPosition>>;
 
 /// A primary whose epoch ended because it failed itself.
 #[derive(Clone, Copy, Debug)]
@@ -173,6 +61,8 @@ struct Rank {
     has_slots: bool,
     /// Its promotion does not have to wait for the replay of much WAL.
     has_replayed: bool,
+    /// It is in the zone of the last primary, where the applications probably are.
+    is_near: bool,
     priority: u32,
     node: Reverse<NodeId>,
 }
@@ -210,6 +100,8 @@ impl Rank {
             "lacks a replication slot"
         } else if self.has_replayed != other.has_replayed {
             "has more of it to replay"
+        } else if self.is_near != other.is_near {
+            "is not in the zone of the last primary"
         } else if self.priority != other.priority {
             "has a lower priority"
         } else {
@@ -253,6 +145,8 @@ impl Election<'_> {
             return self.bootstrap();
         }
         let positions = self.positions();
+        self.await_all_after_recovery(&positions)?;
+        self.await_far_zones()?;
         self.await_other_reports(&positions)?;
         let requested = self.requested();
         let is_unfit = |node: &NodeId| {
@@ -308,7 +202,12 @@ impl Election<'_> {
             positions.get(node).is_none_or(|end| Some(end) > positions.get(&primary))
                 || is_emptied(*node)
         };
-        let missing: BTreeSet<NodeId> = self.control.data_members().filter(is_missing).collect();
+        let may_have_confirmed = |node: &NodeId| {
+            !self.control.has_no_vote(*node)
+                || self.control.sync.configs.iter().any(|set| set.standbys.contains(node))
+        };
+        let missing = self.control.data_members().filter(may_have_confirmed).filter(is_missing);
+        let missing: BTreeSet<NodeId> = missing.collect();
         let limit = Duration::from_millis(self.control.settings.timing.gather_ms);
         // Raft may have waited for the same members, and the two waits must not add up.
         let was_awaited = |node: &NodeId| {
@@ -357,70 +256,6 @@ impl Election<'_> {
         format!("electing {primary} as primary of epoch {}: {}", epoch.0, reasons.join("; "))
     }
 
-    /// The first primary is elected only after every data member was seen to be empty, so `initdb`
-    /// never competes with existing data. After a failed first start another member may create a
-    /// new database; the unused one is moved aside.
-    fn bootstrap(&self) -> Result<Decision, Obstacle> {
-        let epoch = self.control.elected.epoch;
-        let checks_data = self.rules.bootstrap_only_without_data();
-        let has_observed =
-            |node: &NodeId| self.alive.get(node).is_some_and(|report| report.observed);
-        let missing: BTreeSet<NodeId> =
-            self.control.data_members().filter(|node| !has_observed(node)).collect();
-        if epoch == Epoch::default() && !missing.is_empty() && checks_data {
-            return Err(Obstacle::BootstrapAwaits(missing));
-        }
-        // A failed first start of this cluster may have left a database behind.
-        let other = self.alive.values().find(|report| {
-            let is_own = self.control.has_created(report.created_by);
-            report.has_data() && !is_own && report.system_id != self.control.system_id
-        });
-        if let Some(report) = other
-            && checks_data
-        {
-            return Err(Obstacle::BootstrapOverData(report.node));
-        }
-        if let Some(system_id) = self.control.system_id {
-            return self.adopt(system_id);
-        }
-        let primary = self
-            .control
-            .candidates()
-            .filter(|node| self.alive.contains_key(node))
-            .max_by_key(|node| {
-                let has_data = self.alive.get(node).is_some_and(Report::has_data);
-                (!self.failed.contains_key(node), has_data, self.priority(*node), Reverse(*node))
-            })
-            .ok_or(Obstacle::NoCandidate)?;
-        let has_data = self.alive.get(&primary).is_some_and(Report::has_data);
-        let why = if has_data {
-            "it has the database of the first start, which failed"
-        } else {
-            "it creates the database"
-        };
-        Ok(self.elect_first(primary, why))
-    }
-
-    /// The cluster takes over an existing database: the member that has it becomes primary.
-    fn adopt(&self, system_id: SystemId) -> Result<Decision, Obstacle> {
-        let owners = self.alive.values().filter(|report| report.system_id == Some(system_id));
-        let owners: BTreeSet<NodeId> = owners.map(|report| report.node).collect();
-        match owners.first() {
-            Some(_) if owners.len() > 1 => Err(Obstacle::AdoptedTwice(owners)),
-            Some(owner) => Ok(self.elect_first(*owner, "it has the database to take over")),
-            None => Err(Obstacle::NothingToAdopt(system_id)),
-        }
-    }
-
-    fn elect_first(&self, primary: NodeId, why: &str) -> Decision {
-        let epoch = self.control.elected.epoch.next();
-        let reason = format!("electing {primary} as first primary (epoch {}): {why}", epoch.0);
-        // No client could connect yet, so no proof is needed.
-        let command =
-            self.elect(primary, Positions::new(), FencingProof::LeaseExpired, BTreeSet::new());
-        Decision { command, reason: Some(reason) }
-    }
-
     fn no_candidate(&self) -> Obstacle {
         let is_forced = self.control.accepts_data_loss(self.control.elected.epoch);
         let requested = self.requested().filter(|_| is_forced);
@@ -432,6 +267,40 @@ impl Election<'_> {
         let epoch = self.control.elected.epoch;
         let detached = self.alive.values().filter(|report| report.detached == Some(epoch));
         detached.map(|report| (report.node, report.position)).collect()
+    }
+
+    /// Any remaining member may have the most WAL. And one that has not heard of the recovery may
+    /// still belong to a majority with lost members that have come back.
+    fn await_all_after_recovery(&self, positions: &Positions) -> Result<(), Obstacle> {
+        if !self.control.is_recovering() || !self.rules.await_all_after_recovery() {
+            return Ok(());
+        }
+        let has_reported = |node: &NodeId| match self.control.keeps_data(*node) {
+            true => positions.contains_key(node),
+            false => self.alive.contains_key(node),
+        };
+        let missing = self.control.members.keys().copied().filter(|node| !has_reported(node));
+        let missing: BTreeSet<NodeId> = missing.collect();
+        if missing.is_empty() { Ok(()) } else { Err(Obstacle::RecoveryAwaits(missing)) }
+    }
+
+    /// I1: a site may get its power back before its long link. If it was declared lost meanwhile,
+    /// only the far zone knows that.
+    fn await_far_zones(&self) -> Result<(), Obstacle> {
+        let control = self.control;
+        let voters = control.voters();
+        let with_data: Vec<NodeId> =
+            control.data_members().filter(|it| voters.contains(it)).collect();
+        let reports = || with_data.iter().filter_map(|node| self.alive.get(node));
+        let restarted = reports().filter(|report| !report.is_vouched_for).count();
+        let is_restart = restarted * 2 > with_data.len() || restarted == reports().count();
+        if !is_restart || control.handover.is_some() || !self.rules.await_far_zone_after_restart() {
+            return Ok(());
+        }
+        let is_silent =
+            |node: &NodeId| control.has_no_vote(*node) && !self.alive.contains_key(node);
+        let far = control.zones().into_iter().find(|(_, members)| members.iter().all(is_silent));
+        far.map_or(Ok(()), |(zone, _)| Err(Obstacle::FarZoneIsSilent(zone.to_owned())))
     }
 
     fn await_other_reports(&self, positions: &Positions) -> Result<(), Obstacle> {
@@ -562,6 +431,8 @@ impl Election<'_> {
                 .is_some_and(|report| report.user_slots.is_superset(self.user_slots)),
             has_replayed: replayed()
                 .is_none_or(|replayed| position.flush_lsn.ahead_of(replayed.flush_lsn) < MUCH_WAL),
+            is_near: (self.control.elected.last_primary)
+                .is_some_and(|last| self.control.share_zone(last, node)),
             priority: self.priority(node),
             node: Reverse(node),
         }
@@ -579,6 +450,7 @@ impl Election<'_> {
     fn check_pause(&self, primary: NodeId) -> Result<(), Obstacle> {
         let is_allowed = self.control.handover.is_some()
             || self.control.elected.end_reason == Some(EndReason::Operator)
+            || self.control.is_recovering()
             || self.control.elected.last_primary == Some(primary);
         if self.control.settings.paused && !is_allowed { Err(Obstacle::Paused) } else { Ok(()) }
     }
@@ -640,7 +512,7 @@ impl Election<'_> {
         on_history(last_known).ahead_of(own_end)
     }
 
-    fn elect(
+    pub(super) fn elect(
         &self,
         primary: NodeId,
         positions: Positions,
@@ -653,7 +525,7 @@ impl Election<'_> {
         Command::Elect {
             after,
             primary,
-            sync: first_sync_standbys(self.control, primary, epoch, self.alive),
+            sync: first_sync_standbys(self.control, primary, epoch, self.alive, self.rules),
             sync_version: self.control.sync.version,
             reports: positions,
             proof,
@@ -661,7 +533,7 @@ impl Election<'_> {
         }
     }
 
-    fn priority(&self, node: NodeId) -> u32 {
+    pub(super) fn priority(&self, node: NodeId) -> u32 {
         self.control.members.get(&node).map_or(0, |member| member.priority)
     }
 }
@@ -673,13 +545,14 @@ fn first_sync_standbys(
     primary: NodeId,
     epoch: Epoch,
     alive: &BTreeMap<NodeId, Report>,
+    rules: Rules,
 ) -> SyncStandbys {
-    let confirmations = control.confirmations();
-    if confirmations == 0 {
+    if control.confirmations() == 0 {
         return SyncStandbys { epoch, confirmations: 0, standbys: BTreeSet::new() };
     }
     let eligible = || control.joined_candidates().filter(move |node| *node != primary);
     let alive = || eligible().filter(|node| alive.contains_key(node));
+    let confirmations = control.confirmations_with(alive().count(), rules);
     let mut standbys: BTreeSet<NodeId> =
         alive().filter(|node| control.is_sync_candidate(*node)).collect();
     // A member that is still joining cannot confirm anything yet, so it comes last.

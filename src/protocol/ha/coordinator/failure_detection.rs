@@ -102,7 +102,7 @@ impl Coordinator {
             return false;
         }
         let receives = |last: &LastReport| {
-            last.report.receiver.is_some_and(|receiver| receiver.epoch == epoch)
+            last.report.receiver.is_some_and(|it| (it.upstream, it.epoch) == (primary, epoch))
                 && last.stream_heard_at() > Some(since)
         };
         let has_lost = |last: &LastReport| last.at >= since && last.lost_stream == Some(epoch);

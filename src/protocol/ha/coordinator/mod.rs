@@ -5,15 +5,19 @@
 //! a primary that has failed, `service` that of a primary that runs and cannot serve clients,
 //! `election` elects the next one, `sync_standbys` changes the synchronous standbys, and
 //! `raft_members` changes the Raft voters and moves the Raft leader. `takeover` tells whether
-//! another member could take over, and `recovery` whether a member is worth waiting for.
+//! another member could take over, and `recovery` whether a member is worth waiting for. `relays`
+//! lets WAL cross the link to another zone once.
 //!
 //! The coordinator forgets everything when this member stops being the Raft leader. What must
 //! survive is in the control state.
 
 mod election;
 mod failure_detection;
+mod first_election;
+mod obstacle;
 mod raft_members;
 mod recovery;
+mod relays;
 mod service;
 mod sync_standbys;
 mod takeover;
@@ -27,14 +31,15 @@ use crate::postgres::{Process, TimelineOrigin};
 use crate::rules::Rules;
 
 use self::recovery::Recovery;
+use self::relays::Relays;
 use super::event::{Ask, RaftView, RequestId};
 use super::lease::GrantedLeases;
 use super::report::{Report, report_limit};
 
-pub use election::Obstacle;
 pub(in crate::ha) use election::{Election, LostEpoch};
+pub use obstacle::Obstacle;
 pub(in crate::ha) use sync_standbys::SyncProgress;
-pub use takeover::{Forecast, Takeover};
+pub use takeover::{Forecast, Takeover, ZoneLoss};
 
 use service::Service;
 
@@ -99,6 +104,8 @@ struct CurrentEpoch {
     refuses_since: Option<Moment>,
     /// The progress of a change of synchronous standbys.
     sync: SyncProgress,
+    /// What is known about streaming through relays.
+    relays: Relays,
     /// When this coordinator last proposed to record the WAL that the members have.
     noted_wal_at: Moment,
 }
@@ -118,6 +125,7 @@ impl CurrentEpoch {
             no_lease_since: None,
             refuses_since: None,
             sync: SyncProgress::default(),
+            relays: Relays::default(),
             noted_wal_at: since,
         }
     }
@@ -189,7 +197,13 @@ fn failed_by_itself(control: &ControlState) -> bool {
             | EndReason::PostgresFailed(_)
             | EndReason::CannotServe { .. },
         ) => true,
-        Some(EndReason::Silent | EndReason::PostgresStopped | EndReason::Operator) | None => false,
+        Some(
+            EndReason::Silent
+            | EndReason::PostgresStopped
+            | EndReason::MajorityLost
+            | EndReason::Operator,
+        )
+        | None => false,
     }
 }
 
@@ -323,11 +337,16 @@ impl Coordinator {
             current.no_lease_since = has_no_lease.then(|| current.no_lease_since.unwrap_or(now));
         }
         let epoch = current.epoch;
-        let streams = |report: &Report| report.receiver.is_some_and(|it| it.epoch == epoch);
+        // A member that hears a relay says nothing about the primary.
+        let of_primary = (control.elected.last_primary, epoch);
+        let streams = |report: &Report| {
+            report.receiver.is_some_and(|it| (Some(it.upstream), it.epoch) == of_primary)
+        };
         current.is_unheard &= !streams(&report);
         let last = self.last_reports.get(&report.node);
         let lost_stream = match last {
             _ if streams(&report) || report.process != Process::Up => None,
+            _ if control.relay_of(report.node).is_some() => None,
             Some(last) if streams(&last.report) => Some(epoch),
             last => last.and_then(|last| last.lost_stream),
         };
@@ -395,6 +414,7 @@ impl Coordinator {
             let down = self.down_for(now, control, false);
             return self.current.service.on_silence(down, control).map(Decision::from);
         }
+        let silent = self.silent(now, control);
         let last = self.last_reports.get(&primary);
         let report = &last.filter(|last| last.is_recent(now, control))?.report;
         let alive = self.last_reports.values().filter(|last| last.is_recent(now, control));
@@ -405,10 +425,17 @@ impl Coordinator {
             current.service.replace_primary(now, control, &takeover, current.received_at);
         let command = replacement
             .filter(|_| rules.replace_primary_that_cannot_serve())
-            .or_else(|| current.sync.next_step(now, control, report, rules))
+            .or_else(|| current.sync.next_step(now, control, report, &silent, rules))
             .or_else(|| current.service.next_record(now, control));
         let command = command.or_else(|| self.note_primary_position(control));
-        command.or_else(|| self.note_known_wal(now, control, primary)).map(Decision::from)
+        let command = command.or_else(|| self.note_known_wal(now, control, primary));
+        command.or_else(|| self.next_zone_change(now, control, primary)).map(Decision::from)
+    }
+
+    /// The data members that are certainly not alive. A new leader has yet to hear from them all.
+    fn silent(&self, now: Moment, control: &ControlState) -> BTreeSet<NodeId> {
+        let has_listened = now.since(self.leads_since) > report_limit(&control.settings.timing);
+        control.data_members().filter(|it| has_listened && !self.hears(*it, now, control)).collect()
     }
 
     /// For how long clients have been unable to commit, if the primary is silent or cannot renew
@@ -446,6 +473,10 @@ impl Coordinator {
                 Some(decision)
             }
             Err(obstacle) => {
+                if matches!(obstacle, Obstacle::RecoveryAwaits(_)) {
+                    // L4: such a member may still renew leases together with the lost ones.
+                    self.leases.note_renewal(now + longest);
+                }
                 self.obstacle = Some(obstacle);
                 None
             }

@@ -36,12 +36,13 @@ pub(in crate::ha) struct SyncProgress {
 }
 
 impl SyncProgress {
-    /// The next step, if one is due.
+    /// The next step, if one is due. `silent` are the members whose nodes do not answer.
     pub(in crate::ha) fn next_step(
         &mut self,
         now: Moment,
         control: &ControlState,
         report: &Report,
+        silent: &BTreeSet<NodeId>,
         rules: Rules,
     ) -> Option<Command> {
         let primary = control.elected.primary?;
@@ -59,7 +60,7 @@ impl SyncProgress {
         if is_pending && self.is_settled(control, current, report, rules) {
             return Some(Command::SettleSync { epoch, version });
         }
-        let target = self.best_set(now, control, current, report, rules);
+        let target = self.best_set(now, control, current, report, silent, rules);
         // A pending change is replaced only if a standby has left it or the number of confirmations
         // has changed. Adding one more standby can wait for the next change.
         let is_obsolete = target.confirmations != current.confirmations
@@ -131,16 +132,14 @@ impl SyncProgress {
         control: &ControlState,
         current: &SyncStandbys,
         report: &Report,
+        silent: &BTreeSet<NodeId>,
         rules: Rules,
     ) -> SyncStandbys {
         let epoch = control.elected.epoch;
         let streaming = streaming(control, report);
-        let mut confirmations = control.confirmations();
-        if !rules.never_degrade_to_async() && streaming.is_empty() {
-            confirmations = 0;
-        }
-        if confirmations == 0 {
-            return SyncStandbys { epoch, confirmations, standbys: BTreeSet::new() };
+        let degrades = !rules.never_degrade_to_async() && streaming.is_empty();
+        if control.confirmations() == 0 || degrades {
+            return SyncStandbys { epoch, confirmations: 0, standbys: BTreeSet::new() };
         }
         let end = report.position.map(|position| position.flush_lsn).unwrap_or_default();
         let is_eligible = |node: &NodeId| control.is_candidate(*node) && *node != report.node;
@@ -152,10 +151,14 @@ impl SyncProgress {
         let caught_up = streaming.iter().filter(|(_, flush_lsn)| is_near(end, **flush_lsn));
         let connected: BTreeSet<NodeId> =
             present.chain(caught_up.map(|(node, _)| node)).copied().filter(is_eligible).collect();
+        // PostgreSQL takes seconds to notice a lost site, so a silent node counts as gone at once.
+        let confirmations = control.confirmations_with(connected.difference(silent).count(), rules);
         let mut standbys = connected.clone();
         standbys.retain(|node| control.is_sync_candidate(*node));
-        let others = connected
-            .into_iter()
+        if confirmations < control.confirmations() {
+            standbys.retain(|node| !silent.contains(node));
+        }
+        let others = (connected.difference(silent).chain(&connected).copied())
             .chain(current.standbys.iter().copied())
             .chain(control.joined_candidates())
             .chain(control.candidates());

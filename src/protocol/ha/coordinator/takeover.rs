@@ -50,6 +50,21 @@ pub enum Forecast {
     Obstacles(Vec<String>),
 }
 
+/// What would happen if all members of a zone failed now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ZoneLoss {
+    /// Writes would go on, and no acknowledged commit would be lost.
+    NothingLost,
+    /// Writes would go on, without the last commits.
+    LastCommitsLost,
+    /// Raft would keep its majority, but too few standbys would be left to elect or to confirm.
+    WritesWait,
+    /// Raft would lose its majority.
+    NeedsRecover,
+    /// No copy of the database would be left.
+    EverythingLost,
+}
+
 impl<'a> Takeover<'a> {
     /// `alive` are the reports of the members that are alive.
     pub fn new(
@@ -95,9 +110,42 @@ impl<'a> Takeover<'a> {
         Forecast::WritesGoOn(noticed.max(lease) + ELECTION_TIME + replay)
     }
 
+    /// What would happen if these members failed now. Members that are down count as lost, too.
+    #[must_use]
+    pub fn loss_of(&self, zone: &BTreeSet<NodeId>) -> ZoneLoss {
+        let control = self.control;
+        let others = self.alive.values().copied().filter(|report| !zone.contains(&report.node));
+        let rest = Self::new(control, others, self.primary_end);
+        if control.data_members().all(|node| zone.contains(&node)) {
+            return ZoneLoss::EverythingLost;
+        }
+        let voters = control.voters();
+        if voters.iter().filter(|node| rest.alive.contains_key(node)).count() * 2 <= voters.len() {
+            return ZoneLoss::NeedsRecover;
+        }
+        let needed = control.least_confirmations(Rules::ALL_KEPT) as usize;
+        let standbys = rest.reporting_standbys().count();
+        if !control.elected.primary.is_some_and(|primary| zone.contains(&primary)) {
+            return if standbys >= needed { ZoneLoss::NothingLost } else { ZoneLoss::WritesWait };
+        }
+        if standbys <= needed || control.settings.paused || !rest.has_successor_alone() {
+            return ZoneLoss::WritesWait;
+        }
+        match control.sync.relies_on_standbys() {
+            true => ZoneLoss::NothingLost,
+            false => ZoneLoss::LastCommitsLost,
+        }
+    }
+
+    /// Whether one of these standbys could be elected with the reports of these alone.
+    fn has_successor_alone(&self) -> bool {
+        self.reporting_standbys()
+            .any(|it| self.too_far_behind(it).is_none() && self.missing_reports(it).is_none())
+    }
+
     /// Why the standbys that are ready, and the other voters, are too few for a failover.
     fn shortage(&self, ready: &[&Report]) -> Option<String> {
-        let confirmations = self.control.confirmations() as usize;
+        let confirmations = self.control.least_confirmations(Rules::ALL_KEPT) as usize;
         let Some(first) = ready.first() else {
             return Some("no standby is ready to become primary".into());
         };
@@ -252,6 +300,7 @@ impl<'a> Takeover<'a> {
     fn checkers_of(&self, node: NodeId) -> impl Iterator<Item = &'a Report> {
         let all = self.alive.values().copied();
         all.filter(move |report| report.node != node && report.process == Process::Up)
+            .filter(|report| !self.control.has_no_vote(report.node))
     }
 
     /// What the election of `chosen` would lack if only the standbys reported.

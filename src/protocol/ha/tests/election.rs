@@ -413,7 +413,8 @@ fn only_the_member_with_the_adopted_database_becomes_first_primary() {
         let mut report = detached(node, 0);
         report.system_id = system_id.map(SystemId);
         report.origin = system_id.map(|_| origin(1, 0, 0));
-        report.position = None;
+        report.position = report.position.filter(|_| system_id.is_some());
+        report.may_be_first = system_id.is_some();
         report
     };
     let mut control = bootstrapped(3, Mode::Async);
@@ -431,9 +432,11 @@ fn only_the_member_with_the_adopted_database_becomes_first_primary() {
     assert_eq!(given.decide(), Err(Obstacle::BootstrapAwaits([NodeId(3)].into())));
     given.reports.push(report(3, None));
     assert_eq!(given.elected().0, NodeId(2));
-    given.reports[0] = report(1, Some(7));
-    let twice = [NodeId(1), NodeId(2)].into();
-    assert_eq!(given.decide(), Err(Obstacle::AdoptedTwice(twice)));
+    // Of two copies, the one with more WAL wins, unless it is known to lack commits.
+    given.reports[0] = Report { position: detached(1, 9).position, ..report(1, Some(7)) };
+    assert_eq!(given.elected().0, NodeId(1));
+    given.reports[0].may_be_first = false;
+    assert_eq!(given.elected().0, NodeId(2));
     given.reports[0] = report(1, Some(8));
     assert_eq!(given.decide(), Err(Obstacle::BootstrapOverData(NodeId(1))));
     // Its first epoch has failed, and it is down now: no other member replaces it.

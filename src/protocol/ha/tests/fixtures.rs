@@ -55,6 +55,7 @@ pub(super) fn bootstrapped(nodes: u64, mode: Mode) -> ControlState {
             priority: 1,
             no_failover: false,
             tags: MemberTags::default(),
+            zone: None,
         };
         (NodeId(n), member)
     });
@@ -159,6 +160,8 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         observed: true,
         system_id: Some(SYSTEM),
         created_by: None,
+        may_be_first: false,
+        zone: None,
         process: Process::Up,
         side: Side::Standby,
         origin: Some(origin(1, 1, 0)),

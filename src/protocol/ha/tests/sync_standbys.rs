@@ -39,7 +39,7 @@ fn step(
     seen: (bool, u64, &[(u64, u64)]),
 ) -> Option<Command> {
     let report = report(control, seen.0, seen.1, seen.2);
-    let command = watch.next_step(at(ms), control, &report, Rules::ALL_KEPT);
+    let command = watch.next_step(at(ms), control, &report, &[].into(), Rules::ALL_KEPT);
     if let Some(command) = &command {
         do_it(control, command);
     }
@@ -168,7 +168,7 @@ fn an_outdated_report_of_the_same_set_settles_nothing() {
         step(&mut watch, &mut control, ms, (true, 900, only_two));
     }
     assert!(control.sync.is_joint());
-    assert_eq!(watch.next_step(at(6_700), &control, &late, Rules::ALL_KEPT), None);
+    assert_eq!(watch.next_step(at(6_700), &control, &late, &[].into(), Rules::ALL_KEPT), None);
     // The LSN in the outdated report is not the one to wait for, either.
     assert_eq!(step(&mut watch, &mut control, 6_800, (true, 900, only_two)), None);
     let settled = step(&mut watch, &mut control, 6_900, (true, 900, &[(2, 900)]));

@@ -1,0 +1,69 @@
+//! `pg_replica recover`: goes on with the remaining members after a majority is lost.
+
+use std::time::Duration;
+
+use clap::Args;
+use pg_replica_host::OsClock;
+use pg_replica_node::api::Status;
+use pg_replica_node::api::requests::Recover;
+use pg_replica_node::env::Clock;
+use serde_json::json;
+
+use super::confirm;
+use crate::client::{ApiArgs, ApiClient, ClientError};
+use crate::screen::print_error;
+
+/// How long the command waits for the new primary. A crash recovery may take longer.
+const WAIT_LIMIT: Duration = Duration::from_mins(1);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The arguments of `pg_replica recover`.
+#[derive(Debug, Args)]
+pub(crate) struct RecoverArgs {
+    /// All members that are gone for good, such as db1,db2.
+    #[arg(long, value_name = "NODE,...", value_delimiter = ',', required = true)]
+    lost: Vec<String>,
+    /// Skip the confirmation prompt.
+    #[arg(long, short)]
+    yes: bool,
+    #[command(flatten)]
+    pub(super) api: ApiArgs,
+}
+
+pub(super) async fn run(args: &RecoverArgs, client: &ApiClient) -> Result<(), ClientError> {
+    let lost = args.lost.join(", ");
+    let send = |preview| client.send_order(Recover { lost: args.lost.clone(), preview });
+    let kept = send(!args.yes).await?;
+    print_error(kept["message"].as_str().unwrap_or_default());
+    if !args.yes {
+        let question = format!("Are the hosts of {lost} switched off, and shall the rest go on?");
+        confirm(&question, false)?;
+        send(false).await?;
+    }
+    print_error("Waiting for the new primary.");
+    let primary = await_primary(client, &args.lost).await?;
+    let message = format!("{primary} is primary; add new members with `pg_replica members add`");
+    client.print_outcome(&json!({ "outcome": "done", "primary": primary, "message": message }));
+    Ok(())
+}
+
+/// The nodes begin again, so they do not answer for a moment.
+async fn await_primary(client: &ApiClient, lost: &[String]) -> Result<String, ClientError> {
+    let (limit, mut obstacle) = (OsClock.now() + WAIT_LIMIT, None);
+    while OsClock.now() < limit {
+        let status = client.get::<Status>("/status").await.ok();
+        if let Some(status) = status.filter(|it| lost.iter().all(|name| it.member(name).is_none()))
+        {
+            let mut members = status.members.into_iter();
+            if let Some(primary) = members.find(|it| it.is_primary && it.accepts_clients) {
+                return Ok(primary.node);
+            }
+            obstacle = status.election_obstacle;
+        }
+        OsClock.sleep_until(OsClock.now() + CHECK_INTERVAL).await;
+    }
+    let why = obstacle.map(|why| format!(" ({why})")).unwrap_or_default();
+    Err(ClientError::Unknown(format!(
+        "the recovery goes on by itself, but clients cannot write yet{why}; see `pg_replica status`"
+    )))
+}

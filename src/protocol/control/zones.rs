@@ -1,0 +1,92 @@
+//! Zones. A zone is a name for members that may fail together, such as those of one data centre.
+//!
+//! No promise depends on zones: a commit is on a majority of the voters with data, wherever they
+//! are. Zones tell the operator what a loss would mean, and keep traffic off the long links.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::ids::{Epoch, NodeId};
+
+use super::apply::Refusal;
+use super::history::ClusterEvent;
+use super::state::ControlState;
+
+/// The longest value of a label in Kubernetes.
+const ZONE_MAX: usize = 63;
+
+/// Whether a zone can have this name.
+pub fn check_zone(zone: &str) -> Result<(), Refusal> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+    if (1..=ZONE_MAX).contains(&zone.len()) && zone.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    Err(format!(
+        "the name of a zone has up to {ZONE_MAX} letters, digits, dots, hyphens and underscores, \
+         as in eu-west-1a"
+    ))
+}
+
+impl ControlState {
+    /// The zone of a member; `None` if it has none.
+    #[must_use]
+    pub fn zone_of(&self, node: NodeId) -> Option<&str> {
+        self.members.get(&node)?.zone.as_deref()
+    }
+
+    /// Whether both members have a zone, and it is the same one.
+    #[must_use]
+    pub fn share_zone(&self, one: NodeId, other: NodeId) -> bool {
+        self.zone_of(one).is_some_and(|zone| self.zone_of(other) == Some(zone))
+    }
+
+    /// The members of each zone.
+    #[must_use]
+    pub fn zones(&self) -> BTreeMap<&str, BTreeSet<NodeId>> {
+        let mut zones = BTreeMap::<_, BTreeSet<_>>::new();
+        for node in self.members.keys() {
+            self.zone_of(*node).map(|zone| zones.entry(zone).or_default().insert(*node));
+        }
+        zones
+    }
+
+    /// The standby from which this member streams; `None` if it streams from the primary. A member
+    /// that has got a vote since does so at once, because commits may wait for it.
+    #[must_use]
+    pub fn relay_of(&self, node: NodeId) -> Option<NodeId> {
+        let relay = self.relays.get(&node).copied();
+        relay.filter(|relay| self.has_no_vote(node) && self.keeps_data(*relay))
+    }
+
+    pub(super) fn note_zone(&mut self, node: NodeId, zone: Option<&str>) -> Result<(), Refusal> {
+        zone.map_or(Ok(()), check_zone)?;
+        let member = self.members.get_mut(&node).filter(|it| it.zone.as_deref() != zone);
+        member.ok_or("this zone is recorded already")?.zone = zone.map(str::to_owned);
+        let event = ClusterEvent::MemberChanged { node: node.to_string() };
+        self.note(event, zone_sentence(node, zone));
+        Ok(())
+    }
+
+    /// A relay streams from the primary itself, so there is no cycle.
+    pub(super) fn set_relays(
+        &mut self,
+        epoch: Epoch,
+        relays: &BTreeMap<NodeId, NodeId>,
+    ) -> Result<(), Refusal> {
+        self.require_current_epoch(epoch)?;
+        if let Some(relay) = relays.values().find(|relay| relays.contains_key(relay)) {
+            return Err(format!("{relay} cannot be a relay and have one"));
+        }
+        self.relays.clone_from(relays);
+        Ok(())
+    }
+}
+
+pub(super) fn zone_sentence(node: NodeId, zone: Option<&str>) -> String {
+    zone.map_or_else(|| format!("{node} is in no zone"), |it| format!("{node} is in zone {it}"))
+}
+
+pub(super) fn relays_sentence(relays: &BTreeMap<NodeId, NodeId>) -> String {
+    let all = relays.iter().map(|(node, relay)| format!("{node} streams from {relay}"));
+    all.reduce(|all, next| format!("{all}, {next}"))
+        .unwrap_or_else(|| "all standbys stream from the primary".into())
+}

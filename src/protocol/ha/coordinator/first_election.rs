@@ -1,0 +1,87 @@
+//! The first election of a cluster: who creates the database, or whose copy of an existing database
+//! is taken over. No client can connect before the first promotion, so nobody has to be fenced.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use crate::control::FencingProof;
+use crate::ids::{Epoch, NodeId, SystemId};
+
+use super::election::{Election, Positions};
+use super::{Decision, Obstacle};
+use crate::ha::report::Report;
+
+impl Election<'_> {
+    /// The first primary is elected only after every data member was seen to be empty, so `initdb`
+    /// never competes with existing data. After a failed first start another member may create a
+    /// new database; the unused one is moved aside.
+    pub(super) fn bootstrap(&self) -> Result<Decision, Obstacle> {
+        let epoch = self.control.elected.epoch;
+        let checks_data = self.rules.bootstrap_only_without_data();
+        let has_observed =
+            |node: &NodeId| self.alive.get(node).is_some_and(|report| report.observed);
+        let missing: BTreeSet<NodeId> =
+            self.control.data_members().filter(|node| !has_observed(node)).collect();
+        if epoch == Epoch::default() && !missing.is_empty() && checks_data {
+            return Err(Obstacle::BootstrapAwaits(missing));
+        }
+        // A failed first start of this cluster may have left a database behind.
+        let other = self.alive.values().find(|report| {
+            let is_own = self.control.has_created(report.created_by);
+            report.has_data() && !is_own && report.system_id != self.control.system_id
+        });
+        if let Some(report) = other
+            && checks_data
+        {
+            return Err(Obstacle::BootstrapOverData(report.node));
+        }
+        if let Some(system_id) = self.control.system_id {
+            return self.adopt(system_id);
+        }
+        let primary = self
+            .control
+            .candidates()
+            .filter(|node| self.alive.contains_key(node))
+            .max_by_key(|node| {
+                let has_data = self.alive.get(node).is_some_and(Report::has_data);
+                (!self.failed.contains_key(node), has_data, self.priority(*node), Reverse(*node))
+            })
+            .ok_or(Obstacle::NoCandidate)?;
+        let has_data = self.alive.get(&primary).is_some_and(Report::has_data);
+        let why = if has_data {
+            "it has the database of the first start, which failed"
+        } else {
+            "it creates the database"
+        };
+        Ok(self.elect_first(primary, Positions::new(), why))
+    }
+
+    /// The cluster takes over an existing database: the copy with the most WAL becomes primary, and
+    /// the others follow it like any standby.
+    fn adopt(&self, system_id: SystemId) -> Result<Decision, Obstacle> {
+        let copies = self.alive.values().filter(|report| report.system_id == Some(system_id));
+        let copies = copies.filter(|report| report.may_be_first);
+        let positions: Positions = copies.map(|report| (report.node, report.position)).collect();
+        let unknown = positions.iter().filter(|(_, end)| end.is_none()).map(|(node, _)| *node);
+        let unknown: BTreeSet<NodeId> = unknown.collect();
+        if !unknown.is_empty() {
+            return Err(Obstacle::BootstrapAwaits(unknown));
+        }
+        // After a failed first start, the best copy may be out of reach.
+        let is_complete = |end| end >= self.control.recorded_position;
+        let best =
+            positions.iter().filter(|(_, end)| is_complete(**end)).max_by_key(|(node, end)| {
+                let is_fit = self.control.is_candidate(**node) && !self.failed.contains_key(node);
+                (**end, is_fit, self.priority(**node), Reverse(**node))
+            });
+        let (primary, _) = best.ok_or(Obstacle::NothingToAdopt(system_id))?;
+        Ok(self.elect_first(*primary, positions.clone(), "it has the database to take over"))
+    }
+
+    fn elect_first(&self, primary: NodeId, positions: Positions, why: &str) -> Decision {
+        let epoch = self.control.elected.epoch.next();
+        let reason = format!("electing {primary} as first primary (epoch {}): {why}", epoch.0);
+        let command = self.elect(primary, positions, FencingProof::LeaseExpired, BTreeSet::new());
+        Decision { command, reason: Some(reason) }
+    }
+}

@@ -1,0 +1,109 @@
+//! Relays: in a zone without the primary, the members that do not vote stream from one standby of
+//! that zone. So WAL crosses the long link once.
+//!
+//! Members that may become primary always stream from the primary, so L3 and L5 do not change. In
+//! each epoch, every member streams from the primary first. That brings it to the new timeline.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::control::{Command, ControlState, check_zone};
+use crate::ids::{Moment, NodeId};
+
+use super::Coordinator;
+use crate::ha::report::Report;
+
+/// How long a member may get nothing through its relay before it returns to the primary. Shorter
+/// than the time after which an upstream's refusal causes a base backup.
+const RETURN_AFTER: Duration = Duration::from_secs(3);
+/// How long it then stays with the primary.
+const STAY_FOR: Duration = Duration::from_mins(1);
+/// A member gets a relay only if neither of them is further ahead. Then the relay has all WAL that
+/// the member needs, or will have it in a moment.
+const NEAR_BYTES: u64 = 16 << 20;
+
+/// What the coordinator remembers in one epoch.
+#[derive(Debug, Default)]
+pub(super) struct Relays {
+    /// When each member that has a relay last got WAL through it, or was given that relay.
+    served_at: BTreeMap<NodeId, Moment>,
+    /// When a relay has last failed each member.
+    failed_at: BTreeMap<NodeId, Moment>,
+}
+
+impl Coordinator {
+    /// The next change of a member's zone or of the relays, if one is due.
+    pub(super) fn next_zone_change(
+        &mut self,
+        now: Moment,
+        control: &ControlState,
+        primary: NodeId,
+    ) -> Option<Command> {
+        let alive = self.last_reports.values().filter(|last| last.is_recent(now, control));
+        let alive = alive.map(|last| (last.report.node, &last.report)).collect::<BTreeMap<_, _>>();
+        let moved = alive.values().find(|report| {
+            let zone = report.zone.as_deref();
+            zone != control.zone_of(report.node) && zone.is_none_or(|it| check_zone(it).is_ok())
+        });
+        if let Some(report) = moved {
+            return Some(Command::NoteZone { node: report.node, zone: report.zone.clone() });
+        }
+        let relays = self.current.relays.choose(now, control, primary, &alive);
+        let epoch = control.elected.epoch;
+        (relays != control.relays).then_some(Command::SetRelays { epoch, relays })
+    }
+}
+
+impl Relays {
+    fn choose(
+        &mut self,
+        now: Moment,
+        control: &ControlState,
+        primary: NodeId,
+        alive: &BTreeMap<NodeId, &Report>,
+    ) -> BTreeMap<NodeId, NodeId> {
+        let epoch = control.elected.epoch;
+        let streams = |node: NodeId, from: NodeId| {
+            let report = alive.get(&node)?;
+            report.receiver.filter(|it| (it.upstream, it.epoch) == (from, epoch))?;
+            report.position.filter(|position| position.epoch == epoch).map(|it| it.flush_lsn)
+        };
+        let mut relays = BTreeMap::new();
+        self.served_at.retain(|node, _| control.relays.contains_key(node));
+        for members in control.zones().values().filter(|members| !members.contains(&primary)) {
+            let mut relayed = Vec::new();
+            for (node, relay) in members.iter().filter_map(|it| Some((*it, control.relay_of(*it)?)))
+            {
+                let served_at = self.served_at.entry(node).or_insert(now);
+                if streams(node, relay).and(streams(relay, primary)).is_some() {
+                    *served_at = now;
+                }
+                if now.since(*served_at) > RETURN_AFTER {
+                    self.failed_at.insert(node, now);
+                } else if members.contains(&relay) {
+                    relayed.push((node, relay));
+                }
+            }
+            // A delayed standby receives nothing for a while whenever its stream has ended.
+            let is_prompt = |node: &NodeId| control.members[node].tags.delay_seconds == 0;
+            let is_fit = |node: &NodeId| is_prompt(node) && streams(*node, primary).is_some();
+            let in_use = relayed.first().map(|(_, relay)| *relay);
+            let Some(relay) = in_use.or_else(|| members.iter().copied().find(is_fit)) else {
+                continue;
+            };
+            let may_join = |node: &NodeId| {
+                let ends = streams(*node, primary).zip(streams(relay, primary));
+                *node != relay
+                    && control.has_no_vote(*node)
+                    && is_prompt(node)
+                    && !control.relays.contains_key(node)
+                    && !control.joining.contains(node)
+                    && self.failed_at.get(node).is_none_or(|at| now.since(*at) > STAY_FOR)
+                    && ends.is_some_and(|(own, other)| own.0.abs_diff(other.0) <= NEAR_BYTES)
+            };
+            relays.extend(members.iter().copied().filter(may_join).map(|node| (node, relay)));
+            relays.extend(relayed);
+        }
+        relays
+    }
+}
