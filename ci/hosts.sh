@@ -174,13 +174,13 @@ ssh() {
 }
 
 scp() {
-    local sources=() word last=${*: -1}
+    local copied=() word last=${*: -1}
     for word in "${@:1:$#-1}"; do
-        [[ $word == -* ]] || sources+=("$word")
+        [[ $word == -* ]] || copied+=("$word")
     done
     local to=${last#*:} address=${last%%:*}
     [[ $to == /* ]] || to=/root/$to
-    cp -a --no-preserve=ownership "${sources[@]}" "/proc/${process[${address#root@}]}/root$to"
+    cp -a --no-preserve=ownership "${copied[@]}" "/proc/${process[${address#root@}]}/root$to"
 }
 
 # Lets `docker` on this machine use the engine of the host NUMBER, and builds the artifacts with it. There is no

@@ -24,7 +24,7 @@ start_control_plane() {
         --service-cluster-ip-range 10.96.0.0/16 --client-ca-file $keys/ca.crt --tls-cert-file $keys/apiserver.crt \
         --tls-private-key-file $keys/apiserver.key --service-account-key-file $keys/sa.pub \
         --service-account-signing-key-file $keys/sa.key --service-account-issuer https://kubernetes.default.svc \
-        --kubelet-preferred-address-types InternalIP
+        --kubelet-preferred-address-types InternalIP --feature-gates PodTopologyLabelsAdmission=true
     wait_for "the API server answers" kubectl get --raw /readyz
     start_service 1 kube-controller-manager --kubeconfig $kubeconfig --leader-elect=false \
         --service-account-private-key-file $keys/sa.key --root-ca-file $keys/ca.crt

@@ -95,6 +95,9 @@ spec:
             - {name: POSTGRES_PASSWORD_FILE, value: /run/secrets/cluster/password}
             - {name: CLUSTER_MODE, value: {{ .Values.mode }}}
             - {name: CLUSTER_LEASE_MS, value: {{ int .Values.leaseMs | quote }}}
+            - name: PG_REPLICA_ZONE
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
             {{- if .Values.serverCertificateSecret }}
             - {name: PG_REPLICA_POSTGRES_TLS_CA, value: /run/secrets/server/ca.crt}
             - {name: PG_REPLICA_POSTGRES_TLS_CERT, value: /run/secrets/server/tls.crt}
