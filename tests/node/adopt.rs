@@ -22,6 +22,8 @@ struct ExistingDatabase {
     installation: Installation,
     account: Option<Account>,
     port: u16,
+    /// The ports of the node: for the members, and for HTTP.
+    node_ports: [u16; 2],
     node: Option<Child>,
 }
 
@@ -40,8 +42,9 @@ impl ExistingDatabase {
         let installation = installation()?;
         let folder = Folder::new(&format!("adopt-{name}"));
         folder.secret();
-        let [port] = free_ports();
-        let database = Self { folder, installation, account: account(), port, node: None };
+        let [port, node_ports @ ..] = free_ports::<3>();
+        let database =
+            Self { folder, installation, account: account(), port, node_ports, node: None };
         let data = database.data().display().to_string();
         database.tool("initdb", &["-D", &data, "-U", "postgres", "--auth", "trust", "-N"]);
         Some(database)
@@ -91,7 +94,7 @@ impl ExistingDatabase {
     fn program(&self, subcommand: &str) -> Command {
         let mut command = super::program([subcommand, "--config", "/dev/null"]);
         let path = |name: &str| self.folder.path(name);
-        let [peers, api] = free_ports();
+        let [peers, api] = self.node_ports;
         for setting in [
             "cluster=old".to_owned(),
             "node=1".to_owned(),
@@ -231,8 +234,11 @@ fn a_standby_that_lacks_commits_becomes_primary_only_if_the_loss_is_accepted() {
 
     let system_id = standby.adopt();
     standby.run(&system_id);
-    let log = standby.folder.root().join("node.log");
-    within(START_TIMEOUT, "it says why it waits", || log_of(&log).contains("with all commits"));
+    let api = format!("127.0.0.1:{}", standby.node_ports[1]);
+    within(START_TIMEOUT, "it says why it waits", || {
+        let status = super::program(["status", "--api", &api]).output().expect("it runs");
+        output_text(&status).contains("a copy with all commits")
+    });
     assert!(standby.end_node());
     let accepted = standby.program("adopt").args(["--yes", "--accept-data-loss"]).output();
     assert!(accepted.expect("it runs").status.success());
