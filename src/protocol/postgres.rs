@@ -373,7 +373,7 @@ pub struct Observation {
     pub system_id: Option<SystemId>,
     /// The cluster whose node ran `initdb` for this database; `None` if no node did.
     pub created_by: Option<ClusterId>,
-    /// Whether `pg_replica adopt` has prepared the directory, or the one that it is a copy of.
+    /// Whether `pg_replica adopt` has prepared the directory. A base backup inherits this.
     pub is_adopted: bool,
     /// Why no server can be started on the directory; `None` if one can, or runs. An unusable
     /// directory has no `flush_lsn`.

@@ -72,7 +72,7 @@ pub struct Directory {
     pub system_id: SystemId,
     /// The cluster whose node created the database; `None` if no node did.
     pub created_by: Option<ClusterId>,
-    /// Whether `pg_replica adopt` has prepared it, or the one that it was copied from.
+    /// Whether `pg_replica adopt` has prepared it. A copy inherits this.
     pub is_adopted: bool,
     /// Whether a server ever ran in the directory, or in the one that it was copied from.
     pub ever_started: bool,

@@ -62,8 +62,8 @@ impl KnownServer {
         poll(&mut pidfd, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
     }
 
-    /// Whether it runs on another directory than the one that is at `data` now: its own was
-    /// renamed, or its disk was detached. If that cannot be found out, the answer is no.
+    /// Whether its data directory is no longer at `data`, because it was renamed or its disk was
+    /// detached. If that cannot be found out, the answer is no.
     pub(super) fn has_left(&self, data: &Path) -> bool {
         let identity = |path: &Path| fs::metadata(path).map(|it| (it.dev(), it.ino()));
         let own = identity(Path::new(&format!("/proc/{}/cwd", self.pid.as_raw_nonzero())));

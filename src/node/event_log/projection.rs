@@ -18,8 +18,8 @@ pub const PRIMARIES: Table = Table { name: "replica.primaries", key: "id" };
 pub const OUTAGES: Table = Table { name: "replica.outages", key: "id" };
 /// What operators ordered, and how it ended.
 pub const ORDERS: Table = Table { name: "replica.orders", key: "id" };
-/// The newest primary and outage of each history. After a recovery, the log may have the beginning
-/// of one that no remaining member knows, and so no event ends it. The next one does.
+/// The newest primary and outage of each history. A recovery can lose the event that ends such a
+/// row, so the next primary or outage ends it.
 const NEWEST: Table = Table { name: "replica.newest", key: "id" };
 
 /// The projection.

@@ -200,7 +200,7 @@ pub(super) fn last_recovery<E: NodeEnv>(
         if !first.members.contains_key(&from) {
             return Some(Box::new(first.for_lost_member()));
         }
-        // A lost member has been told too little to pass it on.
+        // A lost member has only the state without secrets, which a remaining one cannot use.
         (is_member && control.members.contains_key(&from)).then(|| Box::new((*first).clone()))
     });
     Response::LastRecovery { first, member_of: is_member.then_some(control.id) }

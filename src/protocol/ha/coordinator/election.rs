@@ -269,8 +269,8 @@ impl Election<'_> {
         detached.map(|report| (report.node, report.position)).collect()
     }
 
-    /// Any remaining member may have the most WAL. And one that has not heard of the recovery may
-    /// still belong to a majority with lost members that have come back.
+    /// Any remaining member may have the most WAL. And until a member has heard of the recovery, it
+    /// may form a majority with lost members that have come back.
     fn await_all_after_recovery(&self, positions: &Positions) -> Result<(), Obstacle> {
         if !self.control.is_recovering() || !self.rules.await_all_after_recovery() {
             return Ok(());
