@@ -5,18 +5,18 @@
 //! a primary that has failed, `service` that of a primary that runs and cannot serve clients,
 //! `election` elects the next one, `sync_standbys` changes the synchronous standbys, and
 //! `raft_members` changes the Raft voters and moves the Raft leader. `takeover` tells whether
-//! another member could take over, and `recovery` whether a member is worth waiting for. `relays`
-//! lets WAL cross the link to another zone once.
+//! another member could take over, and `crash_recovery` whether a member is worth waiting for.
+//! `relays` lets WAL cross the link to another zone once.
 //!
 //! The coordinator forgets everything when this member stops being the Raft leader. What must
 //! survive is in the control state.
 
+mod crash_recovery;
 mod election;
 mod failure_detection;
 mod first_election;
 mod obstacle;
 mod raft_members;
-mod recovery;
 mod relays;
 mod service;
 mod sync_standbys;
@@ -30,7 +30,7 @@ use crate::ids::{Epoch, Moment, NodeId, Term, WalPosition, millis};
 use crate::postgres::{Process, TimelineOrigin};
 use crate::rules::Rules;
 
-use self::recovery::Recovery;
+use self::crash_recovery::CrashRecovery;
 use self::relays::Relays;
 use super::event::{Ask, RaftView, RequestId};
 use super::lease::GrantedLeases;
@@ -61,7 +61,7 @@ struct LastReport {
     at: Moment,
     /// The epoch whose primary it no longer receives WAL from, although it did before.
     lost_stream: Option<Epoch>,
-    recovery: Recovery,
+    recovery: CrashRecovery,
 }
 
 impl LastReport {

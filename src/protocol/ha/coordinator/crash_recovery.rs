@@ -13,7 +13,7 @@ const STEP_BYTES: u64 = 16 << 20;
 
 /// The furthest that a member's recovery has got.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Recovery {
+pub(super) struct CrashRecovery {
     /// Known once the server accepts sessions.
     replayed: Option<WalPosition>,
     /// Before that, only the kernel can tell.
@@ -22,7 +22,7 @@ pub(super) struct Recovery {
     pub(super) progressed_at: Option<Moment>,
 }
 
-impl Recovery {
+impl CrashRecovery {
     /// The state after this report.
     pub(super) fn after(self, report: &Report, now: Moment) -> Self {
         // Not as soon as it has a position: the others' logins to it have failed until just now, so
