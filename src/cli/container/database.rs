@@ -110,11 +110,13 @@ pub(super) fn check_volumes(server: &Server) -> Result<(), CliError> {
     let (other, data) = (Path::new("/var/lib/postgresql/data"), server.data.display());
     let is_kept = |folder: &Path| mount_points_of(&resolved(folder)).next().is_some();
     let (shown, parent) = (other.display(), server.data.parent().unwrap_or(other).display());
+    // A member whose volume for the WAL was replaced takes a base backup.
+    let can_heal = |wal: &Path| is_member(&server.data) && wal.parent().is_some_and(is_kept);
     let why = if !server.data.starts_with(other) && other.join("PG_VERSION").exists() {
         format!(
             "there is a database in {shown}, but PGDATA is {data}: set PGDATA={shown} to use it"
         )
-    } else if let Some(wal) = missing_wal_folder(&server.data) {
+    } else if let Some(wal) = missing_wal_folder(&server.data).filter(|wal| !can_heal(wal)) {
         format!("the WAL of the database belongs in {}: mount its volume there", wal.display())
     } else if !is_missing(server) {
         return Ok(());
@@ -146,6 +148,11 @@ pub(super) fn check_volumes(server: &Server) -> Result<(), CliError> {
     Err(CliError::usage(why))
 }
 
+/// Whether the volume has the files of a cluster's member.
+fn is_member(data: &Path) -> bool {
+    sibling(data, "pg_replica").exists()
+}
+
 /// Where `pg_wal` links to, if nothing is there.
 fn missing_wal_folder(data: &Path) -> Option<PathBuf> {
     let link = data.join("pg_wal");
@@ -155,7 +162,7 @@ fn missing_wal_folder(data: &Path) -> Option<PathBuf> {
 /// A database elsewhere on the volume, if nobody has chosen PGDATA. A member of a cluster creates
 /// no second database: it copies the cluster's.
 fn overlooked_database(data: &Path) -> Option<PathBuf> {
-    let is_first_start = data == Path::new(DATA) && !sibling(data, "pg_replica").exists();
+    let is_first_start = data == Path::new(DATA) && !is_member(data);
     let volume = data.parent().filter(|_| is_first_start)?;
     let inside = |folder: &PathBuf| {
         let entries = fs::read_dir(folder).into_iter().flatten().flatten();
