@@ -106,13 +106,14 @@ impl Run {
                 let measured = &outcome.measured;
                 format!(
                     "{status:<9} {name:<50} {took:>5.1}s  {} rows, {} lost, {} failovers, \
-                     {} rewinds, {} base backups, outage {:.2}s",
+                     {} rewinds, {} base backups, outage {:.2}s (servers {:.2}s)",
                     measured.acknowledged,
                     measured.lost,
                     measured.failovers,
                     measured.rewinds,
                     measured.base_backups,
-                    longest.as_secs_f64()
+                    longest.as_secs_f64(),
+                    outcome.servers_outage.as_secs_f64()
                 )
             }
         }
@@ -136,6 +137,7 @@ impl Run {
                 object["report"] = json!({
                     "violations": outcome.violations,
                     "outages": outcome.outages,
+                    "servers_outage": outcome.servers_outage,
                     "acknowledged": measured.acknowledged,
                     "overlap": measured.overlap,
                     "late": measured.late,

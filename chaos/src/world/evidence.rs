@@ -136,6 +136,12 @@ impl Evidence {
         }
     }
 
+    /// The longest time between two acknowledgements, of which the second came after `since`.
+    pub(super) fn longest_time_without_ack(&self, since: Duration) -> Duration {
+        let gaps = self.acks.windows(2).map(|two| two[1].at.saturating_sub(two[0].at.max(since)));
+        gaps.max().unwrap_or_default()
+    }
+
     /// The latest acknowledgement.
     pub(super) fn last_ack(&self) -> Option<&Ack> {
         self.acks.last()

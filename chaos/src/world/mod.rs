@@ -71,6 +71,9 @@ pub struct Outcome {
     pub measured: Measured,
     /// How long clients waited for a commit, for every noticeable wait.
     pub outages: Vec<Duration>,
+    /// The longest time in which no server acknowledged a commit. It leaves out how long clients
+    /// wait for a dead host, because the writers at the private sockets count, too.
+    pub servers_outage: Duration,
     /// The operator's orders and their outcomes.
     pub orders: Vec<String>,
     /// All evidence, one JSON object per line.
@@ -296,6 +299,7 @@ impl World {
         let violations = if lab_failed { violations } else { measured.judge(&plan, violations) };
         Outcome {
             outages: measured.outages(&self.plan),
+            servers_outage: evidence.longest_time_without_ack(clients_began),
             history: clients
                 .history(|history| evidence.lines(history))
                 .iter()
