@@ -232,6 +232,8 @@ rules! {
     stop_when_declared_lost: IgnoreRecovery,
     /// The first election after a recovery waits for all remaining members.
     await_all_after_recovery: ElectBeforeAllRecovered,
+    /// That election chooses the most WAL, even if its member has failed lately.
+    rank_all_after_recovery: PassOverAfterRecovery,
     /// I1: after a restart of most voters, an election waits for each zone without voters.
     await_far_zone_after_restart: ElectWithoutFarZone,
     /// L6: that wait lasts for as long as the crash recovery of a missing member advances.

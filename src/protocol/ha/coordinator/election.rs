@@ -153,7 +153,9 @@ impl Election<'_> {
             let has_failed = self.failed.get(node).is_some_and(|lost| lost.is_unfit);
             requested != Some(*node) && (has_failed || self.takeover().is_unresponsive(*node))
         };
-        if positions.keys().any(is_unfit) {
+        // A recovery needs no evidence, so the others could always "do without" a member's WAL.
+        let ranks_all = self.control.is_recovering() && self.rules.rank_all_after_recovery();
+        if !ranks_all && positions.keys().any(is_unfit) {
             // A member that could not be promoted or cannot serve is left out, if the others can do
             // without its WAL. If the others only have to wait for the end of the lease, the
             // election waits.
@@ -297,9 +299,10 @@ impl Election<'_> {
         if !is_restart || control.handover.is_some() || !self.rules.await_far_zone_after_restart() {
             return Ok(());
         }
-        let is_silent =
-            |node: &NodeId| control.has_no_vote(*node) && !self.alive.contains_key(node);
-        let far = control.zones().into_iter().find(|(_, members)| members.iter().all(is_silent));
+        let is_silent = |node: &NodeId| !voters.contains(node) && !self.alive.contains_key(node);
+        let has_copy = |node: &NodeId| control.keeps_data(*node) && !control.joining.contains(node);
+        let mut zones = control.zones().into_iter();
+        let far = zones.find(|(_, all)| all.iter().all(is_silent) && all.iter().any(has_copy));
         far.map_or(Ok(()), |(zone, _)| Err(Obstacle::FarZoneIsSilent(zone.to_owned())))
     }
 
