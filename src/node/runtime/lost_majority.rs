@@ -386,7 +386,8 @@ fn what_is_kept(newest: &ControlState, surveys: &BTreeMap<NodeId, Survey>) -> St
         }
     };
     let lines: String = copies.iter().map(line).collect();
-    lines
+    "These copies of the database remain:\n".to_owned()
+        + &lines
         + "The member with the most WAL becomes primary. Commits that only the lost members have \
            are lost. The remaining members lose the tags no_vote and no_failover, and their delays."
 }
