@@ -11,6 +11,19 @@ pub fn member_name(node: NodeId, cluster: &str) -> String {
     format!("{node}.{cluster}{DOMAIN}")
 }
 
+/// The name that stands for every member: `*.main.pg-replica`.
+#[must_use]
+pub fn wildcard_name(cluster: &str) -> String {
+    format!("*.{cluster}{DOMAIN}")
+}
+
+/// Whether a server with this name is a member of some cluster.
+#[must_use]
+pub fn is_server_name(name: &str) -> bool {
+    let cluster = name.strip_suffix(DOMAIN).and_then(|rest| rest.strip_prefix("*."));
+    cluster.is_some() || parse_member_name(name).is_some()
+}
+
 /// The name of the first administrator.
 #[must_use]
 pub fn operator_name(cluster: &str) -> String {

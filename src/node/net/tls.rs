@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, fs, io};
 
-use pg_replica_protocol::certificate_names::{DOMAIN, member_name, parse_member_name};
+use pg_replica_protocol::certificate_names::{is_server_name, member_name, wildcard_name};
 use pg_replica_protocol::ids::{self, NodeId};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -167,7 +167,7 @@ impl Certificates {
     /// Checks what clients will check: a CA has signed the certificate, it is valid today, and it
     /// has the name of this member, or a wildcard for all members.
     pub fn check_as_server(&self, node: NodeId, cluster: &str) -> Result<(), TlsError> {
-        self.check_names(&[member_name(node, cluster), format!("*.{cluster}{DOMAIN}")])
+        self.check_names(&[member_name(node, cluster), wildcard_name(cluster)])
     }
 
     fn check_names(&self, accepted: &[String]) -> Result<(), TlsError> {
@@ -282,7 +282,8 @@ pub fn client_config_for_any_member(
     config.with_client_auth_cert(certificate.certificates()?, key.key()?).map_err(mismatch)
 }
 
-/// Accepts a server certificate that a CA has signed, if it has the name of a member.
+/// Accepts a server certificate that a CA has signed, if it has the name of a member, or the
+/// wildcard for all members.
 #[derive(Debug)]
 struct AnyMemberVerifier {
     roots: Chain,
@@ -301,7 +302,7 @@ impl ServerCertVerifier for AnyMemberVerifier {
         let chain: Vec<_> = [shown].into_iter().chain(between).cloned().collect();
         let why = match verify_chain(&chain, &self.roots, KeyUsage::server_auth()) {
             Err(error) => format!("not signed by the cluster's CA: {error}"),
-            Ok(()) if names_in(&chain).iter().any(|name| parse_member_name(name).is_some()) => {
+            Ok(()) if names_in(&chain).iter().any(|name| is_server_name(name)) => {
                 return Ok(ServerCertVerified::assertion());
             }
             Ok(()) => "the server's certificate is not that of a member".into(),
@@ -377,4 +378,29 @@ fn provider() -> Arc<CryptoProvider> {
 
 fn mismatch(error: impl fmt::Display) -> TlsError {
     TlsError::Mismatch(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+
+    use super::*;
+
+    #[test]
+    fn a_server_needs_the_name_of_a_member_or_the_wildcard() {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let roots = vec![authority.der().clone()];
+        let verifier = AnyMemberVerifier { roots, provider: provider() };
+        let accepts = |name: &str| {
+            let params = CertificateParams::new([name.to_owned()]).unwrap();
+            let shown = params.signed_by(&KeyPair::generate().unwrap(), &authority).unwrap();
+            let host = ServerName::try_from("db1").unwrap();
+            verifier.verify_server_cert(shown.der(), &[], &host, &[], UnixTime::now()).is_ok()
+        };
+        let names =
+            ["n2.main.pg-replica", "*.main.pg-replica", "alice.main.pg-replica", "*.example.org"];
+        assert_eq!(names.map(accepts), [true, true, false, false]);
+    }
 }
