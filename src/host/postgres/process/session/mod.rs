@@ -68,7 +68,9 @@ pub(crate) enum SessionError {
 impl From<tokio_postgres::Error> for SessionError {
     fn from(error: tokio_postgres::Error) -> Self {
         let Some(of_server) = error.as_db_error() else {
-            return Self::Failed(error.to_string());
+            // The error alone only names a step, such as "error performing TLS handshake".
+            let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));
+            return Self::Failed(format!("{error}{}", cause.unwrap_or_default()));
         };
         if *of_server.code() != SqlState::CANNOT_CONNECT_NOW
             && *of_server.code() != SqlState::ADMIN_SHUTDOWN
