@@ -28,12 +28,16 @@ const LEASE: Duration = Duration::from_millis(60);
 const RENEWAL: Duration = Duration::from_millis(5);
 /// How long the server can acknowledge commits after it thaws.
 const THAWED: Duration = Duration::from_millis(25);
+/// In so many turns, the clients' thread reads all answers that have arrived.
+const TURNS_TO_READ: u64 = 10;
 
 #[derive(Default)]
 struct Counters {
     acknowledged: AtomicU64,
     /// When the clients received acknowledgements in this round.
     times: Mutex<Vec<Moment>>,
+    /// How often the clients' thread has looked at its sockets.
+    turns: AtomicU64,
     ended: AtomicBool,
 }
 
@@ -75,7 +79,7 @@ async fn late_acknowledgements(cluster: &RealCluster, freezes: u64) -> u64 {
         late
     });
     let clients = (0..CLIENTS).map(|number| write(cluster, number, &counters));
-    futures_util::future::join_all(clients).await;
+    futures_util::join!(futures_util::future::join_all(clients), count_turns(&counters));
     let late = freezing.join().unwrap();
     let acknowledged = counters.acknowledged.load(Relaxed);
     println!("{late} of {acknowledged} acknowledgements were late, in {freezes} freezes");
@@ -95,7 +99,9 @@ fn freeze_once(server: &OsPostgres, data: &Path, counters: &Counters) -> u64 {
     }
     std::thread::sleep(random(20));
     let frozen = signal_server(data, Signal::STOP);
-    while OsClock.now() < lease_end + LEASE {
+    // On a busy host, the clients may not have read yet what the server sent before it froze.
+    let read_at = counters.turns.load(Relaxed) + TURNS_TO_READ;
+    while OsClock.now() < lease_end + LEASE || counters.turns.load(Relaxed) < read_at {
         std::thread::sleep(Duration::from_millis(1));
     }
     counters.times.lock().unwrap().clear();
@@ -106,6 +112,13 @@ fn freeze_once(server: &OsPostgres, data: &Path, counters: &Counters) -> u64 {
     std::thread::sleep(THAWED);
     let times = std::mem::take(&mut *counters.times.lock().unwrap());
     times.into_iter().filter(|time| *time > thawed).count() as u64
+}
+
+async fn count_turns(counters: &Counters) {
+    while !counters.ended.load(Relaxed) {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        counters.turns.fetch_add(1, Relaxed);
+    }
 }
 
 /// Commits without a pause, in all ways in which a client can.
