@@ -228,7 +228,7 @@ rules! {
     wait_for_fewer_after_site_loss: KeepKAfterSiteLoss,
     /// I2: a recovery skips the epochs that only the lost members may have begun.
     skip_epochs_of_lost_members: RecoverWithoutEpochJump,
-    /// I1: a member that was declared lost stops when it reaches one that has recovered.
+    /// I1: a member that was declared lost stops when it reaches a remaining member.
     stop_when_declared_lost: IgnoreRecovery,
     /// The first election after a recovery waits for all remaining members.
     await_all_after_recovery: ElectBeforeAllRecovered,

@@ -118,8 +118,8 @@ fn check_upstream_history(
     )))
 }
 
-/// I3: the same for an upstream that is itself a standby: a relay, or one that is about to be
-/// promoted. `wal_end` is the end of its WAL.
+/// I3: checks an upstream that is itself a standby. That is a relay, or a member that is about to
+/// be promoted. `wal_end` is the end of its WAL.
 fn check_upstream_in_recovery(
     seen: &Observation,
     wal_end: Option<Lsn>,

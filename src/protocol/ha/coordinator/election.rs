@@ -153,7 +153,7 @@ impl Election<'_> {
             let has_failed = self.failed.get(node).is_some_and(|lost| lost.is_unfit);
             requested != Some(*node) && (has_failed || self.takeover().is_unresponsive(*node))
         };
-        // A recovery needs no evidence, so the others could always "do without" a member's WAL.
+        // A recovery accepts data loss, so nothing below would protect an unfit member's WAL.
         let ranks_all = self.control.is_recovering() && self.rules.rank_all_after_recovery();
         if !ranks_all && positions.keys().any(is_unfit) {
             // A member that could not be promoted or cannot serve is left out, if the others can do
