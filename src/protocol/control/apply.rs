@@ -12,7 +12,7 @@ use crate::ids::{ClusterId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 use crate::rules::Rules;
 
-use super::command::{Command, EndReason, FencingProof, election_basis};
+use super::command::{Command, EndReason, FencingProof, LogEntry, election_basis};
 use super::evidence::missing_evidence;
 use super::history::ClusterEvent;
 use super::members::check_bootstrap;
@@ -58,6 +58,17 @@ struct Election<'a> {
 }
 
 impl ControlState {
+    /// Applies an entry of the Raft log. I8: one version names one state. So the history is
+    /// shortened only together with a command that makes a new version.
+    pub fn apply_entry(&mut self, entry: &LogEntry, rules: Rules) -> Applied {
+        let before = self.version;
+        let applied = self.apply(&entry.command, entry.at, rules);
+        if self.version != before {
+            self.drop_written_history(entry.written_history, rules);
+        }
+        applied
+    }
+
     /// Applies one command that was proposed at this time. A refused command changes nothing; only
     /// an operator's order is recorded together with the refusal (I10).
     pub fn apply(&mut self, command: &Command, at: UnixTime, rules: Rules) -> Applied {

@@ -142,7 +142,7 @@ impl ControlState {
     }
 
     /// Drops old entries that the event log has: those up to the number `written_history`.
-    pub fn drop_written_history(&mut self, written_history: u64, rules: Rules) {
+    pub(super) fn drop_written_history(&mut self, written_history: u64, rules: Rules) {
         let kept = if rules.keep_written_history() { WRITTEN_KEPT } else { 0 };
         let is_written = |entry: &&HistoryEntry| entry.number <= written_history;
         let written = self.history.iter().take_while(is_written).count();

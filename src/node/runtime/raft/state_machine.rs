@@ -11,7 +11,7 @@ use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use openraft_rt::{AsyncRuntime, WatchSender};
-use pg_replica_protocol::control::{self, Applied, ControlState, LogEntry};
+use pg_replica_protocol::control::{self, Applied, ControlState};
 use pg_replica_protocol::rules::Rules;
 
 use crate::env::Disk;
@@ -107,10 +107,9 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftStateMachine<TypeConfig<Rt>> f
             progress.last_applied = Some(entry.log_id);
             let applied = match entry.payload {
                 EntryPayload::Blank => Applied::Done,
-                EntryPayload::Normal(LogEntry { command, at, written_history }) => {
-                    let applied = control.apply(&command, at, self.rules);
-                    control.drop_written_history(written_history, self.rules);
-                    self.observer.applied(entry.log_id.index, &command, &applied);
+                EntryPayload::Normal(normal) => {
+                    let applied = control.apply_entry(&normal, self.rules);
+                    self.observer.applied(entry.log_id.index, &normal.command, &applied);
                     applied
                 }
                 EntryPayload::Membership(membership) => {

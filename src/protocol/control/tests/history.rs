@@ -2,7 +2,7 @@
 
 use super::fixtures::*;
 use crate::control::{
-    ClusterEvent, Command, ControlState, Credential, Mode, Order, SettingsChange,
+    ClusterEvent, Command, ControlState, Credential, LogEntry, Mode, Order, SettingsChange,
 };
 use crate::ids::{CommandId, UnixTime};
 use crate::rules::Rules;
@@ -48,4 +48,17 @@ fn entries_are_dropped_only_after_they_were_written_and_never_the_latest() {
     assert_eq!(drop_to(third), all - 3);
     assert_eq!(drop_to(last), 50);
     assert_eq!(drop_to(last), 50);
+}
+
+#[test]
+fn an_entry_that_makes_no_new_version_drops_nothing() {
+    let mut control = with_primary();
+    (10..100).for_each(|id| set_max_lag(&mut control, id));
+    assert_done(&mut control, &order(100, Order::Pause));
+    let before = control.clone();
+    let entry = |command| LogEntry { command, at: UnixTime(1), written_history: u64::MAX };
+    control.apply_entry(&entry(order(100, Order::Pause)), Rules::ALL_KEPT);
+    assert_eq!(control, before);
+    control.apply_entry(&entry(order(101, Order::Resume)), Rules::ALL_KEPT);
+    assert_eq!(control.history.len(), 50);
 }
