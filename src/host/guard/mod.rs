@@ -10,6 +10,7 @@ mod process;
 mod protocol;
 
 use std::io;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ use pg_replica_protocol::ha::GuardDeadline;
 use pg_replica_protocol::ids::Epoch;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
-use tokio::process::Command;
-use tokio::sync::Mutex;
+use tokio::process::{Child, Command};
+use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::account::SECRET_VARIABLES;
@@ -112,7 +113,7 @@ impl GuardConnection {
         for secret in SECRET_VARIABLES {
             command.env_remove(secret);
         }
-        let mut guard = command
+        let guard = command
             .arg0(&self.program)
             .args(self.plan.arguments())
             .current_dir("/")
@@ -120,24 +121,39 @@ impl GuardConnection {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .spawn()?;
-        // Wait for the process, so that it does not stay behind as a zombie when it exits.
-        drop(tokio::spawn(async move {
-            if let Ok(status) = guard.wait().await {
-                tracing::info!("the guard process exited ({status})");
-            }
-        }));
-        let trying = async {
-            loop {
-                if let Ok(stream) = UnixStream::connect(&self.plan.socket).await {
-                    return BufReader::new(stream);
-                }
-                sleep(CONNECT_INTERVAL).await;
-            }
-        };
-        timeout(START_TIMEOUT, trying)
-            .await
-            .map_err(|_| io::Error::other("the guard was started but does not listen"))
+        connect_to_new_guard(&self.plan.socket, guard).await
     }
+}
+
+/// Waits until the guard listens. If it is killed first, that is an error at once: the lease is
+/// shorter than [`START_TIMEOUT`], and the next request can start another guard in time. A guard
+/// that exits by itself may have found another one, which is about to listen.
+async fn connect_to_new_guard(
+    socket: &Path,
+    mut guard: Child,
+) -> io::Result<BufReader<UnixStream>> {
+    let (killed, mut is_killed) = oneshot::channel();
+    // Wait for the process, so that it does not stay behind as a zombie when it exits.
+    drop(tokio::spawn(async move {
+        if let Ok(status) = guard.wait().await {
+            tracing::info!("the guard process exited ({status})");
+            if status.signal().is_some() {
+                let _ = killed.send(());
+            }
+        }
+    }));
+    let trying = async {
+        while is_killed.try_recv().is_err() {
+            if let Ok(stream) = UnixStream::connect(socket).await {
+                return Ok(BufReader::new(stream));
+            }
+            sleep(CONNECT_INTERVAL).await;
+        }
+        Err(io::Error::other("the guard was killed while it started"))
+    };
+    timeout(START_TIMEOUT, trying)
+        .await
+        .map_err(|_| io::Error::other("the guard was started but does not listen"))?
 }
 
 impl Guard for OsGuard {
@@ -154,5 +170,21 @@ impl Guard for OsGuard {
             GuardReply::Deadline(armed) => Ok(Some(armed)),
             GuardReply::Done | GuardReply::NoDeadline => Ok(None),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn error_of_guard(script: &str) -> String {
+        let guard = Command::new("sh").args(["-c", script]).spawn().unwrap();
+        connect_to_new_guard(Path::new("/nonexistent"), guard).await.unwrap_err().to_string()
+    }
+
+    #[tokio::test]
+    async fn only_a_guard_that_was_killed_is_given_up_before_the_timeout() {
+        assert_eq!(error_of_guard("kill -9 $$").await, "the guard was killed while it started");
+        assert_eq!(error_of_guard("exit 0").await, "the guard was started but does not listen");
     }
 }
