@@ -4,7 +4,7 @@
 //! fault. All parts of a simulated world share it, so it has its own lock; it never calls back into
 //! the world.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -169,8 +169,13 @@ impl Oracle {
         let Some(lease_end) = inner.self_fencing.last_end(node) else { return };
         let freeze = since..=at + GUARD_WAKES_WITHIN;
         let (exemption, until) = if with_clock {
-            // On its own clock the lease ends later, by as long as the host was frozen.
-            (Exemption::HostFrozenWithClock, lease_end + at.saturating_sub(since))
+            // On its own clock the lease ends later, by as long as the host was frozen. An earlier
+            // freeze may have moved the end of the same lease already.
+            let exemption = Exemption::HostFrozenWithClock;
+            let windows = inner.exemptions.windows.iter();
+            let earlier = windows.filter(|it| it.node == Some(node) && it.exemption == exemption);
+            let end = earlier.map(|it| it.until).fold(lease_end, Duration::max);
+            (exemption, end + at.saturating_sub(since))
         } else if freeze.contains(&lease_end) {
             (Exemption::HostFrozen, at + GUARD_WAKES_WITHIN)
         } else {
@@ -192,6 +197,14 @@ impl Oracle {
     pub fn next_lease_end(&self) -> Option<Duration> {
         let at = (self.true_time)();
         self.lock().self_fencing.next_end(at)
+    }
+
+    /// The Raft voters, as a member in the highest term knows them; the leader, if there is one.
+    #[must_use]
+    pub fn raft_voters(&self) -> BTreeSet<NodeId> {
+        let inner = self.lock();
+        let newest = inner.raft_views.values().max_by_key(|view| (view.term, view.leads));
+        newest.map(|view| view.voters.clone()).unwrap_or_default()
     }
 
     /// The true time at which the last lease of this member ends.
@@ -554,6 +567,17 @@ mod tests {
         assert_eq!(exempt_until(10, 90, false), Some(120));
         assert_eq!(exempt_until(10, 9, false), None);
         assert_eq!(exempt_until(10, 400, true), Some(490));
+    }
+
+    #[test]
+    fn freezes_with_the_clock_during_one_lease_add_up() {
+        let oracle = oracle();
+        oracle.lease(NodeId(1), Epoch(1), ms(400));
+        for since in [10, 80] {
+            oracle.thawed(NodeId(1), ms(since), true);
+        }
+        let covers = |at| oracle.lock().exemptions.covers(NodeId(1), ms(at));
+        assert!(covers(510) && !covers(511));
     }
 
     #[test]

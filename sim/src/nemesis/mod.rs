@@ -76,8 +76,8 @@ pub trait FaultInjector {
     fn pause(&self, node: NodeId, process: Process, with_clock: bool) -> bool;
     /// Ends one freeze.
     fn resume(&self, node: NodeId, process: Process);
-    /// Destroys a host with its disk. Returns `false` and does nothing if too few copies of the
-    /// data would be left for the guarantee to hold.
+    /// Destroys a host with its disk. Returns `false` and does nothing if too few voters or
+    /// copies of the data would be left for the guarantee to hold.
     fn destroy(&self, node: NodeId) -> bool;
     /// Starts an empty host `new`, which the operator adds to the cluster before removing `old`. If
     /// both are the same number, the host returns with an empty disk and the operator does nothing.

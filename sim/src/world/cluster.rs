@@ -379,6 +379,16 @@ impl World {
             })
     }
 
+    /// Whether a majority of the voters is left without this host. If not, only `recover` helps.
+    /// Raft changes its voters some seconds after the control state, so both have to allow it.
+    /// `status` tells an operator the same.
+    pub(super) fn can_spare_vote(&self, node: NodeId) -> bool {
+        let is_left = |it: &&NodeId| **it != node && self.member(**it).is_some();
+        [self.oracle.newest().voters(), self.oracle.raft_voters()].iter().all(|voters| {
+            voters.is_empty() || 2 * voters.iter().filter(is_left).count() > voters.len()
+        })
+    }
+
     /// Whether a standby's data directory can be lost in any mode: all members have theirs, and the
     /// cluster has a primary.
     pub(super) fn can_spare_data_directory(&self, node: NodeId) -> bool {

@@ -289,7 +289,7 @@ impl FaultInjector for World {
     }
 
     fn destroy(&self, node: NodeId) -> bool {
-        if !self.can_spare(node) {
+        if !self.can_spare(node) || !self.can_spare_vote(node) {
             return false;
         }
         self.crash(node, Process::Host);
