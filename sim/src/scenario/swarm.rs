@@ -81,15 +81,23 @@ impl Profile {
                 add_if_guaranteed(&mut plan, event);
             }
         }
+        self.finish(&mut plan);
+        plan
+    }
+
+    /// Sorts the events of a generated plan, and sets everything that depends on them.
+    pub(super) fn finish(&self, plan: &mut Plan) {
         plan.events.sort_by_key(|event| event.at);
-        if has_older_disk(&plan) {
+        plan.cluster.timing.gather_ms = if has_older_disk(plan) {
             // The promise holds if the other members come back in time. All do when the faults end.
-            plan.cluster.timing.gather_ms = millis(plan.duration * 2);
-        }
-        if short_freeze_may_outlast_lease(&plan) {
+            millis(plan.duration * 2)
+        } else {
+            self.base.cluster.timing.gather_ms
+        };
+        plan.expect = self.base.expect.clone();
+        if short_freeze_may_outlast_lease(plan) {
             plan.expect.overlap = Overlap::AtMost(GUARD_WAKES_WITHIN);
         }
-        plan
     }
 
     fn known(&self, plan: &Plan) -> Known {

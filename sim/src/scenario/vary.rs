@@ -8,13 +8,11 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
 
-use crate::invariants::GUARD_WAKES_WITHIN;
 use crate::streams::{Concern, Stream, Streams};
 
 use super::fault::Fault;
-use super::guarantee::short_freeze_may_outlast_lease;
 use super::order::Order;
-use super::plan::{Overlap, Plan, PlanEvent};
+use super::plan::{Plan, PlanEvent};
 use super::swarm::{Profile, add_if_guaranteed};
 use super::target::Target;
 
@@ -28,7 +26,6 @@ impl Profile {
     pub fn vary(&self, known: &Plan, seed: u64) -> Plan {
         let draw = Streams::new(seed).stream(Concern::Variation);
         let mut plan = Plan { seed, events: Vec::new(), ..known.clone() };
-        plan.expect = self.base.expect.clone();
         let kept = known.events.iter().filter(|_| !draw.chance(0.2));
         let own = self.plan(seed);
         let added = own.events.iter().filter(|_| draw.chance(0.25));
@@ -41,10 +38,7 @@ impl Profile {
                 add_if_guaranteed(&mut plan, event);
             }
         }
-        plan.events.sort_by_key(|event| event.at);
-        if short_freeze_may_outlast_lease(&plan) {
-            plan.expect.overlap = Overlap::AtMost(GUARD_WAKES_WITHIN);
-        }
+        self.finish(&mut plan);
         if plan.reads_back() { plan } else { own }
     }
 }
@@ -92,7 +86,10 @@ fn added_member(event: &PlanEvent) -> Option<NodeId> {
 
 #[cfg(test)]
 mod tests {
+    use pg_replica_protocol::control::Timing;
+
     use super::*;
+    use crate::scenario::guarantee::has_older_disk;
     use crate::scenario::{Document, outside_guarantee, read_file};
 
     #[test]
@@ -106,6 +103,8 @@ mod tests {
             let plan = profile.vary(&known, seed);
             assert_eq!(plan, profile.vary(&known, seed));
             assert_eq!(outside_guarantee(&plan), None);
+            let gathers_longer = plan.cluster.timing.gather_ms > Timing::default().gather_ms;
+            assert_eq!(gathers_longer, has_older_disk(&plan), "seed {seed}");
             assert!(plan.is_generated && plan.seed == seed && plan != profile.plan(seed));
             let is_kept = |event: &&PlanEvent| plan.events.iter().any(|e| e.fault == event.fault);
             kept += known.events.iter().filter(is_kept).count();
