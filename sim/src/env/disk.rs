@@ -38,6 +38,7 @@ struct Inner {
     stream: Stream,
     state: Mutex<State>,
     unstalled: Notify,
+    no_longer_slow: Notify,
 }
 
 struct State {
@@ -108,7 +109,8 @@ impl SimDisk {
             next_barrier: 0,
             faults,
         };
-        Self(Arc::new(Inner { stream, state: Mutex::new(state), unstalled: Notify::new() }))
+        let (unstalled, no_longer_slow) = (Notify::new(), Notify::new());
+        Self(Arc::new(Inner { stream, state: Mutex::new(state), unstalled, no_longer_slow }))
     }
 
     /// Stalls the disk: syncs do not finish until the stall ends.
@@ -121,9 +123,15 @@ impl SimDisk {
         }
     }
 
-    /// Syncs take `factor` times as long as usual.
+    /// Syncs take `factor` times as long as usual. When a slow disk is healthy again, the syncs
+    /// in its queue finish at once, as after a stall: the fault must not outlast its end.
     pub fn set_slow(&self, factor: f64) {
-        self.state().faults.slow = factor.max(0.0);
+        let mut state = self.state();
+        if state.faults.slow > 1.0 && factor <= 1.0 {
+            state.busy_until = Duration::ZERO;
+            self.0.no_longer_slow.notify_waiters();
+        }
+        state.faults.slow = factor.max(0.0);
     }
 
     /// While the disk is full, no file can grow.
@@ -288,7 +296,11 @@ impl Disk for SimDisk {
         async move {
             let (result, process, done_at, running_work) = disk.execute(work);
             if let Some(done_at) = done_at {
-                sleep_until_true(done_at).await;
+                tokio::select! {
+                    biased;
+                    () = sleep_until_true(done_at) => {}
+                    () = disk.0.no_longer_slow.notified() => {}
+                }
                 disk.wait_while_stalled().await;
                 disk.make_durable(process, &running_work);
             }

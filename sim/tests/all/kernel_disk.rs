@@ -129,6 +129,22 @@ fn syncs_wait_for_a_stalled_disk_and_take_longer_on_a_slow_one() {
 }
 
 #[test]
+fn no_sync_is_slow_after_the_disk_has_healed() {
+    simulate(1, async |disk| {
+        disk.set_slow(100_000.0);
+        let saving = disk.clone();
+        let saved = madsim::task::spawn(async move { save(&saving, 0, b"queued").await });
+        sleep(Duration::from_secs(1)).await;
+        assert!(!saved.is_finished());
+        disk.heal();
+        let healed = true_now();
+        saved.await.unwrap().unwrap();
+        save(&disk, 0, b"next").await.unwrap();
+        assert!(true_now() - healed < Duration::from_secs(1));
+    });
+}
+
+#[test]
 fn a_full_or_failing_disk_returns_errors_and_a_failed_sync_loses_data_for_good() {
     let mut outcomes = Vec::new();
     for seed in 0..30 {
