@@ -451,8 +451,14 @@ impl World {
         let most = members.len().saturating_sub(1) / 2;
         // A member during a rewind or base backup has no usable data, so it cannot belong to the
         // majority.
+        let all: Vec<_> = members.iter().filter_map(|node| self.member(*node)).collect();
+        // After a boot the election may wait `gather_ms`, and a base backup can begin only then.
+        // scenarios/older/base-backup-after-gathering.toml has the time that both take together.
+        let has_booted = lock(&self.last_boot).is_some();
         let usable = |node: &NodeId| {
-            self.member(*node).is_some_and(|member| member.server.has_usable_directory())
+            let Some(member) = self.member(*node) else { return false };
+            let needs_base_backup = all.iter().any(|it| it.server.lacks_wal_for(&member.server));
+            member.server.has_usable_directory() && !(has_booted && needs_base_backup)
         };
         let (mut left, mut cut_off): (Vec<_>, Vec<_>) = members.into_iter().partition(usable);
         if cut_off.len() > most {
