@@ -86,9 +86,13 @@ impl World {
         }
     }
 
-    /// Sends a request once, to the HTTP interface of the next member.
-    pub(super) async fn send_over_http(&self, id: CommandId, request: &ApiRequest) -> OrderEnd {
-        let Some(to) = self.next_host() else { return OrderEnd::NotAccepted("no host".into()) };
+    /// Sends a request once, to the HTTP interface of a member.
+    pub(super) async fn send_over_http(
+        &self,
+        to: NodeId,
+        id: CommandId,
+        request: &ApiRequest,
+    ) -> OrderEnd {
         let (method, path, body) = (request.method.clone(), &*request.path, request.body(id));
         let request = HttpRequest { method, path, from: None, token: None, body };
         match self.http_request(to, request, true, ORDER_DEADLINE).await {

@@ -176,7 +176,7 @@ impl World {
             self.oracle.order_sent(id);
         }
         let end = match delivery {
-            Delivery::Http(request) => self.ask_over_http(id, &request).await,
+            Delivery::Http(request) => self.ask_over_http(id, order, &request).await,
             Delivery::Proposal(order) => self.propose_until_known(id, order).await,
             Delivery::Direct(node, request) => self.ask_member(node, request).await,
         };
@@ -187,10 +187,19 @@ impl World {
     }
 
     /// I10: repeats an order with the same ID, which must be carried out once.
-    async fn ask_over_http(&self, id: CommandId, request: &ApiRequest) -> OrderAnswer {
+    async fn ask_over_http(
+        &self,
+        id: CommandId,
+        order: &Order,
+        request: &ApiRequest,
+    ) -> OrderAnswer {
+        // Nobody sends `recover` to a host that it declares lost.
+        let remains = |to: &NodeId| !matches!(order, Order::Recover { lost } if lost.contains(to));
         let limit = true_now() + ORDER_LIMIT;
         while true_now() < limit {
-            match self.send_over_http(id, request).await {
+            let mut one_round = self.hosts_in_order().into_iter().filter_map(|_| self.next_host());
+            let Some(to) = one_round.find(remains).or_else(|| self.next_host()) else { break };
+            match self.send_over_http(to, id, request).await {
                 OrderEnd::Done(what) => return OrderAnswer::Known(OrderOutcome::Done(what)),
                 OrderEnd::Refused(why) => return OrderAnswer::Known(OrderOutcome::Refused(why)),
                 OrderEnd::Unknown(_) if !request.may_repeat => break,
@@ -250,7 +259,7 @@ impl World {
         self.exchange.operator_call(Endpoint::Operator, to, request, ASK_DEADLINE).await.ok()
     }
 
-    pub(super) fn next_host(&self) -> Option<NodeId> {
+    fn next_host(&self) -> Option<NodeId> {
         let hosts = self.hosts_in_order();
         let mut orders = lock(&self.orders);
         // Round robin instead of a random choice: the number of requests depends on pg_replica, and
