@@ -200,6 +200,8 @@ impl MemberObserver {
     fn note_obstacle(&self, epoch: Epoch, obstacle: &Obstacle) {
         let barred = if let Obstacle::Evidence(MissingEvidence::Reports { barred, .. }) = obstacle {
             barred.first().copied()
+        } else if let Obstacle::GatheringFromBarred(node) = obstacle {
+            Some(*node)
         } else {
             None
         };

@@ -225,7 +225,14 @@ impl Election<'_> {
         if missing.iter().all(|node| was_awaited(node) || is_overdue(node)) {
             return Ok(missing);
         }
-        Err(Obstacle::Gathering(missing))
+        let is_barred = |node: &&NodeId| {
+            self.control.members.get(node).is_some_and(|it| it.no_failover && !it.tags.no_vote)
+                && positions.get(node) > positions.get(&primary)
+        };
+        Err(match missing.iter().find(is_barred) {
+            Some(node) => Obstacle::GatheringFromBarred(*node),
+            None => Obstacle::Gathering(missing),
+        })
     }
 
     /// Why this member is elected and no other one, for the log.

@@ -20,6 +20,8 @@ pub enum Obstacle {
     AwaitingReports(BTreeSet<NodeId>),
     /// L6: only these members can show that no disk has lost commits in a restart.
     Gathering(BTreeSet<NodeId>),
+    /// L6: the same, but this member has reported the most WAL, and is tagged `no_failover`.
+    GatheringFromBarred(NodeId),
     /// No member that may become primary has reported.
     NoCandidate,
     /// An operator wants this member as the next primary, and it has not reported.
@@ -62,6 +64,12 @@ impl fmt::Display for Obstacle {
                 "waiting for {} to boot (up to gather_ms) and to finish crash recovery: other \
                  members have restarted, and their disks may have lost the last commits",
                 list(nodes)
+            ),
+            Self::GatheringFromBarred(node) => write!(
+                f,
+                "{node} has more WAL, but is tagged no_failover, and the other members may have \
+                 lost the last commits in a restart; run `pg_replica members tag {node} \
+                 --no-failover false`, or the election goes on without that WAL after gather_ms"
             ),
             Self::NoCandidate => f.write_str(
                 "no member that may become primary has reported its WAL position; start one, or \

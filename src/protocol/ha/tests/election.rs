@@ -476,3 +476,15 @@ fn a_member_that_had_wal_and_is_empty_now_is_awaited() {
     given.now_ms = 17_000;
     assert!(given.decide().is_ok());
 }
+
+#[test]
+fn a_wait_for_a_member_with_no_failover_names_the_tag() {
+    let restarted = |node, end| Report { is_vouched_for: false, ..detached(node, end) };
+    let reports = vec![restarted(1, 100), restarted(2, 120), restarted(3, 90)];
+    let mut given = Given::after_a_failure(3, Mode::QuorumSync, reports);
+    given.control.members.get_mut(&NodeId(2)).unwrap().no_failover = true;
+    let obstacle = given.decide().err();
+    assert_eq!(obstacle, Some(Obstacle::GatheringFromBarred(NodeId(2))));
+    given.control.members.get_mut(&NodeId(2)).unwrap().no_failover = false;
+    assert_eq!(given.elected().0, NodeId(2));
+}
