@@ -59,6 +59,8 @@ pub(super) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
         let last = control.history.back().map_or(0, |last| last.number);
         if !is_primary(&control, node) || context.written_history.get() == (epoch, last) {
             context.written_history.set_problem(None);
+            // Failures in one epoch must not delay the entries of the next one.
+            failures = 0;
             continue;
         }
         let why = match context.env.postgres().record_history(&RecentHistory::of(&control)).await {
