@@ -180,6 +180,9 @@ impl World {
     }
 
     pub(super) fn start_host(&self, node: NodeId) {
+        if let Some(Err(error)) = self.with_host(node, |host| Some(host.drop_unsent_data())) {
+            self.laboratory_error(&format!("cannot close the connections of {node}: {error}"));
+        }
         self.set_silent(node, false);
         let started = self.with_host(node, |host| Some(host.restart(Process::Host)));
         if let Some(Err(error)) = started {

@@ -1,7 +1,7 @@
 //! One host: its namespace, its processes, and the faults that stop them.
 
 use std::collections::BTreeMap;
-use std::process::Child;
+use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
@@ -172,6 +172,15 @@ impl Host {
             let _ = service.process.as_mut().map(Child::wait);
         }
         found
+    }
+
+    /// Drops what the killed processes had sent and nobody has received. A host that loses power
+    /// forgets it, but the shared kernel would send it again when the host is back.
+    pub(super) fn drop_unsent_data(&self) -> io::Result<()> {
+        let mut ss = Command::new("ss");
+        ss.args(["--kill", "--tcp", "state", "fin-wait-1"]);
+        ss.stdout(Stdio::null()).stderr(Stdio::null());
+        self.namespace.start(ss)?.wait().map(drop)
     }
 
     /// Ends the fault that keeps a process down, and starts the process again.
