@@ -158,7 +158,12 @@ impl<'a> Explorer<'a> {
     ) -> Vec<FailedCheck> {
         let mut failed = Vec::new();
         for Done { name, action, context, .. } in &self.done {
+            // Another action may have taken the power from the host. In a fault, a check may be
+            // about just that.
+            let is_off = self.world.with_host(context.node, |it| it.is_kept_down(Process::Host));
+            let is_pointless = |script| is_off && action.check.as_ref() == Some(script);
             if let Some(script) = check_of(action).filter(|_| !self.impossible.contains(name))
+                && !is_pointless(script)
                 && let Err(why) = self.run_script(script, *context).await
             {
                 let what = format!("after {name} on {}: {why}", context.node);
