@@ -8,6 +8,10 @@ use crate::ids::{Moment, NodeId, SystemId};
 
 const LEASE_IS_RUNNING: &str =
     "waiting until the lease of the last primary has expired: it may still accept writes";
+const NO_CANDIDATE: &str = "no member that may become primary has reported its WAL position; start \
+                            one, or remove the no_failover tag from a running one";
+const PAUSED: &str =
+    "automatic failover is paused; run `pg_replica resume` or `pg_replica failover`";
 
 /// Why no primary can be elected now.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,10 +75,7 @@ impl fmt::Display for Obstacle {
                  lost the last commits in a restart; run `pg_replica members tag {node} \
                  --no-failover false`, or the election goes on without that WAL after gather_ms"
             ),
-            Self::NoCandidate => f.write_str(
-                "no member that may become primary has reported its WAL position; start one, or \
-                 remove the no_failover tag from a running one",
-            ),
+            Self::NoCandidate => f.write_str(NO_CANDIDATE),
             Self::RequestedIsSilent(node) => write!(
                 f,
                 "{node}, which was requested as the new primary, has not reported its WAL \
@@ -93,9 +94,7 @@ impl fmt::Display for Obstacle {
                  nodes and network, or run `pg_replica failover --accept-data-loss`",
                 list(nodes)
             ),
-            Self::Paused => f.write_str(
-                "automatic failover is paused; run `pg_replica resume` or `pg_replica failover`",
-            ),
+            Self::Paused => f.write_str(PAUSED),
             Self::BootstrapAwaits(nodes) => write!(
                 f,
                 "the first start of the cluster has to look at every data directory; start {}, or \
