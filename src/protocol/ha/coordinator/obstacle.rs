@@ -71,9 +71,9 @@ impl fmt::Display for Obstacle {
             ),
             Self::GatheringFromBarred(node) => write!(
                 f,
-                "{node} has more WAL, but is tagged no_failover, and the other members may have \
-                 lost the last commits in a restart; run `pg_replica members tag {node} \
-                 --no-failover false`, or the election goes on without that WAL after gather_ms"
+                "{node} has more WAL than the restarted members, but is tagged no_failover; run \
+                 `pg_replica members tag {node} --no-failover false` now; otherwise another member \
+                 is elected after gather_ms, and the commits that only {node} has are lost"
             ),
             Self::NoCandidate => f.write_str(NO_CANDIDATE),
             Self::RequestedIsSilent(node) => write!(
