@@ -5,10 +5,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::folder::Folder;
 use super::machine::installation;
+use super::processes::signal_member;
 use super::within;
 
 #[path = "../../src/events/examples/control_plane.rs"]
@@ -43,10 +44,10 @@ fn a_control_plane_goes_on_when_the_primary_is_killed() {
     let runtime = tokio::runtime::Runtime::new().expect("it can be created");
     let kill = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_secs(2));
-        kill_primary(&root)
+        kill_primary(&root);
     });
     let result = runtime.block_on(control_plane::run(database, 8));
-    let killed = kill.join().expect("it does not panic");
+    let killed = kill.join();
     within(Duration::from_secs(20), "the outage in the history", || {
         let history = history(&api);
         let lasted = history["outages"][0]["ms"].as_u64();
@@ -56,7 +57,7 @@ fn a_control_plane_goes_on_when_the_primary_is_killed() {
     demo.kill().expect("it is running");
     demo.wait().expect("it was started here");
     let text = result.expect("the control plane goes on");
-    assert!(killed > 2, "only {killed} processes of the primary were killed");
+    killed.expect("the primary was killed");
     assert!(text.contains("carried out exactly once"), "{text}");
 }
 
@@ -66,8 +67,8 @@ fn history(api: &str) -> serde_json::Value {
     serde_json::from_slice(&output.stdout).unwrap_or_default()
 }
 
-/// Kills the node, the guard and PostgreSQL of the primary. Returns how many processes these were.
-fn kill_primary(root: &Path) -> usize {
+/// Kills the node, the guard and PostgreSQL of the primary.
+fn kill_primary(root: &Path) {
     let demo =
         fs::read_dir(root).expect("the demo runs").flatten().next().expect("it has a folder");
     let is_primary = |member: &std::path::PathBuf| {
@@ -76,11 +77,5 @@ fn kill_primary(root: &Path) -> usize {
     };
     let members = (1..=3).map(|number| demo.path().join(format!("n{number}")));
     let primary = members.into_iter().find(is_primary).expect("there is a primary");
-    let folder = format!("{}/", primary.display());
-    let processes = fs::read_dir("/proc").expect("it exists").flatten().filter_map(|entry| {
-        let command = fs::read(entry.path().join("cmdline")).ok()?;
-        let pid = entry.file_name().to_str()?.parse().ok()?;
-        String::from_utf8_lossy(&command).contains(&folder).then(|| Pid::from_raw(pid))?
-    });
-    processes.filter(|pid| kill_process(*pid, Signal::KILL).is_ok()).count()
+    signal_member(&primary, Signal::KILL);
 }

@@ -9,6 +9,7 @@ mod folder;
 #[path = "../machine/mod.rs"]
 mod machine;
 mod plugin;
+mod processes;
 mod restored;
 mod router;
 mod run;

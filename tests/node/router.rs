@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::process::Child;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
@@ -16,6 +16,7 @@ use tokio_postgres::{Client, Config, Error, NoTls, SimpleQueryMessage};
 
 use super::folder::Folder;
 use super::machine::{free_ports, installation};
+use super::processes::signal_member;
 use super::{output_text, program, within};
 
 struct Cluster {
@@ -91,7 +92,7 @@ impl Cluster {
     }
 
     /// Sends a signal to node, guard and PostgreSQL of the primary.
-    async fn signal_primary(&self, signal: &str) -> PathBuf {
+    async fn signal_primary(&self, signal: Signal) -> PathBuf {
         let name = ask(&self.session(&[]).await, "show port").await;
         let is_primary = |member: &PathBuf| {
             let file = fs::read_to_string(member.join("state/data/postmaster.pid"));
@@ -115,13 +116,6 @@ impl Cluster {
         let output = output.expect("it runs");
         assert!(output.status.success(), "{}", output_text(&output));
     }
-}
-
-fn signal_member(member: &std::path::Path, signal: &str) {
-    let script = "kill -$1 $(pgrep -P $(head -1 $MEMBER/state/data/postmaster.pid)) \
-                  $(pgrep -f $MEMBER/)";
-    let mut shell = Command::new("sh");
-    shell.args(["-c", script, "sh", signal]).env("MEMBER", member).output().expect("a shell");
 }
 
 impl Drop for Cluster {
@@ -249,7 +243,7 @@ async fn a_crash_gives_each_session_the_truth(cluster: &Cluster) {
     ];
     let crash = async {
         cluster.wait_for_sleepers(requests.len()).await;
-        cluster.signal_primary("KILL").await
+        cluster.signal_primary(Signal::KILL).await
     };
     let asked = join_all(requests.iter().map(|(client, query)| ask(client, query)));
     let (answers, _) = join(asked, crash).await;
@@ -308,9 +302,9 @@ async fn no_request_waits_for_a_frozen_host(cluster: &Cluster) {
     while ask(&reader().await.expect("a login"), "select pg_is_in_recovery()").await != "t" {
         sleep(Duration::from_millis(200)).await;
     }
-    let frozen = cluster.signal_primary("STOP").await;
+    let frozen = cluster.signal_primary(Signal::STOP).await;
     let answer = ask(&client, &format!("insert into t values (1); {ROWS}")).await;
-    signal_member(&frozen, "CONT");
+    signal_member(&frozen, Signal::CONT);
     assert_eq!(answer, "1");
     let mut metrics = TcpStream::connect(("127.0.0.1", cluster.ports[2])).await.expect("a port");
     metrics.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.expect("it reads");
@@ -356,7 +350,7 @@ async fn in_async_mode_sessions_survive_a_switchover_but_no_failover() {
     let client = cluster.session(&["set work_mem = '7MB'"]).await;
     cluster.switch_over().await;
     assert_eq!(ask(&client, "show work_mem").await, "7MB");
-    cluster.signal_primary("KILL").await;
+    cluster.signal_primary(Signal::KILL).await;
     let answer = ask(&client, "show work_mem").await;
     assert!(answer.contains("a failover may have lost commits"), "{answer}");
     assert_eq!(ask(&cluster.session(&[]).await, "show work_mem").await, "4MB");

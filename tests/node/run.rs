@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::folder::Folder;
 use super::machine::{free_ports, installation};
+use super::processes::processes_in;
 use super::{output_text, within};
 
 fn demo(folder: &Folder, arguments: &[&str]) -> Command {
@@ -18,15 +19,6 @@ fn demo(folder: &Folder, arguments: &[&str]) -> Command {
     command.args(arguments).env("TMPDIR", folder.root());
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
-}
-
-/// The command lines of all processes that contain the path `folder`.
-fn processes(folder: &Path) -> Vec<String> {
-    let path = folder.display().to_string();
-    let entries = fs::read_dir("/proc").expect("/proc exists").flatten();
-    let lines = entries.filter_map(|entry| fs::read(entry.path().join("cmdline")).ok());
-    let lines = lines.map(|line| String::from_utf8_lossy(&line).replace('\0', " "));
-    lines.filter(|line| line.contains(&path)).collect()
 }
 
 /// Waits until the cluster of a demo has a primary.
@@ -69,7 +61,7 @@ fn run_demo(mode: &str) {
     });
     assert!(acknowledged.is_some_and(|rows| rows > 200), "{text}");
     assert!(folder.is_empty(), "the demo must delete its directory");
-    assert_eq!(processes(folder.root()), Vec::<String>::new());
+    assert_eq!(processes_in(folder.root()), []);
 }
 
 #[test]
@@ -81,7 +73,7 @@ fn killing_the_demo_ends_its_nodes_guards_and_postgres() {
     demo.kill().expect("it is running");
     demo.wait().expect("it was started here");
     within(Duration::from_secs(20), "all processes are gone", || {
-        processes(folder.root()).is_empty()
+        processes_in(folder.root()).is_empty()
     });
 }
 
@@ -174,7 +166,7 @@ fn nodes_that_shut_down_together_leave_no_postgres_and_no_guard() {
     within(Duration::from_secs(40), "all nodes have shut down", || {
         nodes.iter_mut().all(|node| matches!(node.try_wait(), Ok(Some(_))))
     });
-    within(Duration::from_secs(5), "nothing is left", || processes(folder.root()).is_empty());
+    within(Duration::from_secs(5), "nothing is left", || processes_in(folder.root()).is_empty());
     assert_eq!(service_manager.messages(), ["STOPPING=1"]);
 }
 
