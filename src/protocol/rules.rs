@@ -238,4 +238,6 @@ rules! {
     await_far_zone_after_restart: ElectWithoutFarZone,
     /// L6: that wait lasts for as long as the crash recovery of a missing member advances.
     await_recovery: ElectDuringRecovery,
+    /// A change of the voters does not count on a member that is silent.
+    keep_majority_when_voters_change: CountOnSilentVoter,
 }

@@ -172,6 +172,8 @@ pub(super) struct Coordinator {
     obstacle: Option<Obstacle>,
     /// When the Raft voters or the Raft leader were last changed.
     raft_changed_at: Option<Moment>,
+    /// The last sign of life of each other voter and learner, including removed members.
+    answered_at: BTreeMap<NodeId, Moment>,
 }
 
 /// What the coordinator proposes, and for the log: why.
@@ -224,6 +226,7 @@ impl Coordinator {
             handover_since: None,
             obstacle: None,
             raft_changed_at: None,
+            answered_at: BTreeMap::new(),
         }
     }
 

@@ -12,6 +12,7 @@ use crate::rules::Rules;
 use super::Coordinator;
 use crate::ha::action::Action;
 use crate::ha::event::{NEAR_ENTRIES_MAX, RaftView};
+use crate::ha::report::report_limit;
 
 /// The pause between two changes.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
@@ -31,15 +32,63 @@ impl Coordinator {
         raft: &RaftView,
         rules: Rules,
     ) -> Option<Action> {
+        self.note_answers(me, now, control, raft);
         let changed_lately = self.raft_changed_at.is_some_and(|at| now.since(at) < CHANGE_INTERVAL);
         if changed_lately || raft.changing || control.cluster.is_empty() {
             return None;
         }
-        let change = next_voters(me, control, raft)
+        let change = (self.next_voters(me, now, control, raft, rules))
+            .or_else(|| learners_differ(control, raft).then(|| raft.voters.clone()))
             .map(|voters| Action::ChangeVoters { voters })
             .or_else(|| self.next_leader(me, now, control, raft, rules))?;
         self.raft_changed_at = Some(now);
         Some(change)
+    }
+
+    /// A removed member's reports are ignored, and a removed leader gets no reports. The sign of
+    /// life is then that a node has the whole Raft log.
+    fn note_answers(&mut self, me: NodeId, now: Moment, control: &ControlState, raft: &RaftView) {
+        self.answered_at.retain(|node, _| raft.behind.contains_key(node));
+        for (node, missing) in &raft.behind {
+            let at = if control.members.contains_key(node) && control.members.contains_key(&me) {
+                self.last_reports.get(node).map(|last| last.at)
+            } else {
+                (*missing == 0).then_some(now)
+            };
+            self.answered_at.extend(at.map(|at| (*node, at)));
+        }
+    }
+
+    /// The voters after the next change of a single one. A silent voter goes before its successor
+    /// comes, because it only raises the majority. A voter that answers goes last.
+    fn next_voters(
+        &self,
+        me: NodeId,
+        now: Moment,
+        control: &ControlState,
+        raft: &RaftView,
+        rules: Rules,
+    ) -> Option<BTreeSet<NodeId>> {
+        let (wanted, limit) = (control.voters(), report_limit(&control.settings.timing));
+        // A new leader has yet to hear who answers.
+        if wanted == raft.voters || now.since(self.leads_since) <= limit {
+            return None;
+        }
+        let answers = |node: &NodeId| {
+            *node == me
+                || self.answered_at.get(node).is_some_and(|at| now.since(*at) <= limit)
+                || !rules.keep_majority_when_voters_change()
+        };
+        let new = wanted.difference(&raft.voters).find(|it| answers(it) && is_near(raft, it));
+        if new.is_none() && !wanted.is_subset(&raft.voters) {
+            return None;
+        }
+        let surplus = || raft.voters.difference(&wanted).filter(|node| **node != me);
+        let changed = surplus().find(|it| !answers(it)).or(new).or_else(|| surplus().next())?;
+        let voters = &raft.voters ^ &BTreeSet::from([*changed]);
+        // I9: Raft needs a majority of the new voters at once, even to take the change back.
+        let answering = voters.iter().filter(|it| answers(it)).count();
+        (answering * 2 > voters.len()).then_some(voters)
     }
 
     fn next_leader(
@@ -88,24 +137,10 @@ fn is_near(raft: &RaftView, node: &NodeId) -> bool {
     raft.behind.get(node).is_some_and(|missing| *missing <= NEAR_ENTRIES_MAX)
 }
 
-/// The voters after the next change of a single one. Additions come before removals.
-fn next_voters(me: NodeId, control: &ControlState, raft: &RaftView) -> Option<BTreeSet<NodeId>> {
-    let wanted = control.voters();
-    if let Some(new) = wanted.iter().find(|n| !raft.voters.contains(n) && is_near(raft, n)) {
-        let mut voters = raft.voters.clone();
-        voters.insert(*new);
-        return Some(voters);
-    }
-    let is_complete = wanted.iter().all(|node| raft.voters.contains(node));
-    let surplus = raft.voters.iter().find(|node| !wanted.contains(node) && **node != me);
-    if is_complete && let Some(old) = surplus {
-        let mut voters = raft.voters.clone();
-        voters.remove(old);
-        return Some(voters);
-    }
-    // The voters stay, but a new member becomes a learner, or a removed one is no longer one.
+/// Whether a new member has yet to become a learner, or a removed member still is one.
+fn learners_differ(control: &ControlState, raft: &RaftView) -> bool {
     let is_new = |node: &NodeId| !raft.voters.contains(node) && !raft.learners.contains(node);
     let has_new = control.members.keys().any(is_new);
     let has_old = raft.learners.iter().any(|node| !control.members.contains_key(node));
-    (has_new || has_old).then(|| raft.voters.clone())
+    has_new || has_old
 }

@@ -117,6 +117,67 @@ fn a_removed_leader_is_replaced_at_once() {
     );
 }
 
+/// The sets of voters that the leader n2 goes through when n3 is removed. The first `voters` of
+/// the `members` vote at the start.
+fn voters_after_removal(members: u64, voters: u64, silent: &[u64]) -> Vec<Vec<u64>> {
+    let mut control = with_primary(3, Mode::Async);
+    let member = control.members[&NodeId(3)].clone();
+    for n in 4..=members {
+        let (address, postgres) = (format!("n{n}"), format!("pg{n}:5432"));
+        let member = Member { address, postgres, store_id: StoreId(n), ..member.clone() };
+        let order = Order::AddMember { node: NodeId(n), member };
+        do_it(&mut control, &Command::Operate { id: CommandId(n), order, by: None });
+    }
+    let (voters, learners): (Vec<u64>, Vec<u64>) = (1..=members).partition(|n| *n <= voters);
+    let mut raft = view(&voters, &learners);
+    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    let mut steps = Vec::new();
+    for ms in (0..20_000).step_by(200) {
+        let is_removal = ms == 5_000;
+        if is_removal {
+            let order = Order::RemoveMember { node: NodeId(3) };
+            do_it(&mut control, &Command::Operate { id: CommandId(9), order, by: None });
+            coordinator.on_control(&control, at(ms));
+        }
+        for n in 1..=members {
+            // Even a running n3 may lack the entry that has just removed it.
+            raft.behind.insert(NodeId(n), u64::from(silent.contains(&n) || is_removal));
+            if !silent.contains(&n) {
+                coordinator.on_report(detached(n, 100), &control, at(ms), Rules::ALL_KEPT);
+            }
+        }
+        let change = next_change(&control, 2, &mut coordinator, at(ms), &raft);
+        if let Some(Action::ChangeVoters { voters }) = change {
+            steps.push(voters.iter().map(|node| node.0).collect());
+            raft.learners = &control.members.keys().copied().collect() - &voters;
+            raft.voters = voters;
+        }
+    }
+    steps
+}
+
+#[test]
+fn a_running_voter_goes_after_its_successor_has_come() {
+    assert_eq!(voters_after_removal(4, 3, &[]), [vec![1, 2, 3, 4], vec![1, 2, 4]]);
+}
+
+#[test]
+fn a_silent_voter_goes_first() {
+    assert_eq!(voters_after_removal(4, 3, &[3]), [vec![1, 2], vec![1, 2, 4]]);
+    assert_eq!(voters_after_removal(5, 5, &[4, 5]), [vec![1, 2, 3, 4], vec![1, 2, 4]]);
+}
+
+#[test]
+fn a_silent_member_gets_no_vote() {
+    assert!(voters_after_removal(4, 3, &[4]).is_empty());
+    assert!(voters_after_removal(4, 3, &[3, 4]).is_empty());
+}
+
+#[test]
+fn a_removed_member_keeps_its_vote_while_the_majority_needs_it() {
+    assert!(voters_after_removal(5, 5, &[1, 4]).is_empty());
+}
+
 #[test]
 fn reports_of_strangers_are_ignored() {
     let control = with_primary(3, Mode::Async);
