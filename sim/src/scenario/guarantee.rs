@@ -22,7 +22,7 @@ pub fn outside_guarantee(plan: &Plan) -> Option<&'static str> {
     let fenced = plan.cluster.commit_fence;
     let guards_die = plan.events.iter().any(|event| hits(event, Process::Guard));
     let managers_fail = plan.events.iter().any(|event| hits(event, Process::Node));
-    if guards_die && managers_fail && !fenced {
+    if guards_die && (managers_fail || guard_fails_on_frozen_host(plan)) && !fenced {
         // In quorum-sync mode no rows are lost, but nothing stops the old primary either.
         return Some(
             "without the commit fence, nothing stops an old primary whose guard and node have both \
@@ -37,6 +37,20 @@ pub fn outside_guarantee(plan: &Plan) -> Option<&'static str> {
     }
     let exemptions = plan.events.iter().filter_map(|event| freeze_exemption(event, &plan.cluster));
     exemptions.map(why).next()
+}
+
+/// Whether a guard may fail while its host is frozen. The node is frozen with the host, so both
+/// have failed then.
+fn guard_fails_on_frozen_host(plan: &Plan) -> bool {
+    let end = |event: &PlanEvent| event.lasts.map_or(plan.duration, |lasts| event.at + lasts);
+    plan.events.iter().filter(|event| freezes_host(event)).any(|freeze| {
+        let mut of_guards = plan.events.iter().filter(|event| hits(event, Process::Guard));
+        of_guards.any(|fault| fault.at <= end(freeze) && freeze.at <= end(fault))
+    })
+}
+
+fn freezes_host(event: &PlanEvent) -> bool {
+    matches!(event.fault, Fault::Freeze { process: Process::Host, .. })
 }
 
 /// Whether the promises for a disk that goes back cover this plan: it happens once, and no other
@@ -66,9 +80,7 @@ pub(super) fn has_older_disk(plan: &Plan) -> bool {
 /// Whether a short freeze of a whole host may include the end of its lease, because other faults
 /// have delayed the renewals. The guard then wakes up a moment too late.
 pub(super) fn short_freeze_may_outlast_lease(plan: &Plan) -> bool {
-    let freezes =
-        |event: &PlanEvent| matches!(event.fault, Fault::Freeze { process: Process::Host, .. });
-    !plan.cluster.commit_fence && plan.events.len() > 1 && plan.events.iter().any(freezes)
+    !plan.cluster.commit_fence && plan.events.len() > 1 && plan.events.iter().any(freezes_host)
 }
 
 /// Why the guarantee does not cover a run with this freeze of a whole host, if it does not.
