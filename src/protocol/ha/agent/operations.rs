@@ -17,6 +17,8 @@ use crate::ha::timers::Timer;
 
 /// The longest wait after failures. The wait begins with [`RETRY_MIN`] and doubles.
 const RETRY_MAX: Duration = Duration::from_secs(3);
+/// The same for a change of the synchronous standbys. It costs little, and commits may wait for it.
+const RETRY_SYNC_MAX: Duration = Duration::from_secs(1);
 /// The wait after a failed stop. It is short, because the PostgreSQL that must be stopped may still
 /// accept writes, and long enough to handle other events in between.
 const RETRY_STOP: Duration = Duration::from_millis(50);
@@ -230,7 +232,8 @@ impl Core {
         } else {
             agent.retry.failures = agent.retry.failures.saturating_add(1);
             let wait = RETRY_MIN * 2u32.saturating_pow(agent.retry.failures.min(8) - 1);
-            agent.retry.at = self.now + wait.min(RETRY_MAX);
+            let is_sync = matches!(operation, Operation::SetSyncStandbys(_));
+            agent.retry.at = self.now + wait.min(if is_sync { RETRY_SYNC_MAX } else { RETRY_MAX });
         }
         self.timers.set_no_later(Timer::AgentReview, agent.retry.at);
         if *operation == Operation::Checkpoint {
