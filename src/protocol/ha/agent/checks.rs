@@ -12,13 +12,10 @@ use crate::control::Timing;
 use crate::ids::{Moment, millis};
 use crate::postgres::{Check, CheckFailure, Process};
 
+use super::FAILOVER_POSTPONES;
 use crate::ha::action::{Action, Operation};
 use crate::ha::core::Core;
 use crate::ha::report::FailedCheck;
-
-/// During a failover, clients wait for every operation. Checks would compete with them for the
-/// processor and the disk, so they wait for this long.
-const FAILOVER_POSTPONES: Duration = Duration::from_secs(2);
 
 /// How often and how long a member checks. A short `unresponsive_ms` shortens all three, so that
 /// several attempts fit into it.

@@ -57,6 +57,9 @@ use waits::Waits;
 const CRASHES_MAX: usize = 3;
 /// See [`CRASHES_MAX`].
 const CRASH_WINDOW: Duration = Duration::from_mins(1);
+/// During a failover, clients wait for every operation. Checks and read replicas would compete with
+/// these operations for the processor and the disk, so they wait for up to this long.
+const FAILOVER_POSTPONES: Duration = Duration::from_secs(2);
 
 /// An operation on PostgreSQL in progress.
 #[derive(Clone, Debug)]
@@ -98,6 +101,8 @@ pub(super) struct Agent {
     /// The last action before the guard was disarmed: what the guard answers to an earlier one no
     /// longer gives a lease.
     pub(super) disarmed_at: ActionId,
+    /// When this node last learned of an election, or of the end of an epoch.
+    epoch_since: Moment,
     /// Since when the elected primary's PostgreSQL has not been up.
     down_since: Option<Moment>,
     /// When the primary was last seen to accept clients; `None` if that was in another epoch.
@@ -172,6 +177,7 @@ impl Agent {
             awaits_observation: false,
             lease: None,
             disarmed_at: ActionId::default(),
+            epoch_since: Moment::default(),
             down_since: None,
             last_served: None,
             told_down: None,
@@ -219,6 +225,7 @@ impl Agent {
     pub(super) fn begin_epoch(&mut self, now: Moment) {
         // An operation may be about to change what the last observation shows.
         self.postgres.outdated_before = now;
+        self.epoch_since = now;
         self.detached = None;
         self.down_since = None;
         (self.last_served, self.told_down) = (None, None);

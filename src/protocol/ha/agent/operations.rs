@@ -5,11 +5,11 @@ use std::time::Duration;
 use crate::ids::{ActionId, Moment};
 use crate::postgres::{Outcome, PostgresError, Side, StartMode, StopMode};
 
-use super::RunningOperation;
 use super::continuity::Continuity;
 use super::fencing::must_fence;
 use super::reconcile::{NextStep, Situation, switchover_from};
-use crate::control::{Command, EndReason};
+use super::{FAILOVER_POSTPONES, RunningOperation};
+use crate::control::{Command, EndReason, Writes};
 use crate::ha::action::{Action, Operation};
 use crate::ha::core::{Core, PROPOSAL_LIMIT, PendingProposal, RETRY_MIN};
 use crate::ha::event::{OperationResult, OperatorRequest};
@@ -61,6 +61,7 @@ impl Core {
             NextStep::Observe { after } => {
                 self.timers.set_no_later(Timer::AgentReview, self.now + after);
             }
+            NextStep::Run(Operation::Follow(_)) if self.gives_way_to_failover() => {}
             NextStep::Run(operation) => self.start_operation(operation, actions),
             NextStep::Propose(command) => self.propose(command, actions),
             NextStep::NeedsOperator(problem) => self.agent.problem = Some(problem),
@@ -88,6 +89,14 @@ impl Core {
         let next = situation.next_step();
         let waits = matches!(next, NextStep::Nothing | NextStep::Observe { .. });
         Some(waits.then(|| self.step_if_stalled(actions)).flatten().unwrap_or(next))
+    }
+
+    /// Every login costs the new primary time. So a member without a vote connects only when
+    /// clients can write again, or when [`FAILOVER_POSTPONES`] has passed since the election.
+    fn gives_way_to_failover(&self) -> bool {
+        self.control.has_no_vote(self.me)
+            && matches!(self.control.writes, Writes::Stopped { .. })
+            && self.now.since(self.agent.epoch_since) < FAILOVER_POSTPONES
     }
 
     /// Whether PostgreSQL is to be shut down by a switchover or an operator's request.

@@ -7,7 +7,7 @@ use super::agent::{
     arm_as_asked, down, elect_second, finish_as, hears_leader, renew_lease, second_elected,
 };
 use super::fixtures::*;
-use crate::control::{Command, EndReason, Mode};
+use crate::control::{Command, EndReason, Mode, Writes};
 use crate::ha::{Event, Operation, OperationResult, Standing};
 use crate::ids::{Epoch, NodeId};
 use crate::postgres::{Observation, Outcome, PostgresError, Process, StopMode};
@@ -57,6 +57,26 @@ fn a_copy_of_a_running_standby_is_detached_and_says_why() {
     bench.sees(60, standby(100));
     assert_eq!(bench.operations(), []);
     assert_eq!(bench.core.problem().as_deref(), Some("this host is a copy"));
+}
+
+#[test]
+fn a_read_replica_connects_once_clients_can_write_or_after_two_seconds() {
+    let stopped = Writes::Stopped { entry: 1, down_ms: 0 };
+    for (no_vote, writes, after_ms, connects) in [
+        (true, &stopped, 1_900, false),
+        (true, &stopped, 2_100, true),
+        (true, &Writes::Possible, 10, true),
+        (false, &stopped, 10, true),
+    ] {
+        let mut control = with_primary(5, Mode::Async);
+        control.members.get_mut(&NodeId(5)).expect("a member").tags.no_vote = no_vote;
+        control.writes = writes.clone();
+        let mut bench = Bench::new(5, bootstrapped(5, Mode::Async));
+        bench.step(9_000, Event::Control(Arc::new(control)));
+        bench.sees(9_000 + after_ms, standby(100));
+        let follows = matches!(bench.operations()[..], [Operation::Follow(_)]);
+        assert_eq!(follows, connects, "no_vote {no_vote}, {writes:?}, after {after_ms} ms");
+    }
 }
 
 #[test]
