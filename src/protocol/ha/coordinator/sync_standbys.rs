@@ -56,17 +56,12 @@ impl SyncProgress {
         }
         self.note_missing(now, control, current, report);
         let version = control.sync.version;
-        let is_pending = control.sync.is_joint();
-        if is_pending && self.is_settled(control, current, report, rules) {
+        if control.sync.is_joint() && self.is_settled(control, current, report, rules) {
             return Some(Command::SettleSync { epoch, version });
         }
         let target = self.best_set(now, control, current, report, silent, rules);
-        // A pending change is replaced only if a standby has left it or the number of confirmations
-        // has changed. Adding one more standby can wait for the next change.
-        let is_obsolete = target.confirmations != current.confirmations
-            || !target.standbys.is_superset(&current.standbys);
-        let is_due = if is_pending { is_obsolete } else { target != *current };
-        is_due.then_some(Command::ProposeSync { epoch, version, target })
+        // A pending change is replaced, too: it may wait for a standby that confirms nothing.
+        (target != *current).then_some(Command::ProposeSync { epoch, version, target })
     }
 
     fn note_missing(

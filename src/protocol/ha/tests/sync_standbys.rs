@@ -68,6 +68,18 @@ fn a_lost_standby_leaves_the_set_in_two_steps() {
 }
 
 #[test]
+fn a_standby_that_returns_does_not_wait_for_a_pending_change() {
+    let mut control = with_primary(3, Mode::QuorumSync);
+    let mut watch = SyncProgress::default();
+    for ms in [0, 3_100] {
+        step(&mut watch, &mut control, ms, (true, 100, &[(2, 100)]));
+    }
+    step(&mut watch, &mut control, 3_300, (false, 100, &[(3, 100)]));
+    let expected = [sync_standbys(&control, 1, &[2]), sync_standbys(&control, 1, &[2, 3])];
+    assert_eq!(control.sync.configs[..], expected);
+}
+
+#[test]
 fn a_change_survives_a_new_leader_at_any_step() {
     let script: [(u64, (bool, u64, &[(u64, u64)])); 7] = [
         (0, (true, 100, &[(2, 100)])),
