@@ -306,7 +306,7 @@ pub(super) fn status(snapshot: &Snapshot, reports: &ClusterReports, now: Moment)
         election_obstacle: reports.election_obstacle.clone().filter(|_| control.has_no_primary()),
         outage: matches!(control.writes, Writes::Stopped { .. }),
         failover: forecast(snapshot, reports, now),
-        zones: zones(control, reports, now),
+        zones: zones(snapshot, reports, now),
         recoveries: control.recoveries(),
         problem: snapshot.problem.clone(),
         raft_leader_unreachable: reports.leader_unreachable.clone(),
@@ -353,11 +353,12 @@ pub(super) fn forecast(
     })
 }
 
-fn zones(control: &ControlState, reports: &ClusterReports, now: Moment) -> Vec<ZoneStatus> {
+fn zones(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> Vec<ZoneStatus> {
+    let (control, voters) = (&snapshot.control, &snapshot.raft.voters);
     let takeover = reports.takeover(control, now);
     let zones = control.zones().into_iter().filter(|_| control.primary_is_promoted());
     let status = |(zone, members): (&str, BTreeSet<NodeId>)| {
-        let (writes_go_on, what) = match takeover.loss_of(&members) {
+        let (writes_go_on, what) = match takeover.loss_of(&members, voters) {
             ZoneLoss::NothingLost => (true, "nothing would be lost, and writes would go on"),
             ZoneLoss::LastCommitsLost => (true, "writes would go on without the last commits"),
             ZoneLoss::WritesWait => (false, "writes would wait for it, or for an operator"),

@@ -111,16 +111,20 @@ impl<'a> Takeover<'a> {
     }
 
     /// What would happen if these members failed now. Members that are down count as lost, too.
+    /// `raft_voters` differ from the voters of the control state until Raft has followed a change.
     #[must_use]
-    pub fn loss_of(&self, zone: &BTreeSet<NodeId>) -> ZoneLoss {
+    pub fn loss_of(&self, zone: &BTreeSet<NodeId>, raft_voters: &BTreeSet<NodeId>) -> ZoneLoss {
         let control = self.control;
         let others = self.alive.values().copied().filter(|report| !zone.contains(&report.node));
         let rest = Self::new(control, others, self.primary_end);
         if control.data_members().all(|node| zone.contains(&node)) {
             return ZoneLoss::EverythingLost;
         }
-        let voters = control.voters();
-        if voters.iter().filter(|node| rest.alive.contains_key(node)).count() * 2 <= voters.len() {
+        let is_lost = |voters: &BTreeSet<NodeId>| {
+            let left = voters.iter().filter(|node| rest.alive.contains_key(node)).count();
+            !voters.is_empty() && left * 2 <= voters.len()
+        };
+        if is_lost(&control.voters()) || is_lost(raft_voters) {
             return ZoneLoss::NeedsRecover;
         }
         let needed = control.least_confirmations(Rules::ALL_KEPT) as usize;

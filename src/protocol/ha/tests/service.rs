@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, Mode};
 use crate::ha::coordinator::Coordinator;
-use crate::ha::{FailedCheck, Forecast, ReceiverReport, Report, Takeover};
+use crate::ha::{FailedCheck, Forecast, ReceiverReport, Report, Takeover, ZoneLoss};
 use crate::ids::{Epoch, Lsn, NodeId, Term, UnixTime};
 use crate::postgres::{AttachedStandby, Check, CheckFailure, Process, Side};
 use crate::rules::Rules;
@@ -255,6 +255,15 @@ fn the_forecast_counts_the_standby_that_has_to_confirm() {
     assert_eq!(obstacles(5, Mode::QuorumSync, down), "");
     let why = obstacles(3, Mode::Async, |reports| drop(reports.pop()));
     assert!(why.starts_with("n3: it does not answer; only 1 of 3 voters"), "{why}");
+}
+
+#[test]
+fn the_loss_of_a_zone_counts_the_voters_that_raft_has_now() {
+    let (control, reports) = (with_primary(5, Mode::Async), healthy(5));
+    let takeover = Takeover::new(&control, &reports, Some(Lsn(100)));
+    let zone = [2, 3].map(NodeId).into();
+    assert_eq!(takeover.loss_of(&zone, &control.voters()), ZoneLoss::NothingLost);
+    assert_eq!(takeover.loss_of(&zone, &[1, 2, 3, 4].map(NodeId).into()), ZoneLoss::NeedsRecover);
 }
 
 #[test]
