@@ -30,6 +30,8 @@ pub enum MissingEvidence {
         went_back: BTreeSet<NodeId>,
         /// The members that have more WAL than the candidate, and are tagged `no_failover`.
         barred: BTreeSet<NodeId>,
+        /// A member of the set that has more WAL than the candidate, and is tagged `no_vote`.
+        without_vote: Option<NodeId>,
     },
     /// L4: the former primary can acknowledge commits without any standby, so the election needs
     /// the end of its lease, or a report that its PostgreSQL has stopped.
@@ -39,7 +41,7 @@ pub enum MissingEvidence {
 impl fmt::Display for MissingEvidence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Reports { config, needed, have, went_back, barred } => {
+            Self::Reports { config, needed, have, went_back, barred, without_vote } => {
                 write!(
                     f,
                     "the election needs WAL positions from {needed} of {} (synchronous standbys \
@@ -50,11 +52,12 @@ impl fmt::Display for MissingEvidence {
                 for node in went_back {
                     write!(f, "; {node} does not count: its data directory is older than it was")?;
                 }
-                if let Some(node) = barred.first() {
+                let tagged = barred.first().map(|node| (*node, "failover"));
+                if let Some((node, tag)) = tagged.or(without_vote.map(|node| (node, "vote"))) {
                     return write!(
                         f,
-                        "; {node} has more WAL, but is tagged no_failover; start the missing \
-                         members, or run `pg_replica members tag {node} --no-failover false`"
+                        "; {node} has more WAL, but is tagged no_{tag}; start the missing \
+                         members, or run `pg_replica members tag {node} --no-{tag} false`"
                     );
                 }
                 f.write_str(
@@ -170,7 +173,17 @@ fn missing_without(
                     && reports[node] > Some(chosen_position)
             };
             let barred = reports.keys().copied().filter(is_barred).collect();
-            return Some(MissingEvidence::Reports { config, needed, have, went_back, barred });
+            let without_vote = config.standbys.iter().copied().find(|node| {
+                control.has_no_vote(*node) && reports.get(node) > Some(&Some(chosen_position))
+            });
+            return Some(MissingEvidence::Reports {
+                config,
+                needed,
+                have,
+                went_back,
+                barred,
+                without_vote,
+            });
         }
     }
     let has_stopped = control

@@ -197,6 +197,15 @@ fn a_refusal_names_the_tag_that_bars_the_member_with_the_commits() {
 }
 
 #[test]
+fn a_refusal_names_the_tag_no_vote_of_a_former_synchronous_standby() {
+    let reports = vec![detached(2, 900), detached(3, 100)];
+    let mut given = Given::after_a_failure(3, Mode::QuorumSync, reports);
+    given.control.members.get_mut(&NodeId(2)).expect("a member").tags.no_vote = true;
+    let refusal = given.decide().expect_err("n3 lacks commits").to_string();
+    assert!(refusal.ends_with("`pg_replica members tag n2 --no-vote false`"), "{refusal}");
+}
+
+#[test]
 fn too_much_loss_is_refused_with_numbers() {
     let mut given = Given::after_a_failure(3, Mode::Async, vec![detached(2, 100)]);
     given.primary_position = Some(position(1, 100 + (2 << 20)));
