@@ -16,6 +16,8 @@ use crate::ha::report::report_limit;
 
 /// The pause between two changes.
 const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause before a removed leader moves. It renews no lease, so it cannot wait for longer.
+const REMOVED_LEADER_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a new primary has served clients before the Raft leader moves away from it.
 const SETTLED_FOR: Duration = Duration::from_secs(1);
 /// The next Raft leader was heard within this time, or within two and a half heartbeats if those
@@ -33,12 +35,15 @@ impl Coordinator {
         rules: Rules,
     ) -> Option<Action> {
         self.note_answers(me, now, control, raft);
-        let changed_lately = self.raft_changed_at.is_some_and(|at| now.since(at) < CHANGE_INTERVAL);
-        if changed_lately || raft.changing || control.cluster.is_empty() {
+        let pause = self.raft_changed_at.map_or(Duration::MAX, |at| now.since(at));
+        let is_removed = !control.members.contains_key(&me);
+        let least = if is_removed { REMOVED_LEADER_INTERVAL } else { CHANGE_INTERVAL };
+        if pause < least || raft.changing || control.cluster.is_empty() {
             return None;
         }
         let change = (self.next_voters(me, now, control, raft, rules))
             .or_else(|| learners_differ(control, raft).then(|| raft.voters.clone()))
+            .filter(|_| pause >= CHANGE_INTERVAL)
             .map(|voters| Action::ChangeVoters { voters })
             .or_else(|| self.next_leader(me, now, control, raft, rules))?;
         self.raft_changed_at = Some(now);

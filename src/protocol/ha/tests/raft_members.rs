@@ -117,6 +117,19 @@ fn a_removed_leader_is_replaced_at_once() {
     );
 }
 
+#[test]
+fn a_removed_leader_moves_as_soon_as_there_is_another_voter() {
+    let mut control = with_primary(3, Mode::Async);
+    control.members.retain(|node, _| *node == NodeId(1));
+    control.join_order.truncate(1);
+    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    let mut next = |ms, raft| next_change(&control, 2, &mut coordinator, at(ms), &raft);
+    let both = Action::ChangeVoters { voters: nodes(&[1, 2]) };
+    assert_eq!(next(9_000, view(&[2], &[1])), Some(both));
+    assert_eq!(next(9_100, view(&[2], &[1])), None);
+    assert_eq!(next(9_200, view(&[1, 2], &[])), Some(Action::TransferLeadership { to: NodeId(1) }));
+}
+
 /// The sets of voters that the leader n2 goes through when n3 is removed. The first `voters` of
 /// the `members` vote at the start.
 fn voters_after_removal(members: u64, voters: u64, silent: &[u64]) -> Vec<Vec<u64>> {
