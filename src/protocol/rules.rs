@@ -240,4 +240,6 @@ rules! {
     await_recovery: ElectDuringRecovery,
     /// A change of the voters does not count on a member that is silent.
     keep_majority_when_voters_change: CountOnSilentVoter,
+    /// A synchronous standby is removed only after commits have stopped depending on it.
+    leave_sync_sets_before_removal: RemoveSyncStandbyAtOnce,
 }

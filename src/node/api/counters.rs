@@ -116,7 +116,8 @@ impl Counters {
             | Command::WritesStopped { .. }
             | Command::WritesResumed { .. }
             | Command::Operate { .. }
-            | Command::EndHandover { .. } => {}
+            | Command::EndHandover { .. }
+            | Command::EndRemoval { .. } => {}
         }
     }
 

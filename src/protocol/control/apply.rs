@@ -116,6 +116,7 @@ impl ControlState {
                 return self.operate(*id, order, by.as_ref(), at, rules);
             }
             Command::EndHandover { id, outcome } => self.end_handover(*id, outcome),
+            Command::EndRemoval { id, is_needed } => self.end_removal(*id, *is_needed, rules),
         };
         match result {
             Ok(()) => {
@@ -183,6 +184,7 @@ impl ControlState {
             self.begin_outage(down_ms);
         }
         self.handover_after_epoch_end(epoch, why);
+        self.refuse_pending_removals();
         Ok(())
     }
 

@@ -436,6 +436,13 @@ pub enum Command {
         /// How it ended.
         outcome: OrderOutcome,
     },
+    /// Ends the pending removal of a synchronous standby.
+    EndRemoval {
+        /// The ID of the order.
+        id: CommandId,
+        /// Whether commits still need the member. If so, the order is refused.
+        is_needed: bool,
+    },
 }
 
 /// An entry of the Raft log: a command, and what the Raft leader knew when it proposed it.
@@ -517,6 +524,10 @@ impl fmt::Display for Command {
             }
             Self::Operate { id, order, .. } => write!(f, "order {}: {order}", id.0),
             Self::EndHandover { id, outcome } => write!(f, "order {} ended: {outcome}", id.0),
+            Self::EndRemoval { id, is_needed } => {
+                let need = if *is_needed { "still need" } else { "do not need" };
+                write!(f, "commits {need} the member that order {} removes", id.0)
+            }
         }
     }
 }

@@ -20,6 +20,7 @@ mod names;
 mod orders;
 mod outage;
 mod parameters;
+mod removal;
 mod rights;
 mod settings;
 mod snapshot;

@@ -2,7 +2,7 @@
 //!
 //! Most orders end at once. A switchover or a manual failover, here called a handover, stays
 //! pending until another epoch has a promoted primary, or until the Raft leader gives it up because
-//! it takes too long.
+//! it takes too long. The removal of a synchronous standby stays pending, too (`removal`).
 
 use crate::ids::{CommandId, Epoch, NodeId, UnixTime};
 use crate::rules::Rules;
@@ -91,7 +91,7 @@ impl ControlState {
             Order::Resume => self.set_paused(false),
             Order::Configure(change) => self.configure(change),
             Order::AddMember { node, member } => self.add_member(*node, member),
-            Order::RemoveMember { node } => self.remove_member(*node, rules),
+            Order::RemoveMember { node } => self.begin_removal(*node, rules),
             Order::ScheduleSwitchover { at, from, to } => {
                 self.schedule_switchover(ScheduledSwitchover { id, at: *at, from: *from, to: *to })
             }

@@ -4,7 +4,7 @@ use super::fixtures::*;
 use crate::control::{
     Command, ControlState, EndReason, Member, MemberChange, MemberKind, Mode, Order,
 };
-use crate::ids::{Epoch, NodeId, StoreId, SystemId};
+use crate::ids::{CommandId, Epoch, NodeId, StoreId, SystemId};
 
 fn nodes(numbers: &[u64]) -> Vec<NodeId> {
     numbers.iter().map(|n| NodeId(*n)).collect()
@@ -47,6 +47,7 @@ fn replacing_a_member_does_not_change_the_number_of_confirmations() {
     assert_done(&mut control, &Command::Join { epoch: Epoch(1), node: NodeId(4) });
     assert_eq!(control.confirmations(), 1);
     assert_done(&mut control, &remove(2, 3));
+    assert_done(&mut control, &Command::EndRemoval { id: CommandId(2), is_needed: false });
     assert_eq!(control.confirmations(), 1);
     assert_voters(&control, &[1, 2, 4]);
 }

@@ -155,6 +155,7 @@ fn the_history_of_a_cluster_reads_as_sentences() {
     assert_done(&mut control, &add(1, 4));
     assert_done(&mut control, &Command::Join { epoch: Epoch(1), node: NodeId(4) });
     assert_done(&mut control, &remove(2, 3));
+    assert_done(&mut control, &Command::EndRemoval { id: CommandId(2), is_needed: false });
     for (id, given) in (3..).zip(orders()) {
         let is_about_settings =
             matches!(given, Order::Pause | Order::Resume | Order::ChangeMember { .. });

@@ -6,7 +6,8 @@
 //! `election` elects the next one, `sync_standbys` changes the synchronous standbys, and
 //! `raft_members` changes the Raft voters and moves the Raft leader. `takeover` tells whether
 //! another member could take over, and `crash_recovery` whether a member is worth waiting for.
-//! `relays` lets WAL cross the link to another zone once.
+//! `relays` lets WAL cross the link to another zone once, and `removal` ends the wait before a
+//! synchronous standby is removed.
 //!
 //! The coordinator forgets everything when this member stops being the Raft leader. What must
 //! survive is in the control state.
@@ -18,6 +19,7 @@ mod first_election;
 mod obstacle;
 mod raft_members;
 mod relays;
+mod removal;
 mod service;
 mod sync_standbys;
 mod takeover;
@@ -26,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::control::{Command, ControlState, EndReason, Handover, HandoverKind, OrderOutcome};
-use crate::ids::{Epoch, Moment, NodeId, Term, WalPosition, millis};
+use crate::ids::{CommandId, Epoch, Moment, NodeId, Term, WalPosition, millis};
 use crate::postgres::{Process, TimelineOrigin};
 use crate::rules::Rules;
 
@@ -104,6 +106,8 @@ struct CurrentEpoch {
     refuses_since: Option<Moment>,
     /// The progress of a change of synchronous standbys.
     sync: SyncProgress,
+    /// The order to remove a member that was pending last, and since when.
+    removal_since: Option<(CommandId, Moment)>,
     /// What is known about streaming through relays.
     relays: Relays,
     /// When this coordinator last proposed to record the WAL that the members have.
@@ -125,6 +129,7 @@ impl CurrentEpoch {
             no_lease_since: None,
             refuses_since: None,
             sync: SyncProgress::default(),
+            removal_since: None,
             relays: Relays::default(),
             noted_wal_at: since,
         }
@@ -411,6 +416,9 @@ impl Coordinator {
             let down_ms = millis(self.down_for(now, control, why == EndReason::CannotRenew));
             let epoch = control.elected.epoch;
             return Some(Command::EndEpoch { epoch, why, down_ms }.into());
+        }
+        if let Some(command) = self.end_removal(now, control, primary) {
+            return Some(command.into());
         }
         let is_silent = millis(now.since(self.last_heard(primary))) > control.lease_ms();
         if is_silent && control.settings.paused {

@@ -149,11 +149,14 @@ impl SyncProgress {
         // PostgreSQL takes seconds to notice a lost site, so a silent node counts as gone at once.
         let confirmations = control.confirmations_with(connected.difference(silent).count(), rules);
         let mut standbys = connected.clone();
-        standbys.retain(|node| control.is_sync_candidate(*node));
+        let leaving = control.pending_removal().map(|(_, node)| node);
+        let stays = |node: &NodeId| Some(*node) != leaving;
+        standbys.retain(|node| control.is_sync_candidate(*node) && stays(node));
         if confirmations < control.confirmations() {
             standbys.retain(|node| !silent.contains(node));
         }
-        let others = (connected.difference(silent).chain(&connected).copied())
+        let others = (connected.difference(silent).copied().filter(stays))
+            .chain(connected.difference(silent).chain(&connected).copied())
             .chain(current.standbys.iter().copied())
             .chain(control.joined_candidates())
             .chain(control.candidates());

@@ -9,6 +9,7 @@ mod election;
 mod failures;
 mod fixtures;
 mod raft_members;
+mod removal;
 mod service;
 mod sync_standbys;
 mod upstream;
