@@ -63,7 +63,7 @@ impl Replacement {
         if name == old.node || is_in_the_way {
             let lost = |at: &Address| format!("{}:{}", lost_host(old, at.host()), at.port());
             let given_up = MemberChange {
-                name: Some(format!("{name}.old-{}", old.number.0)),
+                name: Some(name_after(name, old.number)),
                 address: Some(lost(&self.address)).filter(|_| is_in_the_way),
                 postgres: self.postgres.as_ref().map(lost).filter(|_| is_in_the_way),
                 ..MemberChange::default()
@@ -93,9 +93,14 @@ pub(crate) fn is_alive(member: &MemberStatus) -> bool {
     member.report_age_ms.is_some_and(|age| age <= ALIVE_WITHIN_MS)
 }
 
+/// The name that a member gets when its replacement begins.
+pub(crate) fn name_after(name: &str, number: NodeId) -> String {
+    format!("{name}.old-{}", number.0)
+}
+
 /// The name that a member had before its replacement began.
 pub(crate) fn name_before(member: &MemberStatus) -> &str {
-    member.node.strip_suffix(&format!(".old-{}", member.number.0)).unwrap_or(&member.node)
+    member.node.strip_suffix(&name_after("", member.number)).unwrap_or(&member.node)
 }
 
 /// The host of a member, also after it has given up its addresses.

@@ -131,6 +131,8 @@ fn a_replaced_member_keeps_its_name_and_its_tags() {
     old.wait().expect("it ends");
     nodes.start_node(4, ports[2][2], vec![(4, ports[2])]);
     until_done(&nodes, replace);
+    let voters = nodes.status().expect("it answers").raft_voters;
+    assert!(voters.iter().all(|voter| voter != "db3.old-3"), "its host may be switched off now");
     nodes.await_streaming();
     let members = nodes.status().expect("it answers").members;
     let new = members.last().expect("there are members");

@@ -94,6 +94,7 @@ pub(crate) fn status_notes(status: &Status) -> Vec<String> {
     }
     lines.extend(status.failover.iter().map(|forecast| forecast.summary.clone()));
     lines.extend(status.zones.iter().map(|zone| zone.summary.clone()));
+    lines.extend(status.raft_voters.iter().filter_map(|voter| leaving_voter_note(status, voter)));
     if let (None, Some(why)) = (&status.primary, &status.epoch_end_reason) {
         lines.push(format!("why epoch {} ended: {why}", status.epoch));
     }
@@ -123,6 +124,16 @@ pub(crate) fn status_notes(status: &Status) -> Vec<String> {
         ));
     }
     lines
+}
+
+/// Raft takes a vote away some seconds after the order, or later if members are down.
+fn leaving_voter_note(status: &Status, voter: &str) -> Option<String> {
+    let what = match status.member(voter) {
+        None if !status.members.is_empty() => "was removed",
+        Some(member) if member.no_vote => "has the tag no_vote",
+        Some(_) | None => return None,
+    };
+    Some(format!("{voter} {what}, but still votes: if its host runs, keep it running"))
 }
 
 /// What the members without a commit fence do not promise, and which extensions have another

@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::confirm;
 use super::replace::{self, ReplaceArgs, number_of_node};
 use crate::client::{ApiArgs, ApiClient, ClientError};
-use crate::screen::{print_error, print_json, print_line, table};
+use crate::screen::{print_json, print_line, table};
 
 const VOTERS_CHANGE_WITHIN: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -109,6 +109,9 @@ pub(super) enum MembersCommand {
     },
     /// Remove a member for good. The primary cannot be removed; switch over
     /// first. While there is no primary, only a witness can be removed.
+    ///
+    /// Switch its host off only if the exit code is 0. With exit code 3, the cluster may still need
+    /// its vote.
     Remove {
         /// Name of the member, such as db4.
         node: String,
@@ -186,19 +189,38 @@ pub(super) async fn run(args: &MembersArgs, client: &ApiClient) -> Result<(), Cl
     Ok(())
 }
 
-/// Raft goes on counting the member's vote for a moment. The host must not be switched off before.
-async fn remove(client: &ApiClient, node: String) -> Result<Value, ClientError> {
-    let response = client.send_order(RemoveMember(node)).await?;
+/// Raft goes on counting a member's vote for a moment after the member was removed or tagged
+/// `no_vote`. Its host must not be switched off before, so the command succeeds only afterwards.
+pub(super) async fn await_end_of_vote(client: &ApiClient, name: &str) -> Result<(), ClientError> {
     let limit = OsClock.now() + VOTERS_CHANGE_WITHIN;
-    while let Ok(status) = client.get::<Status>("/status").await
-        && let Some(voter) = status.raft_voters.iter().find(|it| status.member(it).is_none())
-    {
-        if OsClock.now() > limit {
-            print_error(&format!("Raft still counts on {voter}; if it runs, leave it running."));
-            break;
+    let mut why = format!("no node answers, so {name} may still vote");
+    while OsClock.now() <= limit {
+        if let Ok(status) = client.get::<Status>("/status").await {
+            // A node that has just started knows no voters.
+            let voters = &status.raft_voters;
+            if !voters.is_empty() && voters.iter().all(|voter| voter != name) {
+                return Ok(());
+            }
+            why = format!("{name} still votes");
         }
         OsClock.sleep_until(OsClock.now() + CHECK_INTERVAL).await;
     }
+    Err(ClientError::Unknown(format!(
+        "the change is recorded, but {why}; keep its host running, start or remove the members \
+         that are down, and check `pg_replica status`"
+    )))
+}
+
+/// The name under which the status shows a member. The user may have given its number.
+async fn shown_name(client: &ApiClient, node: &str) -> Result<String, ClientError> {
+    let status: Status = client.get("/status").await?;
+    Ok(status.member(node).map_or(node, |member| &member.node).to_owned())
+}
+
+async fn remove(client: &ApiClient, node: String) -> Result<Value, ClientError> {
+    let name = shown_name(client, &node).await?;
+    let response = client.send_order(RemoveMember(node)).await?;
+    await_end_of_vote(client, &name).await?;
     Ok(response)
 }
 
@@ -219,7 +241,13 @@ async fn change(client: &ApiClient, request: ChangeMember) -> Result<Value, Clie
         return Err(ClientError::Usage("nothing to change: --help lists the options".into()));
     }
     check_name(&request.node)?;
-    client.send_order(request).await
+    let takes_vote = request.change.no_vote == Some(true);
+    let node = request.change.name.clone().unwrap_or_else(|| request.node.clone());
+    let response = client.send_order(request).await?;
+    if takes_vote {
+        await_end_of_vote(client, &shown_name(client, &node).await?).await?;
+    }
+    Ok(response)
 }
 
 /// The name becomes a part of the request's path.

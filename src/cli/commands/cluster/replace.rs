@@ -11,9 +11,10 @@ use pg_replica_protocol::ids::NodeId;
 use serde_json::{Value, json};
 
 use super::confirm;
+use super::members::await_end_of_vote;
 use crate::client::{ApiClient, ClientError};
 use crate::config::{API_PORT, Address};
-use crate::replacement::{NextStep, Replacement, host_before, is_alive, name_before};
+use crate::replacement::{NextStep, Replacement, host_before, is_alive, name_after, name_before};
 use crate::screen::print_error;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,6 +52,7 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
                 return Err(ClientError::Refused(format!("somebody has removed {name} meanwhile")));
             }
             NextStep::Done => {
+                await_end_of_vote(client, &name_after(&name, replacement.old)).await?;
                 let rest = if is_copying { ", and is copying the database" } else { "" };
                 return Ok(json!({ "message": format!("{name} is now at {host}{rest}") }));
             }
