@@ -47,8 +47,8 @@ impl ControlState {
         };
         let outcome = if is_needed {
             OrderOutcome::Refused(format!(
-                "commits still need {node}, because too few other standbys have caught up; see \
-                 `pg_replica status`, and repair or replace those first"
+                "{node} was not removed: it is still needed to confirm commits; repair or replace \
+                 the standbys that are down or far behind (see `pg_replica status`)"
             ))
         } else {
             self.remove_member(node, rules).unwrap_or_else(OrderOutcome::Refused)

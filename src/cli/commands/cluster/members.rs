@@ -193,7 +193,7 @@ pub(super) async fn run(args: &MembersArgs, client: &ApiClient) -> Result<(), Cl
 /// `no_vote`. Its host must not be switched off before, so the command succeeds only afterwards.
 pub(super) async fn await_end_of_vote(client: &ApiClient, name: &str) -> Result<(), ClientError> {
     let limit = OsClock.now() + VOTERS_CHANGE_WITHIN;
-    let mut why = format!("no node answers, so {name} may still vote");
+    let mut why = format!("it is unknown whether {name} still votes");
     while OsClock.now() <= limit {
         if let Ok(status) = client.get::<Status>("/status").await {
             // A node that has just started knows no voters.
@@ -206,8 +206,8 @@ pub(super) async fn await_end_of_vote(client: &ApiClient, name: &str) -> Result<
         OsClock.sleep_until(OsClock.now() + CHECK_INTERVAL).await;
     }
     Err(ClientError::Unknown(format!(
-        "the change is recorded, but {why}; keep its host running, start or remove the members \
-         that are down, and check `pg_replica status`"
+        "the change is saved, but {why}; start or remove the members that are down, and keep \
+         {name} running as long as `pg_replica status` says that it still votes"
     )))
 }
 
