@@ -243,12 +243,16 @@ where
             ));
         }
         let mut began = self.clock.now();
-        let mut accepted = false;
+        let (mut accepted, mut is_recorded) = (false, false);
         let mut last = String::from("there is no Raft leader");
         loop {
             let limit = if accepted { OUTCOME_TIMEOUT } else { ACCEPT_TIMEOUT };
             if self.clock.now().since(began) >= limit {
                 break;
+            }
+            // The leader no longer answers a member that this order has removed.
+            if is_recorded && let Some(end) = self.board.outcome_of(id).and_then(settled) {
+                return end;
             }
             match self.send(command).await {
                 Attempt::Ended(end) => return end,
@@ -256,7 +260,7 @@ where
                     if let Some(end) = pending {
                         return end;
                     }
-                    accepted = true;
+                    (accepted, is_recorded) = (true, true);
                     if timeout == PENDING_TIMEOUT {
                         // The leader has the order and will end it, however long that takes.
                         began = self.clock.now();

@@ -141,6 +141,22 @@ async fn if_the_own_control_state_lags_the_order_is_sent_again_under_the_same_id
 }
 
 #[tokio::test]
+async fn a_member_learns_the_outcome_of_its_own_removal() {
+    let Setup { mut node, network, client } = setup(|turn, _, _| match turn {
+        1 => proposed(Applied::Done),
+        _ => Ok(Response::Refused("not a member".into())),
+    });
+    let removal = async {
+        while network.asked.lock().unwrap().len() < 2 {
+            tokio::task::yield_now().await;
+        }
+        apply_outcome(&mut node, OrderOutcome::Done("removed".into()));
+    };
+    let (end, ()) = tokio::join!(client.execute_order(ID, SWITCH, None), removal);
+    assert_eq!(end, OrderEnd::Done("removed".into()));
+}
+
+#[tokio::test]
 async fn a_refusal_is_final_at_once() {
     let setup = setup(|_, _, _| proposed(Applied::Refused("paused already".into())));
     let end = setup.client.execute_order(ID, Order::Pause, None).await;
