@@ -195,20 +195,25 @@ pub(super) async fn await_end_of_vote(client: &ApiClient, name: &str) -> Result<
     let limit = OsClock.now() + VOTERS_CHANGE_WITHIN;
     let mut why = format!("it is unknown whether {name} still votes");
     while OsClock.now() <= limit {
-        if let Ok(status) = client.get::<Status>("/status").await {
-            // A node that has just started knows no voters.
-            let voters = &status.raft_voters;
-            if !voters.is_empty() && voters.iter().all(|voter| voter != name) {
-                return Ok(());
-            }
-            why = format!("{name} still votes");
+        match client.get("/status").await.ok().and_then(|status| votes(&status, name)) {
+            Some(false) => return Ok(()),
+            Some(true) => why = format!("{name} still votes"),
+            None => {}
         }
         OsClock.sleep_until(OsClock.now() + CHECK_INTERVAL).await;
     }
     Err(ClientError::Unknown(format!(
-        "the change is saved, but {why}; start or remove the members that are down, and keep \
+        "the change is saved, but {why}; start or replace the members that are down, and keep \
          {name} running as long as `pg_replica status` says that it still votes"
     )))
+}
+
+/// Whether this member votes; `None` if the node that has answered cannot know. Without a Raft
+/// leader, it knows only about itself.
+fn votes(status: &Status, name: &str) -> Option<bool> {
+    let knows = status.raft_leader_unreachable.is_none() || status.node == name;
+    let voters = &status.raft_voters;
+    (knows && !voters.is_empty()).then(|| voters.iter().any(|voter| voter == name))
 }
 
 /// The name under which the status shows a member. The user may have given its number.
@@ -303,4 +308,19 @@ fn tags(member: &MemberStatus) -> String {
         .chain(member.relay.iter().map(|relay| format!("streams from {relay}")))
         .collect();
     if set.is_empty() { "-".into() } else { set.join(", ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_is_cut_off_does_not_know_whether_another_one_votes() {
+        let mut status = Status { node: "db5".into(), ..Status::default() };
+        assert_eq!(votes(&status, "db3"), None, "the node has just started");
+        status.raft_voters = vec!["db1".into()];
+        assert_eq!([votes(&status, "db1"), votes(&status, "db3")], [Some(true), Some(false)]);
+        status.raft_leader_unreachable = Some("cannot connect".into());
+        assert_eq!([votes(&status, "db3"), votes(&status, "db5")], [None, Some(false)]);
+    }
 }
