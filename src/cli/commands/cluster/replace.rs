@@ -67,13 +67,20 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
             },
             NextStep::Wait => {}
         }
-        let news = new.and_then(|new| new.problem.as_ref().or(new.in_progress.as_ref()));
-        if let Some(news) = news.filter(|news| **news != said) {
+        if let Some(news) = new.and_then(news_of).filter(|news| *news != said) {
             print_error(&format!("{name}: {news}"));
-            said.clone_from(news);
+            news.clone_into(&mut said);
         }
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
     }
+}
+
+/// What the operator who waits for the new member should know.
+fn news_of(new: &MemberStatus) -> Option<&str> {
+    if new.report_age_ms.is_some() && !is_alive(new) {
+        return Some("the new node has stopped answering; start it again");
+    }
+    new.problem.as_deref().or(new.in_progress.as_deref())
 }
 
 /// Checks what can be checked before the first order. Returns the member's name, too.
@@ -94,10 +101,19 @@ async fn plan(args: &ReplaceArgs, status: &Status) -> Result<(String, Replacemen
     let address = at_host(&host, &old.address)?;
     let postgres = (old.role != "witness").then(|| at_host(&host, &old.postgres)).transpose()?;
     let new = number_of_node(&address.to_string(), args.number).await?;
-    let is_next = successor.map_or(new.0 >= status.next_number, |it| it.number == new);
     let refusal = if status.primary.as_ref() == Some(&old.node) {
         format!("{name} is the primary; switch over to another member first")
-    } else if !is_next {
+    } else if let Some(other) = successor.filter(|it| it.number != new) {
+        format!(
+            "the node at {} is replacing {name} already; to use another one, first run \
+             `pg_replica members remove {name}`",
+            other.address
+        )
+    } else if new == old.number && is_alive(old) {
+        format!(
+            "the node at {host} is {name} already; to replace it, name another host with --host"
+        )
+    } else if successor.is_none() && new.0 < status.next_number {
         format!(
             "the node at {host} has the number {}, and a new member needs {} or more; give it new \
              files from `pg_replica init --join`, and empty directories",
