@@ -526,7 +526,7 @@ impl fmt::Display for Command {
             Self::EndHandover { id, outcome } => write!(f, "order {} ended: {outcome}", id.0),
             Self::EndRemoval { id, is_needed } => {
                 let need = if *is_needed { "still need" } else { "do not need" };
-                write!(f, "commits {need} the member that order {} removes", id.0)
+                write!(f, "commits {need} the member in order {}", id.0)
             }
         }
     }

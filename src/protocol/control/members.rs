@@ -192,11 +192,15 @@ impl ControlState {
         }
     }
 
-    /// I6: whether a member may be removed. The elected primary never may.
+    /// I6: removes a member, and never the elected primary. The number is never used again.
     ///
     /// While there is no primary, no member that has the data can be removed (I9): it may be the
     /// only one with WAL that the next election needs, and without it no election could succeed.
-    pub(super) fn check_removal(&self, node: NodeId, rules: Rules) -> Result<(), Refusal> {
+    pub(super) fn remove_member(
+        &mut self,
+        node: NodeId,
+        rules: Rules,
+    ) -> Result<OrderOutcome, Refusal> {
         let Some(member) = self.members.get(&node) else {
             return Err(format!("{node} is not a member"));
         };
@@ -228,10 +232,10 @@ impl ControlState {
         if others == 0 {
             return Err(NO_CANDIDATE_LEFT.into());
         }
-        Ok(())
+        self.forget_member(node, format!("{node} was removed"));
+        Ok(OrderOutcome::Done(format!("{node} was removed")))
     }
 
-    /// Its number is never used again.
     pub(super) fn forget_member(&mut self, node: NodeId, what: String) {
         let name = self.members.remove(&node).and_then(|member| member.name);
         self.former_names.extend(name.map(|name| (node, name)));

@@ -58,7 +58,7 @@ impl ControlState {
             ));
         }
         let allowed = by.map_or(Ok(()), |by| self.require(order.needs(), &by.credential));
-        let result = allowed.and_then(|()| self.carry_out(id, order, rules));
+        let result = allowed.and_then(|()| self.carry_out_or_defer(id, order, rules));
         let outcome = match &result {
             Ok(outcome) => outcome.clone(),
             Err(why) => OrderOutcome::Refused(why.clone()),
@@ -74,7 +74,7 @@ impl ControlState {
         }
     }
 
-    fn carry_out(
+    pub(super) fn carry_out(
         &mut self,
         id: CommandId,
         order: &Order,
@@ -91,7 +91,7 @@ impl ControlState {
             Order::Resume => self.set_paused(false),
             Order::Configure(change) => self.configure(change),
             Order::AddMember { node, member } => self.add_member(*node, member),
-            Order::RemoveMember { node } => self.begin_removal(*node, rules),
+            Order::RemoveMember { node } => self.remove_member(*node, rules),
             Order::ScheduleSwitchover { at, from, to } => {
                 self.schedule_switchover(ScheduledSwitchover { id, at: *at, from: *from, to: *to })
             }

@@ -1,21 +1,20 @@
-//! The order to remove a member. It stays pending while an election would need the member's report,
+//! Orders after which a member's host may be switched off: its removal, and the tag `no_vote`. Both
+//! are called a removal here. It stays pending while an election would need the member's report,
 //! and the Raft leader ends it (`ha::coordinator::removal`).
 
 use crate::ids::{CommandId, NodeId};
 use crate::rules::Rules;
 
 use super::apply::Refusal;
-use super::command::Order;
-use super::state::{ControlState, OrderOutcome};
+use super::command::{MemberChange, Order};
+use super::state::{ControlState, OrderOutcome, OrderRecord};
 
 impl ControlState {
     /// The oldest removal that is pending, and its member. Later ones wait for their turn.
     #[must_use]
-    pub fn pending_removal(&self) -> Option<(CommandId, NodeId)> {
-        self.orders.iter().filter(|known| !known.has_ended()).find_map(|known| {
-            let Order::RemoveMember { node } = known.order else { return None };
-            Some((known.id, node))
-        })
+    pub fn pending_removal(&self) -> Option<(&OrderRecord, NodeId)> {
+        let mut pending = self.orders.iter().filter(|known| !known.has_ended());
+        pending.find_map(|known| Some((known, leaving_member(&known.order)?)))
     }
 
     /// Whether `node` is in a recorded set of synchronous standbys.
@@ -24,16 +23,19 @@ impl ControlState {
         self.sync.configs.iter().any(|config| config.standbys.contains(&node))
     }
 
-    pub(super) fn begin_removal(
+    /// Carries out any order, unless it is a removal that has to wait.
+    pub(super) fn carry_out_or_defer(
         &mut self,
-        node: NodeId,
+        id: CommandId,
+        order: &Order,
         rules: Rules,
     ) -> Result<OrderOutcome, Refusal> {
-        let must_wait = self.elected.primary.is_some() && self.is_in_sync_sets(node);
-        if must_wait && rules.leave_sync_sets_before_removal() {
-            return self.check_removal(node, rules).map(|()| OrderOutcome::Pending);
+        let is_needed = leaving_member(order).is_some_and(|node| self.is_in_sync_sets(node));
+        if is_needed && self.elected.primary.is_some() && rules.leave_sync_sets_before_removal() {
+            // An order that would be refused anyway must not hold up commits.
+            return self.clone().carry_out(id, order, rules).map(|_| OrderOutcome::Pending);
         }
-        self.remove_member(node, rules)
+        self.carry_out(id, order, rules)
     }
 
     pub(super) fn end_removal(
@@ -42,16 +44,17 @@ impl ControlState {
         is_needed: bool,
         rules: Rules,
     ) -> Result<(), Refusal> {
-        let Some((_, node)) = self.pending_removal().filter(|(pending, _)| *pending == id) else {
+        let Some((known, node)) = self.pending_removal().filter(|(known, _)| known.id == id) else {
             return Err(format!("order {} is not in progress", id.0));
         };
         let outcome = if is_needed {
             OrderOutcome::Refused(format!(
-                "{node} was not removed: it is still needed to confirm commits; repair or replace \
+                "nothing was changed: {node} is still needed to confirm commits; repair or replace \
                  the standbys that are down or far behind (see `pg_replica status`)"
             ))
         } else {
-            self.remove_member(node, rules).unwrap_or_else(OrderOutcome::Refused)
+            let order = known.order.clone();
+            self.carry_out(id, &order, rules).unwrap_or_else(OrderOutcome::Refused)
         };
         self.record_outcome(id, outcome);
         Ok(())
@@ -59,17 +62,18 @@ impl ControlState {
 
     /// The epoch has ended, and the next primary may need these members, or be one of them.
     pub(super) fn refuse_pending_removals(&mut self) {
-        while let Some((id, node)) = self.pending_removal() {
-            let why = format!(
-                "{node} was not removed, because the primary is changing; try again afterwards"
-            );
-            self.record_outcome(id, OrderOutcome::Refused(why));
+        while let Some((&OrderRecord { id, .. }, _)) = self.pending_removal() {
+            let why = "nothing was changed: a new primary is being elected; try again afterwards";
+            self.record_outcome(id, OrderOutcome::Refused(why.into()));
         }
     }
+}
 
-    fn remove_member(&mut self, node: NodeId, rules: Rules) -> Result<OrderOutcome, Refusal> {
-        self.check_removal(node, rules)?;
-        self.forget_member(node, format!("{node} was removed"));
-        Ok(OrderOutcome::Done(format!("{node} was removed")))
-    }
+fn leaving_member(order: &Order) -> Option<NodeId> {
+    let (Order::RemoveMember { node }
+    | Order::ChangeMember { node, change: MemberChange { no_vote: Some(true), .. } }) = order
+    else {
+        return None;
+    };
+    Some(*node)
 }

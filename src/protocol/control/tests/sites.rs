@@ -2,7 +2,7 @@
 
 use super::fixtures::*;
 use crate::control::{Command, ControlState, MemberChange, Mode, Order};
-use crate::ids::{Epoch, NodeId, UnixTime};
+use crate::ids::{CommandId, Epoch, NodeId, UnixTime};
 use crate::rules::Rules;
 
 fn tag(id: u64, node: u64, no_vote: Option<bool>, delay_seconds: Option<u32>) -> Command {
@@ -25,9 +25,11 @@ fn the_voters_stay_odd_in_number_and_at_least_three() {
     let mut control = cluster_with_primary(&[1, 2, 3, 4, 5], Mode::QuorumSync);
     assert_refused(&mut control, &tag(1, 1, Some(true), None), "n1 is the primary");
     assert_done(&mut control, &tag(2, 2, Some(true), None));
+    assert_done(&mut control, &Command::EndRemoval { id: CommandId(2), is_needed: false });
     assert_eq!(voters(&control), [1, 3, 4]);
     assert!(control.history.iter().any(|entry| entry.what.contains("n5 does not vote until")));
     assert_done(&mut control, &tag(3, 3, Some(true), None));
+    assert_done(&mut control, &Command::EndRemoval { id: CommandId(3), is_needed: false });
     assert_eq!((voters(&control), control.confirmations()), (vec![1, 4, 5], 1));
     assert_refused(&mut control, &tag(4, 4, Some(true), None), "would have 2 voters");
     // A member that gets its vote back takes that of no other.

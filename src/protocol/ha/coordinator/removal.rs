@@ -1,11 +1,11 @@
-//! When a synchronous standby may be removed.
+//! When a synchronous standby may be removed, or tagged `no_vote`.
 //!
 //! A removed member reports to no election and cannot come back. So its removal stays pending until
 //! a change of the synchronous standbys has shown that the others have every commit (I9).
 
 use std::time::Duration;
 
-use crate::control::{Command, ControlState};
+use crate::control::{Command, ControlState, OrderRecord};
 use crate::ids::{Moment, NodeId};
 use crate::postgres::Process;
 
@@ -24,7 +24,7 @@ impl Coordinator {
         control: &ControlState,
         primary: NodeId,
     ) -> Option<Command> {
-        let (id, node) = control.pending_removal()?;
+        let (&OrderRecord { id, .. }, node) = control.pending_removal()?;
         if !control.is_in_sync_sets(node) {
             return Some(Command::EndRemoval { id, is_needed: false });
         }

@@ -1,7 +1,7 @@
 //! The wait before a synchronous standby is removed.
 
 use super::fixtures::*;
-use crate::control::{Command, ControlState, EndReason, Mode, Order, OrderOutcome};
+use crate::control::{Command, ControlState, EndReason, MemberChange, Mode, Order, OrderOutcome};
 use crate::ha::Report;
 use crate::ha::coordinator::Coordinator;
 use crate::ids::{CommandId, Epoch, Lsn, NodeId, Term};
@@ -80,6 +80,18 @@ fn a_standby_confirms_again_if_the_others_do_not_catch_up() {
     run(&mut control, 6_000, &[(2, 100), (3, 100), (4, 99), (5, 99)]);
     assert!(is_refused(&control, 2));
     assert_eq!(control.sync.configs[..], [sync_standbys(&control, 1, &[2, 3, 4, 5])]);
+}
+
+#[test]
+fn the_tag_no_vote_waits_like_a_removal() {
+    for (streams, is_tagged) in [(&ALL_CAUGHT_UP[..], true), (&ALL_CAUGHT_UP[..2], false)] {
+        let mut control = removing(&[]);
+        let change = MemberChange { no_vote: Some(true), ..MemberChange::default() };
+        let order = Order::ChangeMember { node: NodeId(2), change };
+        do_it(&mut control, &Command::Operate { id: CommandId(2), order, by: None });
+        run(&mut control, 6_000, streams);
+        assert_eq!(control.has_no_vote(NodeId(2)), is_tagged);
+    }
 }
 
 #[test]
