@@ -70,6 +70,11 @@
   when: numbers and (others or pg_replica_number | int not in numbers)
   throttle: 1
   changed_when: true
+  # For up to a minute, the members may send packets to the network card of the host that had this address before.
+  register: pg_replica_joined
+  until: "'does not respond at' not in pg_replica_joined.stderr | default('')"
+  retries: 12
+  delay: 5
 
 - name: Wait for the members
   ansible.builtin.import_tasks: wait.yml
