@@ -1,5 +1,6 @@
 //! The simulator as a test: every scenario, every plan of the corpus, and seeded schedules of
-//! partitions, pauses and crashes. Every run is checked against all invariants.
+//! partitions, pauses and crashes. Every run is checked against all invariants. The few scenarios
+//! that need sockets are tests of the crate `sim`.
 //!
 //! ```text
 //! cargo test --features sim partitioned                  the tests with this word in their names
@@ -8,16 +9,17 @@
 //! ```
 
 use std::env;
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use libtest_mimic::{Arguments, Failed, Trial};
 use pg_replica_protocol::rules::Mutant;
-use sim::report::{RunOptions, RunReport, TraceDetail};
-use sim::scenario::{Document, Plan, files_of, mutant_name, mutant_named, read_file};
-use sim::streams::lock;
-use sim::tools::{Seeds, parse_seeds, run_in_thread, world_of};
+use sim_core::report::{RunOptions, RunReport, TraceDetail, WorldKind};
+use sim_core::runs::{Seeds, parse_seeds, run_in_thread, world_of};
+use sim_core::scenario::{Document, Plan, files_of, mutant_name, mutant_named, read_file};
+use sim_core::streams::lock;
 
 /// The profile from which each seed draws its schedule.
 const PROFILE: &str = "chaos/profiles/failovers.toml";
@@ -73,15 +75,22 @@ fn main() -> ExitCode {
 }
 
 fn prepare(shows_traces: bool) -> Result<(Arc<Simulation>, Vec<Trial>), String> {
+    // `cargo quick` starts this test in `sim/core`.
+    let mut folders = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
+    let root = folders.find(|folder| folder.join(PROFILE).exists()).ok_or("no repository")?;
+    env::set_current_dir(root).map_err(|error| format!("{}: {error}", root.display()))?;
     let seeds =
         variable("SIM_SEEDS", parse_seeds)?.map_or_else(|| parse_seeds(DEFAULT_SEEDS), Ok)?;
     let mutant = variable("SIM_MUTANT", mutant_named)?;
     let simulation = Arc::new(Simulation { mutant, shows_traces, totals: Mutex::default() });
     let mut tests = Vec::new();
     for file in files_of(&["scenarios", "chaos/corpus"]).map_err(|bad| bad.to_string())? {
-        let name = test_name(&file).to_owned();
-        let simulation = Arc::clone(&simulation);
-        tests.push(Trial::test(name, move || simulation.run_scenario(&file)));
+        let plan = read_file(&file).map(|document| document.plan(document.base().seed));
+        if plan.as_ref().is_ok_and(|plan| world_of(plan) != WorldKind::Messages) {
+            continue;
+        }
+        let (simulation, name) = (Arc::clone(&simulation), file.replace(".toml", ""));
+        tests.push(Trial::test(name.clone(), move || simulation.run_scenario(&name, &plan?)));
     }
     let profile = read_file(PROFILE).map_err(|bad| bad.to_string())?;
     for seeds in seeds.blocks(seeds.count().div_ceil(SCHEDULE_TESTS)) {
@@ -92,10 +101,6 @@ fn prepare(shows_traces: bool) -> Result<(Arc<Simulation>, Vec<Trial>), String> 
     Ok((simulation, tests))
 }
 
-fn test_name(file: &str) -> &str {
-    file.trim_end_matches(".toml")
-}
-
 /// The value of an environment variable; `None` if it is not set or empty.
 fn variable<T>(name: &str, parse: fn(&str) -> Result<T, String>) -> Result<Option<T>, String> {
     let text = env::var_os(name).filter(|text| !text.is_empty());
@@ -104,12 +109,10 @@ fn variable<T>(name: &str, parse: fn(&str) -> Result<T, String>) -> Result<Optio
 }
 
 impl Simulation {
-    fn run_scenario(&self, file: &str) -> Outcome {
-        let document = read_file(file)?;
-        let plan = document.plan(document.base().seed);
-        let report = self.run(&plan, TraceDetail::None);
+    fn run_scenario(&self, name: &str, plan: &Plan) -> Outcome {
+        let report = self.run(plan, TraceDetail::None);
         lock(&self.totals).scenarios += 1;
-        self.judge(&plan, &report, "", &format!("--exact {}", test_name(file)))
+        self.judge(plan, &report, "", &format!("--exact {name}"))
     }
 
     /// Stops at the first seed that fails.
@@ -128,9 +131,8 @@ impl Simulation {
     }
 
     fn run(&self, plan: &Plan, trace: TraceDetail) -> RunReport {
-        let (mutant, world) = (self.mutant, world_of(plan));
-        let options = RunOptions { mutant, world, trace, ..RunOptions::default() };
-        run_in_thread(sim::world::run, plan, &options)
+        let options = RunOptions { mutant: self.mutant, trace, ..RunOptions::default() };
+        run_in_thread(sim_core::world::run, plan, &options)
     }
 
     /// A failure says what was violated first, and how to see the same run again. `variables` and

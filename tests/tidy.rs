@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, iter};
 
 use pg_replica_protocol::rules::Mutant;
-use sim::scenario::mutant_name;
+use sim_core::scenario::mutant_name;
 
 const LINES_MAX: usize = 700;
 const COLUMNS_MAX: usize = 100;
@@ -61,10 +61,7 @@ fn sources(folder: &str) -> Vec<Source> {
 }
 
 fn all_sources() -> Vec<Source> {
-    ["src", "sim/src", "chaos/src", "tests", "sim/tests"]
-        .iter()
-        .flat_map(|folder| sources(folder))
-        .collect()
+    ["src", "sim", "chaos", "tests"].iter().flat_map(|folder| sources(folder)).collect()
 }
 
 /// The text without line comments and without what stands in string literals.
@@ -159,8 +156,9 @@ fn dependencies(folder: &str) -> Vec<String> {
 #[test]
 fn the_crates_depend_only_on_those_below_them() {
     // None of these has IO, so the compiler keeps it out of the protocol.
-    assert_eq!(dependencies("src/protocol"), ["serde", "serde_json", "thiserror", "time"]);
-    for folder in ["src/node", "sim"] {
+    let pure = ["derive_more", "itertools", "serde", "serde_json", "strum", "thiserror", "time"];
+    assert_eq!(dependencies("src/protocol"), pure);
+    for folder in ["src/node", "sim/core", "sim"] {
         let used = dependencies(folder);
         assert!(used.contains(&"pg_replica_protocol".into()), "{folder}: {used:?}");
         for real in ["pg_replica_host", "pg_replica_cli"] {
@@ -212,14 +210,14 @@ fn only_some_modules_use_the_operating_system() {
         "src/bin/",
         "sim/src/bin/",
         "sim/src/tools/",
-        "sim/src/scenario/read.rs",
-        "sim/src/sockets/certificates.rs",
-        "sim/src/world/canary.rs",
+        "sim/core/src/scenario/read.rs",
+        "sim/src/certificates.rs",
+        "sim/core/src/world/canary.rs",
         // The time of turmoil is that of tokio.
-        "sim/src/env/clock.rs",
+        "sim/core/src/env/clock.rs",
     ];
     let mut violations = Vec::new();
-    for source in sources_except(&["src", "sim/src"], &allowed) {
+    for source in sources_except(&["src", "sim/core/src", "sim/src"], &allowed) {
         let path = source.path.as_str();
         for (crate_name, modules) in
             [("tokio", ["net", "time", "process", "fs"]), ("std", ["net", "env", "process", "fs"])]
@@ -278,7 +276,7 @@ fn files_and_lines_are_short() {
 
 #[test]
 fn every_file_begins_with_a_module_header() {
-    let bare: Vec<String> = ["src", "sim/src", "chaos/src"]
+    let bare: Vec<String> = ["src", "sim/core/src", "sim/src", "chaos/src"]
         .iter()
         .flat_map(|folder| sources(folder))
         .filter(|source| !source.text.starts_with("//!"))
@@ -370,10 +368,10 @@ fn every_mutant_is_documented() {
 #[test]
 fn every_invariant_has_a_check_and_a_place_in_the_documents() {
     let safety = read("docs/safety.md");
-    let checks = files("sim/src/invariants", "rs");
+    let checks = files("sim/core/src/invariants", "rs");
     let mut violations = Vec::new();
     for number in 1..=11 {
-        let prefix = format!("sim/src/invariants/i{number:02}_");
+        let prefix = format!("sim/core/src/invariants/i{number:02}_");
         let Some(check) = checks.iter().find(|path| path.starts_with(&prefix)) else {
             violations.push(format!("I{number} has no file"));
             continue;

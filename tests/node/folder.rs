@@ -48,10 +48,6 @@ impl Folder {
         self.0.join(name).display().to_string()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        fs::read_dir(&self.0).expect("the directory exists").next().is_none()
-    }
-
     /// Creates the file with the members' secret, and returns its path. It is also their token.
     pub(crate) fn secret(&self) -> String {
         let secret = self.path("secret");

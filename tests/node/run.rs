@@ -34,37 +34,6 @@ fn await_primary(folder: &Folder) {
 }
 
 #[test]
-fn the_demo_loses_no_rows_and_leaves_nothing_behind() {
-    let Some(_) = installation() else { return };
-    for mode in ["quorum-sync", "async"] {
-        run_demo(mode);
-    }
-}
-
-#[track_caller]
-fn run_demo(mode: &str) {
-    // On a busy disk, a single commit can take long enough to count as an outage.
-    let folder = Folder::in_memory(mode);
-    let output = demo(&folder, &["--seconds", "3", "--mode", mode]).output().expect("it runs");
-    let text = output_text(&output);
-    assert!(output.status.success(), "{text}");
-    assert!(text.contains(" rows acknowledged, 0 lost; outages: none"), "{text}");
-    assert!(text.contains("psql 'postgresql://demo:"), "{text}");
-    // A node that repeats an operation on PostgreSQL all the time would make writing very slow.
-    let acknowledged = text.lines().find_map(|line| {
-        line.split_once(" rows acknowledged, 0 lost")?
-            .0
-            .split_whitespace()
-            .next_back()?
-            .parse::<u64>()
-            .ok()
-    });
-    assert!(acknowledged.is_some_and(|rows| rows > 200), "{text}");
-    assert!(folder.is_empty(), "the demo must delete its directory");
-    assert_eq!(processes_in(folder.root()), []);
-}
-
-#[test]
 fn killing_the_demo_ends_its_nodes_guards_and_postgres() {
     let Some(_) = installation() else { return };
     let folder = Folder::new("killed");

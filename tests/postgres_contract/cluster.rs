@@ -9,7 +9,7 @@ use pg_replica_protocol::ids::{ClusterId, Epoch, NodeId};
 use pg_replica_protocol::postgres::{
     Observation, PostgresError, StartMode, SyncStandbys, Upstream,
 };
-use sim::postgres::InterruptedPromotion;
+use sim_core::postgres::InterruptedPromotion;
 
 /// The outcome of writing a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use pg_replica_protocol::ids::{Epoch, Timeline};
 use pg_replica_protocol::postgres::{
     PostgresError, Process, Side, StartMode, StopMode, SyncStandbys,
 };
-use sim::postgres::InterruptedPromotion;
+use sim_core::postgres::InterruptedPromotion;
 
 use super::cluster::{
     SHORT_TIME, TestCluster, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap, bootstrap_pair,

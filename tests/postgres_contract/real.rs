@@ -19,7 +19,7 @@ use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, Timeline};
 use pg_replica_protocol::postgres::{Side, StopMode, timeline_of_promotion};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::{Value, json};
-use sim::postgres::InterruptedPromotion;
+use sim_core::postgres::InterruptedPromotion;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};

@@ -9,15 +9,15 @@ use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, NodeId};
 use pg_replica_protocol::postgres::SyncStandbys;
 use pg_replica_protocol::rules::Rules;
-use sim::env::endpoint::Endpoint;
-use sim::env::fabric::{Fabric, LinkFault};
-use sim::env::host::Host;
-use sim::postgres::{
+use sim_core::env::endpoint::Endpoint;
+use sim_core::env::fabric::{Fabric, LinkFault};
+use sim_core::env::host::Host;
+use sim_core::postgres::{
     InterruptedPromotion, Registry, Server, ServerConfig, SimPostgres, WriteOutcome,
 };
-use sim::record::facts::{Fact, FactSink, Row};
-use sim::scenario::PostgresFlaw;
-use sim::streams::{Concern, Streams};
+use sim_core::record::facts::{Fact, FactSink, Row};
+use sim_core::scenario::PostgresFlaw;
+use sim_core::streams::{Concern, Streams};
 
 use super::cluster::{TestCluster, WriteResult};
 
@@ -83,7 +83,7 @@ impl TestCluster for SimulatedCluster {
                 WriteOutcome::Broken => WriteResult::Unknown,
             }
         };
-        let timeout = std::pin::pin!(sim::env::clock::sleep(limit));
+        let timeout = std::pin::pin!(sim_core::env::clock::sleep(limit));
         match select(std::pin::pin!(writing), timeout).await {
             Either::Left((result, _)) => result,
             Either::Right(_) => WriteResult::Unknown,
@@ -166,6 +166,6 @@ impl TestCluster for SimulatedCluster {
     }
 
     async fn sleep(&self, span: Duration) {
-        sim::env::clock::sleep(span).await;
+        sim_core::env::clock::sleep(span).await;
     }
 }

@@ -21,9 +21,9 @@ use serde_json::json;
 use crate::report::{RunOptions, RunReport, Runner, Violation, WorldKind};
 use crate::scenario::{BadInput, Document, Plan, files_of, read_file};
 
-use super::threads::{run_in_thread, run_parallel};
 use super::{
-    Outcome, parse_seeds, prepare_certificates, print_skipped, tool_error, unsupported_reason,
+    Outcome, parse_seeds, prepare_certificates, print_skipped, run_in_thread, run_parallel,
+    tool_error, unsupported_reason,
 };
 
 #[derive(Args)]

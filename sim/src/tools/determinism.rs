@@ -9,8 +9,9 @@ use serde_json::json;
 use crate::report::{RunOptions, Runner, WorldKind};
 use crate::scenario::{BadInput, read_file};
 
-use super::threads::run_in_thread;
-use super::{EVERYTHING, Outcome, Seeds, parse_seeds, prepare_certificates, tool_error};
+use super::{
+    EVERYTHING, Outcome, Seeds, parse_seeds, prepare_certificates, run_in_thread, tool_error,
+};
 
 #[derive(Args)]
 pub(super) struct DeterminismArgs {

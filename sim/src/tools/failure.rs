@@ -12,8 +12,7 @@ use super::shrink::{
     DEFAULT_TIME_LIMIT, SearchLimits, Shrunk, find_smaller, first_violation,
     without_expected_violation,
 };
-use super::threads::run_in_thread;
-use super::{shrink, timeline};
+use super::{run_in_thread, shrink, timeline};
 
 /// The folder for the files of failed runs.
 pub(super) const FAILURES: &str = "target/sim-failures";

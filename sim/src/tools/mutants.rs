@@ -16,8 +16,10 @@ use crate::scenario::{BadInput, Document, Plan, mutant_name, parse_duration, rea
 
 use super::shrink::{SearchLimits, first_violation};
 use super::shrunk_failure::{EVENTS_MAX, ShrunkFailure, shrink_failure, table};
-use super::threads::{run_in_thread, run_parallel};
-use super::{EVERYTHING, Outcome, parse_mutant, prepare_certificates, tool_error, world_of};
+use super::{
+    EVERYTHING, Outcome, parse_mutant, prepare_certificates, run_in_thread, run_parallel,
+    tool_error, world_of,
+};
 
 /// The folder with scenarios written for one mutant each, named after it.
 const DIRECTED: &str = "scenarios/mutants";

@@ -10,9 +10,8 @@ use crate::report::{RunOptions, RunReport, Runner, TraceDetail, WorldKind};
 use crate::scenario::{BadInput, Document, Plan, files_of, read_file};
 
 use super::failure::Failures;
-use super::threads::run_in_thread;
 use super::{
-    Outcome, failure, parse_mutant, prepare_certificates, print_skipped, tool_error,
+    Outcome, failure, parse_mutant, prepare_certificates, print_skipped, run_in_thread, tool_error,
     unsupported_reason,
 };
 

@@ -14,8 +14,9 @@ use crate::shrink::{Trial, shrink};
 
 use super::failure::{SHRUNK, failure_file};
 use super::progress::Progress;
-use super::threads::{run_in_thread, run_parallel};
-use super::{Outcome, now, prepare_certificates, tool_error, unsupported_reason};
+use super::{
+    Outcome, now, prepare_certificates, run_in_thread, run_parallel, tool_error, unsupported_reason,
+};
 
 /// Time limit of the search after a failed `run` or `sweep`.
 pub(super) const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(60);

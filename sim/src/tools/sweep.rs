@@ -18,9 +18,9 @@ use crate::scenario::{BadInput, Document, read_file};
 use super::coverage::{self, ReachedStates};
 use super::failure::Failures;
 use super::progress::Progress;
-use super::threads::{InOrder, run_in_thread, run_parallel};
+use super::threads::{InOrder, run_parallel};
 use super::{
-    Outcome, Seeds, failure, now, parse_mutant, parse_seeds, prepare_certificates,
+    Outcome, Seeds, failure, now, parse_mutant, parse_seeds, prepare_certificates, run_in_thread,
     unsupported_reason,
 };
 

@@ -1,48 +1,8 @@
-//! Runs each simulation in a thread of its own, several of them in parallel.
+//! Runs several simulations in parallel.
 
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, mpsc};
 use std::thread;
-
-use crate::record::plan_time::PlanTime;
-use crate::report::{RunOptions, RunReport, Runner, Violation, panic_message};
-use crate::scenario::Plan;
-
-/// Stack size of a run's thread. The futures of a run are deeply nested.
-const STACK_BYTES: usize = 16 << 20;
-
-/// Prefix of the thread names of runs.
-const NAME: &str = "seed-";
-
-/// Runs a plan in a thread of its own. A panic is reported as a violation.
-pub fn run_in_thread(runner: Runner, plan: &Plan, options: &RunOptions) -> RunReport {
-    let (own_plan, own_options) = (plan.clone(), *options);
-    let thread = thread::Builder::new()
-        .name(format!("{NAME}{}", plan.seed))
-        .stack_size(STACK_BYTES)
-        .spawn(move || catch_unwind(AssertUnwindSafe(|| runner(&own_plan, &own_options))))
-        .expect("the operating system grants a thread");
-    match thread.join().expect("a run's panic is caught within its thread") {
-        Ok(report) => report,
-        Err(panic) => {
-            let at = PlanTime::default();
-            let what = panic_message(&*panic);
-            let violation = Violation { invariant: "panic".into(), at, what };
-            RunReport {
-                seed: plan.seed,
-                plan_hash: plan.hash(),
-                violations: vec![violation],
-                ..RunReport::default()
-            }
-        }
-    }
-}
-
-/// Whether the current thread executes a run.
-pub(super) fn is_run_thread() -> bool {
-    thread::current().name().is_some_and(|name| name.starts_with(NAME))
-}
 
 /// Brings results that arrive in any order back into the order of their numbers, starting at 0.
 #[derive(Debug)]

@@ -10,8 +10,7 @@ use crate::scenario::{BadInput, Document, Plan, read_file};
 use crate::timeline::{overview_file, page};
 
 use super::shrink::without_expected_violation;
-use super::threads::run_in_thread;
-use super::{Outcome, prepare_certificates, tool_error, unsupported_reason};
+use super::{Outcome, prepare_certificates, run_in_thread, tool_error, unsupported_reason};
 
 #[derive(Args)]
 pub(super) struct TimelineArgs {

@@ -1,8 +1,8 @@
 //! The sockets world is deterministic too, and shows more than the messages world.
 
 use sim::report::{RunOptions, RunReport, TraceDetail, WorldKind};
-use sim::scenario::read_file;
-use sim::tools::run_in_thread;
+use sim::scenario::{files_of, read_file};
+use sim::tools::{run_in_thread, world_of};
 use sim::world::run;
 
 use super::house::{root, said_by_sim};
@@ -11,6 +11,22 @@ fn report(file: &str, seed: u64, trace: TraceDetail) -> RunReport {
     let document = read_file(&root().join(file).to_string_lossy()).expect("a good file");
     let world = WorldKind::Sockets;
     run_in_thread(run, &document.plan(seed), &RunOptions { world, trace, ..RunOptions::default() })
+}
+
+/// `tests/simulation.rs` runs all other scenarios.
+#[test]
+fn the_scenarios_that_need_sockets_are_clean() {
+    let folders = ["scenarios", "chaos/corpus"].map(|it| root().join(it).display().to_string());
+    let mut count = 0;
+    for file in files_of(&folders).unwrap() {
+        let document = read_file(&file).unwrap();
+        let seed = document.base().seed;
+        if world_of(&document.plan(seed)) == WorldKind::Sockets {
+            assert_eq!(report(&file, seed, TraceDetail::None).violations, [], "{file}");
+            count += 1;
+        }
+    }
+    assert!(count >= 8, "only {count} scenarios need sockets");
 }
 
 #[test]

@@ -17,10 +17,10 @@ mod cluster;
 mod copies;
 mod event_log;
 mod faults;
-mod full_node;
 mod hostile_clients;
 mod http_clients;
 mod logged_errors;
+mod node;
 mod observer;
 mod operator;
 mod rare_states;
@@ -53,14 +53,15 @@ use crate::report::{
     CLUSTER_NOT_READY, Measured, RunOptions, RunReport, Violation, WorldKind, panic_message,
 };
 use crate::scenario::{Answer, Fault, Order, Plan, PlanEvent, Process};
-use crate::sockets::certificates::certificate_folder;
 use crate::streams::lock;
 use crate::workload::{
     ClientPlan, Consistency, Ended, History, Workload, check_final_rows, find_anomalies,
 };
 
 use canary::process_entropy;
+pub use cluster::MemberHost;
 use cluster::World;
+pub use node::{FullNodes, run_with_board, status_board};
 
 /// Limit for the bootstrap, until all standbys stream.
 const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(60);
@@ -83,18 +84,26 @@ const OPERATOR_PATIENCE: Duration = Duration::from_secs(10);
 /// The interval between two checks of all servers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs a plan. The caller must provide a thread that runs nothing else.
+/// Runs a plan in the messages world. The caller must provide a thread that runs nothing else.
 #[must_use]
 pub fn run(plan: &Plan, options: &RunOptions) -> RunReport {
-    run_and_check_leaks(plan, options).0
+    assert_eq!(options.world, WorldKind::Messages, "the other worlds need `run_with`");
+    run_and_check_leaks(None, plan, options).0
+}
+
+/// The same in the sockets world or the turmoil world.
+#[must_use]
+pub fn run_with(nodes: &'static dyn FullNodes, plan: &Plan, options: &RunOptions) -> RunReport {
+    run_and_check_leaks(Some(nodes), plan, options).0
 }
 
 /// Runs a plan. The second result says whether objects of the run were leaked.
-fn run_and_check_leaks(plan: &Plan, options: &RunOptions) -> (RunReport, LeakCheck) {
+fn run_and_check_leaks(
+    full_nodes: Option<&'static dyn FullNodes>,
+    plan: &Plan,
+    options: &RunOptions,
+) -> (RunReport, LeakCheck) {
     rt::unbind_all();
-    if options.world != WorldKind::Messages {
-        certificate_folder();
-    }
     let errors = logged_errors::ErrorLog::install();
     let runtime = madsim::runtime::Runtime::with_seed_and_config(plan.seed, Default::default());
     let shared_world: Arc<std::sync::Mutex<Option<Arc<World>>>> = Arc::default();
@@ -109,7 +118,7 @@ fn run_and_check_leaks(plan: &Plan, options: &RunOptions) -> (RunReport, LeakChe
             let nodes: BTreeSet<NodeId> = plan.cluster.members().chain(joining).collect();
             let (plan, options, shared_world) = (plan.clone(), *options, Arc::clone(&shared_world));
             let run = async move {
-                let world = World::new(&plan, &options);
+                let world = World::new(full_nodes, &plan, &options);
                 *lock(&shared_world) = Some(world.clone());
                 let measured = run_phases(&world, options.canary).await;
                 world.stop();
@@ -513,12 +522,13 @@ mod tests {
     /// A sweep makes thousands of runs in one process, so a run must not leak memory.
     #[test]
     fn a_finished_run_leaks_no_memory() {
-        let profile = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos/profiles/everything.toml");
+        let profile = concat!(env!("CARGO_MANIFEST_DIR"), "/../../chaos/profiles/everything.toml");
         let profile = read_file(profile).expect("a good profile");
         for seed in 51..=53 {
             let plan = profile.plan(seed);
             let thread = std::thread::Builder::new().stack_size(16 << 20);
-            let run = thread.spawn(move || run_and_check_leaks(&plan, &RunOptions::default()));
+            let run =
+                thread.spawn(move || run_and_check_leaks(None, &plan, &RunOptions::default()));
             let (report, leak_check) = run.expect("a thread").join().expect("a run catches panics");
             assert_eq!(report.violations, []);
             assert!(!leak_check.has_leaked(), "seed {seed}");

@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn a_derived_plan_depends_only_on_the_known_plan_and_the_seed() {
-        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos/profiles/everything.toml");
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../chaos/profiles/everything.toml");
         let Ok(Document::Profile(profile)) = read_file(file) else { panic!("a good profile") };
         let mut different = BTreeSet::new();
         let (mut kept, mut all) = (0, 0);

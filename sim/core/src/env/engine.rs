@@ -104,7 +104,7 @@ pub(crate) fn elapsed() -> Option<Duration> {
 
 /// Starts a task in the process of the caller.
 #[allow(clippy::disallowed_methods, reason = "turmoil's tasks are tokio's")]
-pub(crate) fn spawn(future: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+pub fn spawn(future: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
     let (future, handle) = abortable(future);
     if is_turmoil() {
         drop(tokio::spawn(future));

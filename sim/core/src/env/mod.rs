@@ -7,7 +7,7 @@
 pub mod clock;
 pub mod disk;
 pub mod endpoint;
-pub(crate) mod engine;
+pub mod engine;
 pub mod fabric;
 pub mod guard;
 pub mod host;

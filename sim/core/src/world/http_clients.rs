@@ -11,15 +11,13 @@ use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse};
 use pg_replica_protocol::ids::{CommandId, NodeId};
 
 use crate::env::clock::{sleep, true_now};
-use crate::env::endpoint::Endpoint;
 use crate::env::engine;
 use crate::record::trace::LineKind;
 use crate::scenario::{Fault, Plan};
-use crate::sockets::{Service, TurmoilTcp, address};
+use crate::sockets::{Service, address};
 use crate::streams::lock;
 
 use super::cluster::World;
-use super::full_node;
 
 /// Interval of the load balancer's health checks.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -109,14 +107,9 @@ impl World {
         as_operator: bool,
         deadline: Duration,
     ) -> Result<HttpResponse, HttpError> {
-        let tls = as_operator.then(full_node::operator_tls);
-        let (tls, address) = (tls.as_ref(), address(node, Service::Http));
-        match &self.tcp {
-            Some(tcp) => {
-                request.send_over(&tcp.at(Endpoint::Operator), &address, tls, deadline).await
-            }
-            None => request.send_over(&TurmoilTcp, &address, tls, deadline).await,
-        }
+        let full_nodes = self.full_nodes.expect("only complete nodes get HTTP requests");
+        let address = address(node, Service::Http);
+        full_nodes.send(request, &address, self.tcp.as_ref(), as_operator, deadline).await
     }
 }
 

@@ -8,7 +8,7 @@ use std::{io, thread};
 use pg_replica_node::certificate_authority::{CertificatePlan, provide};
 use pg_replica_protocol::ids::NodeId;
 
-use super::{CLUSTER, MEMBERS_MAX};
+use crate::sockets::{CLUSTER, MEMBERS_MAX};
 
 /// The folder with the certificates. All simulated clusters share one certificate authority.
 pub(crate) fn certificate_folder() -> &'static Path {

@@ -14,7 +14,6 @@ use pg_replica_protocol::postgres::{Process as ServerProcess, Side};
 use pg_replica_protocol::rules::Rules;
 
 use crate::env::clock::{sleep, true_now};
-use crate::env::endpoint::Endpoint;
 use crate::env::engine;
 use crate::env::fabric::Fabric;
 use crate::env::guard::SimGuard;
@@ -27,14 +26,14 @@ use crate::record::plan_time::PlanTime;
 use crate::record::trace::{LineKind, Trace};
 use crate::report::{RunOptions, TraceDetail, Violation, WorldKind};
 use crate::scenario::Plan;
-use crate::sockets::{CLUSTER, Service, SimTcp, TurmoilTcp};
+use crate::sockets::{CLUSTER, SimTcp};
 use crate::streams::{Concern, Streams, lock};
 use crate::workload::Workload;
 
 use super::event_log::EventLog;
 use super::faults::HostSnapshot;
-use super::full_node::{run_full_node, run_node};
 use super::http_clients::HealthChecks;
+use super::node::{FullNodes, run_node};
 use super::observer::{Counters, MemberObserver};
 use super::operator::Orders;
 use super::server_facts::WorldFacts;
@@ -45,11 +44,15 @@ const SERVICE_RESTART: Duration = Duration::from_millis(500);
 
 /// A host and what runs on it.
 #[derive(Clone)]
-pub(super) struct MemberHost {
-    pub(super) host: Host,
-    pub(super) server: Server,
-    pub(super) guard: SimGuard,
-    pub(super) config: Arc<NodeConfig>,
+pub struct MemberHost {
+    /// The host.
+    pub host: Host,
+    /// Its PostgreSQL server.
+    pub server: Server,
+    /// Its guard.
+    pub guard: SimGuard,
+    /// The configuration of its node.
+    pub config: Arc<NodeConfig>,
     /// Whether its node begins scheduled switchovers. Only plans that schedule one pay for the task
     /// and for the status board that it reads.
     pub(super) runs_schedule: bool,
@@ -64,7 +67,8 @@ pub(super) struct World {
     pub(super) streams: Streams,
     pub(super) fabric: Fabric,
     pub(super) exchange: Exchange,
-    kind: WorldKind,
+    /// `None` in the messages world.
+    pub(super) full_nodes: Option<&'static dyn FullNodes>,
     /// Simulated TCP, in the sockets world.
     pub(super) tcp: Option<SimTcp>,
     /// The last answers to the load balancer's health checks, in the sockets world.
@@ -109,7 +113,11 @@ impl fmt::Debug for World {
 }
 
 impl World {
-    pub(super) fn new(plan: &Plan, options: &RunOptions) -> Arc<Self> {
+    pub(super) fn new(
+        full_nodes: Option<&'static dyn FullNodes>,
+        plan: &Plan,
+        options: &RunOptions,
+    ) -> Arc<Self> {
         let mutant = options.mutant.or(plan.mutant);
         let rules = mutant.map_or(Rules::ALL_KEPT, Rules::broken_by);
         let streams = Streams::new(plan.seed);
@@ -123,7 +131,7 @@ impl World {
             rules,
             exchange: Exchange::new(fabric.clone(), rules),
             registry: Registry::new(fabric.clone()),
-            kind: options.world,
+            full_nodes,
             tcp,
             health_checks: Mutex::default(),
             fabric,
@@ -159,7 +167,7 @@ impl World {
 
     /// Whether the members can be reached over HTTP.
     pub(super) fn has_http(&self) -> bool {
-        self.kind != WorldKind::Messages
+        self.full_nodes.is_some()
     }
 
     pub(super) fn shared_self(&self) -> Arc<World> {
@@ -311,16 +319,11 @@ impl World {
         observer: Arc<dyn Observer>,
     ) -> impl Future<Output = Result<(), RunError>> + Send + use<> {
         let (exchange, tcp) = (self.exchange.clone(), self.tcp.clone());
-        let node = member.host.node();
+        let full_nodes = self.full_nodes;
         async move {
-            if let Some(tcp) = tcp {
-                let ports = [Service::Peers, Service::Http].map(|port| tcp.listen(node, port));
-                run_full_node(member, tcp.at(Endpoint::Host(node)), ports, observer).await
-            } else if engine::is_turmoil() {
-                let ports = [Service::Peers, Service::Http].map(TurmoilTcp::listen);
-                run_full_node(member, TurmoilTcp, ports, observer).await
-            } else {
-                run_node(member, &exchange, observer).await
+            match full_nodes {
+                Some(full_nodes) => full_nodes.run(member, tcp, observer).await,
+                None => run_node(member, &exchange, observer).await,
             }
         }
     }

@@ -6,7 +6,6 @@
 //! connections, a host that crashes tells nobody, a restarted host answers unknown connections with
 //! a reset, and a frozen host receives nothing until it continues.
 
-pub(crate) mod certificates;
 mod connection;
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,33 @@
+//! The deterministic simulator. It runs the real code of `pg_replica` in a simulated world, injects
+//! faults, and checks the invariants I1 to I11.
+//!
+//! Suggested reading order:
+//!
+//! * The checks: `invariants`, `workload` (clients, and what they observed) and `record` (what a
+//!   run writes down).
+//! * A run: `scenario` (the plan), `nemesis` (injects the faults), `world` (everything together),
+//!   `report` (the result) and `runs` (seeds and threads).
+//! * What a node runs on: `env` (the simulated host), `postgres` (the model of PostgreSQL),
+//!   `sockets` (TCP for the product's own transport) and `streams` (random numbers).
+//!
+//! The node and its Raft library are compiled once for each kind of network. This crate compiles
+//! them only for simulated messages. The crate `sim` adds the other networks, and the tools.
+
+#[cfg(not(madsim))]
+compile_error!(
+    "the simulator needs `--cfg madsim`, which .cargo/config.toml sets: a RUSTFLAGS variable in \
+     the environment replaces that list, so unset it or add `--cfg madsim --cfg tokio_unstable`"
+);
+
+pub mod env;
+pub mod invariants;
+pub mod nemesis;
+pub mod postgres;
+pub mod record;
+pub mod report;
+pub mod runs;
+pub mod scenario;
+pub mod sockets;
+pub mod streams;
+pub mod workload;
+pub mod world;
