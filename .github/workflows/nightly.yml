@@ -8,22 +8,25 @@ permissions:
   contents: read
 
 jobs:
+  groups:
+    runs-on: ubuntu-24.04
+    outputs:
+      names: ${{ steps.list.outputs.names }}
+    steps:
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
+        with:
+          persist-credentials: false
+      - id: list
+        run: echo "names=$(ci/nightly --groups | jq -Rnc '[inputs]')" >> "$GITHUB_OUTPUT"
+
   nightly:
+    needs: groups
     runs-on: ubuntu-24.04
     timeout-minutes: 350
     strategy:
       fail-fast: false
       matrix:
-        # Each job gets a part that fits into its time limit.
-        steps:
-          - sweep
-          - profiles sockets determinism
-          - mutants envelope
-          - processes versions
-          - load measure recipes
-          - deploy
-          - security
-          - first-commands
+        steps: ${{ fromJSON(needs.groups.outputs.names) }}
     steps:
       - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
         with:
