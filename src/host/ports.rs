@@ -8,8 +8,8 @@
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use pg_replica_node::env::Entropy;
 
 use super::OsEntropy;
@@ -24,7 +24,7 @@ const EPHEMERAL_PORT_MIN: u16 = 32_768;
 pub fn free(count: usize) -> io::Result<Vec<u16>> {
     static NEXT: Mutex<Option<u16>> = Mutex::new(None);
     let usable = usable_ports(&std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range"));
-    let mut next = NEXT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut next = NEXT.lock();
     // A random start, so that two processes that start together get different ports.
     let first = next.unwrap_or_else(|| random_port(&usable));
     let found = find_free(&usable, first, count)?;

@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_node::api::RoutePage;
 use pg_replica_node::http::HttpRequest;
 use pg_replica_protocol::certificate_names::member_name;
@@ -19,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::session::{ServerStart, Session};
 
 use super::tls::{Connectors, TlsFiles};
-use super::{Shared, WAIT_LIMIT, connection, lock};
+use super::{Shared, WAIT_LIMIT, connection};
 
 /// How often the router decides whom to ask. While clients wait for a primary, it asks all.
 const TICK: Duration = Duration::from_millis(25);
@@ -106,12 +107,12 @@ impl Cluster {
     }
 
     pub(super) fn connectors(&self) -> Connectors {
-        lock(&self.known).connectors.clone()
+        self.known.lock().connectors.clone()
     }
 
     /// The addresses of the standbys that take clients.
     pub(super) fn standbys(&self) -> Vec<String> {
-        let known = lock(&self.known);
+        let known = self.known.lock();
         let nodes: BTreeSet<&NodeId> = known.standbys.values().collect();
         let standbys = nodes.into_iter().filter(|node| Some(**node) != known.page.primary);
         standbys.filter_map(|node| known.page.postgres.get(node).cloned()).collect()
@@ -119,7 +120,7 @@ impl Cluster {
 
     /// Why there is no route, for a client whose time is up.
     pub(super) fn why_no_primary(&self) -> String {
-        let known = lock(&self.known);
+        let known = self.known.lock();
         if known.is_silent_for(CALM_INTERVAL + ANSWER_LIMIT) {
             return format!("no member answers ({})", known.last_error);
         }
@@ -127,7 +128,7 @@ impl Cluster {
     }
 
     pub(super) fn note_login(&self, start: ServerStart) {
-        let mut lsn = lock(&self.lsn);
+        let mut lsn = self.lsn.lock();
         if lsn.0 != start {
             *lsn = (start, Lsn::default());
         }
@@ -139,12 +140,12 @@ impl Cluster {
     }
 
     pub(super) fn share_lsn(&self, session: &mut Session) {
-        let mut lsn = lock(&self.lsn);
+        let mut lsn = self.lsn.lock();
         lsn.1 = session.share_lsn(lsn.0, lsn.1);
     }
 
     fn addresses(&self) -> Vec<String> {
-        let known = lock(&self.known);
+        let known = self.known.lock();
         let mut addresses: BTreeSet<&String> = known.apis.values().collect();
         let lacks_some = known.page.postgres.keys().any(|node| !known.apis.contains_key(node));
         if addresses.is_empty() || lacks_some || known.is_silent_for(2 * CALM_INTERVAL) {
@@ -155,7 +156,7 @@ impl Cluster {
 
     async fn ask(&self, address: &str, path: &str) {
         // A position counts only for a start of the server that was known before the question.
-        let (start, tls) = (lock(&self.lsn).0, self.connectors().api);
+        let (start, tls) = (self.lsn.lock().0, self.connectors().api);
         let asked = HttpRequest::get(path).send(address, Some(&tls), ANSWER_LIMIT);
         let page = match timeout(ANSWER_LIMIT, asked).await {
             Ok(Ok(answer)) => serde_json::from_slice::<RoutePage>(&answer.body).map_err(|_| {
@@ -164,11 +165,11 @@ impl Cluster {
             Ok(Err(why)) => Err(why.to_string()),
             Err(_) => Err(format!("{address}: no response in time")),
         };
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         known.standbys.remove(address);
         match page.and_then(|page| known.accept(address, page)) {
             Ok(page) => {
-                let mut lsn = lock(&self.lsn);
+                let mut lsn = self.lsn.lock();
                 if lsn.0 == start && start.epoch == page.epoch {
                     lsn.1 = lsn.1.max(page.flush_lsn.unwrap_or_default());
                 }
@@ -182,7 +183,7 @@ impl Cluster {
     async fn check_silent_primary(&self) {
         let route = self.route.borrow().clone();
         let Some(primary) = &route.primary else { return };
-        if lock(&self.known).primary_heard_at.elapsed() >= WAIT_LIMIT {
+        if self.known.lock().primary_heard_at.elapsed() >= WAIT_LIMIT {
             let is_unreachable = connection::connect(&primary.address).await.is_err();
             self.route.send_if_modified(|it| {
                 it.continues(&route)
@@ -261,7 +262,7 @@ pub(super) async fn follow_primary(shared: Arc<Shared>) -> Infallible {
             (asked_at, turn) = (Instant::now(), turn + 1);
         }
         for address in addresses {
-            if lock(&shared.cluster.known).busy.insert(address.clone()) {
+            if shared.cluster.known.lock().busy.insert(address.clone()) {
                 tokio::spawn(ask_and_rest(shared.clone(), address));
             }
         }
@@ -273,7 +274,7 @@ async fn ask_and_rest(shared: Arc<Shared>, address: String) {
     let begun = Instant::now();
     shared.cluster.ask(&address, "/route").await;
     sleep((begun.elapsed() * REST_FACTOR).min(CALM_INTERVAL)).await;
-    lock(&shared.cluster.known).busy.remove(&address);
+    shared.cluster.known.lock().busy.remove(&address);
 }
 
 pub(super) async fn follow_members(shared: Arc<Shared>) {
@@ -285,11 +286,11 @@ pub(super) async fn follow_members(shared: Arc<Shared>) {
         }
         sleep(MEMBERS_INTERVAL).await;
         match cluster.files.load(Some(&cluster.connectors())) {
-            Ok(connectors) => lock(&cluster.known).connectors = connectors,
+            Ok(connectors) => cluster.known.lock().connectors = connectors,
             Err(why) => tracing::warn!("keeping the present certificates: {why}"),
         }
         cluster.check_silent_primary().await;
-        let is_silent = lock(&cluster.known).is_silent_for(MEMBERS_INTERVAL);
+        let is_silent = cluster.known.lock().is_silent_for(MEMBERS_INTERVAL);
         if !std::mem::replace(&mut has_warned, is_silent) && is_silent {
             tracing::warn!("{}; the router keeps asking", cluster.why_no_primary());
         }

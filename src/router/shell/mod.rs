@@ -14,9 +14,10 @@ use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_node::http;
 use pg_replica_node::sockets::Tcp;
 use pg_replica_protocol::address::Address;
@@ -199,8 +200,4 @@ async fn accept(listener: Listener, service: Service, shared: Arc<Shared>) {
             }
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,10 +2,11 @@
 //! [`Session`], and gives the session a server whenever it needs one.
 
 use std::future::{pending, poll_fn};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -16,7 +17,7 @@ use super::cluster::{Route, Server};
 use super::connection::{CHUNK_BYTES, CLIENT_LIMIT, Connection, shrink};
 use super::login::{self, Credentials, Failure, LoggedIn};
 use super::metrics::Entered;
-use super::{Shared, WAIT_LIMIT, lock};
+use super::{Shared, WAIT_LIMIT};
 
 /// How a request of a session is cancelled.
 #[derive(Default)]
@@ -39,9 +40,9 @@ pub(super) async fn serve(mut client: Connection, shared: &Shared) {
 
 /// Returns when the server has closed the connection, as a client expects.
 async fn cancel(key: [u8; 8], shared: &Shared) -> Option<()> {
-    let session = lock(&shared.cancellations).get(&key)?.clone();
+    let session = shared.cancellations.lock().get(&key)?.clone();
     session.wanted.notify_one();
-    let (to, key) = lock(&session.target).clone()?;
+    let (to, key) = session.target.lock().clone()?;
     let (mut server, mut request) = (login::connect_with_tls(shared, &to).await.ok()?, Vec::new());
     message::put_packet(&mut request, &[&message::CANCEL_REQUEST.to_be_bytes(), &key]);
     server.send(request).await.ok()?;
@@ -79,10 +80,10 @@ async fn begin(mut client: Connection, startup: Startup, shared: &Shared) {
         busy: None,
     };
     relay.attach(login);
-    lock(&shared.cancellations).insert(key, relay.cancellation.clone());
+    shared.cancellations.lock().insert(key, relay.cancellation.clone());
     let _counted = shared.counts.sessions.enter();
     relay.run(&mut credentials).await;
-    lock(&shared.cancellations).remove(&key);
+    shared.cancellations.lock().remove(&key);
     relay.end().await;
 }
 
@@ -111,7 +112,7 @@ struct Gone;
 impl Relay<'_> {
     fn attach(&mut self, login: LoggedIn) {
         let target = login.route.primary.clone().map(|to| (to, login.greeting.cancel_key));
-        *lock(&self.cancellation.target) = target;
+        *self.cancellation.target.lock() = target;
         (self.server, self.route) = (Some(login.server), login.route);
     }
 
@@ -126,7 +127,7 @@ impl Relay<'_> {
                 detached = None;
             } else if need != Need::End {
                 self.server = None;
-                *lock(&cancellation.target) = None;
+                *cancellation.target.lock() = None;
                 detached.get_or_insert_with(|| shared.counts.detached.enter());
             }
             match need {

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use pg_replica_protocol::certificate_names::member_name;
 use pg_replica_protocol::ids::NodeId;
 use ring::digest::{SHA256, digest};
@@ -34,7 +34,7 @@ static WRITING: Mutex<()> = Mutex::new(());
 
 /// Writes both files. PostgreSQL reads them when it starts or reloads.
 pub(crate) fn write(instance: &PostgresInstance, accepts_clients: bool) -> io::Result<()> {
-    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _writing = WRITING.lock();
     write_both(instance, accepts_clients)
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn set_members(
 /// Writes both files without the user's maps, until their text changes. One invalid line makes
 /// PostgreSQL ignore all maps, and then neither the node nor another member can log in.
 pub(crate) fn leave_out_maps_of_user(instance: &PostgresInstance) -> io::Result<()> {
-    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _writing = WRITING.lock();
     let of_user = instance.read_text(&instance.data.join("pg_ident.conf"))?;
     if write_if_changed(instance, &instance.home.join(REFUSED_FILE), &of_user)? {
         tracing::warn!(

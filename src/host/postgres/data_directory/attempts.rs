@@ -1,9 +1,9 @@
 //! What failed rewinds and base backups tell the next attempt, so that no attempt is repeated
 //! without end, and none fills the disk.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::time::Instant;
@@ -31,16 +31,12 @@ struct Failures {
 }
 
 impl Attempts {
-    fn failures(&self) -> MutexGuard<'_, Failures> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn has_saved_wal(&self, from: Lsn, to: Lsn) -> bool {
-        self.failures().saved_wal.is_some_and(|saved| saved.0 <= from && to <= saved.1)
+        self.0.lock().saved_wal.is_some_and(|saved| saved.0 <= from && to <= saved.1)
     }
 
     pub(super) fn note_saved_wal(&self, from: Lsn, to: Lsn) {
-        self.failures().saved_wal = Some((from, to));
+        self.0.lock().saved_wal = Some((from, to));
     }
 
     /// Passes the result of a rewind on. Too many failures become a permanent one.
@@ -48,7 +44,7 @@ impl Attempts {
         &self,
         result: Result<T, PostgresError>,
     ) -> Result<T, PostgresError> {
-        let mut failures = self.failures();
+        let mut failures = self.0.lock();
         let Err(why) = result else {
             *failures = Failures::default();
             return result;
@@ -62,7 +58,7 @@ impl Attempts {
 
     /// Fails if the last base backup has filled the disk, and this one would as well.
     pub(crate) fn check_space(&self, instance: &PostgresInstance) -> Result<(), PostgresError> {
-        let Some((free, at)) = self.failures().no_space else { return Ok(()) };
+        let Some((free, at)) = self.0.lock().no_space else { return Ok(()) };
         if at.elapsed() > NO_SPACE_PAUSE || instance.free_bytes() > free + free / 8 {
             return Ok(());
         }
@@ -82,9 +78,9 @@ impl Attempts {
         result: &Result<(), PostgresError>,
     ) {
         match result {
-            Ok(()) => *self.failures() = Failures::default(),
+            Ok(()) => *self.0.lock() = Failures::default(),
             Err(why) if why.to_string().contains("No space left on device") => {
-                self.failures().no_space = Some((instance.free_bytes(), Instant::now()));
+                self.0.lock().no_space = Some((instance.free_bytes(), Instant::now()));
             }
             Err(_) => {}
         }

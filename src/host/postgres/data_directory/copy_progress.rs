@@ -2,9 +2,9 @@
 
 use std::path::Path;
 use std::pin::pin;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_protocol::postgres::{PostgresError, Progress};
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -23,11 +23,11 @@ pub(crate) struct CopyProgress(Mutex<Option<Progress>>);
 
 impl CopyProgress {
     pub(crate) fn get(&self) -> Option<Progress> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 
     fn set(&self, progress: Option<Progress>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+        *self.0.lock() = progress;
     }
 
     /// Runs one of these programs. `reads` gets each line of its standard error.

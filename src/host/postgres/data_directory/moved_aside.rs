@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use pg_replica_protocol::postgres::PostgresError;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::time::{ClockId, clock_gettime};
@@ -107,11 +107,11 @@ pub(crate) struct MovedAside(Mutex<BTreeMap<PathBuf, u64>>);
 
 impl MovedAside {
     pub(crate) fn total_bytes(&self) -> u64 {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).values().sum()
+        self.0.lock().values().sum()
     }
 
     pub(crate) fn update(&self, instance: &PostgresInstance) -> io::Result<()> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let known = self.0.lock().clone();
         let mut sizes = BTreeMap::new();
         for folder in list(instance)? {
             let parts = own_folder_of(instance, &folder).into_iter().chain([folder.clone()]);
@@ -119,7 +119,7 @@ impl MovedAside {
             let size = known.get(&folder).copied().map_or_else(count, Ok)?;
             sizes.insert(folder, size);
         }
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = sizes;
+        *self.0.lock() = sizes;
         Ok(())
     }
 }

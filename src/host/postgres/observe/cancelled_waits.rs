@@ -1,7 +1,7 @@
 //! Commits that were acknowledged although no standby had confirmed them: their clients cancelled
 //! the wait. PostgreSQL reports each in the server log only.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::server_log;
@@ -19,12 +19,12 @@ struct Count {
 
 impl CancelledWaits {
     pub(super) fn total(&self) -> u64 {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).total
+        self.0.lock().total
     }
 
     /// Reads what the server has logged since the last call.
     pub(super) fn update(&self, instance: &PostgresInstance) {
-        let mut count = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut count = self.0.lock();
         let mut from = count.read.unwrap_or_else(|| server_log::length(instance));
         let before = count.total;
         loop {

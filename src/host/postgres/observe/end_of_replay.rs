@@ -10,9 +10,9 @@
 //!   nothing: the process, or the whole host, may have been frozen.
 
 use std::fs;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_protocol::ids::Lsn;
 use tokio::time::Instant;
 
@@ -49,15 +49,11 @@ struct ReplayPosition {
 }
 
 impl IdleReplay {
-    fn lock(&self) -> MutexGuard<'_, Option<IdleSince>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the startup process has polled for WAL since its replay LSN last changed. This has
     /// to be read before the server is queried, because the answer does not show what happens
     /// later.
     pub(super) fn has_polled(&self) -> bool {
-        let idle = *self.lock();
+        let idle = *self.0.lock();
         idle.is_some_and(|idle| {
             waits_of(idle.position.startup_pid) >= Some(idle.waits + POLLED_WAITS)
         })
@@ -71,7 +67,7 @@ impl IdleReplay {
         has_polled: bool,
     ) -> bool {
         if !state.in_recovery || !state.waits_for_wal() || state.receiver.is_some() {
-            *self.lock() = None;
+            *self.0.lock() = None;
             return false;
         }
         let (receive_lsn, Some(replay_lsn)) = (state.receive_lsn, state.replay_lsn) else {
@@ -100,7 +96,7 @@ impl IdleReplay {
         has_polled: bool,
         now: Instant,
     ) -> bool {
-        let mut idle = self.lock();
+        let mut idle = self.0.lock();
         match *idle {
             Some(idle) if idle.position == position => {
                 has_polled && now.duration_since(idle.at) > retry_interval + READ_TIME

@@ -8,7 +8,7 @@ mod query;
 mod stream_refusal;
 
 use std::fmt::Display;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use pg_replica_protocol::postgres::{Observation, PostgresError, Process, Side};
 use tokio::sync::Mutex;
@@ -38,7 +38,7 @@ pub(super) struct Observer {
     /// the server a new process, and planning them again.
     session: Mutex<Option<PreparedSession>>,
     /// The server that was seen last.
-    known: std::sync::Mutex<Option<Arc<KnownServer>>>,
+    known: parking_lot::Mutex<Option<Arc<KnownServer>>>,
     idle_replay: IdleReplay,
     refusals: StreamRefusals,
     cancelled_waits: CancelledWaits,
@@ -77,7 +77,7 @@ impl Observer {
         upstream: &FollowedUpstream,
     ) -> Result<Observation, PostgresError> {
         let known = {
-            let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = self.known.lock();
             if known.as_ref().is_none_or(|server| server.has_ended()) {
                 *known = KnownServer::of(&instance.data).map(Arc::new);
             }

@@ -4,7 +4,7 @@
 //! Clients can write to that log, too: their queries appear in it. So a line counts only if it has
 //! the form that the WAL receiver's own errors have.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::server_log;
@@ -32,7 +32,7 @@ impl StreamRefusals {
         from: u64,
         is_streaming: bool,
     ) -> Option<String> {
-        let mut scan = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut scan = self.0.lock();
         if is_streaming {
             *scan = Scan { from, read: server_log::length(instance), last: None };
             return None;

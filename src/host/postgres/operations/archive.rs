@@ -12,7 +12,7 @@ use crate::postgres::replication::slots;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 use crate::postgres::wal::{archive, parse_lsn};
 
-use super::{OsPostgres, lock};
+use super::OsPostgres;
 
 /// The position of the replication slot that retains the WAL that is not archived yet.
 const SLOT: &str = "select restart_lsn::text from pg_get_replication_slots() \
@@ -37,15 +37,15 @@ impl OsPostgres {
     pub(super) async fn maintain_archive(&self, client: &Session) -> Result<(), PostgresError> {
         let row = client.row(STATE, LOCAL_TIMEOUT).await?;
         if row.text(0) == Some("off") {
-            *lock(&self.0.archive) = None;
+            *self.0.archive.lock() = None;
             return Ok(client.execute(DROP_SLOT, LOCAL_TIMEOUT).await?);
         }
         let segment_bytes = row.number(1).unwrap_or(16 << 20);
         let archived_to = if let Some(flush_lsn) = lsn(&row, 2) {
             Some(self.check_archive(row.text(3), flush_lsn, segment_bytes).await?)
         } else {
-            *lock(&self.0.archive) = None;
-            let settings = lock(&self.0.settings).clone();
+            *self.0.archive.lock() = None;
+            let settings = self.0.settings.lock().clone();
             let Some(address) = settings.upstream() else { return Ok(()) };
             let upstream = self.upstream_session(address).await?;
             upstream.rows(SLOT, REMOTE_TIMEOUT).await?.first().and_then(|row| lsn(row, 0))
@@ -85,7 +85,7 @@ impl OsPostgres {
             archive::state(&data, failed.as_deref(), flush_lsn, segment_bytes)
         };
         let (state, archived_to) = blocking(read).await.map_err(transient)?;
-        let before = lock(&self.0.archive).replace(state.clone());
+        let before = self.0.archive.lock().replace(state.clone());
         if let Some(file) = &state.failed_file
             && before.is_none_or(|before| before.failed_file.is_none())
         {

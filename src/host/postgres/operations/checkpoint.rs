@@ -9,7 +9,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::postgres::process::session::{LentSession, SessionError};
 
-use super::{OsPostgres, lock};
+use super::OsPostgres;
 
 /// A checkpoint that took longer is repeated: clients have written a lot in the meantime.
 const SHORT: Duration = Duration::from_millis(500);
@@ -21,12 +21,12 @@ impl OsPostgres {
     pub(in crate::postgres) async fn begin_checkpoint(&self) -> Result<(), PostgresError> {
         let client = self.session().await?;
         let task = AbortOnDropHandle::new(tokio::spawn(prepare_shutdown(client)));
-        *lock(&self.0.checkpoint) = Some(task);
+        *self.0.checkpoint.lock() = Some(task);
         Ok(())
     }
 
     pub(super) fn is_checkpointing(&self) -> bool {
-        lock(&self.0.checkpoint).as_ref().is_some_and(|task| !task.is_finished())
+        self.0.checkpoint.lock().as_ref().is_some_and(|task| !task.is_finished())
     }
 }
 

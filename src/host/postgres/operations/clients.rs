@@ -9,7 +9,7 @@ use crate::postgres::process::session::{
     LOCAL_TIMEOUT, LentSession, Session, make_room, wait_for_postmaster,
 };
 
-use super::{OsPostgres, lock};
+use super::OsPostgres;
 
 impl OsPostgres {
     pub(in crate::postgres) async fn allow_clients(&self) -> Result<(), PostgresError> {
@@ -21,7 +21,7 @@ impl OsPostgres {
     /// Otherwise clients that are connected could read rows that no standby has confirmed.
     pub(super) async fn reject_clients(&self) -> Result<LentSession, PostgresError> {
         // The change of the synchronous standbys has rejected them already, except after a failure.
-        let ServerSettings { accepts_clients, reload_id, .. } = *lock(&self.0.settings);
+        let ServerSettings { accepts_clients, reload_id, .. } = *self.0.settings.lock();
         let reload_id = if accepts_clients {
             self.change_settings(|settings| settings.accepts_clients = false)?
         } else {

@@ -10,7 +10,7 @@ use crate::postgres::data_directory::initdb::initdb;
 use crate::postgres::data_directory::rewind::rewind;
 use crate::postgres::files::transient;
 
-use super::{OsPostgres, lock};
+use super::OsPostgres;
 
 impl OsPostgres {
     pub(in crate::postgres) async fn create_database(
@@ -41,7 +41,7 @@ impl OsPostgres {
             check_version(self.instance())?;
             seen.damage().map_or(Ok(()), |why| Err(PostgresError::Permanent(why.into())))?;
             // The rewind may start PostgreSQL, which must not load an extension that was removed.
-            settings::write(self.instance(), &lock(&self.0.settings)).map_err(transient)?;
+            settings::write(self.instance(), &self.0.settings.lock()).map_err(transient)?;
             rewind(self.instance(), source, &seen, queries, progress, &self.0.attempts).await
         };
         self.run(work).await

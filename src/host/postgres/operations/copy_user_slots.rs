@@ -17,7 +17,7 @@ use crate::postgres::replication::slots;
 use crate::postgres::replication::user_slots::{self, Change, UserSlot};
 use crate::postgres::wal::{archive, parse_lsn};
 
-use super::{OsPostgres, lock};
+use super::OsPostgres;
 
 /// Between two restarts for the same slot. If a copy keeps getting lost, the pause doubles.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
@@ -71,7 +71,7 @@ impl OsPostgres {
             self.warn_of_subscribers(&own);
             return Ok(());
         }
-        let settings = lock(&self.0.settings).clone();
+        let settings = self.0.settings.lock().clone();
         let Some(address) = settings.upstream() else { return Ok(()) };
         let upstream = self.upstream_session(address).await?;
         let of_upstream = user_slots::read(&upstream).await?;
@@ -98,7 +98,7 @@ impl OsPostgres {
         let undropped = known.intersection(&present).cloned();
         let remembered = names(&of_upstream).into_iter().chain(undropped).collect();
         user_slots::remember(instance, timeline, &remembered).map_err(transient)?;
-        missing.retain(|name| lock(&self.0.user_slots).may_restart_for(name));
+        missing.retain(|name| self.0.user_slots.lock().may_restart_for(name));
         if !missing.is_empty() {
             // A session of its own, because its lock ends with it.
             let upstream = connect_to_host(instance, address).await?;
@@ -120,7 +120,7 @@ impl OsPostgres {
         // With more slots than that, PostgreSQL would not start.
         let free = client.row(FREE, LOCAL_TIMEOUT).await?.number(0).unwrap_or(0);
         for name in names.split_off(free.min(names.len())) {
-            if lock(&self.0.user_slots).named.insert(name.clone()) {
+            if self.0.user_slots.lock().named.insert(name.clone()) {
                 tracing::warn!(
                     "cannot copy the replication slot {name}, which would be lost after a \
                      switchover: raise max_replication_slots"
@@ -163,7 +163,7 @@ impl OsPostgres {
         }
         for name in names {
             user_slots::load(instance, client, upstream, name).await?;
-            lock(&self.0.user_slots).note_restart_for(name);
+            self.0.user_slots.lock().note_restart_for(name);
         }
         tracing::info!(
             "restarting the standby, so that it has the logical replication slot {}: only then can \
@@ -195,7 +195,7 @@ impl OsPostgres {
         } else {
             "PostgreSQL 17 and later can prevent that"
         };
-        let mut notes = lock(&self.0.user_slots);
+        let mut notes = self.0.user_slots.lock();
         for slot in own.iter().filter(|slot| slot.logical && !slot.failover) {
             if notes.named.insert(slot.name.clone()) {
                 tracing::warn!(

@@ -14,7 +14,7 @@ use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect_to_host}
 use crate::postgres::replication::slots::{self, SlotChange};
 use crate::postgres::wal::parse_lsn;
 
-use super::{OsPostgres, lock};
+use super::OsPostgres;
 
 /// How often the free space is read. A fast disk takes a few hundred MB of WAL in this time.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -76,7 +76,7 @@ impl OsPostgres {
     async fn remove_unneeded_wal(&self, client: &Session) -> Result<(), PostgresError> {
         // `wal_keep_size` follows the free space. A disk that is too full for that goes on.
         drop(self.write_settings_again());
-        let settings = lock(&self.0.settings).clone();
+        let settings = self.0.settings.lock().clone();
         if let Some(address) = settings.upstream()
             && let Ok(upstream) = connect_to_host(self.instance(), address).await
             && upstream.execute("checkpoint", UPSTREAM_LIMIT).await.is_ok()

@@ -18,7 +18,7 @@ use crate::postgres::replication::upstream::UpstreamInfo;
 use crate::postgres::replication::upstream_ping::UpstreamPing;
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 
-use super::{OsPostgres, lock};
+use super::OsPostgres;
 
 /// A WAL receiver that was just being started when `primary_conninfo` was cleared appears within
 /// this time. None is being started while the startup process waits before its next attempt,
@@ -36,7 +36,7 @@ impl OsPostgres {
     ) -> Result<(), PostgresError> {
         let instance = self.instance();
         let info = self.0.upstream_queries.info(instance, upstream).await?;
-        if lock(&self.0.settings).upstream().is_some() {
+        if self.0.settings.lock().upstream().is_some() {
             // The epochs of timelines are about to be replaced by those of the new upstream, so no
             // more WAL may arrive from the old one.
             self.detach_from_upstream().await?;
@@ -49,7 +49,7 @@ impl OsPostgres {
             return self.follow_while_stuck(upstream);
         }
         let in_recovery = seen.side == Side::Standby;
-        let before = lock(&self.0.settings).sync.clone();
+        let before = self.0.settings.lock().sync.clone();
         let sync =
             if in_recovery { SyncStandbyNames::of_standby(info.is_async) } else { before.clone() };
         if sync != before {
@@ -96,7 +96,7 @@ impl OsPostgres {
         }
         epochs.write(&instance.data).map_err(transient)?;
         let log_from = server_log::length(instance);
-        let mut followed = lock(&self.0.upstream);
+        let mut followed = self.0.upstream.lock();
         followed.addresses.retain(|_, address| *address != upstream.address);
         followed.addresses.insert(upstream.node, upstream.address.clone());
         followed.log_from = Some(log_from);
@@ -108,8 +108,8 @@ impl OsPostgres {
     /// The server has no upstream any more.
     pub(super) async fn forget_upstream(&self) {
         self.0.upstream_queries.cancel().await;
-        *lock(&self.0.upstream_session) = None;
-        let mut followed = lock(&self.0.upstream);
+        *self.0.upstream_session.lock() = None;
+        let mut followed = self.0.upstream.lock();
         followed.log_from = None;
         followed.ping = None;
     }

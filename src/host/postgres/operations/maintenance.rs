@@ -16,7 +16,7 @@ use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, co
 use crate::postgres::replication::slots;
 use crate::postgres::wal::timeline_history::{newest_with_wal, write_missing_before};
 
-use super::{OsPostgres, lock};
+use super::OsPostgres;
 
 impl OsPostgres {
     pub(in crate::postgres) async fn do_maintenance(
@@ -54,12 +54,12 @@ impl OsPostgres {
         (host, port): (&str, u16),
     ) -> Result<Arc<Session>, SessionError> {
         let address = format!("{host}:{port}");
-        let kept = lock(&self.0.upstream_session).take();
+        let kept = self.0.upstream_session.lock().take();
         let session = match kept.filter(|(at, session)| *at == address && session.is_reusable()) {
             Some((_, session)) => session,
             None => Arc::new(connect_to_host(self.instance(), (host, port)).await?),
         };
-        *lock(&self.0.upstream_session) = Some((address, session.clone()));
+        *self.0.upstream_session.lock() = Some((address, session.clone()));
         Ok(session)
     }
 
@@ -88,14 +88,14 @@ impl OsPostgres {
         in_recovery: bool,
     ) -> String {
         let active = if in_recovery {
-            let settings = lock(&self.0.settings).clone();
-            let upstream = settings.upstream().and_then(|at| lock(&self.0.upstream).member_at(at));
+            let settings = self.0.settings.lock().clone();
+            let upstream = settings.upstream().and_then(|at| self.0.upstream.lock().member_at(at));
             let others = members.iter().filter(|node| Some(**node) != upstream);
             others.filter(|node| present.contains_key(node)).copied().collect()
         } else {
             slots::active(present)
         };
-        let before = std::mem::replace(&mut *lock(&self.0.active_slots), active.clone());
+        let before = std::mem::replace(&mut *self.0.active_slots.lock(), active.clone());
         let before = if in_recovery { BTreeSet::new() } else { before };
         let names = active.union(&before).map(|node| slot_name(*node));
         names.collect::<Vec<_>>().join(",")
@@ -115,15 +115,15 @@ impl OsPostgres {
         } else {
             String::new()
         };
-        if lock(&self.0.settings).subscribers_wait_for != waited_for {
+        if self.0.settings.lock().subscribers_wait_for != waited_for {
             self.change_settings(|settings| settings.subscribers_wait_for = waited_for)?;
         }
         let changes = if in_recovery {
-            let settings = lock(&self.0.settings).clone();
+            let settings = self.0.settings.lock().clone();
             // A standby without an upstream will soon get one or become primary.
             let Some(address) = settings.upstream() else { return Ok(()) };
             let of_upstream = slots::read(&*self.upstream_session(address).await?).await?;
-            let upstream = lock(&self.0.upstream).member_at(address);
+            let upstream = self.0.upstream.lock().member_at(address);
             let needed = slots::needed_wal(&of_upstream, upstream);
             let restart_point = slots::restart_point(client).await?;
             slots::changes_on_standby(&present, members, &needed, restart_point)

@@ -23,9 +23,10 @@ mod start;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::{fmt, io};
 
+use parking_lot::Mutex;
 use pg_replica_node::env::Entropy;
 use pg_replica_protocol::control::runs_programs;
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId};
@@ -154,7 +155,7 @@ impl OsPostgres {
     /// Gives the server the present certificates, and lets only these members log in. It does not
     /// wait for other operations, which may be waiting for such a login.
     pub fn update_logins(&self, members: &BTreeSet<NodeId>) -> Result<(), PostgresError> {
-        let (instance, settings) = (self.instance(), lock(&self.0.settings));
+        let (instance, settings) = (self.instance(), self.0.settings.lock());
         let update = || {
             let has_news = instance.write_tls_files()? | hba::set_members(instance, members)?;
             if has_news {
@@ -168,7 +169,7 @@ impl OsPostgres {
 
     /// Keeps the ID: an operation may be waiting until PostgreSQL has read it.
     fn write_settings_again(&self) -> Result<(), PostgresError> {
-        settings::write(self.instance(), &lock(&self.0.settings)).map_err(transient)?;
+        settings::write(self.instance(), &self.0.settings.lock()).map_err(transient)?;
         server::reload(&self.instance().data);
         Ok(())
     }
@@ -241,9 +242,9 @@ impl OsPostgres {
     }
 
     pub(super) async fn observation(&self) -> Result<Observation, PostgresError> {
-        let upstream = lock(&self.0.upstream).clone();
+        let upstream = self.0.upstream.lock().clone();
         let seen = self.0.observer.observe(self.instance(), &self.0.sessions, &upstream).await?;
-        let ClusterParameters { values, pending_restart, .. } = lock(&self.0.parameters).clone();
+        let ClusterParameters { values, pending_restart, .. } = self.0.parameters.lock().clone();
         let checkpointing = self.is_checkpointing();
         let is_busy = checkpointing
             || seen.promoting.is_some()
@@ -266,7 +267,7 @@ impl OsPostgres {
             progress: copying.or(of_server),
             cancelled_waits: self.0.observer.cancelled_waits(),
             moved_aside_bytes: self.0.moved_aside.total_bytes(),
-            archive: lock(&self.0.archive).clone().filter(|_| seen.side == Side::Primary),
+            archive: self.0.archive.lock().clone().filter(|_| seen.side == Side::Primary),
             ..seen
         })
     }
@@ -284,7 +285,7 @@ impl OsPostgres {
         &self,
         change: impl FnOnce(&mut ServerSettings),
     ) -> Result<u64, PostgresError> {
-        let mut settings = lock(&self.0.settings);
+        let mut settings = self.0.settings.lock();
         change(&mut settings);
         settings.reload_id = OsEntropy.next_u64();
         settings::write(self.instance(), &settings).map_err(transient)?;
@@ -316,8 +317,4 @@ fn open_lease_file(instance: &PostgresInstance, lease_file: &LeaseFile) {
         tracing::warn!("restarting PostgreSQL: it cannot commit without its lease file ({why})");
         kill_postgres(&instance.data);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,14 +3,12 @@
 use std::future::Future;
 use std::mem;
 use std::pin::pin;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::{Either, select};
+use parking_lot::Mutex;
 use pg_replica_protocol::postgres::PostgresError;
 use tokio_util::sync::CancellationToken;
-
-use super::lock;
 
 #[derive(Default)]
 pub(super) struct OperationLock {
@@ -30,7 +28,7 @@ impl OperationLock {
         if self.refuses_new.load(Ordering::SeqCst) {
             return Err(PostgresError::Transient("the node is shutting down".into()));
         }
-        let cancellation = lock(&self.cancellation).clone();
+        let cancellation = self.cancellation.lock().clone();
         let cancelled = pin!(cancellation.cancelled());
         match select(cancelled, pin!(operation)).await {
             Either::Left(_) => {
@@ -45,7 +43,7 @@ impl OperationLock {
     }
 
     pub(super) async fn cancel(&self) {
-        let cancellation = mem::replace(&mut *lock(&self.cancellation), CancellationToken::new());
+        let cancellation = mem::replace(&mut *self.cancellation.lock(), CancellationToken::new());
         cancellation.cancel();
         drop(self.running.lock().await);
     }

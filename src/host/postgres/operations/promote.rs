@@ -20,8 +20,8 @@ use crate::postgres::process::{POLL_INTERVAL, client_processes, pending_promotio
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::{timelines_with_history, write_missing_before};
 
+use super::OsPostgres;
 use super::clients::end_client_sessions;
-use super::{OsPostgres, lock};
 
 /// How often the node checks whether a query delays the promotion.
 const CONFLICT_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,7 +44,7 @@ impl OsPostgres {
         if let Some(origin) = newest.filter(|_| seen.side == Side::Primary) {
             return Ok(origin);
         }
-        if seen.receiver.is_some() || lock(&self.0.settings).upstream().is_some() {
+        if seen.receiver.is_some() || self.0.settings.lock().upstream().is_some() {
             let why = "cannot promote a standby that has an upstream: detach it first";
             return Err(PostgresError::Transient(why.into()));
         }
@@ -60,13 +60,13 @@ impl OsPostgres {
         self.lease_file().set_epoch(epoch).map_err(transient)?;
         self.discard_stale_history_before_promotion(seen).await?;
         self.store_requested_promotion(epoch, seen)?;
-        if lock(&self.0.settings).sync.blocks_commits() && !self.is_stuck_in_startup() {
+        if self.0.settings.lock().sync.blocks_commits() && !self.is_stuck_in_startup() {
             // The synchronous standbys were not set since the start, or that failed.
-            let requested = lock(&self.0.requested_sync).clone();
+            let requested = self.0.requested_sync.lock().clone();
             let sync = requested.unwrap_or(SyncStandbys { epoch, ..SyncStandbys::default() });
             self.change_sync_standbys(&sync).await?;
         }
-        let is_async = lock(&self.0.settings).sync.is_async();
+        let is_async = self.0.settings.lock().sync.is_async();
         let client = if self.is_stuck_in_startup() {
             // There are no sessions, and it will have read the files before it accepts any.
             if !is_async {
@@ -74,7 +74,7 @@ impl OsPostgres {
             }
             None
         } else if is_async {
-            let reload_id = lock(&self.0.settings).reload_id;
+            let reload_id = self.0.settings.lock().reload_id;
             Some(self.reloaded(reload_id).await?)
         } else {
             Some(self.reject_clients().await?)
@@ -138,7 +138,7 @@ impl OsPostgres {
             self.promote_by_signal(epoch).await?;
             self.session().await?
         };
-        if !lock(&self.0.settings).accepts_clients {
+        if !self.0.settings.lock().accepts_clients {
             // Some clients may have been connecting when they were rejected.
             end_client_sessions(&client).await?;
         }

@@ -7,7 +7,7 @@ use crate::postgres::configuration::settings;
 use crate::postgres::files::transient;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError, literal};
 
-use super::{OsPostgres, lock};
+use super::OsPostgres;
 
 impl OsPostgres {
     /// Restores the settings, and logs what was changed and how to change it instead.
@@ -34,7 +34,7 @@ impl OsPostgres {
         if !changed.is_empty() {
             self.write_settings_again()?;
         }
-        if !lock(&self.0.settings).sync.is_async() {
+        if !self.0.settings.lock().sync.is_async() {
             match remove_overrides(client).await {
                 // A session keeps the settings with which it began.
                 Ok(true) => self.0.observer.reconnect(self.instance()).await,

@@ -11,7 +11,7 @@ use crate::postgres::process::postmaster::postmaster;
 use crate::postgres::process::server::ENDED_DURING_START;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, literal};
 
-use super::{OsPostgres, lock};
+use super::OsPostgres;
 
 impl OsPostgres {
     pub(in crate::postgres) async fn change_parameters(
@@ -20,7 +20,7 @@ impl OsPostgres {
     ) -> Result<(), PostgresError> {
         let instance = self.instance();
         // It is told once. A second call comes from an operator, who may have repaired the host.
-        let refused = lock(&self.0.parameters).refused.take();
+        let refused = self.0.parameters.lock().refused.take();
         if let Some((_, why)) = refused.filter(|(refused, _)| refused == values) {
             return Err(PostgresError::Permanent(why));
         }
@@ -39,7 +39,7 @@ impl OsPostgres {
             parameters::save_proven(instance, values, &unproven).map_err(transient)?;
         }
         let values = values.clone();
-        *lock(&self.0.parameters) = ClusterParameters { values, pending_restart, refused: None };
+        *self.0.parameters.lock() = ClusterParameters { values, pending_restart, refused: None };
         Ok(())
     }
 
@@ -50,7 +50,7 @@ impl OsPostgres {
         mode: &StartMode,
     ) -> Result<(), PostgresError> {
         let instance = self.instance();
-        let wanted = lock(&self.0.parameters).values.clone();
+        let wanted = self.0.parameters.lock().values.clone();
         // A cancelled start may have left the proven ones there.
         parameters::save(instance, &wanted).map_err(transient)?;
         let Err(why) = self.start_server(mode, None).await else {
@@ -62,7 +62,7 @@ impl OsPostgres {
         }
         parameters::save(instance, &proven).map_err(transient)?;
         self.start_server(mode, None).await?;
-        let mut present = lock(&self.0.parameters);
+        let mut present = self.0.parameters.lock();
         present.values = proven;
         // Everybody may read this in the status.
         let hide = |why: String, value| why.replace(&format!("\"{value}\""), HIDDEN_VALUE);

@@ -15,7 +15,7 @@ use crate::postgres::process::server;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, SessionError};
 use crate::postgres::replication::sync_standbys::{self, SettledSync};
 
-use super::{OsPostgres, lock};
+use super::OsPostgres;
 
 /// How long a change may take to settle, and how long the node waits before it tries again.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ impl OsPostgres {
         &self,
         sync: &SyncStandbys,
     ) -> Result<(), PostgresError> {
-        *lock(&self.0.requested_sync) = Some(sync.clone());
+        *self.0.requested_sync.lock() = Some(sync.clone());
         if self.is_stuck_in_startup() {
             self.change_sync_while_stuck(sync).await
         } else {
@@ -41,7 +41,7 @@ impl OsPostgres {
         let names = SyncStandbyNames::of(sync);
         let client = self.session().await?;
         let (in_recovery, shown) = query_sync(&client).await?;
-        let before = lock(&self.0.settings).clone();
+        let before = self.0.settings.lock().clone();
         let settled = postmaster(&instance.data)
             .and_then(|server| SettledSync::read(instance, &server))
             .map(|settled| settled.names)
@@ -98,7 +98,7 @@ impl OsPostgres {
         had_settled: bool,
     ) -> Result<(), PostgresError> {
         let instance = self.instance();
-        let retry_at = *lock(&self.0.retry_sync_at);
+        let retry_at = *self.0.retry_sync_at.lock();
         let wait = retry_at.map(|at| at.saturating_duration_since(Instant::now()));
         if let Some(wait) = wait.filter(|wait| !wait.is_zero()) {
             return Err(PostgresError::Transient(format!(
@@ -122,7 +122,7 @@ impl OsPostgres {
             )
         };
         let Err(why) = within(SETTLE_TIMEOUT, blocking).await else { return Ok(()) };
-        *lock(&self.0.retry_sync_at) = Some(Instant::now() + SETTLE_TIMEOUT);
+        *self.0.retry_sync_at.lock() = Some(Instant::now() + SETTLE_TIMEOUT);
         self.change_settings(|settings| settings.sync = before.sync.clone())?;
         if had_settled {
             // In between, every process used this setting or one that is stricter.
@@ -136,7 +136,7 @@ impl OsPostgres {
     /// promotion. Otherwise the server is restarted with the new setting.
     async fn change_sync_while_stuck(&self, sync: &SyncStandbys) -> Result<(), PostgresError> {
         let names = SyncStandbyNames::of(sync);
-        let since_start = lock(&self.0.settings).sync.clone();
+        let since_start = self.0.settings.lock().sync.clone();
         if since_start.blocks_commits() {
             return Ok(());
         }

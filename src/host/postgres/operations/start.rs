@@ -15,7 +15,7 @@ use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
-use super::{OsPostgres, lock, stale_history};
+use super::{OsPostgres, stale_history};
 
 impl OsPostgres {
     /// Starts the server and waits until it answers. `standby_sync` is for a standby that is about
@@ -26,8 +26,8 @@ impl OsPostgres {
         standby_sync: Option<SyncStandbyNames>,
     ) -> Result<(), PostgresError> {
         let instance = self.instance();
-        lock(&self.0.parameters).pending_restart.clear();
-        *lock(&self.0.requested_sync) = None;
+        self.0.parameters.lock().pending_restart.clear();
+        *self.0.requested_sync.lock() = None;
         server_log::rotate(instance).map_err(transient)?;
         check_startable(instance)?;
         let signal = instance.data.join("standby.signal");
@@ -78,7 +78,7 @@ impl OsPostgres {
         let lease_file = self.0.lease_file.create(instance, epoch).map_err(transient)?;
         let accepts_sessions =
             server::start(instance, &lease_file, &overrides, has_no_upstream).await?;
-        lock(&self.0.parameters).pending_restart =
+        self.0.parameters.lock().pending_restart =
             overrides.iter().map(|(name, _)| (*name).to_owned()).collect();
         if accepts_sessions {
             self.restore_access_at_once(&*self.session().await?).await;

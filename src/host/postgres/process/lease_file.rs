@@ -9,8 +9,8 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use pg_replica_node::env::Entropy;
 use pg_replica_protocol::ids::{Epoch, Moment};
 
@@ -49,7 +49,7 @@ impl LeaseFile {
     /// Opens the file of a server that an earlier node process has started, unless this one has
     /// already opened or created a file.
     pub(crate) fn open_of_running(&self, server: &Postmaster) -> io::Result<()> {
-        let mut opened = self.lock();
+        let mut opened = self.0.lock();
         if opened.is_some() {
             return Ok(());
         }
@@ -75,7 +75,7 @@ impl LeaseFile {
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.lock().is_some()
+        self.0.lock().is_some()
     }
 
     /// Creates the file for the next start of the server, without a lease. `epoch` is the one in
@@ -100,13 +100,13 @@ impl LeaseFile {
         let opened = create().map_err(|why: io::Error| {
             io::Error::new(why.kind(), format!("cannot create {}: {why}", path.display()))
         })?;
-        *self.lock() = Some(opened);
+        *self.0.lock() = Some(opened);
         Ok(path)
     }
 
     /// Extends the lease. An earlier end or epoch changes nothing.
     pub(crate) fn extend(&self, epoch: Epoch, until: Moment) -> io::Result<()> {
-        match &mut *self.lock() {
+        match &mut *self.0.lock() {
             Some(opened) if opened.lease < (epoch, until) => {
                 opened.lease = (epoch, until);
                 opened.write()
@@ -117,14 +117,10 @@ impl LeaseFile {
 
     /// The server is about to be promoted in this epoch.
     pub(crate) fn set_epoch(&self, epoch: Epoch) -> io::Result<()> {
-        let mut file = self.lock();
+        let mut file = self.0.lock();
         let Some(opened) = &mut *file else { return Ok(()) };
         opened.epoch = Some(epoch);
         opened.write()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<OpenFile>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,10 +1,11 @@
 //! Notices at once when PostgreSQL ends, even if an earlier node process started it.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -28,7 +29,7 @@ pub(crate) struct ServerEnd {
 impl ServerEnd {
     /// From now on, this server is watched.
     pub(crate) fn watch(&self, data: &Path, server: &Postmaster) {
-        let mut watched = self.watched_run.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut watched = self.watched_run.lock();
         if *watched != server.run_id {
             watched.clone_from(&server.run_id);
             let (postmaster, data, ended) = (server.pid, data.to_owned(), self.ended.clone());

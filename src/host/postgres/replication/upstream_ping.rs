@@ -4,9 +4,10 @@
 //! stream soon enough whether the primary is alive. It asks the primary's PostgreSQL, not its node:
 //! that the node is silent is another signal, and the two have to be independent.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_node::env::Clock;
 use pg_replica_protocol::postgres::KEEPALIVE;
 use tokio::task::AbortHandle;
@@ -42,7 +43,7 @@ impl UpstreamPing {
 
     /// How long ago the upstream last answered as a primary; `None` if it never did.
     pub(crate) fn silent_for(&self) -> Option<Duration> {
-        let last_answer = *self.last_answer.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_answer = *self.last_answer.lock();
         last_answer.map(|at| at.elapsed())
     }
 }
@@ -59,7 +60,7 @@ async fn ping(instance: PostgresInstance, address: String, last_answer: LastAnsw
             while let Ok(row) = session.row(IS_PRIMARY, ANSWER_TIMEOUT).await {
                 if row.is_true(0) {
                     let now = Some(Instant::now());
-                    *last_answer.lock().unwrap_or_else(PoisonError::into_inner) = now;
+                    *last_answer.lock() = now;
                 }
                 OsClock.sleep_until(OsClock.now().next_tick(INTERVAL)).await;
             }

@@ -1,9 +1,10 @@
 //! Sessions with this host's server that stay open, so that a failover needs no login.
 
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 use tokio_util::task::AbortOnDropHandle;
@@ -73,7 +74,7 @@ impl KeptSessions {
     /// Called whenever the server has answered. Once a second, it frees the slots of unfinished
     /// logins and opens the sessions that are missing, in the background.
     pub(crate) fn renew(&self, instance: &PostgresInstance) {
-        let mut renewal = self.renewal.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut renewal = self.renewal.lock();
         let is_due = |(began, task): &(Instant, AbortOnDropHandle<()>)| {
             task.is_finished() && began.elapsed() >= RENEW_INTERVAL
         };
@@ -97,7 +98,7 @@ impl KeptSessions {
 
 impl Shared {
     fn idle(&self) -> MutexGuard<'_, Vec<Session>> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         idle.retain(Session::is_reusable);
         idle
     }

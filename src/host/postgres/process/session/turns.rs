@@ -7,9 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_protocol::ids::NodeId;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::time::timeout;
@@ -38,7 +39,7 @@ impl Turn {
     /// Waits until the earlier logins of this kind have ended.
     pub(super) async fn wait(node: NodeId, server: &str, database: &'static str) -> Self {
         let queue = {
-            let mut queues = QUEUES.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut queues = QUEUES.lock();
             queues.retain(|_, queue| queue.strong_count() > 0);
             let known = queues.entry((node, server.to_owned(), database)).or_default();
             let queue = known.upgrade().unwrap_or_default();
