@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{Error, Event, NewEvent};
+use super::{Error, NewEvent, StoredEvent};
 
 /// A decision. It is a value without side effects, because it may have to decide again.
-pub trait Command {
+pub trait LogCommand {
     /// The subjects on whose events the decision depends. If somebody else appends to one of them
     /// in the meantime, the command decides again.
     fn subjects(&self) -> Vec<String>;
@@ -16,17 +16,17 @@ pub trait Command {
 
 /// The events on which a decision depends.
 #[derive(Clone, Debug, Default)]
-pub struct History(Vec<Event>);
+pub struct History(Vec<StoredEvent>);
 
 impl History {
     /// These events, oldest first.
     #[must_use]
-    pub fn new(events: Vec<Event>) -> Self {
+    pub fn new(events: Vec<StoredEvent>) -> Self {
         Self(events)
     }
 
     /// The events of a subject, oldest first.
-    pub fn of<'a>(&'a self, subject: &'a str) -> impl Iterator<Item = &'a Event> {
+    pub fn of<'a>(&'a self, subject: &'a str) -> impl Iterator<Item = &'a StoredEvent> {
         self.0.iter().filter(move |event| event.subject == subject)
     }
 

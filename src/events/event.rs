@@ -60,8 +60,8 @@ impl NewEvent {
 
     /// The event as it is at this position of a log: for tests and simulations without a database.
     #[must_use]
-    pub fn at_position(self, position: i64) -> Event {
-        Event {
+    pub fn at_position(self, position: i64) -> StoredEvent {
+        StoredEvent {
             position,
             subject: self.subject,
             sequence: position,
@@ -77,7 +77,7 @@ impl NewEvent {
 
 /// An event of the log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Event {
+pub struct StoredEvent {
     /// Its place in the log. Later events have higher positions, with gaps.
     pub position: i64,
     /// What it is about.
@@ -100,7 +100,7 @@ pub struct Event {
     pub data: Value,
 }
 
-impl Event {
+impl StoredEvent {
     /// The details in the form `T`. Fails for an event of a later version than `newest`, which this
     /// program could misunderstand.
     pub fn data<T: DeserializeOwned>(&self, newest: u32) -> Result<T, Error> {

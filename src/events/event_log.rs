@@ -9,10 +9,10 @@ use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{Client, Config, NoTls};
 use uuid::Uuid;
 
-use super::command::{Command, CommandError, History};
+use super::command::{CommandError, History, LogCommand};
 use super::projection::{Projection, project, rebuild};
 use super::sql::{append, events_of, literal, read_events, texts};
-use super::{Error, Event, NewEvent};
+use super::{Error, NewEvent, StoredEvent};
 
 /// For how long a call tries, by default: longer than a failover takes.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -80,7 +80,7 @@ impl<C: Connect> EventLog<C> {
     /// Appends these events, all or none, and returns the position of the last one. Give every
     /// event an ID: without one, an answer that was lost can mean that it is appended twice.
     pub async fn append(&mut self, events: &[NewEvent]) -> Result<i64, Error> {
-        let mut attempts = Attempts::new(self.patience);
+        let mut attempts = Retries::new(self.patience);
         loop {
             let attempt = async { append(self.client().await?, events, &BTreeMap::new()).await };
             match in_time(attempt).await {
@@ -91,13 +91,17 @@ impl<C: Connect> EventLog<C> {
     }
 
     /// Reads the next events after a position, and waits until there is one.
-    pub async fn next_events(&mut self, after: i64, at_most: u32) -> Result<Vec<Event>, Error> {
-        let mut attempts = Attempts::new(self.patience);
+    pub async fn next_events(
+        &mut self,
+        after: i64,
+        at_most: u32,
+    ) -> Result<Vec<StoredEvent>, Error> {
+        let mut attempts = Retries::new(self.patience);
         loop {
             let attempt = async { read_events(self.client().await?, after, at_most).await };
             match in_time(attempt).await {
                 Ok(events) if events.is_empty() => {
-                    attempts = Attempts::new(self.patience);
+                    attempts = Retries::new(self.patience);
                     sleep(POLL_INTERVAL).await;
                 }
                 Ok(events) => return Ok(events),
@@ -112,9 +116,9 @@ impl<C: Connect> EventLog<C> {
         &mut self,
         id: Uuid,
         actor: &str,
-        command: &impl Command,
+        command: &impl LogCommand,
     ) -> Result<Option<i64>, CommandError> {
-        let mut attempts = Attempts::new(self.patience);
+        let mut attempts = Retries::new(self.patience);
         loop {
             match in_time(self.execute_once(id, actor, command)).await {
                 Err(CommandError::Log(error)) => self.recover(error, &mut attempts).await?,
@@ -127,7 +131,7 @@ impl<C: Connect> EventLog<C> {
         &mut self,
         id: Uuid,
         actor: &str,
-        command: &impl Command,
+        command: &impl LogCommand,
     ) -> Result<Option<i64>, CommandError> {
         let client = self.client().await?;
         let known =
@@ -151,7 +155,7 @@ impl<C: Connect> EventLog<C> {
 
     /// Brings the tables of a projection up to date. Returns whether there was something to do.
     pub async fn project<P: Projection>(&mut self) -> Result<bool, Error> {
-        let mut attempts = Attempts::new(self.patience);
+        let mut attempts = Retries::new(self.patience);
         loop {
             let attempt = async { project::<P>(self.client().await?).await };
             match attempt.await {
@@ -168,7 +172,7 @@ impl<C: Connect> EventLog<C> {
     }
 
     /// Waits before the next attempt, or returns the error if there should be none.
-    async fn recover(&mut self, error: Error, attempts: &mut Attempts) -> Result<(), Error> {
+    async fn recover(&mut self, error: Error, attempts: &mut Retries) -> Result<(), Error> {
         if !error.is_transient() || attempts.until <= Instant::now() {
             return Err(error);
         }
@@ -183,11 +187,11 @@ impl<C: Connect> EventLog<C> {
 }
 
 /// Until when a call may be repeated.
-struct Attempts {
+struct Retries {
     until: Instant,
 }
 
-impl Attempts {
+impl Retries {
     fn new(patience: Duration) -> Self {
         Self { until: Instant::now() + patience }
     }

@@ -1,8 +1,8 @@
 //! An append-only event log in PostgreSQL, for programs that have to know later who decided what.
 //!
-//! - An [`Event`] says what was decided. Events are appended, and PostgreSQL itself refuses to
+//! - A [`StoredEvent`] says what was decided. Events are appended, and PostgreSQL itself refuses to
 //!   change or delete them.
-//! - A [`Command`] decides by the events of some subjects. Its new events are appended only if
+//! - A [`LogCommand`] decides by the events of some subjects. Its new events are appended only if
 //!   no other program has appended to these subjects in the meantime.
 //! - A [`Projection`] is a pure function that derives tables from the events.
 //!
@@ -20,9 +20,9 @@ mod migrations;
 mod projection;
 mod sql;
 
-pub use command::{Command, CommandError, History};
+pub use command::{CommandError, History, LogCommand};
 pub use error::Error;
-pub use event::{Event, NewEvent};
+pub use event::{NewEvent, StoredEvent};
 pub use event_log::{Connect, EventLog};
 pub use migrations::{event_log_script, migrate, migration_script, run_migrations};
 pub use projection::{Projection, Rows, Stop, Table, project, rebuild};

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio_postgres::{Client, GenericClient};
 
 use super::sql::{json, literal, parsed, read_events, texts};
-use super::{Error, Event};
+use super::{Error, StoredEvent};
 
 /// How many events are read at a time.
 const BATCH: u32 = 1_000;
@@ -37,7 +37,7 @@ pub trait Projection {
 
     /// Changes the rows that change with this event. Always use `?` on [`Rows::get`]: if the row is
     /// not in memory yet, it returns an error, the row is loaded, and `apply` runs again.
-    fn apply(event: &Event, rows: &mut Rows) -> Result<(), Stop>;
+    fn apply(event: &StoredEvent, rows: &mut Rows) -> Result<(), Stop>;
 }
 
 /// Why a projection did not finish an event.
@@ -124,7 +124,7 @@ impl Rows {
     }
 
     /// Applies an event in memory, without a database: for tests and simulations.
-    pub fn apply<P: Projection>(&mut self, event: &Event) -> Result<(), Error> {
+    pub fn apply<P: Projection>(&mut self, event: &StoredEvent) -> Result<(), Error> {
         match self.try_apply::<P>(event) {
             Ok(()) => Ok(()),
             Err(Reason::Failed(error)) => Err(error),
@@ -134,7 +134,7 @@ impl Rows {
         }
     }
 
-    fn try_apply<P: Projection>(&mut self, event: &Event) -> Result<(), Reason> {
+    fn try_apply<P: Projection>(&mut self, event: &StoredEvent) -> Result<(), Reason> {
         let applied = P::apply(event, self);
         let changes = std::mem::take(&mut self.changes);
         applied.map_err(|stop| stop.0)?;
@@ -149,7 +149,7 @@ impl Rows {
     async fn apply_stored<P: Projection>(
         &mut self,
         client: &impl GenericClient,
-        event: &Event,
+        event: &StoredEvent,
     ) -> Result<(), Error> {
         loop {
             let (table, key) = match self.try_apply::<P>(event) {
@@ -294,7 +294,7 @@ mod tests {
         const VERSION: u32 = 1;
         const TABLES: &'static [Table] = &[COUNTS];
 
-        fn apply(event: &Event, rows: &mut Rows) -> Result<(), Stop> {
+        fn apply(event: &StoredEvent, rows: &mut Rows) -> Result<(), Stop> {
             if event.kind == "ended" {
                 rows.remove(&COUNTS, &event.subject);
                 return Ok(());
@@ -306,8 +306,8 @@ mod tests {
         }
     }
 
-    fn event(subject: &str, kind: &str, version: u32) -> Event {
-        Event {
+    fn event(subject: &str, kind: &str, version: u32) -> StoredEvent {
+        StoredEvent {
             position: 1,
             subject: subject.into(),
             sequence: 1,

@@ -8,7 +8,7 @@ use std::fmt::Write;
 
 use tokio_postgres::{GenericClient, SimpleQueryMessage};
 
-use super::{Error, Event, NewEvent};
+use super::{Error, NewEvent, StoredEvent};
 
 /// A text as SQL, whatever the settings of the session are.
 #[must_use]
@@ -44,7 +44,7 @@ pub async fn read_events(
     client: &impl GenericClient,
     after: i64,
     at_most: u32,
-) -> Result<Vec<Event>, Error> {
+) -> Result<Vec<StoredEvent>, Error> {
     let call = format!("select to_jsonb(e) from replica.read_events({after}, {at_most}) as e");
     events(client, &call).await
 }
@@ -53,7 +53,7 @@ pub async fn read_events(
 pub async fn events_of(
     client: &impl GenericClient,
     subjects: &[String],
-) -> Result<Vec<Event>, Error> {
+) -> Result<Vec<StoredEvent>, Error> {
     let subjects: Vec<String> = subjects.iter().map(|subject| literal(subject)).collect();
     let call = format!(
         "select to_jsonb(e) from replica.events as e where subject = any (array[{}]::text[]) \
@@ -63,7 +63,7 @@ pub async fn events_of(
     events(client, &call).await
 }
 
-async fn events(client: &impl GenericClient, query: &str) -> Result<Vec<Event>, Error> {
+async fn events(client: &impl GenericClient, query: &str) -> Result<Vec<StoredEvent>, Error> {
     texts(client, query).await?.iter().map(|text| parsed(text)).collect()
 }
 

@@ -9,16 +9,16 @@ mod message;
 pub mod session;
 mod shell;
 
-pub use shell::{Listen, Options, Router, TlsFiles};
+pub use shell::{CertificateFiles, Listen, Options, Router};
 
 /// Gives the bytes to each parser, for `tests/fuzz`.
 #[cfg(any(fuzzing, test))]
 pub fn parse_in_every_way(bytes: &[u8]) {
-    use session::{Greeting, Session};
+    use session::{ClientSession, Greeting};
 
     let _ = message::Opening::parse(bytes);
     let greeting = || Greeting::of_test(1);
-    let mut session = Session::new(greeting());
+    let mut session = ClientSession::new(greeting());
     let (mut of_client, mut of_server) = (Vec::new(), Vec::new());
     let mut rest = bytes;
     // Each step is one byte that says what happens, one for a length, and the input.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use pg_replica_protocol::address::Address;
-use pg_replica_router::{Listen, Options, Router as Service, TlsFiles};
+use pg_replica_router::{CertificateFiles, Listen, Options, Router as Service};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -65,7 +65,7 @@ fn listen(text: &str) -> Result<Listen, String> {
 impl Router {
     pub(super) fn run(self) -> Result<(), CliError> {
         let Self { members, ca, listen, listen_standbys, metrics, server_ca, cert, key } = self;
-        let tls = TlsFiles { ca, server_ca, own: cert.zip(key) };
+        let tls = CertificateFiles { ca, server_ca, own: cert.zip(key) };
         install_log(LogConfig { format: LogFormat::Text, level: LogLevel::Info });
         start_runtime(Builder::new_current_thread())?.block_on(async {
             let on = |kind| signal(kind).map_err(|why| CliError::failed(why.to_string()));

@@ -16,7 +16,7 @@ use pg_replica_node::api::requests::Switchover;
 use pg_replica_node::env::Entropy;
 use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::Mode;
-use pg_replica_router::{Listen, Options, Router, TlsFiles};
+use pg_replica_router::{CertificateFiles, Listen, Options, Router};
 use rustix::process::{Signal, geteuid};
 use tokio::time::{Instant, sleep};
 
@@ -196,7 +196,7 @@ impl DemoCluster {
         let listen = format!("127.0.0.1:{}", self.router_port).parse::<Address>();
         let options = Options {
             members: self.api_addresses(),
-            tls: TlsFiles { ca, server_ca: None, own: None },
+            tls: CertificateFiles { ca, server_ca: None, own: None },
             listen: listen.into_iter().map(Listen::Tcp).collect(),
             listen_standbys: Vec::new(),
             metrics: None,

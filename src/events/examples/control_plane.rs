@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use clap::Parser;
 use pg_replica_events::{
-    Command, CommandError, Error, Event, EventLog, History, NewEvent, Projection, Rows, Stop,
-    Table, migrate,
+    CommandError, Error, EventLog, History, LogCommand, NewEvent, Projection, Rows, Stop,
+    StoredEvent, Table, migrate,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -61,7 +61,7 @@ struct AddMachine {
     name: String,
 }
 
-impl Command for AddMachine {
+impl LogCommand for AddMachine {
     fn subjects(&self) -> Vec<String> {
         vec![self.name.clone()]
     }
@@ -77,7 +77,7 @@ impl Command for AddMachine {
 /// Gives a tenant cores on a machine, if there are enough.
 struct Allocate(Allocation);
 
-impl Command for Allocate {
+impl LogCommand for Allocate {
     fn subjects(&self) -> Vec<String> {
         vec![self.0.machine.clone()]
     }
@@ -98,7 +98,7 @@ struct Release {
     machine: String,
 }
 
-impl Command for Release {
+impl LogCommand for Release {
     fn subjects(&self) -> Vec<String> {
         vec![self.machine.clone()]
     }
@@ -116,7 +116,9 @@ impl Command for Release {
 }
 
 /// The cores that each tenant has on a machine.
-fn used<'a>(events: impl Iterator<Item = &'a Event>) -> Result<BTreeMap<String, u64>, String> {
+fn used<'a>(
+    events: impl Iterator<Item = &'a StoredEvent>,
+) -> Result<BTreeMap<String, u64>, String> {
     let mut used: BTreeMap<String, u64> = BTreeMap::new();
     for event in events.filter(|event| ["allocated", "released"].contains(&event.kind.as_str())) {
         // An event of a later version stops the program. It could misunderstand it.
@@ -147,7 +149,7 @@ impl Projection for Machines {
     const VERSION: u32 = 1;
     const TABLES: &'static [Table] = &[TABLE];
 
-    fn apply(event: &Event, rows: &mut Rows) -> Result<(), Stop> {
+    fn apply(event: &StoredEvent, rows: &mut Rows) -> Result<(), Stop> {
         let mut row: MachineRow = rows.get(&TABLE, &event.subject)?.unwrap_or_default();
         match event.kind.as_str() {
             "machine_added" => {

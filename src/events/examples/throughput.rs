@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tokio_postgres::Config;
 
 #[derive(Parser)]
-struct Arguments {
+struct ThroughputArgs {
     /// Connection string. The role has to be a superuser, because the program creates the log.
     #[arg(long)]
     database: Config,
@@ -57,7 +57,7 @@ async fn subscribe(database: Config, mut position: i64) -> Result<Vec<Duration>,
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let Arguments { database, clients, seconds } = Arguments::parse();
+    let ThroughputArgs { database, clients, seconds } = ThroughputArgs::parse();
     let mut log = EventLog::new(database.clone());
     migrate(log.client().await?).await?;
     let last =

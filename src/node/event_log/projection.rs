@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pg_replica_events::{Error, Event, Projection, Rows, Stop, Table};
+use pg_replica_events::{Error, Projection, Rows, Stop, StoredEvent, Table};
 use pg_replica_protocol::control::ClusterEvent;
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
@@ -80,7 +80,7 @@ impl Projection for ClusterHistory {
     const VERSION: u32 = 1;
     const TABLES: &'static [Table] = &[PRIMARIES, OUTAGES, ORDERS, NEWEST];
 
-    fn apply(event: &Event, rows: &mut Rows) -> Result<(), Stop> {
+    fn apply(event: &StoredEvent, rows: &mut Rows) -> Result<(), Stop> {
         let Some((epoch, what)) = read(event)? else { return Ok(()) };
         let at = event.happened_at;
         let epoch = EpochOfHistory { history: event.id.as_u64_pair().0, epoch };
@@ -205,7 +205,13 @@ impl PrimaryRow {
 
 impl OutageRow {
     /// The outage that began `down_ms` before this event. It has the ID of the event.
-    fn begun(event: &Event, node: String, reason: String, planned: bool, down_ms: u64) -> Self {
+    fn begun(
+        event: &StoredEvent,
+        node: String,
+        reason: String,
+        planned: bool,
+        down_ms: u64,
+    ) -> Self {
         Self {
             id: event.id,
             began_at: event.happened_at - Duration::from_millis(down_ms),
@@ -220,7 +226,7 @@ impl OutageRow {
 
 /// The epoch and the content of a cluster's event; `None` for an event of another kind, also one
 /// that only a later version knows.
-fn read(event: &Event) -> Result<Option<(u64, ClusterEvent)>, Error> {
+fn read(event: &StoredEvent) -> Result<Option<(u64, ClusterEvent)>, Error> {
     let mut fields: serde_json::Value = event.data(VERSION)?;
     fields["type"] = event.kind.clone().into();
     let epoch = fields["epoch"].as_u64();

@@ -23,9 +23,9 @@ pub use crate::message::Problem;
 use crate::message::{self, Message, Next, client};
 
 use moving::{Loss, Move};
-use request::{Committed, Request};
+use request::{ClientRequest, Committed};
 use state::Statements;
-pub use state::{Greeting, ServerStart, ServerState};
+pub use state::{Greeting, ServerStart, SessionState};
 
 /// The status in `ReadyForQuery` outside a transaction.
 const IDLE: u8 = b'I';
@@ -40,7 +40,7 @@ pub enum Need {
     Relay,
     /// It has no server, and needs none until its client sends a request.
     Nothing,
-    /// A login to the primary, for [`Session::move_to`].
+    /// A login to the primary, for [`ClientSession::move_to`].
     Server,
     /// It has ended. The rest of its output is still to be sent.
     End,
@@ -57,18 +57,18 @@ enum Link {
 
 /// A client's session.
 #[derive(Debug)]
-pub struct Session {
+pub struct ClientSession {
     /// Bytes for the client. The shell removes what it has sent.
     pub to_client: Vec<u8>,
     /// The same for the server.
     pub to_server: Vec<u8>,
     link: Link,
     /// The session on its server. During a move, that is still the lost one.
-    server: ServerState,
+    server: SessionState,
     statements: Statements,
     /// The status of the transaction, as the client was last told.
     status: u8,
-    request: Option<Request>,
+    request: Option<ClientRequest>,
     /// Replies that the client has not got yet.
     held: Vec<u8>,
     /// What the client gets in place of the server's next error, unless a statement succeeds first.
@@ -83,12 +83,12 @@ pub struct Session {
     moves: u64,
 }
 
-impl Session {
+impl ClientSession {
     /// A session that has just logged in. Its client gets the server's parameters.
     #[must_use]
     pub fn new(greeting: Greeting) -> Self {
         let mut to_client = Vec::new();
-        greeting.state.put_parameters(&ServerState::default(), &mut to_client);
+        greeting.state.put_parameters(&SessionState::default(), &mut to_client);
         Self {
             to_client,
             to_server: Vec::new(),

@@ -1,4 +1,4 @@
-//! The move of a session to the next server. [`Session::plan`] has the decision.
+//! The move of a session to the next server. [`ClientSession::plan`] has the decision.
 //!
 //! The router sends the next server three things, each after the answer to the one before: the
 //! question what the open request has committed; the session's state; and the request.
@@ -6,10 +6,10 @@
 use crate::message::{self, Message, Problem, client, server};
 
 use super::replies::is_farewell;
-use super::request::{Committed, Request, Seen, Sent};
+use super::request::{ClientRequest, Committed, Seen, Sent};
 use super::rules::Rule;
-use super::state::{Greeting, ServerState};
-use super::{IDLE, Link, Session};
+use super::state::{Greeting, SessionState};
+use super::{ClientSession, IDLE, Link};
 
 /// A request fails if so many servers were lost while they had it: it may be what kills them.
 const LOSSES_MAX: u32 = 3;
@@ -35,7 +35,7 @@ pub(super) struct Loss {
 #[derive(Debug)]
 pub(super) struct Move {
     /// The session on the next server.
-    to: ServerState,
+    to: SessionState,
     /// How many `ReadyForQuery` are still to come in this step.
     awaited: usize,
     /// The server's answer to the question.
@@ -64,7 +64,7 @@ enum Transaction {
     Lost,
 }
 
-impl Session {
+impl ClientSession {
     /// The connection to the server has ended, or the cluster has given that server up.
     pub fn lose_server(&mut self) {
         self.lose(Loss::default());
@@ -206,7 +206,7 @@ impl Session {
 
     /// How the session goes on, or why it cannot.
     fn plan(&self) -> Result<Plan, &'static str> {
-        let none = Request::default();
+        let none = ClientRequest::default();
         let request = self.request.as_ref().unwrap_or(&none);
         let plan = |transaction, sends_request, code, text: &str| {
             Ok(Plan { transaction, sends_request, next_error: Some(Problem::new(code, text)) })
@@ -249,7 +249,7 @@ impl Session {
     }
 
     /// Checks the restored session, and sends the request.
-    fn resume(&mut self, to: ServerState, mut plan: Plan, status: Option<u8>) {
+    fn resume(&mut self, to: SessionState, mut plan: Plan, status: Option<u8>) {
         if to.settings != self.server.settings && Rule::CompareSettings.holds() {
             return self.close("57P01", "the new primary gives the session other settings");
         }

@@ -3,9 +3,9 @@
 use crate::message::{self, KEPT_BYTES_MAX, Message, Next, server};
 
 use super::moving::Loss;
-use super::request::{Request, Seen};
+use super::request::{ClientRequest, Seen};
 use super::state::{Change, REPORT};
-use super::{IDLE, Link, Session, TOO_MANY_CHANGES};
+use super::{ClientSession, IDLE, Link, TOO_MANY_CHANGES};
 
 /// Replies are held back up to this size. PostgreSQL's own buffer has half of it.
 const HELD_BYTES_MAX: usize = 16 << 10;
@@ -18,7 +18,7 @@ pub(super) fn is_farewell(message: Message<'_>) -> bool {
     message.is_fatal() && FAREWELLS.contains(&message.code())
 }
 
-impl Session {
+impl ClientSession {
     /// Takes the server's input, and removes all but an incomplete message.
     pub fn read_server(&mut self, input: &mut Vec<u8>) {
         let mut taken = 0;
@@ -84,7 +84,8 @@ impl Session {
             message.kind(),
             READY | NOTICE | NOTIFICATION | COPY_IN | COPY_OUT | COPY_BOTH | COPY_DATA | COPY_DONE
         );
-        let can_wait = self.pin.is_none() && self.request.as_ref().is_some_and(Request::is_patient);
+        let can_wait =
+            self.pin.is_none() && self.request.as_ref().is_some_and(ClientRequest::is_patient);
         let is_report = message.kind() == server::PARAMETER;
         if is_report && self.held.len() > 2 * KEPT_BYTES_MAX {
             self.pin = Some(TOO_MANY_CHANGES);

@@ -6,7 +6,7 @@ use pg_replica_protocol::ids::Lsn;
 
 use crate::message::{self, KEPT_BYTES_MAX, Message, client, server};
 
-use super::state::{Change, STATEMENT_BYTES_MAX, ServerState};
+use super::state::{Change, STATEMENT_BYTES_MAX, SessionState};
 
 /// What a request has committed on servers that are lost. A later value overrides an earlier one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,7 +49,7 @@ pub(super) enum Seen {
 
 #[derive(Debug, Default)]
 #[allow(clippy::struct_excessive_bools, reason = "they are independent facts")]
-pub(super) struct Request {
+pub(super) struct ClientRequest {
     /// The client's messages so far; empty if the request is not kept.
     pub(super) messages: Vec<u8>,
     /// Why it is not kept, and so can never be sent again.
@@ -91,7 +91,7 @@ pub(super) struct Request {
 /// So many bytes of replies are kept. A request with more is not sent again.
 const REPLY_BYTES_MAX: usize = 64 << 10;
 
-impl Request {
+impl ClientRequest {
     pub(super) fn is_complete(&self) -> bool {
         self.ending.is_some()
     }
@@ -132,7 +132,7 @@ impl Request {
         self.messages.len() + bytes <= KEPT_BYTES_MAX
     }
 
-    pub(super) fn note_sent(&mut self, server: &ServerState) {
+    pub(super) fn note_sent(&mut self, server: &SessionState) {
         let sent = Sent { key: server.key, number: server.answered, after: server.lsn };
         self.sent.get_or_insert(sent);
     }

@@ -25,7 +25,7 @@ pub struct ServerStart {
 
 /// A session on one server.
 #[derive(Clone, Debug, Default)]
-pub struct ServerState {
+pub struct SessionState {
     /// The random number by which the commit markers name the session.
     pub key: u64,
     /// `None` if the server lacks the extension.
@@ -46,7 +46,7 @@ pub struct ServerState {
 #[derive(Clone, Debug, Default)]
 pub struct Greeting {
     /// The new session.
-    pub state: ServerState,
+    pub state: SessionState,
     /// With this key, the server cancels a request.
     pub cancel_key: [u8; 8],
 }
@@ -84,7 +84,7 @@ impl Greeting {
     }
 }
 
-impl ServerState {
+impl SessionState {
     /// Takes a `ParameterStatus`.
     pub(super) fn note(&mut self, message: Message<'_>) {
         let (name, value) = (message.text(0), message.text(1));

@@ -17,9 +17,9 @@ use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::session::{ServerStart, Session};
+use crate::session::{ClientSession, ServerStart};
 
-use super::tls::{Connectors, TlsFiles};
+use super::tls::{CertificateFiles, Connectors};
 use super::{Shared, WAIT_LIMIT, connection};
 
 /// How often the router decides whom to ask. While clients wait for a primary, it asks all.
@@ -69,7 +69,7 @@ pub(super) struct Cluster {
     pub(super) route: watch::Sender<Route>,
     /// The members of the command line. They are asked while no other member answers.
     seeds: Vec<String>,
-    files: TlsFiles,
+    files: CertificateFiles,
     known: Mutex<Known>,
     /// A position of the WAL on the start of the server to which the last login went.
     lsn: Mutex<(ServerStart, Lsn)>,
@@ -91,7 +91,7 @@ struct Known {
 }
 
 impl Cluster {
-    pub(super) fn new(seeds: Vec<String>, files: TlsFiles) -> Result<Self, String> {
+    pub(super) fn new(seeds: Vec<String>, files: CertificateFiles) -> Result<Self, String> {
         let known = Known {
             connectors: files.load(None).map_err(|why| why.to_string())?,
             page: RoutePage::default(),
@@ -139,7 +139,7 @@ impl Cluster {
         self.route.send_if_modified(|it| it.continues(used) && std::mem::take(&mut it.is_open));
     }
 
-    pub(super) fn share_lsn(&self, session: &mut Session) {
+    pub(super) fn share_lsn(&self, session: &mut ClientSession) {
         let mut lsn = self.lsn.lock();
         lsn.1 = session.share_lsn(lsn.0, lsn.1);
     }

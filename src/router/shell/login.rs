@@ -35,7 +35,7 @@ const SCRAM_CONTINUE: u32 = 11;
 const SCRAM_FINAL: u32 = 12;
 
 /// What the router needs to log in again. It has no `Debug`, so that no log can show the password.
-pub(super) struct Credentials {
+pub(super) struct SavedLogin {
     pub(super) startup: Startup,
     /// `None` until a server has asked for it.
     password: Option<Vec<u8>>,
@@ -118,7 +118,7 @@ pub(super) fn random() -> io::Result<u64> {
     Ok(getrandom::u64()?.max(1))
 }
 
-impl Credentials {
+impl SavedLogin {
     pub(super) fn new(startup: Startup) -> Self {
         Self { startup, password: None, has_asked_client: false }
     }

@@ -16,7 +16,7 @@ use super::cluster::Route;
 const MOVING_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(super) struct Counts {
+pub(super) struct Metrics {
     pub(super) sessions: Gauge,
     /// Sessions without a server.
     pub(super) detached: Gauge,

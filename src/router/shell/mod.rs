@@ -27,9 +27,9 @@ use tokio::time::sleep;
 
 use cluster::Cluster;
 use connection::{Connection, Stream};
-use metrics::Counts;
+use metrics::Metrics;
 use relay::Cancellation;
-pub use tls::TlsFiles;
+pub use tls::CertificateFiles;
 
 /// How long a request waits for a primary.
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
@@ -51,7 +51,7 @@ pub struct Options {
     /// The HTTP interfaces of some members, as `host:port`.
     pub members: Vec<String>,
     /// The certificates.
-    pub tls: TlsFiles,
+    pub tls: CertificateFiles,
     /// Where clients reach the primary.
     pub listen: Vec<Listen>,
     /// Where clients reach a standby.
@@ -63,7 +63,7 @@ pub struct Options {
 /// What all tasks share.
 struct Shared {
     cluster: Cluster,
-    counts: Counts,
+    counts: Metrics,
     /// The sessions, by the keys with which their clients cancel requests.
     cancellations: Mutex<BTreeMap<[u8; 8], Arc<Cancellation>>>,
 }
@@ -113,7 +113,8 @@ impl Router {
         } else {
             Vec::new()
         };
-        let shared = Shared { cluster, counts: Counts::default(), cancellations: Mutex::default() };
+        let shared =
+            Shared { cluster, counts: Metrics::default(), cancellations: Mutex::default() };
         Ok(Self { shared: Arc::new(shared), listeners, metrics })
     }
 

@@ -1,5 +1,5 @@
 //! One client of the router, from its first packet to its end: carries bytes to and from its
-//! [`Session`], and gives the session a server whenever it needs one.
+//! [`ClientSession`], and gives the session a server whenever it needs one.
 
 use std::future::{pending, poll_fn};
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::message::{self, HEADER_BYTES, KEPT_BYTES_MAX, Message, Opening, Startup, server};
-use crate::session::{Need, Session};
+use crate::session::{ClientSession, Need};
 
 use super::cluster::{Route, Server};
 use super::connection::{CHUNK_BYTES, CLIENT_LIMIT, Connection, shrink};
-use super::login::{self, Credentials, Failure, LoggedIn};
+use super::login::{self, Failure, LoggedIn, SavedLogin};
 use super::metrics::Entered;
 use super::{Shared, WAIT_LIMIT};
 
@@ -50,7 +50,7 @@ async fn cancel(key: [u8; 8], shared: &Shared) -> Option<()> {
 }
 
 async fn begin(mut client: Connection, startup: Startup, shared: &Shared) {
-    let mut credentials = Credentials::new(startup);
+    let mut credentials = SavedLogin::new(startup);
     if client.send(std::mem::take(&mut credentials.startup.negotiation)).await.is_err() {
         return;
     }
@@ -64,7 +64,7 @@ async fn begin(mut client: Connection, startup: Startup, shared: &Shared) {
     let Ok(secret) = login::random() else { return };
     let mut key = login.greeting.cancel_key;
     key[4..].copy_from_slice(&secret.to_be_bytes()[4..]);
-    let mut session = Session::new(login.greeting.clone());
+    let mut session = ClientSession::new(login.greeting.clone());
     let mut welcome = Vec::new();
     message::put(&mut welcome, server::AUTHENTICATION, &[&[0; 4]]);
     session.to_client.splice(..0, welcome.into_iter().chain(login.notices.iter().copied()));
@@ -89,7 +89,7 @@ async fn begin(mut client: Connection, startup: Startup, shared: &Shared) {
 
 struct Relay<'a> {
     shared: &'a Shared,
-    session: Session,
+    session: ClientSession,
     client: Connection,
     server: Option<Connection>,
     /// The route of the last login.
@@ -116,7 +116,7 @@ impl Relay<'_> {
         (self.server, self.route) = (Some(login.server), login.route);
     }
 
-    async fn run(&mut self, credentials: &mut Credentials) {
+    async fn run(&mut self, credentials: &mut SavedLogin) {
         let (cancellation, shared) = (self.cancellation.clone(), self.shared);
         let mut routes = shared.cluster.route.subscribe();
         let (mut detached, mut move_ends) = (None, None);
@@ -268,7 +268,7 @@ impl Relay<'_> {
         }
         // Unsent requests of a closed session must not run: the client has got its error.
         let server = server.filter(|_| session.problem().is_none());
-        let Session { to_client, to_server, .. } = session;
+        let ClientSession { to_client, to_server, .. } = session;
         client.end_with(to_client).await;
         if let Some(server) = server {
             server.end_with(to_server).await;

@@ -8,7 +8,7 @@ use tokio_rustls::TlsConnector;
 
 /// The files with certificates. The router reads them again every few seconds.
 #[derive(Clone, Debug)]
-pub struct TlsFiles {
+pub struct CertificateFiles {
     /// The cluster's CA.
     pub ca: PathBuf,
     /// The CA of PostgreSQL's certificates, if the servers do not show those of their members.
@@ -28,7 +28,7 @@ pub(super) struct Connectors {
     pems: Vec<Option<Pem>>,
 }
 
-impl TlsFiles {
+impl CertificateFiles {
     /// Keeps the present connectors if the files are the same, because they resume TLS sessions.
     pub(super) fn load(&self, present: Option<&Connectors>) -> Result<Connectors, TlsError> {
         let ca = Pem::read(&self.ca)?;

@@ -33,10 +33,10 @@ const NOT_OURS: &str = "pg_replica reserves this name; update clients that use t
 
 /// How the roles have to be.
 pub(crate) struct Roles {
-    all: [Role; 3],
+    all: [OwnRole; 3],
 }
 
-struct Role {
+struct OwnRole {
     name: &'static str,
     is_superuser: bool,
     member_of: Vec<&'static str>,
@@ -45,7 +45,7 @@ struct Role {
 
 impl Roles {
     pub(crate) fn of(instance: &PostgresInstance) -> Self {
-        let superuser = |name| Role {
+        let superuser = |name| OwnRole {
             name,
             is_superuser: true,
             member_of: Vec::new(),
@@ -56,7 +56,8 @@ impl Roles {
         let mut settings = vec![NO_LIBRARIES];
         // A login trigger could refuse the role, too.
         settings.extend((instance.installation.major() >= 17).then_some(("event_triggers", "off")));
-        let of_members = Role { name: REPLICATION_ROLE, is_superuser: false, member_of, settings };
+        let of_members =
+            OwnRole { name: REPLICATION_ROLE, is_superuser: false, member_of, settings };
         Self { all: [superuser(NODE_ROLE), superuser(SPARE_ROLE), of_members] }
     }
 
@@ -72,7 +73,7 @@ impl Roles {
     }
 }
 
-impl Role {
+impl OwnRole {
     async fn restore(&self, client: &Session) -> Result<(), SessionError> {
         let name = self.name;
         let create = match client.rows(&self.check(), LOCAL_TIMEOUT).await?.first() {
@@ -223,7 +224,7 @@ pub(super) async fn create_roles(
 #[must_use]
 pub fn statements_for_roles(instance: &PostgresInstance) -> String {
     let Roles { all } = Roles::of(instance);
-    let create = |role: &Role| {
+    let create = |role: &OwnRole| {
         format!(
             "do $$declare aside text := (select '{name}_' || oid::text from pg_authid \
              where rolname = '{name}' and {}); begin if aside is not null then \

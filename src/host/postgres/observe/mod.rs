@@ -18,7 +18,7 @@ use crate::guard::KnownServer;
 use super::configuration::instance::PostgresInstance;
 use super::data_directory::is_unneeded;
 use super::files::{transient, unreadable};
-use super::process::postmaster::{Postmaster, Status, may_serve_clients, postmaster};
+use super::process::postmaster::{Postmaster, PostmasterStatus, may_serve_clients, postmaster};
 use super::process::server_end::ServerEnd;
 use super::process::session::{KeptSessions, SessionError, connect};
 use super::process::{pending_promotion, stuck_startup};
@@ -33,7 +33,7 @@ use stream_refusal::StreamRefusals;
 
 /// What one observation keeps for the next.
 #[derive(Default)]
-pub(super) struct Observer {
+pub(super) struct ServerObserver {
     /// The connection with the prepared queries. A new connection for each observation would cost
     /// the server a new process, and planning them again.
     session: Mutex<Option<PreparedSession>>,
@@ -45,7 +45,7 @@ pub(super) struct Observer {
     pub(super) server_end: ServerEnd,
 }
 
-impl Observer {
+impl ServerObserver {
     /// Opens a new session for the next observation. If that fails, the old one stays.
     pub(super) async fn reconnect(&self, instance: &PostgresInstance) {
         if let Ok(session) = connect(instance).await
@@ -114,7 +114,7 @@ impl Observer {
             seen.history = without_unreached_timelines(seen.history, Some(flush_lsn));
             return Ok(stuck_startup::observation(flush_lsn, seen));
         }
-        if server.status == Status::Stopping {
+        if server.status == PostmasterStatus::Stopping {
             // It still answers the node while it writes its last checkpoint.
             let seen = from_files(instance, Process::Stopping).await?;
             return with_pending_promotion(instance, &server, seen);
@@ -148,14 +148,13 @@ impl Observer {
 }
 
 /// What the server is doing if it did not answer the query.
-fn process_after(error: SessionError, status: Status) -> Result<Process, PostgresError> {
+fn process_after(error: SessionError, status: PostmasterStatus) -> Result<Process, PostgresError> {
     match (error, status) {
-        (SessionError::Stopping, _) | (_, Status::Stopping) => Ok(Process::Stopping),
-        (SessionError::Starting | SessionError::NotListening(_), _) | (_, Status::Starting) => {
-            Ok(Process::Starting)
-        }
-        (SessionError::TimedOut(_), Status::Ready) => Ok(Process::Hung),
-        (SessionError::Refused(_, why) | SessionError::Failed(why), Status::Ready) => {
+        (SessionError::Stopping, _) | (_, PostmasterStatus::Stopping) => Ok(Process::Stopping),
+        (SessionError::Starting | SessionError::NotListening(_), _)
+        | (_, PostmasterStatus::Starting) => Ok(Process::Starting),
+        (SessionError::TimedOut(_), PostmasterStatus::Ready) => Ok(Process::Hung),
+        (SessionError::Refused(_, why) | SessionError::Failed(why), PostmasterStatus::Ready) => {
             Err(PostgresError::Transient(why))
         }
     }

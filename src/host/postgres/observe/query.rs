@@ -76,7 +76,7 @@ const PID_MEMORY: Duration = Duration::from_secs(1);
 /// The state of the server.
 #[derive(Debug, Default)]
 pub(super) struct ServerState {
-    pub(super) run: Run,
+    pub(super) run: ServerRun,
     pub(super) in_recovery: bool,
     pub(super) sync: SyncStandbyNames,
     /// Whether somebody has changed a parameter on which the safety of commits depends. What was
@@ -104,7 +104,7 @@ pub(super) struct ServerState {
 
 /// What does not change while the server runs.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Run {
+pub(super) struct ServerRun {
     pub(super) system_id: SystemId,
     pub(super) version: u32,
     /// In seconds since 1970.
@@ -133,15 +133,15 @@ pub(super) struct Walsender {
 /// A session with the prepared queries, and what its earlier answers still tell.
 pub(super) struct PreparedSession {
     session: Session,
-    run: Run,
-    known: Known,
+    run: ServerRun,
+    known: KnownTimeline,
     /// The `application_name` of each walsender, by its process ID.
     names: BTreeMap<i32, String>,
     asked_at: Instant,
 }
 
 #[derive(Clone, Copy)]
-enum Known {
+enum KnownTimeline {
     Nothing,
     /// A primary stays one, and keeps its timeline.
     Primary(Timeline),
@@ -256,7 +256,7 @@ impl PreparedSession {
         let prepare = format!("reset synchronous_commit; {}; {RUN}", statements());
         let row = session.row(&prepare, LOCAL_TIMEOUT).await?;
         let system = session.row("IDENTIFY_SYSTEM", LOCAL_TIMEOUT).await?;
-        let run = Run {
+        let run = ServerRun {
             system_id: system.number(0).map(SystemId).unwrap_or_default(),
             version: row.number(0).unwrap_or_default(),
             started: row.number(1).unwrap_or_default(),
@@ -264,21 +264,21 @@ impl PreparedSession {
             extension: row.text(3).map(ToOwned::to_owned),
         };
         let (names, asked_at) = (BTreeMap::new(), Instant::now());
-        Ok(Self { session, run, known: Known::Nothing, names, asked_at })
+        Ok(Self { session, run, known: KnownTimeline::Nothing, names, asked_at })
     }
 
     async fn state(&mut self, instance: &PostgresInstance) -> Result<ServerState, SessionError> {
         if std::mem::replace(&mut self.asked_at, Instant::now()).elapsed() > PID_MEMORY {
             self.names.clear();
-            self.known = Known::Nothing;
+            self.known = KnownTimeline::Nothing;
         }
-        if let Known::Streaming(known, timeline) = self.known {
+        if let KnownTimeline::Streaming(known, timeline) = self.known {
             let (row, state) = self.execute("of_stream").await?;
             if stream(&row) == Some(known) {
                 return Ok(of_standby(&row, ServerState { timeline, ..state }));
             }
         }
-        let timeline = if let Known::Primary(timeline) = self.known {
+        let timeline = if let KnownTimeline::Primary(timeline) = self.known {
             timeline
         } else {
             let replays = self.session.row("IDENTIFY_SYSTEM", LOCAL_TIMEOUT).await?.number(1);
@@ -286,13 +286,13 @@ impl PreparedSession {
             if row.is_true(19) {
                 let timeline = Timeline(replays.max(row.number(8)).unwrap_or_default());
                 let timeline = timeline.max(newest_with_wal(&instance.data));
-                self.known =
-                    stream(&row).map_or(Known::Nothing, |it| Known::Streaming(it, timeline));
+                self.known = stream(&row)
+                    .map_or(KnownTimeline::Nothing, |it| KnownTimeline::Streaming(it, timeline));
                 return Ok(of_standby(&row, ServerState { timeline, ..state }));
             }
             self.timeline_of_primary().await?
         };
-        self.known = Known::Primary(timeline);
+        self.known = KnownTimeline::Primary(timeline);
         let (row, state) = self.execute("of_primary").await?;
         let waits_for_wal_disk = lsn(&row, 6) != lsn(&row, 7)
             && self.session.row(WAITS_FOR_WAL_DISK, LOCAL_TIMEOUT).await?.is_true(0);

@@ -14,7 +14,7 @@ use crate::postgres::process::session::{
     LOCAL_TIMEOUT, REMOTE_TIMEOUT, Session, SessionError, connect_to_host,
 };
 use crate::postgres::replication::slots;
-use crate::postgres::replication::user_slots::{self, Change, UserSlot};
+use crate::postgres::replication::user_slots::{self, CopyChange, UserSlot};
 use crate::postgres::wal::{archive, parse_lsn};
 
 use super::OsPostgres;
@@ -90,7 +90,7 @@ impl OsPostgres {
         let (mut failed, mut missing) = (None, Vec::new());
         for change in user_slots::changes(&own, &of_upstream, &known, standby) {
             failed = user_slots::apply(&client, &change).await.err().or(failed);
-            if let Change::Load(name) = change {
+            if let CopyChange::Load(name) = change {
                 missing.push(name);
             }
         }

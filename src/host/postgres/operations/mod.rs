@@ -48,7 +48,7 @@ use super::data_directory::copy_progress::CopyProgress;
 use super::data_directory::moved_aside::MovedAside;
 use super::data_directory::roles::Roles;
 use super::files::{blocking, transient};
-use super::observe::Observer;
+use super::observe::ServerObserver;
 use super::process::lease_file::LeaseFile;
 use super::process::postmaster::postmaster;
 use super::process::session::{
@@ -64,11 +64,11 @@ use operation_lock::OperationLock;
 
 /// The PostgreSQL server of this host. Clones share their state.
 #[derive(Clone)]
-pub struct OsPostgres(Arc<State>);
+pub struct OsPostgres(Arc<Managed>);
 
-struct State {
+struct Managed {
     instance: PostgresInstance,
-    observer: Observer,
+    observer: ServerObserver,
     sessions: KeptSessions,
     roles: Roles,
     operations: OperationLock,
@@ -110,13 +110,13 @@ impl OsPostgres {
         let values = parameters::load(&instance)?;
         let lease_file = LeaseFile::default();
         open_lease_file(&instance, &lease_file);
-        Ok(Self(Arc::new(State {
+        Ok(Self(Arc::new(Managed {
             lease_file,
             settings: Mutex::new(ServerSettings::read(&instance)),
             parameters: Mutex::new(ClusterParameters { values, ..ClusterParameters::default() }),
             roles: Roles::of(&instance),
             instance,
-            observer: Observer::default(),
+            observer: ServerObserver::default(),
             sessions: KeptSessions::default(),
             operations: OperationLock::default(),
             requested_sync: Mutex::default(),

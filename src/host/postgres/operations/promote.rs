@@ -14,7 +14,7 @@ use rustix::process::{Signal, kill_process};
 use tokio::time::{sleep, timeout};
 
 use crate::postgres::files::{blocking, replace_file, transient};
-use crate::postgres::process::postmaster::{Status, postmaster};
+use crate::postgres::process::postmaster::{PostmasterStatus, postmaster};
 use crate::postgres::process::session::{LOCAL_TIMEOUT, LentSession, Session, SessionError};
 use crate::postgres::process::{POLL_INTERVAL, client_processes, pending_promotion, stuck_startup};
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
@@ -200,7 +200,9 @@ impl OsPostgres {
         replace_file(&instance.data.join("promote"), b"").map_err(transient)?;
         kill_process(server.pid, Signal::USR1).map_err(|error| transient(error.into()))?;
         let ready = async {
-            while postmaster(&instance.data).is_some_and(|server| server.status != Status::Ready) {
+            while postmaster(&instance.data)
+                .is_some_and(|server| server.status != PostmasterStatus::Ready)
+            {
                 sleep(POLL_INTERVAL).await;
             }
         };

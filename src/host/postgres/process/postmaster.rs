@@ -9,7 +9,7 @@ use crate::guard::{command_line, is_server_process, server_processes};
 
 /// What the server says about itself in `postmaster.pid`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Status {
+pub(crate) enum PostmasterStatus {
     /// In recovery, and not consistent yet.
     Starting,
     /// Accepts sessions.
@@ -21,7 +21,7 @@ pub(crate) enum Status {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Postmaster {
     pub(crate) pid: Pid,
-    pub(crate) status: Status,
+    pub(crate) status: PostmasterStatus,
     /// Process ID and start time. No other run of a server on this directory has the same.
     pub(crate) run_id: String,
 }
@@ -36,9 +36,9 @@ pub(crate) fn postmaster(data: &Path) -> Option<Postmaster> {
     // A killed server leaves the file behind, and another process may have its number by now.
     is_server_process(pid, data).then_some(())?;
     let status = match lines.get(7).copied().unwrap_or_default() {
-        "ready" => Status::Ready,
-        "stopping" => Status::Stopping,
-        _ => Status::Starting,
+        "ready" => PostmasterStatus::Ready,
+        "stopping" => PostmasterStatus::Stopping,
+        _ => PostmasterStatus::Starting,
     };
     Some(Postmaster { pid, status, run_id: format!("{process} since {started}") })
 }

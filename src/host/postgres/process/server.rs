@@ -17,7 +17,7 @@ use crate::postgres::programs::{classify, error_lines};
 use crate::postgres::wal::completeness::{Missing, missing, set_inconsistent};
 use crate::priority::make_program_usual;
 
-use super::postmaster::{Status, is_running, postmaster};
+use super::postmaster::{PostmasterStatus, is_running, postmaster};
 use super::public_socket::socket_folders;
 use super::{POLL_INTERVAL, lease_file, server_log};
 
@@ -109,7 +109,8 @@ async fn wait_until_ready(
             let why = error_lines(&server_log::read_since(&log, log_from));
             return Err(classify(format!("{ENDED_DURING_START} ({status}): {why}")));
         }
-        if postmaster(&instance.data).is_some_and(|server| server.status == Status::Ready) {
+        if postmaster(&instance.data).is_some_and(|server| server.status == PostmasterStatus::Ready)
+        {
             break;
         }
         let is_undecided = has_no_upstream && consistent_since.is_none();

@@ -22,7 +22,7 @@ use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 use crate::postgres::wal::waldump::WalReader;
 use crate::postgres::wal::{completeness, parse_lsn};
 
-use super::postmaster::{Postmaster, Status, postmaster};
+use super::postmaster::{Postmaster, PostmasterStatus, postmaster};
 use super::run_file::RunFile;
 
 const FILE: RunFile = RunFile("stuck_startup");
@@ -48,7 +48,7 @@ async fn end_of_wal(instance: &PostgresInstance) -> Result<Lsn, PostgresError> {
 
 /// Where the server's WAL ends, if it is stuck and has no upstream.
 pub(crate) fn flush_lsn(instance: &PostgresInstance, server: &Postmaster) -> Option<Lsn> {
-    if server.status != Status::Starting {
+    if server.status != PostmasterStatus::Starting {
         return None;
     }
     let stored = FILE.read(instance, &server.run_id).ok().flatten()?;

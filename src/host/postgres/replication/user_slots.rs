@@ -75,7 +75,7 @@ pub(crate) struct UserSlot {
 
 /// A change of the copies on a standby.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum CopyChange {
     Create {
         name: String,
         retain_wal: bool,
@@ -119,14 +119,14 @@ pub(crate) fn changes(
     upstream: &[UserSlot],
     known: &BTreeSet<String>,
     standby: Standby,
-) -> Vec<Change> {
+) -> Vec<CopyChange> {
     let is_gone = |slot: &&UserSlot| {
         !slot.active
             && known.contains(&slot.name)
             && upstream.iter().all(|other| other.name != slot.name)
     };
-    let mut changes: Vec<Change> =
-        own.iter().filter(is_gone).map(|slot| Change::Drop(slot.name.clone())).collect();
+    let mut changes: Vec<CopyChange> =
+        own.iter().filter(is_gone).map(|slot| CopyChange::Drop(slot.name.clone())).collect();
     for slot in upstream.iter().filter(|slot| !slot.is_lost) {
         let name = slot.name.clone();
         let mut copy = own.iter().find(|copy| copy.name == name);
@@ -138,15 +138,15 @@ pub(crate) fn changes(
         if is_idle && copy.as_ref().is_some_and(is_outdated) {
             // An outdated copy of a logical slot stays until it can be replaced.
             if !slot.logical {
-                changes.push(Change::Drop(name.clone()));
+                changes.push(CopyChange::Drop(name.clone()));
             }
             copy = None;
         }
         let Some(copy) = copy else {
             if !slot.logical {
-                changes.push(Change::Create { name, retain_wal: slot.restart_lsn.is_some() });
+                changes.push(CopyChange::Create { name, retain_wal: slot.restart_lsn.is_some() });
             } else if slot.restart_lsn.is_some_and(|lsn| lsn >= standby.oldest_wal) {
-                changes.push(Change::Load(name));
+                changes.push(CopyChange::Load(name));
             }
             continue;
         };
@@ -156,29 +156,29 @@ pub(crate) fn changes(
             (copy.restart_lsn, slot.restart_lsn.map(|lsn| lsn.min(standby.restart_point)))
         };
         if let Some(target) = target.filter(|target| is_idle && now < Some(*target)) {
-            changes.push(Change::Advance(name, target));
+            changes.push(CopyChange::Advance(name, target));
         }
     }
     changes
 }
 
-/// Makes the change, except for [`Change::Load`].
-pub(crate) async fn apply(client: &Session, change: &Change) -> Result<(), SessionError> {
+/// Makes the change, except for [`CopyChange::Load`].
+pub(crate) async fn apply(client: &Session, change: &CopyChange) -> Result<(), SessionError> {
     let sql = match change {
-        Change::Create { name, retain_wal } => {
+        CopyChange::Create { name, retain_wal } => {
             format!("select pg_create_physical_replication_slot({}, {retain_wal})", literal(name))
         }
-        Change::Drop(name) => {
+        CopyChange::Drop(name) => {
             tracing::info!(
                 "dropping the replication slot {name} on this standby: the primary has dropped or \
                  changed it"
             );
             format!("select pg_drop_replication_slot({})", literal(name))
         }
-        Change::Advance(name, to) => {
+        CopyChange::Advance(name, to) => {
             format!("select pg_replication_slot_advance({}, '{to}')", literal(name))
         }
-        Change::Load(_) => return Ok(()),
+        CopyChange::Load(_) => return Ok(()),
     };
     client.execute(&sql, CHANGE_TIMEOUT).await
 }
@@ -322,11 +322,11 @@ mod tests {
         ];
         let known = BTreeSet::from(["dropped".to_owned(), "backup".to_owned()]);
         let expected = [
-            Change::Drop("dropped".into()),
-            Change::Advance("backup".into(), Lsn(50)),
-            Change::Create { name: "new".into(), retain_wal: true },
-            Change::Advance("subscriber".into(), Lsn(80)),
-            Change::Load("joined".into()),
+            CopyChange::Drop("dropped".into()),
+            CopyChange::Advance("backup".into(), Lsn(50)),
+            CopyChange::Create { name: "new".into(), retain_wal: true },
+            CopyChange::Advance("subscriber".into(), Lsn(80)),
+            CopyChange::Load("joined".into()),
         ];
         assert_eq!(changes(&own, &upstream, &known, STANDBY), expected);
     }
@@ -335,9 +335,9 @@ mod tests {
     fn outdated_copies_are_replaced() {
         let upstream = [slot("subscriber", true, 90), slot("backup", false, 70)];
         let known = BTreeSet::new();
-        let create = Change::Create { name: "backup".into(), retain_wal: true };
-        let drop = |name: &str| Change::Drop(name.into());
-        let replaced = [Change::Load("subscriber".into()), drop("backup"), create];
+        let create = CopyChange::Create { name: "backup".into(), retain_wal: true };
+        let drop = |name: &str| CopyChange::Drop(name.into());
+        let replaced = [CopyChange::Load("subscriber".into()), drop("backup"), create];
         let outdated: [fn(&mut UserSlot); 3] = [
             |copy| copy.is_lost = true,
             |copy| copy.holds_back_vacuum = true,

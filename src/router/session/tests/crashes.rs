@@ -9,7 +9,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::message::{self, Next, client, server};
 use crate::session::rules::{BROKEN, Rule};
-use crate::session::{Need, Session};
+use crate::session::{ClientSession, Need};
 
 use super::model::{Backend, Database};
 
@@ -27,7 +27,7 @@ enum Fault {
 
 struct World {
     random: ChaCha8Rng,
-    session: Session,
+    session: ClientSession,
     database: Database,
     backend: Backend,
     /// A backend whose connection is broken, with the messages that it has not read yet.
@@ -57,7 +57,7 @@ impl World {
         let (backend, greeting) = Backend::log_in(1, 1);
         Self {
             random: ChaCha8Rng::seed_from_u64(seed),
-            session: Session::new(greeting),
+            session: ClientSession::new(greeting),
             database: Database::default(),
             backend,
             orphan: None,

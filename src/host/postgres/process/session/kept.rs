@@ -22,13 +22,13 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// The idle sessions.
 #[derive(Default)]
 pub(crate) struct KeptSessions {
-    shared: Arc<Shared>,
+    shared: Arc<Pool>,
     /// When the last renewal began, and its task.
     renewal: Mutex<Option<(Instant, AbortOnDropHandle<()>)>>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct Pool {
     idle: Mutex<Vec<Session>>,
     logins: UnfinishedLogins,
 }
@@ -37,7 +37,7 @@ struct Shared {
 pub(crate) struct LentSession {
     /// `None` only while it is being dropped.
     session: Option<Session>,
-    lender: Arc<Shared>,
+    lender: Arc<Pool>,
 }
 
 impl KeptSessions {
@@ -96,7 +96,7 @@ impl KeptSessions {
     }
 }
 
-impl Shared {
+impl Pool {
     fn idle(&self) -> MutexGuard<'_, Vec<Session>> {
         let mut idle = self.idle.lock();
         idle.retain(Session::is_reusable);

@@ -34,10 +34,10 @@ impl Replication {
 /// A stream to a server, before its startup message was sent.
 pub(super) struct WalsenderStream<S> {
     inner: S,
-    startup: Startup,
+    startup: StartupMessage,
 }
 
-enum Startup {
+enum StartupMessage {
     /// The next bytes to write are the startup message.
     Expected(Replication),
     /// The changed message, and how much of it was written.
@@ -47,13 +47,13 @@ enum Startup {
 
 impl<S> WalsenderStream<S> {
     pub(super) fn new(inner: S, replication: Replication) -> Self {
-        Self { inner, startup: Startup::Expected(replication) }
+        Self { inner, startup: StartupMessage::Expected(replication) }
     }
 }
 
 impl<S: AsyncWrite + Unpin> WalsenderStream<S> {
     fn send_startup(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while let Startup::Sending(message, sent) = &mut self.startup {
+        while let StartupMessage::Sending(message, sent) = &mut self.startup {
             let rest = message.get(*sent..).unwrap_or_default();
             let written = ready!(Pin::new(&mut self.inner).poll_write(context, rest))?;
             if written == 0 {
@@ -61,7 +61,7 @@ impl<S: AsyncWrite + Unpin> WalsenderStream<S> {
             }
             *sent += written;
             if *sent == message.len() {
-                self.startup = Startup::Sent;
+                self.startup = StartupMessage::Sent;
             }
         }
         Poll::Ready(Ok(()))
@@ -84,8 +84,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WalsenderStream<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if let Startup::Expected(replication) = self.startup {
-            self.startup = Startup::Sending(with_parameter(bytes, replication.parameter())?, 0);
+        if let StartupMessage::Expected(replication) = self.startup {
+            self.startup =
+                StartupMessage::Sending(with_parameter(bytes, replication.parameter())?, 0);
             return Poll::Ready(Ok(bytes.len()));
         }
         ready!(self.send_startup(context))?;
