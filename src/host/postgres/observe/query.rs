@@ -26,30 +26,38 @@ use crate::postgres::process::session::{
 use crate::postgres::wal::parse_lsn;
 use crate::postgres::wal::timeline_history::newest_with_wal;
 
-/// The first columns of the queries for a primary and for a standby.
-const SETTINGS: &str = "current_setting('synchronous_standby_names'), \
-     current_setting('pg_replica.sync_epoch', true), current_setting('synchronous_commit'), \
-     current_setting('fsync'), current_setting('full_page_writes')";
+/// What the queries for a primary and for a standby have in common.
+const SETTINGS: &str = "current_setting('synchronous_standby_names') as sync_names, \
+     current_setting('pg_replica.sync_epoch', true) as sync_epoch, \
+     current_setting('synchronous_commit') as synchronous_commit, \
+     current_setting('fsync') as fsync, current_setting('full_page_writes') as full_page_writes";
 
-/// The next columns for a standby, from `pg_stat_get_wal_receiver()`.
-const RECEIVER: &str = "pid, status, received_tli, latest_end_lsn, \
-     date_part('epoch', clock_timestamp() - last_msg_receipt_time), conninfo";
+/// The columns for a standby from `pg_stat_get_wal_receiver()`.
+const RECEIVER: &str = "pid, status, received_tli, latest_end_lsn, conninfo, \
+     date_part('epoch', clock_timestamp() - last_msg_receipt_time) as silent_seconds";
 
 /// What matters only without a stream, or if the replay is behind. It costs as much as the rest.
 const STARTUP: &str = "\
-     (select pid from pg_stat_get_activity(null) where backend_type = 'startup'), \
-     (select wait_event from pg_stat_get_activity(null) where backend_type = 'startup'), \
-     date_part('epoch', current_setting('wal_retrieve_retry_interval')::interval)";
+     (select pid from pg_stat_get_activity(null) where backend_type = 'startup') as startup_pid, \
+     (select wait_event from pg_stat_get_activity(null) where backend_type = 'startup') \
+     as startup_wait, \
+     date_part('epoch', current_setting('wal_retrieve_retry_interval')::interval) as retry_seconds";
 
-const REPLAY: &str = "pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn(), \
-     date_part('epoch', pg_last_xact_replay_timestamp()), \
-     case when pg_is_in_recovery() then pg_is_wal_replay_paused() end, pg_is_in_recovery()";
+/// The same columns, where they do not matter.
+const NO_STARTUP: &str = "null as startup_pid, null as startup_wait, null as retry_seconds";
+
+const REPLAY: &str = "\
+     pg_last_wal_receive_lsn() as receive_lsn, pg_last_wal_replay_lsn() as replay_lsn, \
+     date_part('epoch', pg_last_xact_replay_timestamp()) as replayed, \
+     case when pg_is_in_recovery() then pg_is_wal_replay_paused() end as replay_paused, \
+     pg_is_in_recovery() as in_recovery";
 
 /// The walsenders, without the nodes' own sessions, which are in the state `startup`. Then the
-/// replication slots of users, which have no process ID here.
+/// replication slots of users.
 const WALSENDERS: &str = "\
-     select pid, state, flush_lsn from pg_stat_get_wal_senders() where state <> 'startup' \
-     union all select null, slot_name::text, null from pg_get_replication_slots() \
+     select pid, state, flush_lsn, null as slot \
+     from pg_stat_get_wal_senders() where state <> 'startup' \
+     union all select null, null, null, slot_name::text from pg_get_replication_slots() \
      where not temporary and slot_name !~ '^pg_(replica_|[0-9]+_sync_)' \
      and wal_status is distinct from 'lost'";
 
@@ -60,10 +68,10 @@ const WAITS_FOR_WAL_DISK: &str = "select exists (select from pg_stat_get_activit
 const WALSENDER_NAMES: &str = "select pid, application_name from pg_stat_get_activity(null) \
      where backend_type = 'walsender'";
 
-const RUN: &str = "select current_setting('server_version_num'), \
-     date_part('epoch', pg_postmaster_start_time()), \
-     pg_size_bytes(current_setting('wal_segment_size')), \
-     current_setting('pg_replica.version', true)";
+const RUN: &str = "select current_setting('server_version_num') as version, \
+     date_part('epoch', pg_postmaster_start_time()) as started, \
+     pg_size_bytes(current_setting('wal_segment_size')) as segment_bytes, \
+     current_setting('pg_replica.version', true) as extension";
 
 /// Whether the session's `synchronous_commit` is that of the whole server.
 const IS_SET_FOR_SERVER: &str = "\
@@ -222,32 +230,33 @@ pub(super) async fn query(
 fn statements() -> String {
     let standby = |startup: &str| {
         format!(
-            "select {HAS_RIGHTS}, {SETTINGS}, {RECEIVER}, {startup}, {REPLAY} \
+            "select {HAS_RIGHTS} as has_rights, {SETTINGS}, {RECEIVER}, {startup}, {REPLAY} \
              from pg_stat_get_wal_receiver()"
         )
     };
     format!(
-        "prepare of_primary as select {HAS_RIGHTS}, {SETTINGS}, \
-         pg_current_wal_flush_lsn(), pg_current_wal_insert_lsn(); \
+        "prepare of_primary as select {HAS_RIGHTS} as has_rights, {SETTINGS}, \
+         pg_current_wal_flush_lsn() as flush_lsn, pg_current_wal_insert_lsn() as insert_lsn; \
          prepare of_standby as {}; prepare of_stream as {}; prepare walsenders as {WALSENDERS}",
         standby(STARTUP),
-        standby("null, null, null")
+        standby(NO_STARTUP)
     )
 }
 
-fn lsn(row: &Row, column: usize) -> Option<Lsn> {
+fn lsn(row: &Row, column: &str) -> Option<Lsn> {
     row.text(column).and_then(parse_lsn)
 }
 
-fn text(row: &Row, column: usize) -> String {
+fn text(row: &Row, column: &str) -> String {
     row.text(column).unwrap_or_default().to_owned()
 }
 
 /// The stream of a standby; `None` if it has none, or has not replayed all of it.
 fn stream(row: &Row) -> Option<Stream> {
-    let stream = (row.number(6)?, Timeline(row.number(8)?));
-    let has_replayed = lsn(row, 16) >= lsn(row, 15) && row.text(18) == Some("f");
-    (row.text(7) == Some("streaming") && has_replayed).then_some(stream)
+    let stream = (row.number("pid")?, Timeline(row.number("received_tli")?));
+    let has_replayed =
+        lsn(row, "replay_lsn") >= lsn(row, "receive_lsn") && row.text("replay_paused") == Some("f");
+    (row.text("status") == Some("streaming") && has_replayed).then_some(stream)
 }
 
 impl PreparedSession {
@@ -257,11 +266,11 @@ impl PreparedSession {
         let row = session.row(&prepare, LOCAL_TIMEOUT).await?;
         let system = session.row("IDENTIFY_SYSTEM", LOCAL_TIMEOUT).await?;
         let run = ServerRun {
-            system_id: system.number(0).map(SystemId).unwrap_or_default(),
-            version: row.number(0).unwrap_or_default(),
-            started: row.number(1).unwrap_or_default(),
-            segment_bytes: row.number(2).unwrap_or_default(),
-            extension: row.text(3).map(ToOwned::to_owned),
+            system_id: system.number("systemid").map(SystemId).unwrap_or_default(),
+            version: row.number("version").unwrap_or_default(),
+            started: row.number("started").unwrap_or_default(),
+            segment_bytes: row.number("segment_bytes").unwrap_or_default(),
+            extension: row.text("extension").map(ToOwned::to_owned),
         };
         let (names, asked_at) = (BTreeMap::new(), Instant::now());
         Ok(Self { session, run, known: KnownTimeline::Nothing, names, asked_at })
@@ -281,10 +290,12 @@ impl PreparedSession {
         let timeline = if let KnownTimeline::Primary(timeline) = self.known {
             timeline
         } else {
-            let replays = self.session.row("IDENTIFY_SYSTEM", LOCAL_TIMEOUT).await?.number(1);
+            let replays =
+                self.session.row("IDENTIFY_SYSTEM", LOCAL_TIMEOUT).await?.number("timeline");
             let (row, state) = self.execute("of_standby").await?;
-            if row.is_true(19) {
-                let timeline = Timeline(replays.max(row.number(8)).unwrap_or_default());
+            if row.is_true("in_recovery") {
+                let timeline =
+                    Timeline(replays.max(row.number("received_tli")).unwrap_or_default());
                 let timeline = timeline.max(newest_with_wal(&instance.data));
                 self.known = stream(&row)
                     .map_or(KnownTimeline::Nothing, |it| KnownTimeline::Streaming(it, timeline));
@@ -294,9 +305,9 @@ impl PreparedSession {
         };
         self.known = KnownTimeline::Primary(timeline);
         let (row, state) = self.execute("of_primary").await?;
-        let waits_for_wal_disk = lsn(&row, 6) != lsn(&row, 7)
+        let waits_for_wal_disk = lsn(&row, "flush_lsn") != lsn(&row, "insert_lsn")
             && self.session.row(WAITS_FOR_WAL_DISK, LOCAL_TIMEOUT).await?.is_true(0);
-        Ok(ServerState { timeline, flush_lsn: lsn(&row, 6), waits_for_wal_disk, ..state })
+        Ok(ServerState { timeline, flush_lsn: lsn(&row, "flush_lsn"), waits_for_wal_disk, ..state })
     }
 
     /// There may be WAL of newer timelines, which a primary does not use.
@@ -311,35 +322,41 @@ impl PreparedSession {
     async fn execute(&mut self, name: &str) -> Result<(Row, ServerState), SessionError> {
         let both = format!("execute {name}; execute walsenders");
         let mut rows = self.session.rows(&both, LOCAL_TIMEOUT).await?.into_iter();
-        let row = rows.next().filter(|row| row.is_true(0));
+        let row = rows.next().filter(|row| row.is_true("has_rights"));
         let row =
             row.ok_or_else(|| SessionError::Failed("the session has lost its rights".into()))?;
         let is_on = |column| row.text(column) == Some("on");
-        let is_weakened = !is_on(4)
-            || !is_on(5)
-            || !is_on(3) && self.session.row(IS_SET_FOR_SERVER, LOCAL_TIMEOUT).await?.is_true(0);
-        let (walsenders, slots): (Vec<Row>, Vec<Row>) = rows.partition(|row| row.text(0).is_some());
+        let is_weakened = !is_on("fsync")
+            || !is_on("full_page_writes")
+            || !is_on("synchronous_commit")
+                && self.session.row(IS_SET_FOR_SERVER, LOCAL_TIMEOUT).await?.is_true(0);
+        let (walsenders, slots): (Vec<Row>, Vec<Row>) =
+            rows.partition(|row| row.text("pid").is_some());
         let state = ServerState {
             run: self.run.clone(),
-            sync: SyncStandbyNames { names: text(&row, 1), epoch: text(&row, 2) },
+            sync: SyncStandbyNames {
+                names: text(&row, "sync_names"),
+                epoch: text(&row, "sync_epoch"),
+            },
             is_weakened,
             walsenders: self.walsenders(&walsenders).await?,
-            user_slots: slots.iter().map(|slot| text(slot, 1)).collect(),
+            user_slots: slots.iter().map(|slot| text(slot, "slot")).collect(),
             ..ServerState::default()
         };
         Ok((row, state))
     }
 
     async fn walsenders(&mut self, rows: &[Row]) -> Result<Vec<Walsender>, SessionError> {
-        let pid = |row: &Row| row.number::<i32>(0).unwrap_or_default();
+        let pid = |row: &Row| row.number::<i32>("pid").unwrap_or_default();
         if rows.iter().any(|row| !self.names.contains_key(&pid(row))) {
             let names = self.session.rows(WALSENDER_NAMES, LOCAL_TIMEOUT).await?;
-            self.names = names.iter().map(|row| (pid(row), text(row, 1))).collect();
+            self.names =
+                names.iter().map(|row| (pid(row), text(row, "application_name"))).collect();
         }
         self.names.retain(|known, _| rows.iter().any(|row| pid(row) == *known));
         let walsender = |row: &Row| {
             let name = self.names.get(&pid(row))?.clone();
-            Some(Walsender { name, state: text(row, 1), flush_lsn: lsn(row, 2) })
+            Some(Walsender { name, state: text(row, "state"), flush_lsn: lsn(row, "flush_lsn") })
         };
         Ok(rows.iter().filter_map(walsender).collect())
     }
@@ -347,22 +364,22 @@ impl PreparedSession {
 
 /// Adds the columns that only a standby has.
 fn of_standby(row: &Row, state: ServerState) -> ServerState {
-    let receiver = row.text(6).map(|_| Receiver {
-        is_streaming: row.text(7) == Some("streaming"),
-        end_at_primary: lsn(row, 9),
-        silent_seconds: row.number(10),
-        conninfo: text(row, 11),
+    let receiver = row.text("pid").map(|_| Receiver {
+        is_streaming: row.text("status") == Some("streaming"),
+        end_at_primary: lsn(row, "latest_end_lsn"),
+        silent_seconds: row.number("silent_seconds"),
+        conninfo: text(row, "conninfo"),
     });
     ServerState {
         in_recovery: true,
         receiver,
-        startup_pid: row.number(12),
-        startup_wait: row.text(13).map(ToOwned::to_owned),
-        retry_seconds: row.number(14).unwrap_or_default(),
-        receive_lsn: lsn(row, 15),
-        replay_lsn: lsn(row, 16),
-        replayed: row.number(17),
-        replay_paused: row.is_true(18),
+        startup_pid: row.number("startup_pid"),
+        startup_wait: row.text("startup_wait").map(ToOwned::to_owned),
+        retry_seconds: row.number("retry_seconds").unwrap_or_default(),
+        receive_lsn: lsn(row, "receive_lsn"),
+        replay_lsn: lsn(row, "replay_lsn"),
+        replayed: row.number("replayed"),
+        replay_paused: row.is_true("replay_paused"),
         ..state
     }
 }

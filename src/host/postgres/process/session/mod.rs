@@ -14,6 +14,7 @@ mod turns;
 mod unfinished_logins;
 mod walsender_stream;
 
+use std::fmt::Display;
 use std::os::fd::OwnedFd;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -24,6 +25,7 @@ use rustix::process::{Pid, Signal, kill_process, pidfd_send_signal};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
+use tokio_postgres::row::RowIndex;
 use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
 
 use crate::postgres::configuration::names::TEMPLATE;
@@ -118,7 +120,7 @@ pub(crate) struct Session {
     unanswered: AtomicU32,
 }
 
-/// A row of a result.
+/// A row of a result. Its columns are read by name or by number.
 #[derive(Debug)]
 pub(crate) struct Row(SimpleQueryRow);
 
@@ -200,17 +202,17 @@ impl Drop for Session {
 
 impl Row {
     /// The value of a column; `None` if it is null, or not valid UTF-8.
-    pub(crate) fn text(&self, column: usize) -> Option<&str> {
+    pub(crate) fn text(&self, column: impl RowIndex + Display) -> Option<&str> {
         self.0.try_get(column).ok().flatten()
     }
 
     /// Whether the value of a column is true.
-    pub(crate) fn is_true(&self, column: usize) -> bool {
+    pub(crate) fn is_true(&self, column: impl RowIndex + Display) -> bool {
         self.text(column) == Some("t")
     }
 
     /// The value of a column; `None` if it is null.
-    pub(crate) fn number<T: FromStr>(&self, column: usize) -> Option<T> {
+    pub(crate) fn number<T: FromStr>(&self, column: impl RowIndex + Display) -> Option<T> {
         self.text(column)?.parse().ok()
     }
 }
