@@ -13,6 +13,7 @@ pub(super) mod server_end;
 pub(super) mod server_log;
 pub(super) mod session;
 pub(super) mod stuck_startup;
+mod title;
 
 use std::time::Duration;
 

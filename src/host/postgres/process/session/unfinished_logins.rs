@@ -13,10 +13,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::guard::{children, command_line};
-use crate::postgres::configuration::names::NODE_ROLE;
+use crate::guard::children;
 use crate::postgres::files::blocking;
 use crate::postgres::process::postmaster::postmaster;
+use crate::postgres::process::title::Title;
 
 /// So many logins of walsenders are left alone.
 const WALSENDERS_MAX: usize = 10;
@@ -83,7 +83,7 @@ async fn search(data: &Path, known_others: BTreeSet<i32>) -> Search {
     let data = data.to_owned();
     let search = move || {
         let Some(server) = postmaster(&data) else { return Ok(Search::default()) };
-        let of_postmaster = command_line(server.pid);
+        let of_postmaster = Title::of(server.pid);
         let (mut found, mut walsenders, mut unnamed) = (Search::default(), Vec::new(), Vec::new());
         for child in children(server.pid)? {
             let number = child.as_raw_nonzero().get();
@@ -91,15 +91,14 @@ async fn search(data: &Path, known_others: BTreeSet<i32>) -> Search {
                 found.others.insert(number);
                 continue;
             }
-            let command = command_line(child);
-            let title = String::from_utf8_lossy(&command);
-            found.own_sessions += usize::from(is_own(&title));
+            let title = Title::of(child);
+            found.own_sessions += usize::from(title.is_of_node());
             // A process has the command line of the postmaster until its client names a role.
-            if command == of_postmaster {
+            if title == of_postmaster {
                 unnamed.push(number);
-            } else if !title.contains(": walsender ") {
+            } else if !title.is_walsender() {
                 found.others.insert(number);
-            } else if is_logging_in(&title) {
+            } else if title.is_logging_in() {
                 walsenders.push(number);
             }
         }
@@ -111,20 +110,4 @@ async fn search(data: &Path, known_others: BTreeSet<i32>) -> Search {
         Ok(found)
     };
     blocking(search).await.unwrap_or_default()
-}
-
-/// Unfinished logins do not count: with a fitting user name, anybody can give them such a title.
-fn is_own(title: &str) -> bool {
-    let words: Vec<_> = title.split([' ', '\0']).collect();
-    let is_local =
-        |it: &[&str]| it[..2] == ["walsender", NODE_ROLE] && it[2..].contains(&"[local]");
-    words.windows(4).any(is_local) && !words.contains(&"waiting") && !is_logging_in(title)
-}
-
-/// Whether the process waits for a password, or for a lock that its login needs.
-fn is_logging_in(title: &str) -> bool {
-    let title = title.split('\0').next().unwrap_or_default().trim_end();
-    [" authentication", " authentication waiting", " startup waiting"]
-        .iter()
-        .any(|state| title.ends_with(state))
 }
