@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use derive_more::Display;
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{ClusterId, Epoch, Lsn, NodeId, SystemId, Timeline, WalPosition};
@@ -104,21 +106,14 @@ impl Process {
 }
 
 /// Whether a server is a primary or a standby.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Side {
     /// It is not in recovery: it accepts writes.
+    #[display("primary")]
     Primary,
     /// It is in recovery. A stopped server is a standby if its directory has `standby.signal`.
+    #[display("standby")]
     Standby,
-}
-
-impl fmt::Display for Side {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Primary => "primary",
-            Self::Standby => "standby",
-        })
-    }
 }
 
 impl fmt::Display for Process {
@@ -220,8 +215,7 @@ impl fmt::Display for SyncStandbys {
         if self.confirmations == 0 {
             return f.write_str("none");
         }
-        let names: Vec<String> = self.standbys.iter().map(ToString::to_string).collect();
-        write!(f, "ANY {} ({})", self.confirmations, names.join(", "))
+        write!(f, "ANY {} ({})", self.confirmations, self.standbys.iter().format(", "))
     }
 }
 
@@ -288,24 +282,17 @@ pub struct ArchiveState {
 
 /// Something that a client or a failover needs. The node tries it regularly, because an
 /// observation uses an old session and writes nothing, and so cannot show that it works.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Check {
     /// Write and sync a small file on the disks with the data directory and the WAL.
+    #[display("write to the disk of PostgreSQL")]
     Disk,
     /// Open a new session with this host's server.
+    #[display("log in to its own PostgreSQL")]
     OwnLogin,
     /// Open a new session with the server of this member, at this address.
+    #[display("log in to PostgreSQL on {_0} ({_1})")]
     Login(NodeId, String),
-}
-
-impl fmt::Display for Check {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Disk => f.write_str("write to the disk of PostgreSQL"),
-            Self::OwnLogin => f.write_str("log in to its own PostgreSQL"),
-            Self::Login(node, address) => write!(f, "log in to PostgreSQL on {node} ({address})"),
-        }
-    }
 }
 
 /// Why a check failed.
@@ -321,24 +308,17 @@ pub enum CheckFailure {
 }
 
 /// Why a standby does not replay the WAL that it has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplayHold {
     /// Somebody has called `pg_wal_replay_pause`, or a parameter is lower than on the primary.
+    #[display("replay is paused")]
     Paused,
     /// `recovery_min_apply_delay` is set.
+    #[display("recovery_min_apply_delay delays the replay")]
     Delayed,
     /// A query needs rows or locks that the replay would take away.
+    #[display("replay waits for a query")]
     Query,
-}
-
-impl fmt::Display for ReplayHold {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Paused => "replay is paused",
-            Self::Delayed => "recovery_min_apply_delay delays the replay",
-            Self::Query => "replay waits for a query",
-        })
-    }
 }
 
 /// What only monitoring asks about a running server. The protocol does not use it.
