@@ -1,15 +1,14 @@
 //! What can be broken from the keyboard, and the sentence that says what came of it.
 
-use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
-use pg_replica_host::guard::{command_line, kill_postgres, server_processes};
+use pg_replica_host::guard::kill_postgres;
 use pg_replica_protocol::ids::NodeId;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tokio::time::Instant;
 
-use super::nodes::DemoCluster;
+use super::nodes::{DATA, DemoCluster};
+use super::processes::signal_member;
 use super::writer::{OUTAGE_MIN, WriteResults};
 
 /// Clients have to write for so long after an outage before it counts as over.
@@ -79,27 +78,20 @@ impl Fault {
         matches!(self, Self::Freeze | Self::CutOff | Self::FillDisk)
     }
 
-    async fn begin(self, cluster: &DemoCluster, member: usize) -> Result<(), String> {
+    /// Causes the fault. Without `is_on`, it undoes a fault that lasts.
+    async fn set(self, cluster: &DemoCluster, member: usize, is_on: bool) -> Result<(), String> {
+        let folder = cluster.folder_of(member);
+        let data = folder.join(DATA);
         match self {
-            Self::KillPostgres => {
-                kill_postgres(&cluster.folder_of(member).join("state/data"));
-                Ok(())
-            }
-            Self::KillMachine => signal(&cluster.folder_of(member), Signal::KILL),
-            Self::Freeze => signal(&cluster.folder_of(member), Signal::STOP),
-            Self::CutOff => cluster.lab()?.set_link(member, false),
-            Self::FillDisk => cluster.lab()?.set_disk_full(member, true),
-            Self::SwitchOver => cluster.switch_over().await,
+            Self::KillPostgres => drop(kill_postgres(&data)),
+            Self::KillMachine => signal_member(&folder, &data, Signal::KILL),
+            Self::Freeze if is_on => signal_member(&folder, &data, Signal::STOP),
+            Self::Freeze => signal_member(&folder, &data, Signal::CONT),
+            Self::CutOff => cluster.lab()?.set_link(member, !is_on)?,
+            Self::FillDisk => cluster.lab()?.set_disk_full(member, is_on)?,
+            Self::SwitchOver => cluster.switch_over().await?,
         }
-    }
-
-    fn undo(self, cluster: &DemoCluster, member: usize) -> Result<(), String> {
-        match self {
-            Self::Freeze => signal(&cluster.folder_of(member), Signal::CONT),
-            Self::CutOff => cluster.lab()?.set_link(member, true),
-            Self::FillDisk => cluster.lab()?.set_disk_full(member, false),
-            Self::KillPostgres | Self::KillMachine | Self::SwitchOver => Ok(()),
-        }
+        Ok(())
     }
 }
 
@@ -130,7 +122,7 @@ impl Experiment {
         let member = usize::try_from(node.parse::<NodeId>()?.0).map_err(|why| why.to_string())?;
         let began = Instant::now();
         let refused = |why| format!("Cannot {}: {why}.", fault.what());
-        fault.begin(cluster, member).await.map_err(refused)?;
+        fault.set(cluster, member, true).await.map_err(refused)?;
         Ok(Self {
             fault,
             node: node.to_owned(),
@@ -148,8 +140,8 @@ impl Experiment {
         !self.undone
     }
 
-    pub(super) fn undo(&mut self, cluster: &DemoCluster) -> Result<(), String> {
-        self.fault.undo(cluster, self.member)?;
+    pub(super) async fn undo(&mut self, cluster: &DemoCluster) -> Result<(), String> {
+        self.fault.set(cluster, self.member, false).await?;
         self.undone = true;
         Ok(())
     }
@@ -219,22 +211,4 @@ impl Experiment {
         };
         format!("{} {outcome}", self.fault.happened(&self.node))
     }
-}
-
-/// Sends a signal to the node, the guard and PostgreSQL of the member with this folder.
-pub(super) fn signal(folder: &Path, signal: Signal) -> Result<(), String> {
-    let path = format!("{}/", folder.display());
-    let entries = fs::read_dir("/proc").map_err(|why| why.to_string())?.flatten();
-    let pids = entries.filter_map(|entry| {
-        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
-        String::from_utf8_lossy(&command_line(pid)).contains(&path).then_some(pid)
-    });
-    let servers = server_processes(&folder.join("state/data")).unwrap_or_default();
-    let processes: std::collections::BTreeSet<i32> =
-        pids.chain(servers).map(Pid::as_raw_nonzero).map(i32::from).collect();
-    for process in processes.into_iter().filter_map(Pid::from_raw) {
-        // A process may have ended by now.
-        let _ = kill_process(process, signal);
-    }
-    Ok(())
 }

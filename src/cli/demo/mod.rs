@@ -13,9 +13,11 @@ mod lab;
 mod lines;
 mod nodes;
 mod observer;
+mod processes;
 mod writer;
 
 pub use database::create_demo_database;
+pub use processes::{kill_member, processes_in, signal_member};
 
 use std::time::Duration;
 
@@ -179,7 +181,7 @@ impl Demo {
         let lasting = self.experiment.as_mut().filter(|last| last.can_be_undone());
         if let Some(lasting) = lasting {
             if key == 'u' {
-                self.refusal = lasting.undo(cluster).err().unwrap_or_default();
+                self.refusal = lasting.undo(cluster).await.err().unwrap_or_default();
             } else if Fault::ALL.iter().any(|fault| fault.key() == key) {
                 self.refusal = "First press u to undo the last fault.".into();
             }

@@ -9,7 +9,6 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::Duration;
 
 use pg_replica_host::account::Account;
-use pg_replica_host::guard::kill_postgres;
 use pg_replica_host::postgres::{Installation, ServerTls};
 use pg_replica_host::{OsEntropy, ports};
 use pg_replica_node::api::requests::Switchover;
@@ -17,15 +16,17 @@ use pg_replica_node::env::Entropy;
 use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::Mode;
 use pg_replica_router::{CertificateFiles, Listen, Options, Router};
-use rustix::process::{Signal, geteuid};
+use rustix::process::geteuid;
 use tokio::time::{Instant, sleep};
 
 use crate::client::{ApiArgs, ApiClient};
 
-use super::faults::signal;
 use super::lab::{Lab, unmount};
+use super::processes::kill_member;
 
 const MEMBERS: usize = 3;
+/// The data directory, in a member's folder.
+pub(super) const DATA: &str = "state/data";
 /// The name of the demo's directory, before the process ID.
 const FOLDER_PREFIX: &str = "pg_replica-demo-";
 /// How long a killed node stays down, so that its failover can be watched.
@@ -317,7 +318,7 @@ impl DemoCluster {
                 let _ = child.kill();
                 let _ = child.wait();
             }
-            kill_everything(&node.folder);
+            kill_member(&node.folder, &node.folder.join(DATA));
         }
         self.lab = Err("the demo has ended".into());
         let _ = fs::remove_dir_all(&self.folder);
@@ -363,18 +364,11 @@ fn remove_folders_of_killed_demos() {
             continue;
         }
         for member in (1..=MEMBERS).map(|number| entry.path().join(format!("n{number}"))) {
-            kill_everything(&member);
+            kill_member(&member, &member.join(DATA));
             unmount(&member);
         }
         let _ = fs::remove_dir_all(entry.path());
     }
-}
-
-/// Kills the node, the guard and PostgreSQL of the member with this folder, also if they are
-/// frozen.
-fn kill_everything(folder: &Path) {
-    let _ = signal(folder, Signal::KILL);
-    kill_postgres(&folder.join("state/data"));
 }
 
 fn missing_postgres() -> String {
