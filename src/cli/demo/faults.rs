@@ -17,8 +17,8 @@ const CALM: Duration = Duration::from_secs(2);
 const NOTICED_WITHIN: Duration = Duration::from_secs(4);
 
 /// What a key does to the primary.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
+pub(super) enum DemoFault {
     KillPostgres,
     KillMachine,
     Freeze,
@@ -27,16 +27,7 @@ pub(super) enum Fault {
     SwitchOver,
 }
 
-impl Fault {
-    pub(super) const ALL: [Self; 6] = [
-        Self::KillPostgres,
-        Self::KillMachine,
-        Self::Freeze,
-        Self::CutOff,
-        Self::FillDisk,
-        Self::SwitchOver,
-    ];
-
+impl DemoFault {
     pub(super) fn key(self) -> char {
         match self {
             Self::KillPostgres => 'k',
@@ -98,7 +89,7 @@ impl Fault {
 /// A fault that was caused from the keyboard.
 #[derive(Debug)]
 pub(super) struct Experiment {
-    fault: Fault,
+    fault: DemoFault,
     node: String,
     member: usize,
     began: Instant,
@@ -112,7 +103,7 @@ pub(super) struct Experiment {
 impl Experiment {
     /// Breaks something on the primary. An error says why that is not possible.
     pub(super) async fn begin(
-        fault: Fault,
+        fault: DemoFault,
         cluster: &DemoCluster,
         primary: Option<&str>,
         results: &WriteResults,
@@ -203,7 +194,7 @@ impl Experiment {
         };
         let outcome = match (self.undone, self.fault) {
             (true, _) => outcome,
-            (false, Fault::FillDisk) if primary == Some(&self.node) => format!(
+            (false, DemoFault::FillDisk) if primary == Some(&self.node) => format!(
                 "{outcome} pg_replica does not fail over when a disk is full: standbys hold the \
                  same data, so their disks are usually almost full, too. Press u to free the space."
             ),

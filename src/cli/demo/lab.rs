@@ -12,6 +12,8 @@ use std::process::Command;
 
 use rustix::fs::statvfs;
 
+use super::lines::own_program;
+
 /// The prefix of the names of all namespaces; the process ID of the demo follows.
 const PREFIX: &str = "pgd";
 /// The size of a member's disk.
@@ -31,9 +33,10 @@ impl Lab {
     /// Builds it for members with these folders. An error says why this host cannot have it.
     pub(super) fn build(folders: &[PathBuf]) -> Result<Self, String> {
         if !rustix::process::geteuid().is_root() {
-            let program = std::env::current_exe().map(|path| path.display().to_string());
-            let program = program.unwrap_or_else(|_| "pg_replica".into());
-            return Err(format!("this needs root. Start the demo with: sudo {program} demo"));
+            return Err(format!(
+                "this needs root. Start the demo with: sudo {} demo",
+                own_program()
+            ));
         }
         remove_abandoned();
         let process = std::process::id();

@@ -1,7 +1,6 @@
 //! What the demo prints without a terminal: the members, the results of the writers, and commands
 //! to try.
 
-use pg_replica_host::postgres::Installation;
 use pg_replica_node::api::Status;
 use serde_json::json;
 
@@ -17,18 +16,12 @@ const OUTAGES_SHOWN: usize = 6;
 /// primary, the epoch, the number of outages, and how many members run as primary.
 type PrintedState = (Option<String>, u64, Option<usize>, usize);
 
-#[derive(Clone)]
+#[derive(Default)]
 pub(super) struct Lines {
-    json: bool,
-    postgres: String,
     last_printed: Option<PrintedState>,
 }
 
 impl Lines {
-    pub(super) fn new(installation: &Installation, json: bool) -> Self {
-        Self { json, postgres: installation.to_string(), last_printed: None }
-    }
-
     /// Prints the state of the cluster if something has changed.
     pub(super) fn print_changes(
         &mut self,
@@ -49,7 +42,7 @@ impl Lines {
         let folder = cluster.folder().display();
         let mut text = format!(
             "Demo of pg_replica: three nodes with {} in {folder}\n\n{}",
-            self.postgres,
+            cluster.installation(),
             status_text(status)
         );
         if let Some(results) = results {
@@ -60,23 +53,23 @@ impl Lines {
         }
         print(&(text + "\n"));
     }
+}
 
-    /// Prints the final result. Lost rows are an error.
-    pub(super) fn print_result(&self, results: &WriteResults) -> Result<(), String> {
-        let WriteResults { acknowledged, lost, outages, errors, .. } = results;
-        if self.json {
-            let outages: Vec<u128> = outages.iter().map(|outage| outage.as_millis()).collect();
-            let result = json!({
-                "acknowledged": acknowledged, "lost": lost, "outages_ms": outages, "errors": errors
-            });
-            print(&format!("{result}\n"));
-        } else {
-            print(&format!("\n{}\n", summary(results)));
-        }
-        match lost {
-            Some(0) | None => Ok(()),
-            Some(lost) => Err(format!("{lost} acknowledged rows are lost")),
-        }
+/// Prints the final result. Lost rows are an error.
+pub(super) fn print_result(results: &WriteResults, as_json: bool) -> Result<(), String> {
+    let WriteResults { acknowledged, lost, outages, errors, .. } = results;
+    if as_json {
+        let outages: Vec<u128> = outages.iter().map(|outage| outage.as_millis()).collect();
+        let result = json!({
+            "acknowledged": acknowledged, "lost": lost, "outages_ms": outages, "errors": errors
+        });
+        print(&format!("{result}\n"));
+    } else {
+        print(&format!("\n{}\n", summary(results)));
+    }
+    match lost {
+        Some(0) | None => Ok(()),
+        Some(lost) => Err(format!("{lost} acknowledged rows are lost")),
     }
 }
 
@@ -108,14 +101,18 @@ pub(super) fn connection_string(cluster: &DemoCluster) -> String {
     format!("postgresql://{role}:{password}@127.0.0.1:{}/{role}", cluster.router_port())
 }
 
+/// The path of this program, for a command that the user can copy.
+pub(super) fn own_program() -> String {
+    std::env::current_exe().map_or_else(|_| "pg_replica".into(), |path| path.display().to_string())
+}
+
 /// Commands that can be copied to another terminal, in any directory.
 fn hints(cluster: &DemoCluster, status: &Status) -> String {
     let url = connection_string(cluster);
     let primary = status.primary.clone().unwrap_or_else(|| "n1".into());
     let folder = cluster.folder().join(&primary);
     let folder = folder.display();
-    let program = std::env::current_exe().map(|path| path.display().to_string());
-    let program = program.unwrap_or_else(|_| "pg_replica".into());
+    let program = own_program();
     let api = cluster.api_addresses().join(",");
     let token = cluster.token_file();
     let token = token.display();

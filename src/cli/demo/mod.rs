@@ -12,7 +12,7 @@ mod faults;
 mod lab;
 mod lines;
 mod nodes;
-mod observer;
+mod poller;
 mod processes;
 mod writer;
 
@@ -24,15 +24,16 @@ use std::time::Duration;
 use pg_replica_host::postgres::NODE_ROLE;
 use pg_replica_node::api::Status;
 use pg_replica_protocol::control::Mode;
+use strum::VariantArray;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use crate::screen::{self, Chart, Picture, Sample, Terminal};
 
-use faults::{Experiment, Fault};
+use faults::{DemoFault, Experiment};
 use lines::Lines;
 use nodes::DemoCluster;
-use observer::{Observer, Seen};
+use poller::{Polled, Poller};
 use writer::{WriteResults, Writers};
 
 /// How often the screen changes. One column of the chart is one interval.
@@ -61,17 +62,16 @@ pub async fn run(options: DemoOptions) -> Result<(), String> {
     let mut hang_up = signal(SignalKind::hangup()).map_err(failed)?;
     let in_terminal = screen::is_usable() && !options.json && options.writers > 0;
     let mut cluster = DemoCluster::start(options.mode, in_terminal)?;
-    let lines = Lines::new(cluster.installation(), options.json);
-    let mut demo = Demo::new(&cluster, options);
+    let mut demo = DemoRun::new(&cluster, options);
     let ended = tokio::select! {
-        ended = demo.run(&mut cluster, lines.clone(), in_terminal) => ended,
+        ended = demo.run(&mut cluster, in_terminal) => ended,
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
         _ = hang_up.recv() => Ok(()),
     };
     let ended = match (ended, &demo.writers) {
         (Ok(()), Some(writers)) if options.duration.is_some() => {
-            lines.print_result(&writers.stop_and_count().await?)
+            lines::print_result(&writers.stop_and_count().await?, options.json)
         }
         (ended, _) => ended,
     };
@@ -80,10 +80,10 @@ pub async fn run(options: DemoOptions) -> Result<(), String> {
 }
 
 /// The clients of the demo, and what they saw.
-struct Demo {
+struct DemoRun {
     options: DemoOptions,
     began: Instant,
-    observer: Observer,
+    poller: Poller,
     writers: Option<Writers>,
     chart: Chart,
     outages_drawn: usize,
@@ -94,12 +94,12 @@ struct Demo {
     refusal: String,
 }
 
-impl Demo {
+impl DemoRun {
     fn new(cluster: &DemoCluster, options: DemoOptions) -> Self {
         Self {
             options,
             began: Instant::now(),
-            observer: Observer::start(cluster.api_addresses()),
+            poller: Poller::start(cluster.api_addresses()),
             writers: None,
             chart: Chart::default(),
             outages_drawn: 0,
@@ -109,16 +109,12 @@ impl Demo {
         }
     }
 
-    async fn run(
-        &mut self,
-        cluster: &mut DemoCluster,
-        mut lines: Lines,
-        in_terminal: bool,
-    ) -> Result<(), String> {
+    async fn run(&mut self, cluster: &mut DemoCluster, in_terminal: bool) -> Result<(), String> {
         let failed = |why: std::io::Error| format!("cannot use the terminal: {why}");
         let mut terminal = if in_terminal { Some(Terminal::open().map_err(failed)?) } else { None };
+        let mut lines = Lines::default();
         loop {
-            let seen = self.observer.latest();
+            let seen = self.poller.latest();
             self.progress(cluster, seen.status.as_ref()).await?;
             let results = self.writers.as_ref().map(Writers::results);
             let Some(terminal) = &mut terminal else {
@@ -137,7 +133,7 @@ impl Demo {
                 return Ok(());
             }
             if let Some(key) = key {
-                self.press(key, cluster, seen.status.as_ref(), &results).await;
+                self.press(key, cluster, &seen, &results).await;
             }
         }
     }
@@ -174,29 +170,29 @@ impl Demo {
         &mut self,
         key: char,
         cluster: &DemoCluster,
-        status: Option<&Status>,
+        seen: &Polled,
         results: &WriteResults,
     ) {
         self.refusal.clear();
+        let fault = DemoFault::VARIANTS.iter().find(|fault| fault.key() == key);
         let lasting = self.experiment.as_mut().filter(|last| last.can_be_undone());
         if let Some(lasting) = lasting {
             if key == 'u' {
                 self.refusal = lasting.undo(cluster).await.err().unwrap_or_default();
-            } else if Fault::ALL.iter().any(|fault| fault.key() == key) {
+            } else if fault.is_some() {
                 self.refusal = "First press u to undo the last fault.".into();
             }
             return;
         }
-        let Some(fault) = Fault::ALL.into_iter().find(|fault| fault.key() == key) else { return };
-        let primary = status.and_then(|status| status.primary.as_deref());
-        match Experiment::begin(fault, cluster, primary, results).await {
+        let Some(&fault) = fault else { return };
+        match Experiment::begin(fault, cluster, seen.primary(), results).await {
             Ok(experiment) => self.experiment = Some(experiment),
             Err(why) => self.refusal = why,
         }
     }
 
     /// Counts the rows once clients write again after a fault.
-    async fn conclude(&mut self, results: &WriteResults, seen: &Seen) {
+    async fn conclude(&mut self, results: &WriteResults, seen: &Polled) {
         let Some(writers) = &self.writers else { return };
         let over = |last: &&mut Experiment| last.is_over(results, seen.at);
         let Some(last) = self.experiment.as_mut().filter(over) else { return };
@@ -205,15 +201,14 @@ impl Demo {
             .count_lost()
             .await
             .map(|total| total.saturating_sub(std::mem::replace(&mut self.lost_before, total)));
-        let primary = seen.status.as_ref().and_then(|status| status.primary.as_deref());
-        last.conclude(results, primary, lost);
+        last.conclude(results, seen.primary(), lost);
     }
 
     fn draw(
         &mut self,
         terminal: &mut Terminal,
         cluster: &DemoCluster,
-        seen: &Seen,
+        seen: &Polled,
         results: &WriteResults,
     ) -> std::io::Result<()> {
         let new = results.outages.get(self.outages_drawn..).unwrap_or_default();
@@ -223,8 +218,7 @@ impl Demo {
             let value = results.rate_now;
             self.chart.push(Sample { value, is_down: value == 0, outage });
         }
-        let primary = seen.status.as_ref().and_then(|status| status.primary.as_deref());
-        let experiment = self.experiment.as_ref().map(|last| last.text(results, primary));
+        let experiment = self.experiment.as_ref().map(|last| last.text(results, seen.primary()));
         let experiment = experiment.unwrap_or_default();
         let start = "Press a key to break the primary, and watch what happens.";
         let message = match (self.refusal.is_empty(), experiment.is_empty()) {
@@ -233,8 +227,10 @@ impl Demo {
             (true, true) if self.writers.is_some() => start,
             (true, true) => "The cluster is starting…",
         };
-        let mut keys: Vec<(char, String)> =
-            Fault::ALL.iter().map(|fault| (fault.key(), fault.what().to_owned())).collect();
+        let mut keys: Vec<(char, String)> = DemoFault::VARIANTS
+            .iter()
+            .map(|fault| (fault.key(), fault.what().to_owned()))
+            .collect();
         keys.push(('u', "undo".into()));
         keys.push(('q', "quit".into()));
         let page = cluster.api_addresses().swap_remove(0);

@@ -48,7 +48,7 @@ pub(super) struct DemoCluster {
     mode: Mode,
     /// The account that the nodes become; `None` if the demo does not run as root.
     account: Option<Account>,
-    nodes: Vec<Node>,
+    nodes: Vec<DemoNode>,
     /// The API token of the cluster.
     token: String,
     user: DemoUser,
@@ -57,17 +57,17 @@ pub(super) struct DemoCluster {
     lab: Result<Lab, String>,
 }
 
-struct Node {
+struct DemoNode {
     number: usize,
     /// The address of its HTTP interface.
     api: String,
     /// The address of its PostgreSQL.
     postgres: (String, u16),
     folder: PathBuf,
-    process: Process,
+    process: Supervised,
 }
 
-enum Process {
+enum Supervised {
     /// The node shuts down when its standard input is closed, and so also when the demo is killed.
     Running(Child, Option<ChildStdin>),
     DiedAt(Instant),
@@ -125,7 +125,7 @@ impl DemoCluster {
             let api = format!("{host}:{}", ports[MEMBERS + number - 1]);
             let postgres = (host, ports[2 * MEMBERS + number - 1]);
             let process = self.spawn(number)?;
-            self.nodes.push(Node { number, api, postgres, folder, process });
+            self.nodes.push(DemoNode { number, api, postgres, folder, process });
         }
         Ok(())
     }
@@ -245,22 +245,22 @@ impl DemoCluster {
             let node = &mut self.nodes[index];
             let number = node.number;
             match &mut node.process {
-                Process::Running(child, _) => {
+                Supervised::Running(child, _) => {
                     if let Ok(Some(_)) = child.try_wait() {
-                        node.process = Process::DiedAt(Instant::now());
+                        node.process = Supervised::DiedAt(Instant::now());
                     }
                 }
-                Process::DiedAt(at) if at.elapsed() > RESTART_DELAY => {
+                Supervised::DiedAt(at) if at.elapsed() > RESTART_DELAY => {
                     let failed = |error| format!("cannot restart n{number}: {error}");
                     self.nodes[index].process = self.spawn(number).map_err(failed)?;
                 }
-                Process::DiedAt(_) => {}
+                Supervised::DiedAt(_) => {}
             }
         }
         Ok(())
     }
 
-    fn spawn(&self, number: usize) -> io::Result<Process> {
+    fn spawn(&self, number: usize) -> io::Result<Supervised> {
         let folder = self.folder_of(number);
         let log = OpenOptions::new().create(true).append(true).open(folder.join("log"))?;
         let program = std::env::current_exe()?;
@@ -284,11 +284,11 @@ impl DemoCluster {
             .process_group(0)
             .spawn()?;
         let open = child.stdin.take();
-        Ok(Process::Running(child, open))
+        Ok(Supervised::Running(child, open))
     }
 
     pub(super) fn last_log_lines(&self) -> String {
-        let last = |node: &Node| {
+        let last = |node: &DemoNode| {
             let log = fs::read_to_string(node.folder.join("log")).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             let end = lines[lines.len().saturating_sub(4)..].join("\n  ");
@@ -300,12 +300,12 @@ impl DemoCluster {
     /// Shuts the nodes down and deletes their directory.
     pub(super) async fn shut_down(mut self) {
         for node in &mut self.nodes {
-            if let Process::Running(_, open) = &mut node.process {
+            if let Supervised::Running(_, open) = &mut node.process {
                 drop(open.take());
             }
         }
         let limit = Instant::now() + SHUTDOWN_TIMEOUT;
-        while Instant::now() < limit && self.nodes.iter_mut().any(Node::is_running) {
+        while Instant::now() < limit && self.nodes.iter_mut().any(DemoNode::is_running) {
             sleep(Duration::from_millis(50)).await;
         }
         self.kill_and_delete();
@@ -314,7 +314,7 @@ impl DemoCluster {
     /// Kills what is still running, including PostgreSQL.
     fn kill_and_delete(&mut self) {
         for node in &mut self.nodes {
-            if let Process::Running(child, _) = &mut node.process {
+            if let Supervised::Running(child, _) = &mut node.process {
                 let _ = child.kill();
                 let _ = child.wait();
             }
@@ -331,11 +331,11 @@ impl Drop for DemoCluster {
     }
 }
 
-impl Node {
+impl DemoNode {
     fn is_running(&mut self) -> bool {
         match &mut self.process {
-            Process::Running(child, _) => matches!(child.try_wait(), Ok(None)),
-            Process::DiedAt(_) => false,
+            Supervised::Running(child, _) => matches!(child.try_wait(), Ok(None)),
+            Supervised::DiedAt(_) => false,
         }
     }
 }

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::AbortHandle;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::{Client, Config, Error, NoTls};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::nodes::DemoUser;
 
@@ -58,7 +59,7 @@ pub(super) struct Writers {
     tally: Arc<Mutex<Tally>>,
     /// How to connect to the router.
     config: Config,
-    tasks: Vec<AbortHandle>,
+    tasks: Vec<AbortOnDropHandle<()>>,
     started: Instant,
 }
 
@@ -68,9 +69,8 @@ impl Writers {
         config.host("127.0.0.1").port(port).application_name("demo writer");
         config.user(&user.role).password(&user.password).dbname(&user.role);
         let tally: Arc<Mutex<Tally>> = Arc::default();
-        let write =
-            |writer| tokio::spawn(write_rows(writer, config.clone(), tally.clone())).abort_handle();
-        let tasks = (1..=writers).map(write).collect();
+        let write = |writer| tokio::spawn(write_rows(writer, config.clone(), tally.clone()));
+        let tasks = (1..=writers).map(write).map(AbortOnDropHandle::new).collect();
         Self { tally, config, tasks, started: Instant::now() }
     }
 
@@ -79,7 +79,7 @@ impl Writers {
     }
 
     pub(super) fn results(&self) -> WriteResults {
-        let mut tally = lock(&self.tally);
+        let mut tally = self.tally.lock();
         let now = Instant::now();
         tally.recent.retain(|at| now.duration_since(*at) < Duration::from_secs(1));
         let is_now = |at: Instant| now.duration_since(at) < Duration::from_millis(250);
@@ -97,9 +97,7 @@ impl Writers {
 
     /// Stops writing, and compares the rows in the database with the acknowledged ones.
     pub(super) async fn stop_and_count(&self) -> Result<WriteResults, String> {
-        for task in &self.tasks {
-            task.abort();
-        }
+        self.tasks.iter().for_each(AbortOnDropHandle::abort);
         let lost =
             self.count_lost().await.map_err(|why| format!("cannot count the rows: {why}"))?;
         Ok(WriteResults { lost: Some(lost), ..self.results() })
@@ -108,7 +106,7 @@ impl Writers {
     /// How many acknowledged rows the database lacks. The writers may go on.
     pub(super) async fn count_lost(&self) -> Result<u64, String> {
         let (acknowledged, in_doubt, highest) = {
-            let tally = lock(&self.tally);
+            let tally = self.tally.lock();
             (tally.acknowledged, tally.in_doubt.clone(), tally.highest.clone())
         };
         let client = timeout(COUNT_TIMEOUT, connect(&self.config)).await;
@@ -117,25 +115,16 @@ impl Writers {
         let mut certain = 0;
         for (writer, last) in highest {
             let doubts = in_doubt.iter().filter(|(of, _)| *of == writer);
-            let doubts: Vec<String> = doubts.map(|(_, number)| number.to_string()).collect();
+            let doubts: Vec<i64> = doubts.map(|(_, number)| *number).collect();
             let query = format!(
                 "select count(*) from written where writer = {writer} and number <= {last} \
-                 and number <> all (array[{}]::bigint[])",
-                doubts.join(", ")
+                 and number <> all ($1)"
             );
-            let row = timeout(COUNT_TIMEOUT, client.query_one(&query, &[])).await;
+            let row = timeout(COUNT_TIMEOUT, client.query_one(&query, &[&doubts])).await;
             let row = row.map_err(|_| "PostgreSQL does not answer")?;
             certain += row.map_err(|why| why.to_string())?.get::<_, i64>(0);
         }
         Ok(acknowledged.saturating_sub(u64::try_from(certain).unwrap_or_default()))
-    }
-}
-
-impl Drop for Writers {
-    fn drop(&mut self) {
-        for task in &self.tasks {
-            task.abort();
-        }
     }
 }
 
@@ -156,14 +145,14 @@ async fn write_rows(writer: u32, config: Config, tally: Arc<Mutex<Tally>>) {
             loop {
                 number += 1;
                 // The row is in doubt until the commit is acknowledged.
-                lock(&tally).begin((writer, number));
+                tally.lock().begin((writer, number));
                 client.execute(&insert, &[&name, &number]).await?;
-                lock(&tally).acknowledge((writer, number));
+                tally.lock().acknowledge((writer, number));
                 sleep(COMMIT_INTERVAL).await;
             }
         };
         let Err::<Infallible, Error>(_) = session.await;
-        lock(&tally).errors += 1;
+        tally.lock().errors += 1;
         sleep(RETRY_INTERVAL).await;
     }
 }
@@ -187,8 +176,4 @@ impl Tally {
         self.acknowledged += 1;
         self.recent.push(now);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,10 +1,11 @@
 //! Asks the nodes for the status and the latest events all the time, so that the screen never waits
 //! for a node that is frozen or cut off.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use pg_replica_node::api::Status;
 use pg_replica_node::http::HttpRequest;
 use serde::de::DeserializeOwned;
@@ -20,41 +21,48 @@ const EVENTS: &str = "/events?limit=20";
 
 /// What the nodes said last.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct Polled {
     /// When they were asked.
     pub(super) at: Option<Instant>,
     pub(super) status: Option<Status>,
     pub(super) events: Vec<String>,
 }
 
-pub(super) struct Observer {
-    seen: Arc<Mutex<Seen>>,
+impl Polled {
+    /// The name of the elected primary.
+    pub(super) fn primary(&self) -> Option<&str> {
+        self.status.as_ref()?.primary.as_deref()
+    }
+}
+
+pub(super) struct Poller {
+    seen: Arc<Mutex<Polled>>,
     #[expect(dead_code, reason = "it ends when it is dropped")]
     task: AbortOnDropHandle<()>,
 }
 
-impl Observer {
+impl Poller {
     pub(super) fn start(addresses: Vec<String>) -> Self {
-        let seen: Arc<Mutex<Seen>> = Arc::default();
+        let seen: Arc<Mutex<Polled>> = Arc::default();
         let latest = seen.clone();
         let task = tokio::spawn(async move {
             loop {
-                let new = observe(&addresses).await;
-                *latest.lock().unwrap_or_else(PoisonError::into_inner) = new;
+                let new = poll(&addresses).await;
+                *latest.lock() = new;
                 sleep(INTERVAL).await;
             }
         });
         Self { seen, task: AbortOnDropHandle::new(task) }
     }
 
-    pub(super) fn latest(&self) -> Seen {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn latest(&self) -> Polled {
+        self.seen.lock().clone()
     }
 }
 
 /// The status from the node that knows the newest epoch. Among those, a node that reaches the Raft
 /// leader is preferred.
-async fn observe(addresses: &[String]) -> Seen {
+async fn poll(addresses: &[String]) -> Polled {
     let at = Some(Instant::now());
     let answers =
         join_all(addresses.iter().map(|address| async move {
@@ -62,9 +70,9 @@ async fn observe(addresses: &[String]) -> Seen {
         }));
     let rank = |status: &Status| (status.epoch, status.raft_leader_unreachable.is_none());
     let best = answers.await.into_iter().flatten().max_by_key(|(_, status)| rank(status));
-    let Some((address, status)) = best else { return Seen::default() };
+    let Some((address, status)) = best else { return Polled::default() };
     let events: Vec<Value> = get(address, EVENTS).await.unwrap_or_default();
-    Seen { at, status: Some(status), events: events.iter().map(event_line).collect() }
+    Polled { at, status: Some(status), events: events.iter().map(event_line).collect() }
 }
 
 /// Asks one node. The timeout includes the connection, which a node without network never accepts.
