@@ -5,17 +5,15 @@
 #[path = "node/folder.rs"]
 mod folder;
 mod machine;
-#[path = "node/processes.rs"]
-mod processes;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
+use pg_replica_cli::demo::processes_in;
 use rustix::process::{Signal, kill_process};
 
 use folder::Folder;
 use machine::installation;
-use processes::processes_in;
 
 /// Runs a demo to its end, and returns its output. With `kills_primary`, it does what the demo
 /// suggests for that.

@@ -1,250 +1,122 @@
 //! Tests of `pg_replica adopt`, with a real database that existed before the cluster.
 
 use std::fs;
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
+use std::path::Path;
 
-use pg_replica_host::account::Account;
-use pg_replica_host::guard::kill_postgres;
-use pg_replica_host::postgres::Installation;
-
+use super::cluster::Cluster;
 use super::folder::{Folder, give_to_nodes};
-use super::machine::{account, free_ports, installation};
-use super::{output_text, within};
+use super::{LIMIT, assert_contains, outcome, printed, within};
 
-const START_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A PostgreSQL that was created and started by hand.
-struct ExistingDatabase {
-    folder: Folder,
-    installation: Installation,
-    account: Option<Account>,
-    port: u16,
-    /// The ports of the node: for the members, and for HTTP.
-    node_ports: [u16; 2],
-    node: Option<Child>,
+/// A cluster whose only member is on host 1.
+fn single(name: &str) -> Option<Cluster> {
+    let mut cluster = Cluster::new(Folder::new(&format!("adopt-{name}")))?;
+    cluster.initial = 1;
+    Some(cluster)
 }
 
-impl Drop for ExistingDatabase {
-    fn drop(&mut self) {
-        if let Some(node) = &mut self.node {
-            let _ = node.kill();
-            let _ = node.wait();
-        }
-        kill_postgres(&self.data());
-    }
+fn start_by_hand(cluster: &Cluster, host: usize) {
+    let [data, log, folder] = ["data", "postgres.log", ""].map(|name| cluster.path(host, name));
+    // An empty Debian has no /etc/hosts, and so no `localhost`.
+    let options = format!("-h 127.0.0.1 -p {} -k {folder}", cluster.hosts[host].postgres.port());
+    cluster.run_tool("pg_ctl", &["-D", &data, "-l", &log, "-o", &options, "-w", "start"]);
 }
 
-impl ExistingDatabase {
-    fn new(name: &str) -> Option<Self> {
-        let installation = installation()?;
-        let folder = Folder::new(&format!("adopt-{name}"));
-        folder.secret();
-        let [port, node_ports @ ..] = free_ports::<3>();
-        let database =
-            Self { folder, installation, account: account(), port, node_ports, node: None };
-        let data = database.data().display().to_string();
-        database.tool("initdb", &["-D", &data, "-U", "postgres", "--auth", "trust", "-N"]);
-        Some(database)
-    }
-
-    fn data(&self) -> PathBuf {
-        self.folder.root().join("data")
-    }
-
-    #[track_caller]
-    fn tool(&self, program: &str, arguments: &[&str]) -> String {
-        let mut command = Command::new(self.installation.program(program));
-        command.args(arguments).current_dir("/").stdin(Stdio::null());
-        if let Some(account) = &self.account {
-            command.uid(account.user).gid(account.group);
-        }
-        let output = command.output().expect("the program is part of the package");
-        assert!(output.status.success(), "{program}: {}", output_text(&output));
-        output_text(&output).trim().to_owned()
-    }
-
-    fn start(&self) {
-        let data = self.data().display().to_string();
-        let log = self.folder.path("log");
-        // An empty Debian has no /etc/hosts, and so no `localhost`.
-        let options = format!("-h 127.0.0.1 -p {} -k {}", self.port, self.folder.root().display());
-        self.tool("pg_ctl", &["-D", &data, "-l", &log, "-o", &options, "-w", "start"]);
-    }
-
-    fn stop(&self, how: &str) {
-        self.tool("pg_ctl", &["-D", &self.data().display().to_string(), "-m", how, "-w", "stop"]);
-    }
-
-    fn try_psql(&self, statement: &str) -> Output {
-        let mut command = Command::new(self.installation.program("psql"));
-        command.args(["-h", "127.0.0.1", "-p", &self.port.to_string(), "-U", "postgres"]);
-        command.args(["-Atc", statement]).output().expect("the program is part of the package")
-    }
-
-    #[track_caller]
-    fn psql(&self, statement: &str) -> String {
-        let output = self.try_psql(statement);
-        assert!(output.status.success(), "{statement}: {}", output_text(&output));
-        output_text(&output).trim().to_owned()
-    }
-
-    fn program(&self, subcommand: &str) -> Command {
-        let mut command = super::program([subcommand, "--config", "/dev/null"]);
-        let path = |name: &str| self.folder.path(name);
-        let [peers, api] = self.node_ports;
-        for setting in [
-            "cluster=old".to_owned(),
-            "node=1".to_owned(),
-            format!("state_dir={}", path("state")),
-            format!("members.1.peers=127.0.0.1:{peers}"),
-            format!("members.1.postgres=127.0.0.1:{}", self.port),
-            format!("postgres.data_dir={}", path("data")),
-            format!("tls.secret_file={}", path("secret")),
-            format!("api.listen=127.0.0.1:{api}"),
-        ] {
-            command.args(["--set", &setting]);
-        }
-        command.stdin(Stdio::null());
-        command
-    }
-
-    /// Prepares the database for a cluster, and returns its system identifier.
-    #[track_caller]
-    fn adopt(&self) -> String {
-        let output = self.program("adopt").arg("--yes").output().expect("it runs");
-        let text = output_text(&output);
-        assert!(output.status.success(), "{text}");
-        let mut lines = text.lines();
-        let line = lines.find_map(|line| line.strip_prefix("adopt = \"")?.strip_suffix('"'));
-        line.unwrap_or_else(|| panic!("{text}")).to_owned()
-    }
-
-    /// Starts the only node of the cluster, and returns its log.
-    fn run(&mut self, system_id: &str) -> PathBuf {
-        let log = self.folder.root().join("node.log");
-        let to = fs::File::create(&log).expect("it can be written");
-        let adopt = format!("adopt={system_id}");
-        let node = self.program("run").args(["--set", &adopt]).stderr(to).spawn();
-        self.node = Some(node.expect("it runs"));
-        log
-    }
-
-    #[track_caller]
-    fn wait_for_write(&self, statement: &str) {
-        within(START_TIMEOUT, "the node accepts writes", || {
-            self.try_psql(statement).status.success()
-        });
-    }
-
-    /// Shuts the node down. Returns whether it ended without an error.
-    fn end_node(&mut self) -> bool {
-        let node = self.node.as_mut().expect("it was started");
-        let id = rustix::process::Pid::from_child(node);
-        rustix::process::kill_process(id, rustix::process::Signal::TERM).expect("it runs");
-        node.wait().expect("it ends").success()
-    }
-
-    #[track_caller]
-    fn assert_refused(&self, reason: &str) {
-        let output = self.program("adopt").arg("--yes").output().expect("it runs");
-        assert!(
-            !output.status.success() && output_text(&output).contains(reason),
-            "{}",
-            output_text(&output)
-        );
-    }
+fn stop_by_hand(cluster: &Cluster, host: usize, how: &str) {
+    cluster.run_tool("pg_ctl", &["-D", &cluster.path(host, "data"), "-m", how, "-w", "stop"]);
 }
 
-fn log_of(file: &Path) -> String {
-    fs::read_to_string(file).unwrap_or_default()
+fn base_backup(cluster: &Cluster, host: usize, options: &[&str]) {
+    let source = format!("postgresql://postgres@{}", cluster.hosts[host].postgres);
+    cluster.run_tool("pg_basebackup", &[&["-d", &source, "-c", "fast"], options].concat());
+}
+
+fn try_adopt(cluster: &Cluster, options: &[&str]) -> Result<String, String> {
+    outcome(cluster.node("adopt", 1, &[]).args(options))
+}
+
+/// Prepares the database for a cluster, and returns its system identifier.
+#[track_caller]
+fn adopt(cluster: &Cluster) -> String {
+    let text = try_adopt(cluster, &["--yes"]).expect("it can be adopted");
+    let line = text.lines().find_map(|line| line.strip_prefix("adopt = \"")?.strip_suffix('"'));
+    line.expect(&text).to_owned()
+}
+
+#[track_caller]
+fn assert_refused(cluster: &Cluster, reason: &str) {
+    assert_contains(&try_adopt(cluster, &["--yes"]).expect_err(reason), reason);
+}
+
+fn start_node(cluster: &mut Cluster, system_id: &str) {
+    cluster.spawn(1, &mut cluster.node("run", 1, &[&format!("adopt={system_id}")]));
 }
 
 #[test]
 fn an_adopted_database_keeps_its_rows() {
-    let Some(mut database) = ExistingDatabase::new("whole") else { return };
+    let Some(mut cluster) = single("whole") else { return };
     // Settings of a former point-in-time recovery, and a timeout that could interrupt the adoption.
-    let file = database.data().join("postgresql.conf");
-    let own = fs::read_to_string(&file).expect("it was made");
     let more = "recovery_target_time = '2001-01-01 00:00:00+00'\nstatement_timeout = '1s'\n\
                 restore_command = 'cp /archive/%f %p'\n";
-    fs::write(&file, own + more).expect("it can be written");
-    database.start();
-    database.psql("create table kept as select generate_series(1, 1000) as number");
-    database.psql("create role replica_keeper replication; create role app in role replica_keeper");
-    database.assert_refused("PostgreSQL is running on");
-    let without_node =
-        output_text(&database.try_psql("create extension pg_replica; select replica.status()"));
-    assert!(without_node.contains("not a member of a pg_replica cluster"), "{without_node}");
-    database.stop("immediate");
-    database.assert_refused("not shut down cleanly");
-    database.start();
-    database.stop("fast");
+    cluster.initdb(1, more);
+    start_by_hand(&cluster, 1);
+    cluster.psql(1, "create table kept as select generate_series(1, 1000) as number");
+    let roles = "create role replica_keeper replication; create role app in role replica_keeper";
+    cluster.psql(1, roles);
+    assert_refused(&cluster, "PostgreSQL is running on");
+    let without_node = cluster.try_psql(1, "create extension pg_replica; select replica.status()");
+    assert_contains(&without_node.unwrap_err(), "not a member of a pg_replica cluster");
+    stop_by_hand(&cluster, 1, "immediate");
+    assert_refused(&cluster, "not shut down cleanly");
+    start_by_hand(&cluster, 1);
+    stop_by_hand(&cluster, 1, "fast");
 
-    let unconfirmed = database.program("adopt").output().expect("it runs");
-    assert!(
-        !unconfirmed.status.success(),
-        "adopt needs a confirmation: {}",
-        output_text(&unconfirmed)
-    );
-    let system_id = database.adopt();
-    let again = database.program("adopt").arg("--yes").output().expect("it runs");
-    assert!(
-        again.status.success() && output_text(&again).contains(&system_id),
-        "{}",
-        output_text(&again)
-    );
+    try_adopt(&cluster, &[]).expect_err("adopt needs a confirmation");
+    let system_id = adopt(&cluster);
+    assert_contains(&try_adopt(&cluster, &["--yes"]).expect("it can be repeated"), &system_id);
 
-    let log = database.run(&system_id);
-    database.wait_for_write("insert into kept values (1001)");
-    assert_eq!(database.psql("select count(*) from kept"), "1001", "{}", log_of(&log));
-    assert_eq!(database.psql("show restore_command"), "");
-    assert_eq!(database.psql("select pg_has_role('app', 'replica_keeper', 'member')"), "f");
-    assert!(database.end_node(), "{}", log_of(&log));
-    database.assert_refused("already belongs to a pg_replica cluster");
+    start_node(&mut cluster, &system_id);
+    cluster.await_psql(1, "insert into kept values (1001)", "");
+    assert_eq!(cluster.psql(1, "select count(*) from kept"), "1001");
+    assert_eq!(cluster.psql(1, "show restore_command"), "");
+    assert_eq!(cluster.psql(1, "select pg_has_role('app', 'replica_keeper', 'member')"), "f");
+    assert!(cluster.stop(&[1]));
+    assert_refused(&cluster, "already belongs to a pg_replica cluster");
 }
 
 #[test]
 fn a_standby_without_the_roles_cannot_be_adopted() {
-    let Some(database) = ExistingDatabase::new("standby") else { return };
-    let signal = database.data().join("standby.signal");
-    fs::write(&signal, "").expect("it can be written");
-    database.assert_refused("belongs to a standby");
-    assert!(!database.data().join("pg_replica.conf").exists(), "a refused database is not changed");
+    let Some(cluster) = single("standby") else { return };
+    cluster.initdb(1, "");
+    fs::write(cluster.path(1, "data/standby.signal"), "").expect("it can be written");
+    assert_refused(&cluster, "belongs to a standby");
+    let own_file = cluster.path(1, "data/pg_replica.conf");
+    assert!(!Path::new(&own_file).exists(), "a refused database is not changed");
 }
 
 #[test]
 fn a_standby_that_lacks_commits_becomes_primary_only_if_the_loss_is_accepted() {
-    let Some(primary) = ExistingDatabase::new("ahead") else { return };
-    let Some(mut standby) = ExistingDatabase::new("behind") else { return };
-    primary.start();
-    let roles = standby.program("adopt").arg("--print-sql").output().expect("it runs");
-    primary.psql(&output_text(&roles));
-    primary.psql("create table kept as select 1");
-    fs::remove_dir_all(standby.data()).expect("it exists");
-    let (data, port) = (standby.folder.path("data"), primary.port.to_string());
-    let source = ["-h", "127.0.0.1", "-p", &port, "-U", "postgres", "-c", "fast"];
-    standby.tool("pg_basebackup", &[&["-RND", &data], &source[..]].concat());
-    standby.start();
-    standby.stop("fast");
-    primary.psql("insert into kept values (2)");
-    primary.stop("fast");
+    let Some(mut cluster) = single("behind") else { return };
+    let (standby, primary) = (1, 2);
+    cluster.initdb(primary, "");
+    start_by_hand(&cluster, primary);
+    cluster.psql(primary, &try_adopt(&cluster, &["--print-sql"]).expect("it needs no database"));
+    cluster.psql(primary, "create table kept as select 1");
+    base_backup(&cluster, primary, &["-RND", &cluster.path(standby, "data")]);
+    start_by_hand(&cluster, standby);
+    stop_by_hand(&cluster, standby, "fast");
+    cluster.psql(primary, "insert into kept values (2)");
+    stop_by_hand(&cluster, primary, "fast");
 
-    let system_id = standby.adopt();
-    standby.run(&system_id);
-    let api = format!("127.0.0.1:{}", standby.node_ports[1]);
-    within(START_TIMEOUT, "it says why it waits", || {
-        let status = super::program(["status", "--api", &api]).output().expect("it runs");
-        output_text(&status).contains("a copy with all commits")
+    let system_id = adopt(&cluster);
+    start_node(&mut cluster, &system_id);
+    within(LIMIT, "it says why it waits", || {
+        printed(&mut cluster.client(&[standby], "status")).contains("a copy with all commits")
     });
-    assert!(standby.end_node());
-    let accepted = standby.program("adopt").args(["--yes", "--accept-data-loss"]).output();
-    assert!(accepted.expect("it runs").status.success());
-    standby.run(&system_id);
-    standby.wait_for_write("insert into kept values (3)");
-    assert_eq!(standby.psql("select count(*) from kept"), "2");
+    assert!(cluster.stop(&[standby]));
+    try_adopt(&cluster, &["--yes", "--accept-data-loss"]).expect("the loss is accepted");
+    start_node(&mut cluster, &system_id);
+    cluster.await_psql(standby, "insert into kept values (3)", "");
+    assert_eq!(cluster.psql(standby, "select count(*) from kept"), "2");
 }
 
 /// The part of docs/backup.md between `begin` and `end`.
@@ -256,47 +128,35 @@ fn documented(begin: &str, end: &str) -> String {
 
 #[test]
 fn a_backup_is_restored_to_a_point_in_time_and_becomes_a_new_cluster() {
-    let Some(mut database) = ExistingDatabase::new("restore") else { return };
-    let archive = database.folder.path("archive");
+    let Some(mut cluster) = single("restore") else { return };
+    let [archive, restored] = ["archive", "restored"].map(|name| cluster.folder.path(name));
     fs::create_dir_all(&archive).expect("it can be created");
     give_to_nodes(archive.as_ref());
-    let file = database.data().join("postgresql.conf");
-    let own = fs::read_to_string(&file).expect("it was made");
     let command = documented("parameters.archive_command='f=", "'\n").replace("/archive", &archive);
-    let archiving = format!("archive_mode = on\narchive_command = 'f={command}'\n");
-    fs::write(&file, own + &archiving).expect("it can be written");
-    let system_id = database.adopt();
-    database.run(&system_id);
-    database.wait_for_write("create table kept (number int)");
-    let restored = database.folder.path("restored");
-    let port = database.port.to_string();
-    let source = ["-h", "127.0.0.1", "-p", &port, "-U", "postgres", "-c", "fast"];
-    database.tool("pg_basebackup", &[&["-D", &restored], &source[..]].concat());
-    database.psql("insert into kept values (1)");
-    let wanted = database.psql("select clock_timestamp()");
-    database.psql("insert into kept values (2)");
-    database.psql("select pg_switch_wal()");
+    cluster.initdb(1, &format!("archive_mode = on\narchive_command = 'f={command}'\n"));
+    let system_id = adopt(&cluster);
+    start_node(&mut cluster, &system_id);
+    cluster.await_psql(1, "create table kept (number int)", "");
+    base_backup(&cluster, 1, &["-D", &restored]);
+    cluster.psql(1, "insert into kept values (1)");
+    let wanted = cluster.psql(1, "select clock_timestamp()");
+    cluster.psql(1, "insert into kept values (2)");
+    cluster.psql(1, "select pg_switch_wal()");
     let archived = "select count(*) from pg_stat_archiver where last_archived_wal >= \
                     pg_walfile_name(pg_current_wal_lsn() - 17000000)";
-    within(START_TIMEOUT, "the WAL is archived", || database.psql(archived) == "1");
-    assert!(database.end_node());
+    cluster.await_psql(1, archived, "1");
+    assert!(cluster.stop(&[1]));
 
     // The restored directory takes the place of the old one, with a new state directory.
-    fs::remove_dir_all(database.data()).expect("it can be removed");
-    fs::remove_dir_all(database.folder.path("state")).expect("it can be removed");
-    fs::rename(restored, database.data()).expect("it can be renamed");
+    fs::remove_dir_all(cluster.path(1, "data")).expect("it can be removed");
+    fs::remove_dir_all(cluster.path(1, "state")).expect("it can be removed");
+    fs::rename(restored, cluster.path(1, "data")).expect("it can be renamed");
     let restore_command = documented("--restore-command '", "'").replace("/archive", &archive);
-    let restore = |time: &str| {
-        let mut command = database.program("restore");
-        command.args(["--yes", "--restore-command", &restore_command, "--target-time", time]);
-        let output = command.output().expect("it runs");
-        (output.status.success(), output_text(&output))
-    };
-    let (succeeded, text) = restore(&wanted);
-    assert!(succeeded && text.contains(&system_id), "{text}");
-    let (succeeded, text) = restore(&wanted);
-    assert!(!succeeded && text.contains("contains no backup that was just restored"), "{text}");
-    database.run(&system_id);
-    database.wait_for_write("insert into kept values (3)");
-    assert_eq!(database.psql("select string_agg(number::text, ',') from kept"), "1,3");
+    let options = ["--yes", "--restore-command", &restore_command, "--target-time", &wanted];
+    let restore = || outcome(cluster.node("restore", 1, &[]).args(options));
+    assert_contains(&restore().unwrap(), &system_id);
+    assert_contains(&restore().unwrap_err(), "contains no backup that was just restored");
+    start_node(&mut cluster, &system_id);
+    cluster.await_psql(1, "insert into kept values (3)", "");
+    assert_eq!(cluster.psql(1, "select string_agg(number::text, ',') from kept"), "1,3");
 }

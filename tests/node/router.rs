@@ -1,81 +1,73 @@
-//! What clients of `pg_replica router` see when the primary of a real cluster changes. The cluster
-//! is the demo's.
+//! What clients of `pg_replica router` see when the primary of a real cluster changes.
 
-use std::fs::{self, File};
-use std::path::PathBuf;
-use std::process::Child;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use futures_util::{SinkExt, pin_mut};
-use rustix::process::{Pid, Signal, kill_process};
+use pg_replica_cli::demo::create_demo_database;
+use pg_replica_host::postgres::NODE_ROLE;
+use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tokio_postgres::{Client, Config, Error, NoTls, SimpleQueryMessage};
 
+use super::cluster::{Addresses, Cluster};
 use super::folder::Folder;
-use super::machine::{free_ports, installation};
-use super::processes::signal_member;
-use super::{output_text, program, within};
+use super::{LIMIT, assert_contains, outcome, printed, program, within};
 
-struct Cluster {
-    processes: [Child; 2],
-    /// The demo's directory.
-    home: PathBuf,
-    /// The options of commands for the cluster.
-    api: String,
-    password: String,
-    /// Those of the router: for the primary, for standbys, and for metrics.
-    ports: [u16; 3],
-    folder: Folder,
-}
+const PASSWORD: &str = "Tq4Xw8Ln2Rb6Hs0V";
 
+/// The cluster of a client: three members with the demo's database, and a router on host 0. That
+/// has the address `postgres` for the primary, `peers` for standbys, and `api` for metrics.
 impl Cluster {
-    fn start(mode: &str) -> Self {
-        let folder = Folder::in_memory(&format!("router-{mode}"));
-        let output = File::create(folder.path("output")).expect("a file");
-        let mut demo = program(["demo", "--writers", "0", "--mode", mode]);
-        let demo = demo.env("TMPDIR", folder.root()).stdout(output).spawn().expect("it runs");
-        let home = folder.root().join(format!("pg_replica-demo-{}", demo.id()));
-        let printed = || fs::read_to_string(folder.path("output")).unwrap_or_default();
-        within(Duration::from_secs(90), "the demo's hints", || printed().contains("Ctrl-C"));
-        let between = |start, end| {
-            let text = printed();
-            text.split(start).nth(1).and_then(|it| it.split(end).next()).expect("a hint").to_owned()
-        };
-        let (api, ports) = (between("switchover --yes ", '\n'), free_ports());
-        // One member is enough: the router learns the others.
-        let mut router = program(["router", "--members", &between("--api ", ',')]);
+    pub(crate) async fn with_router(folder: Folder, mode: &'static str) -> Option<Self> {
+        let mut cluster = Self::new(folder)?;
+        cluster.settings = Box::new(move |_, _| {
+            vec![
+                format!("settings.mode={mode}"),
+                "tls.allow_cleartext=true".into(),
+                "postgres.hba=['host demo demo samenet scram-sha-256']".into(),
+                // Otherwise each killed server would leave files in /dev/shm.
+                "postgres.parameters.dynamic_shared_memory_type=mmap".into(),
+            ]
+        });
+        cluster.start(&[1, 2, 3]);
+        cluster.await_streaming();
+        let primary = cluster.primary().expect("there is a primary");
+        let socket = cluster.path(primary, "state/home/socket");
+        let port = cluster.hosts[primary].postgres.port();
+        let superuser = (NODE_ROLE, cluster.account.as_ref());
+        let created = create_demo_database(Path::new(&socket), port, superuser, ("demo", PASSWORD));
+        created.await.expect("the primary accepts writes");
+        cluster.start_router();
+        Some(cluster)
+    }
+
+    fn start_router(&mut self) {
         // A copy, because the processes of a member are found by its directory.
-        fs::copy(home.join("n1/state/home/tls/ca.crt"), folder.path("ca.crt")).expect("a CA");
-        router.args(["--ca", &folder.path("ca.crt")]);
-        for (option, port) in ["listen", "listen-standbys", "metrics"].into_iter().zip(ports) {
-            router.arg(format!("--{option}=127.0.0.1:{port}"));
-        }
-        let log = File::create(folder.path("router.log")).expect("a file");
-        let processes = [router.stderr(log).spawn().expect("it runs"), demo];
-        let cluster =
-            Self { processes, home, api, password: between("://demo:", '@'), ports, folder };
-        within(Duration::from_secs(30), "a route", || cluster.log().contains("is the primary"));
-        cluster
+        let ca = self.path(0, "ca.crt");
+        fs::copy(self.path(1, "state/home/tls/ca.crt"), &ca).expect("n1 has written it");
+        // One member is enough: the router learns the others.
+        let mut router = program(["router", "--ca", &ca]);
+        router.arg(format!("--members={}", self.hosts[1].api));
+        let Addresses { postgres, peers, api } = self.hosts[0];
+        router.args([format!("--listen={postgres}"), format!("--listen-standbys={peers}")]);
+        self.spawn(0, router.arg(format!("--metrics={api}")));
+        within(Duration::from_secs(30), "a route", || self.log(0).contains("is the primary"));
     }
 
-    fn log(&self) -> String {
-        fs::read_to_string(self.folder.path("router.log")).unwrap_or_default()
-    }
-
-    async fn connect(&self, port: u16, password: &str) -> Result<Client, Error> {
-        let mut config = Config::new();
-        config.host("127.0.0.1").port(port).user("demo").dbname("demo").password(password);
-        let (client, connection) = config.connect(NoTls).await?;
-        tokio::spawn(connection);
-        Ok(client)
+    /// How a client reaches the primary.
+    pub(crate) fn login(&self) -> Config {
+        login_at(self.hosts[0].postgres)
     }
 
     /// A session that has run these statements, each as a request of its own.
     async fn session(&self, statements: &[&str]) -> Client {
-        let client = self.connect(self.ports[0], &self.password).await.expect("a login");
+        let client = connect(&self.login()).await.expect("a login");
         for statement in statements {
             client.batch_execute(statement).await.expect(statement);
         }
@@ -91,43 +83,44 @@ impl Cluster {
         }
     }
 
-    /// Sends a signal to node, guard and PostgreSQL of the primary.
-    async fn signal_primary(&self, signal: Signal) -> PathBuf {
-        let name = ask(&self.session(&[]).await, "show port").await;
-        let is_primary = |member: &PathBuf| {
-            let file = fs::read_to_string(member.join("state/data/postmaster.pid"));
-            file.is_ok_and(|text| text.lines().nth(3) == Some(&name))
-        };
-        let member = (1..=3).map(|it| self.home.join(format!("n{it}"))).find(is_primary);
-        member.inspect(|member| signal_member(member, signal)).expect("a primary")
+    /// Sends a signal to node, guard and PostgreSQL of the primary, and returns its number.
+    pub(crate) async fn signal_primary(&self, signal: Signal) -> usize {
+        let port = ask(&self.session(&[]).await, "show port").await;
+        let primary = self.hosts.iter().position(|it| it.postgres.port().to_string() == port);
+        primary.inspect(|primary| self.signal(*primary, signal)).expect("a primary")
     }
 
     fn wait_until_ready(&self) {
-        within(Duration::from_secs(60), "the cluster can fail over", || {
-            let status =
-                program(["status", "--json"].into_iter().chain(self.api.split(' '))).output();
-            output_text(&status.expect("it runs")).contains("\"writes_go_on\": true")
+        within(LIMIT, "the cluster can fail over", || {
+            let status = printed(&mut self.client(&[1, 2, 3], "status --json"));
+            status.contains("\"writes_go_on\": true")
         });
     }
 
     async fn switch_over(&self) {
-        let arguments = ["switchover", "--yes"].into_iter().chain(self.api.split(' '));
-        let output = tokio::process::Command::from(program(arguments)).output().await;
-        let output = output.expect("it runs");
-        assert!(output.status.success(), "{}", output_text(&output));
+        let mut command = self.client(&[1, 2, 3], "switchover --yes");
+        let ended = tokio::task::spawn_blocking(move || outcome(&mut command)).await;
+        ended.expect("it runs").expect("a switchover");
     }
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("{}", self.log());
-        }
-        for process in &mut self.processes {
-            let _ = kill_process(Pid::from_child(process), Signal::TERM);
-            let _ = process.wait();
-        }
-    }
+fn login_at(address: SocketAddr) -> Config {
+    format!("postgresql://demo:{PASSWORD}@{address}/demo").parse().expect("it is valid")
+}
+
+async fn connect(config: &Config) -> Result<Client, Error> {
+    let (client, connection) = config.connect(NoTls).await?;
+    tokio::spawn(connection);
+    Ok(client)
+}
+
+/// Sends a request without headers, and returns the answer.
+async fn get(address: SocketAddr, path: &str) -> String {
+    let mut stream = TcpStream::connect(address).await.expect("a port");
+    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.expect("it reads");
+    let mut answer = Vec::new();
+    stream.read_to_end(&mut answer).await.expect("an answer");
+    String::from_utf8_lossy(&answer).into_owned()
 }
 
 fn describe(error: &Error) -> String {
@@ -162,29 +155,25 @@ const ROWS: &str = "select string_agg(row::text, ' ' order by row) from t";
 
 #[tokio::test]
 async fn sessions_survive_a_crash_a_switchover_and_a_silent_host() {
-    let Some(_) = installation() else { return };
-    let cluster = Cluster::start("quorum-sync");
+    let folder = Folder::in_memory("router-quorum-sync");
+    let Some(mut cluster) = Cluster::with_router(folder, "quorum-sync").await else { return };
     let scenes = async {
         bad_input_harms_no_other_session(&cluster).await;
-        Box::pin(a_crash_gives_each_session_the_truth(&cluster)).await;
+        Box::pin(a_crash_gives_each_session_the_truth(&mut cluster)).await;
         a_switchover_waits_for_open_transactions(&cluster).await;
         no_request_waits_for_a_frozen_host(&cluster).await;
         a_statement_keeps_the_types_of_its_parameters(&cluster).await;
         a_lock_holds_no_move_for_ever(&cluster).await;
     };
     tokio::time::timeout(Duration::from_secs(240), scenes).await.expect("no client hangs");
-    assert!(!cluster.log().contains(&cluster.password));
+    assert!(!cluster.log(0).contains(PASSWORD));
 }
 
 async fn bad_input_harms_no_other_session(cluster: &Cluster) {
     let client = cluster.session(&["create table t (row int)", "create table big (b text)"]).await;
-    let refused = cluster.connect(cluster.ports[0], "wrong").await.expect_err("a refusal");
+    let refused = connect(cluster.login().password("wrong")).await.expect_err("a refusal");
     assert_begins(&describe(&refused), "28P01");
-    let mut stranger = TcpStream::connect(("127.0.0.1", cluster.ports[0])).await.expect("a port");
-    stranger.write_all(b"GET / HTTP/1.0\r\n\r\n").await.expect("it reads");
-    let mut answer = Vec::new();
-    stranger.read_to_end(&mut answer).await.expect("an answer");
-    assert!(String::from_utf8_lossy(&answer).contains("invalid startup packet"));
+    assert_contains(&get(cluster.hosts[0].postgres, "/").await, "invalid startup packet");
     assert_begins(&ask(&client, "set pg_replica.drain = on").await, "42501");
 
     let large = "x".repeat(3 << 20);
@@ -209,7 +198,7 @@ async fn bad_input_harms_no_other_session(cluster: &Cluster) {
     assert_begins(&ask(&victim, "select 1").await, "57P01 terminating connection");
 }
 
-async fn a_crash_gives_each_session_the_truth(cluster: &Cluster) {
+async fn a_crash_gives_each_session_the_truth(cluster: &mut Cluster) {
     let settings =
         ["set app.tenant = 'ü'", "set role demo", "select set_config('work_mem', '7MB', false)"];
     let idle = cluster.session(&settings).await;
@@ -246,7 +235,7 @@ async fn a_crash_gives_each_session_the_truth(cluster: &Cluster) {
         cluster.signal_primary(Signal::KILL).await
     };
     let asked = join_all(requests.iter().map(|(client, query)| ask(client, query)));
-    let (answers, _) = join(asked, crash).await;
+    let (answers, killed) = join(asked, crash).await;
     assert_eq!([&answers[0], &answers[3]], ["", ""]);
     assert_begins(&answers[1], "40001");
     assert_begins(&answers[2], "08007 pg_replica router: the last request has committed");
@@ -267,6 +256,8 @@ async fn a_crash_gives_each_session_the_truth(cluster: &Cluster) {
     for (client, statements) in pinned.iter().zip(pins) {
         assert!(client.is_closed(), "{statements:?}");
     }
+    cluster.kill(killed);
+    cluster.start(&[killed]);
 }
 
 async fn a_switchover_waits_for_open_transactions(cluster: &Cluster) {
@@ -298,19 +289,16 @@ async fn a_switchover_waits_for_open_transactions(cluster: &Cluster) {
 async fn no_request_waits_for_a_frozen_host(cluster: &Cluster) {
     let client = cluster.session(&["truncate t"]).await;
     cluster.wait_until_ready();
-    let reader = async || cluster.connect(cluster.ports[1], &cluster.password).await;
+    let reader = async || connect(&login_at(cluster.hosts[0].peers)).await;
     while ask(&reader().await.expect("a login"), "select pg_is_in_recovery()").await != "t" {
         sleep(Duration::from_millis(200)).await;
     }
     let frozen = cluster.signal_primary(Signal::STOP).await;
     let answer = ask(&client, &format!("insert into t values (1); {ROWS}")).await;
-    signal_member(&frozen, Signal::CONT);
+    cluster.signal(frozen, Signal::CONT);
     assert_eq!(answer, "1");
-    let mut metrics = TcpStream::connect(("127.0.0.1", cluster.ports[2])).await.expect("a port");
-    metrics.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.expect("it reads");
-    let mut page = String::new();
-    metrics.read_to_string(&mut page).await.expect("a page");
-    assert!(page.contains("\npg_replica_router_sessions_closed_total 8\n"), "{page}");
+    let page = get(cluster.hosts[0].api, "/metrics").await;
+    assert_contains(&page, "\npg_replica_router_sessions_closed_total 8\n");
 }
 
 async fn a_statement_keeps_the_types_of_its_parameters(cluster: &Cluster) {
@@ -345,13 +333,12 @@ async fn a_lock_holds_no_move_for_ever(cluster: &Cluster) {
 
 #[tokio::test]
 async fn in_async_mode_sessions_survive_a_switchover_but_no_failover() {
-    let Some(_) = installation() else { return };
-    let cluster = Cluster::start("async");
+    let folder = Folder::in_memory("router-async");
+    let Some(cluster) = Cluster::with_router(folder, "async").await else { return };
     let client = cluster.session(&["set work_mem = '7MB'"]).await;
     cluster.switch_over().await;
     assert_eq!(ask(&client, "show work_mem").await, "7MB");
     cluster.signal_primary(Signal::KILL).await;
-    let answer = ask(&client, "show work_mem").await;
-    assert!(answer.contains("a failover may have lost commits"), "{answer}");
+    assert_contains(&ask(&client, "show work_mem").await, "a failover may have lost commits");
     assert_eq!(ask(&cluster.session(&[]).await, "show work_mem").await, "4MB");
 }

@@ -3,42 +3,34 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use pg_replica_cli::demo::{kill_member, processes_in};
 
+use super::cluster::Cluster;
 use super::folder::Folder;
-use super::machine::{free_ports, installation};
-use super::processes::processes_in;
-use super::{output_text, within};
-
-fn demo(folder: &Folder, arguments: &[&str]) -> Command {
-    let mut command = super::program(["demo"]);
-    command.args(arguments).env("TMPDIR", folder.root());
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    command
-}
-
-/// Waits until the cluster of a demo has a primary.
-fn await_primary(folder: &Folder) {
-    within(Duration::from_secs(60), "a primary", || {
-        let demo = fs::read_dir(folder.root()).expect("it is there").flatten().next();
-        let Some(demo) = demo.map(|entry| entry.path()) else { return false };
-        let is_primary = |log: &Path| {
-            fs::read_to_string(log).is_ok_and(|text| text.contains("preparing -> primary"))
-        };
-        (1..=3).any(|number| is_primary(&demo.join(format!("n{number}/log"))))
-    });
-}
+use super::machine::installation;
+use super::{LIMIT, assert_contains, code_and_text, within};
 
 #[test]
 fn killing_the_demo_ends_its_nodes_guards_and_postgres() {
     let Some(_) = installation() else { return };
     let folder = Folder::new("killed");
-    let mut demo: Child = demo(&folder, &[]).spawn().expect("it runs");
-    await_primary(&folder);
+    let mut demo = super::program(["demo"]);
+    let mut demo =
+        demo.env("TMPDIR", folder.root()).stdout(Stdio::null()).spawn().expect("it runs");
+    let home = folder.root().join(format!("pg_replica-demo-{}", demo.id()));
+    let members = [1, 2, 3].map(|number| home.join(format!("n{number}")));
+    within(LIMIT, "a primary", || {
+        let mut logs = members.iter().flat_map(|member| fs::read_to_string(member.join("log")));
+        logs.any(|log| log.contains("preparing -> primary"))
+    });
+    // A node that the demo has started again must end with it, too.
+    let has_node = || processes_in(&members[2]).iter().any(|(_, line)| line.contains(" run "));
+    kill_member(&members[2], &members[2].join("state/data"));
+    within(LIMIT, "the node of n3 is gone", || !has_node());
+    within(LIMIT, "the demo starts it again", has_node);
     demo.kill().expect("it is running");
     demo.wait().expect("it was started here");
     within(Duration::from_secs(20), "all processes are gone", || {
@@ -48,94 +40,44 @@ fn killing_the_demo_ends_its_nodes_guards_and_postgres() {
 
 #[test]
 fn a_node_that_cannot_start_says_why() {
-    let Some(_) = installation() else { return };
-    let folder = Folder::new("cannot");
-    let secret = folder.secret();
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let taken = taken.local_addr().expect("it has one").to_string();
-    let run = |settings: &[String]| {
-        let mut command = super::program(["run", "--config", "/dev/null"]);
-        for setting in settings {
-            command.args(["--set", setting]);
-        }
-        let output = command.output().expect("the program can be started");
-        let text = output_text(&output);
+    let Some(mut cluster) = Cluster::new(Folder::new("cannot")) else { return };
+    cluster.initial = 1;
+    let run = |mut command: Command| {
+        let (code, text) = code_and_text(&mut command);
         assert!(!text.contains("panicked"), "{text}");
-        (output.status.code(), text)
+        (code, text)
     };
-    let member = |peers: &str| {
-        vec![
-            "cluster=c".to_owned(),
-            "node=1".to_owned(),
-            format!("state_dir={}", folder.path("state")),
-            format!("members.1.peers={peers}"),
-            "members.1.postgres=127.0.0.1:5499".to_owned(),
-            format!("postgres.data_dir={}", folder.path("state/data")),
-            format!("tls.secret_file={secret}"),
-        ]
-    };
-    let (code, text) = run(&member(&taken));
+    let taken = cluster.hosts[1].peers;
+    let other_program = std::net::TcpListener::bind(taken).expect("a free port");
+    let (code, text) = run(cluster.node("run", 1, &[]));
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains(&format!("cannot listen on {taken} for the other members")), "{text}");
-    let mut no_postgres = member("127.0.0.1:7498");
-    no_postgres.push("postgres.bin_dir=/nowhere".to_owned());
-    let (code, text) = run(&no_postgres);
+    assert_contains(&text, &format!("cannot listen on {taken} for the other members"));
+    drop(other_program);
+    let (code, text) = run(cluster.node("run", 1, &["postgres.bin_dir=/nowhere"]));
     assert_ne!(code, Some(0), "{text}");
-    assert!(text.contains("/nowhere"), "{text}");
-    let (code, text) = run(&["cluster=c".to_owned()]);
+    assert_contains(&text, "/nowhere");
+    let (code, text) = run(super::program(["run", "--config", "/dev/null", "--set", "cluster=c"]));
     assert_eq!(code, Some(2), "{text}");
 }
 
 /// If all nodes shut down at once, a switchover would go to a member that is shutting down, too.
 #[test]
 fn nodes_that_shut_down_together_leave_no_postgres_and_no_guard() {
-    let Some(_) = installation() else { return };
-    let folder = Folder::new("end");
-    let secret = folder.secret();
-    let ports = free_ports::<9>().map(|port| format!("127.0.0.1:{port}"));
-    let service_manager = ServiceManager::new(&folder);
-    let mut nodes: Vec<Child> = (1..=3)
-        .map(|number: usize| {
-            let state = folder.root().join(format!("n{number}"));
-            let log = fs::File::create(folder.root().join(format!("log{number}"))).expect("a log");
-            let mut command =
-                super::program(["run", "--config", "/dev/null", "--set", "cluster=c"]);
-            let mut set = |setting: String| {
-                command.args(["--set", &setting]);
-            };
-            set(format!("node={number}"));
-            set(format!("state_dir={}", state.display()));
-            set(format!("api.listen={}", ports[5 + number]));
-            set(format!("postgres.data_dir={}", state.join("data").display()));
-            set(format!("tls.secret_file={secret}"));
-            for member in 1..=3 {
-                set(format!("members.{member}.peers={}", ports[member - 1]));
-                set(format!("members.{member}.postgres={}", ports[member + 2]));
-            }
-            if number == 1 {
-                command.env("NOTIFY_SOCKET", folder.path("notify"));
-            }
-            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-            command.spawn().expect("it runs")
+    let Some(mut cluster) = Cluster::new(Folder::new("end")) else { return };
+    let service_manager = ServiceManager::new(&cluster.folder);
+    let mut first = cluster.node("run", 1, &[]);
+    cluster.spawn(1, first.env("NOTIFY_SOCKET", cluster.folder.path("notify")));
+    cluster.start(&[2, 3]);
+    within(LIMIT, "two standbys", || {
+        (1..=3).all(|number| {
+            cluster.log(number).contains("timeline 1 starts at")
+                && fs::exists(cluster.path(number, "data/PG_VERSION")).unwrap()
         })
-        .collect();
-    within(Duration::from_secs(60), "two standbys", || {
-        let knows_timeline = |number: usize| {
-            let log = fs::read_to_string(folder.root().join(format!("log{number}")));
-            log.is_ok_and(|text| text.contains("timeline 1 starts at"))
-        };
-        let copied = (1..=3)
-            .filter(|number| folder.root().join(format!("n{number}/data/PG_VERSION")).exists());
-        (1..=3).all(knows_timeline) && copied.count() == 3
     });
     assert_eq!(service_manager.messages(), ["READY=1"], "only the node sends any");
-    for node in &nodes {
-        kill_process(Pid::from_child(node), Signal::TERM).expect("the node is our child");
-    }
-    within(Duration::from_secs(40), "all nodes have shut down", || {
-        nodes.iter_mut().all(|node| matches!(node.try_wait(), Ok(Some(_))))
-    });
-    within(Duration::from_secs(5), "nothing is left", || processes_in(folder.root()).is_empty());
+    cluster.stop(&[1, 2, 3]);
+    let folder = cluster.folder.root();
+    within(Duration::from_secs(5), "nothing is left", || processes_in(folder).is_empty());
     assert_eq!(service_manager.messages(), ["STOPPING=1"]);
 }
 

@@ -5,13 +5,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use super::output_text;
+use super::{assert_contains, printed};
 
 /// Runs the script with this private folder, and with a PostgreSQL that does not exist.
 fn provide_in(folder: &Path) -> String {
     let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.cargo/provide-postgres"));
     script.env("POSTGRES_CACHE_DIR", folder).env("PG_REPLICA_POSTGRES_BIN_DIR", "/nowhere");
-    output_text(&script.output().expect("the script is part of the repository"))
+    printed(&mut script)
 }
 
 #[test]
@@ -22,11 +22,9 @@ fn a_folder_with_other_files_or_open_to_other_users_is_refused() {
     let text = provide_in(&top.join("home"));
     assert!(text.contains("contains other files") && thesis.exists(), "{text}");
     for _ in 0..2 {
-        let text = provide_in(&top.join("new"));
-        assert!(text.contains("PostgreSQL is not installed in /nowhere"), "{text}");
+        assert_contains(&provide_in(&top.join("new")), "PostgreSQL is not installed in /nowhere");
     }
     fs::set_permissions(&top, Permissions::from_mode(0o777)).unwrap();
-    let text = provide_in(&top.join("new"));
-    assert!(text.contains("other users can change"), "{text}");
+    assert_contains(&provide_in(&top.join("new")), "other users can change");
     fs::remove_dir_all(&top).unwrap();
 }

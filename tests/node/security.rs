@@ -3,112 +3,74 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
-use std::process::{Child, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use openraft::Vote;
 use openraft::raft::VoteRequest;
+use pg_replica_cli::demo::processes_in;
 use pg_replica_node::api::Status;
 use pg_replica_node::env::{Network, Peer};
 use pg_replica_node::net::{Certificates, Identity, OsNetwork};
 use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::control::{Command, Order};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
-use rustix::process::{Pid, Signal, geteuid, kill_process};
+use rustix::process::geteuid;
 use tokio::runtime::{Builder, Runtime};
 
+use super::cluster::Cluster;
 use super::folder::{Folder, give_to_nodes};
-use super::machine::{free_ports, installation};
-use super::{output_text, program, within};
+use super::{LIMIT, exits_with, outcome, printed, program, within};
 
-const LIMIT: Duration = Duration::from_secs(60);
 const PASSWORD: &str = "hunter2";
 
-/// Two members with data, a witness, and the witness n4, which was added and removed.
-struct Cluster {
-    folder: Folder,
-    /// Of the node, of PostgreSQL and of the HTTP interface, for each member.
-    ports: [[u16; 3]; 4],
-    nodes: Vec<Child>,
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for node in &self.nodes {
-            let _ = kill_process(Pid::from_child(node), Signal::TERM);
-        }
-        for (number, node) in (1..).zip(&mut self.nodes) {
-            let _ = node.wait();
-            if std::thread::panicking() {
-                let log = fs::read_to_string(self.folder.path(&format!("log{number}")));
-                eprintln!("{}", log.unwrap_or_default());
-            }
-        }
-    }
-}
-
+/// The cluster of an operator with certificates: two members with data, a witness, and the witness
+/// n4, which was added and removed.
 impl Cluster {
-    fn start() -> Self {
-        let (folder, ports) = (Folder::in_memory("security"), [(); 4].map(|()| free_ports()));
-        let mut cluster = Self { folder, ports, nodes: Vec::new() };
+    fn with_certificates() -> Option<Self> {
+        let mut cluster = Self::new(Folder::in_memory("security"))?;
+        cluster.witnesses = &[3, 4];
+        cluster.settings = Box::new(|cluster, number| {
+            let tls = cluster.folder.path("tls");
+            vec![
+                "settings.mode=quorum-sync".into(),
+                "settings.lease_ms=4000".into(),
+                "postgres.hba=['host all all samehost trust']".into(),
+                "api.token_file=".into(),
+                "tls.secret_file=".into(),
+                format!("tls.ca={tls}/ca.crt"),
+                format!("tls.cert={tls}/n{number}.crt"),
+                format!("tls.key={tls}/n{number}.key"),
+            ]
+        });
         cluster.create_authority("tls");
-        cluster.nodes = (1..=4).map(|number| cluster.start_node(number)).collect();
+        cluster.start(&[1, 2, 3, 4]);
         cluster.await_health();
-        let address = cluster.address(4, 0);
+        let address = cluster.hosts[4].peers;
         cluster.must("operator", &format!("members add n4 --witness --address {address}"));
         cluster.must("operator", "members remove n4 --yes");
-        cluster
+        Some(cluster)
     }
 
     fn create_authority(&self, name: &str) {
         let out = self.folder.path(name);
         let certs = ["certs", "--cluster", "c", "--nodes", "1,2,3,4", "--users", "alice,printer"];
-        assert!(program(certs).args(["--out", &out]).output().expect("it runs").status.success());
+        exits_with(0, program(certs).args(["--out", &out]));
         give_to_nodes(out.as_ref());
-    }
-
-    fn address(&self, number: usize, kind: usize) -> String {
-        format!("127.0.0.1:{}", self.ports[number - 1][kind])
-    }
-
-    fn start_node(&self, number: usize) -> Child {
-        let (state, tls) = (self.folder.path(&format!("n{number}")), self.folder.path("tls"));
-        let mut text = format!(
-            "cluster = 'c'\nnode = {number}\nstate_dir = '{state}'\njoin = {}\n\
-             api.listen = '{}'\nsettings = {{ mode = 'quorum-sync', lease_ms = 4000 }}\n\
-             postgres = {{ data_dir = '{state}/data', hba = ['host all all samehost trust'] }}\n\
-             tls = {{ ca = '{tls}/ca.crt', cert = '{tls}/n{number}.crt', \
-             key = '{tls}/n{number}.key' }}\n",
-            number == 4,
-            self.address(number, 2)
-        );
-        for member in if number == 4 { 4..=4 } else { 1..=3 } {
-            let postgres = format!("postgres = '{}'", self.address(member, 1));
-            let (peers, rest) =
-                (self.address(member, 0), if member < 3 { &postgres } else { "kind = 'witness'" });
-            text += &format!("members.{member} = {{ peers = '{peers}', {rest} }}\n");
-        }
-        let file = format!("{state}.toml");
-        fs::write(&file, text).expect("the folder is ours");
-        let log = fs::File::create(self.folder.path(&format!("log{number}"))).expect("a log");
-        let mut command = program(["run", "--config", &file]);
-        command.stdin(Stdio::null()).stderr(log).spawn().expect("it runs")
     }
 
     /// Runs a command with the certificate of `who`. An error has its output.
     fn run(&self, who: &str, line: &str) -> Result<String, String> {
-        let apis = [3, 1, 2].map(|number| format!("https://{}", self.address(number, 2)));
+        let apis = [3, 1, 2].map(|number| format!("https://{}", self.hosts[number].api));
         let file = |name: String| self.folder.path(&format!("tls/{name}"));
         let mut command = program(line.split(' '));
         command.args(["--api", &apis.join(","), "--ca", &file("ca.crt".into())]);
         command.args(["--cert", &file(format!("{who}.crt")), "--key", &file(format!("{who}.key"))]);
-        let output = command.output().expect("it runs");
-        if output.status.success() { Ok(output_text(&output)) } else { Err(output_text(&output)) }
+        outcome(&mut command)
     }
 
     #[track_caller]
@@ -139,19 +101,15 @@ impl Cluster {
         });
         healthy.expect("it is healthy")
     }
+}
 
-    /// Sends these bytes to a port of n1 without TLS, and returns the answer.
-    fn send_plain(&self, kind: usize, bytes: &[u8]) -> String {
-        let mut stream = TcpStream::connect(self.address(1, kind)).expect("the port is open");
-        stream.write_all(bytes).expect("it is open");
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer);
-        String::from_utf8_lossy(&answer).into_owned()
-    }
-
-    fn log(&self, number: usize) -> String {
-        fs::read_to_string(self.folder.path(&format!("log{number}"))).expect("a log")
-    }
+/// Sends these bytes without TLS, and returns the answer.
+fn send_plain(address: SocketAddr, bytes: &[u8]) -> String {
+    let mut stream = TcpStream::connect(address).expect("the port is open");
+    stream.write_all(bytes).expect("it is open");
+    let mut answer = Vec::new();
+    let _ = stream.read_to_end(&mut answer);
+    String::from_utf8_lossy(&answer).into_owned()
 }
 
 fn runtime() -> Runtime {
@@ -160,8 +118,7 @@ fn runtime() -> Runtime {
 
 #[test]
 fn certificates_of_the_ca_get_only_their_rights_and_all_can_be_replaced_under_load() {
-    let Some(_) = installation() else { return };
-    let cluster = Cluster::start();
+    let Some(cluster) = Cluster::with_certificates() else { return };
     let before = cluster.await_health();
     nothing_runs_as_root(&cluster);
     strangers_get_nowhere(&cluster);
@@ -192,7 +149,7 @@ fn certificates_of_the_ca_get_only_their_rights_and_all_can_be_replaced_under_lo
 /// A program with that terminal could type commands into the shell of root.
 #[test]
 fn a_program_that_a_file_of_another_user_names_does_not_get_the_terminal_of_root() {
-    if !rustix::process::geteuid().is_root() {
+    if !geteuid().is_root() {
         return;
     }
     let folder = Folder::in_memory("terminal");
@@ -212,27 +169,19 @@ fn a_program_that_a_file_of_another_user_names_does_not_get_the_terminal_of_root
         chmod +x bin/*; chown -R nobody .; script -qc "$0 check; true" /dev/null"#
     );
     let mut shell = std::process::Command::new("sh");
-    shell
-        .args(["-c", &script, env!("CARGO_BIN_EXE_node")])
-        .env_clear()
-        .env("PATH", "/usr/bin:/bin");
-    let said = output_text(&shell.output().expect("it runs"));
+    shell.args(["-c", &script, env!("CARGO_BIN_EXE_node")]);
+    let said = printed(shell.env_clear().env("PATH", "/usr/bin:/bin"));
     let exists = |name: &str| folder.root().join(name).exists();
     assert!(exists("ran") && !exists("got"), "{said}");
 }
 
 fn nothing_runs_as_root(cluster: &Cluster) {
-    let folder = cluster.folder.root().display().to_string();
-    let mut found = 0;
-    for process in fs::read_dir("/proc").expect("/proc exists").flatten() {
-        let read = |file| fs::read_to_string(process.path().join(file)).unwrap_or_default();
-        let line = read("cmdline");
-        if line.contains(&folder) && !line.contains("--api") {
-            assert!(!read("status").contains("Uid:\t0\t"), "root runs {line}");
-            found += 1;
-        }
+    let processes = processes_in(cluster.folder.root());
+    assert!(processes.len() >= 8, "four nodes, two guards and two servers, not {processes:?}");
+    for (pid, line) in processes {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        assert!(!status.contains("Uid:\t0\t"), "root runs {line}");
     }
-    assert!(found >= 8, "four nodes, two guards and two servers, not {found} processes");
 }
 
 fn strangers_get_nowhere(cluster: &Cluster) {
@@ -243,13 +192,13 @@ fn strangers_get_nowhere(cluster: &Cluster) {
     let refusal = "refused PATCH /config of certificate printer.c.pg-replica at 127.0.0.1";
     assert!(cluster.log(3).contains(refusal));
     let order = b"POST /switchover HTTP/1.0\r\n\r\n";
-    assert!(cluster.send_plain(2, order).starts_with("HTTP/1.0 401"));
+    assert!(send_plain(cluster.hosts[1].api, order).starts_with("HTTP/1.0 401"));
     let rebound = b"GET /events HTTP/1.0\r\nHost: evil.example.org\r\n\r\n";
-    assert!(cluster.send_plain(2, rebound).starts_with("HTTP/1.0 403"));
+    assert!(send_plain(cluster.hosts[1].api, rebound).starts_with("HTTP/1.0 403"));
     let handshake =
         r#"{"oldest_protocol":1,"newest_protocol":9,"cluster":"c","from":2,"store_id":0}"#;
     let frame = [&[0, 0, 0, handshake.len() as u8], handshake.as_bytes()].concat();
-    assert!(!cluster.send_plain(0, &frame).contains("Accepted"));
+    assert!(!send_plain(cluster.hosts[1].peers, &frame).contains("Accepted"));
 }
 
 fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &Cluster) {
@@ -266,7 +215,7 @@ fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &Cluster) {
             Request::Vote(VoteRequest::new(Vote::new(u64::MAX, 2), None)),
         ];
         for (number, request) in (1..=3).flat_map(|it| requests.clone().map(|one| (it, one))) {
-            let (node, address) = (NodeId(number as u64), cluster.address(number, 0));
+            let (node, address) = (NodeId(number as u64), cluster.hosts[number].peers.to_string());
             let peer = Peer { node, address, store_id: StoreId::default() };
             let answer = network.call(&peer, request, LIMIT).await;
             assert!(matches!(answer, Ok(Response::Refused(_))), "{answer:?}");
@@ -303,8 +252,8 @@ fn replace_the_ca(cluster: &Cluster) {
         within(LIMIT, "the nodes and their servers have the files", || {
             let changes = |number| cluster.log(number).matches("certificates have changed").count();
             let has_copy = |number: usize| {
-                read(&format!("n{number}/home/tls/ca.crt")) == read("tls/ca.crt")
-                    && read(&format!("n{number}/home/tls/member.pem"))
+                read(&format!("n{number}/state/home/tls/ca.crt")) == read("tls/ca.crt")
+                    && read(&format!("n{number}/state/home/tls/member.pem"))
                         .starts_with(&read(&format!("tls/n{number}.crt")))
             };
             (1..=3).all(|number| changes(number) >= count) && (1..=2).all(has_copy)
@@ -315,35 +264,27 @@ fn replace_the_ca(cluster: &Cluster) {
 
 /// Returns the longest time between two commits. Every commit has to succeed.
 fn while_a_client_writes(cluster: &Cluster, status: &Status, work: impl FnOnce()) -> Duration {
-    /// Also ends the client if `work` fails.
-    struct End<'a>(&'a AtomicBool);
-    impl Drop for End<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
-    }
-    let primary = if status.primary.as_deref() == Some("n1") { 0 } else { 1 };
-    let url = format!("host=127.0.0.1 port={} user=postgres", cluster.ports[primary][1]);
-    let has_ended = AtomicBool::new(false);
-    let write = async || {
+    let primary = if status.primary.as_deref() == Some("n1") { 1 } else { 2 };
+    let url = format!("postgresql://postgres@{}", cluster.hosts[primary].postgres);
+    // The client ends when `working` is dropped, and so also if `work` fails.
+    let (working, ended) = mpsc::channel::<()>();
+    let write = async move || {
         let connected = tokio_postgres::connect(&url, tokio_postgres::NoTls).await;
         let (client, connection) = connected.expect("the primary accepts clients");
         drop(tokio::spawn(connection));
         client.batch_execute("create table written ()").await.expect("a commit");
         let mut longest = Duration::ZERO;
-        while !has_ended.load(Ordering::Relaxed) {
+        while ended.recv_timeout(Duration::from_millis(2)) == Err(RecvTimeoutError::Timeout) {
             let began = Instant::now();
             client.batch_execute("insert into written default values").await.expect("a commit");
-            sleep(Duration::from_millis(2));
             longest = longest.max(began.elapsed());
         }
         longest
     };
     scope(|scope| {
-        let client = scope.spawn(|| runtime().block_on(write()));
-        let end = End(&has_ended);
+        let client = scope.spawn(move || runtime().block_on(write()));
         work();
-        drop(end);
+        drop(working);
         client.join().expect("every commit succeeds")
     })
 }
@@ -356,7 +297,7 @@ fn root_runs_the_programs_that_another_users_file_names_as_that_user() {
     }
     let folder = Folder::new("foreign-file");
     let (file, trace) = (folder.path("pg_replica.toml"), folder.path("trace"));
-    assert!(program(["init", "--output", &file]).output().expect("it runs").status.success());
+    exits_with(0, &mut program(["init", "--output", &file]));
     for name in ["initdb", "postgres"] {
         fs::write(folder.path(name), format!("#!/bin/sh\ntouch {trace}\n")).expect("it is ours");
         fs::set_permissions(folder.path(name), fs::Permissions::from_mode(0o755)).expect("ours");
