@@ -19,8 +19,6 @@ check_faults() {
     done
 }
 
-sql() { psql "$url" -XAtq -v ON_ERROR_STOP=1 -c "$1"; }
-
 # Whether every application has committed after this time, in milliseconds.
 write_since() {
     local app

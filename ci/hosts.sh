@@ -183,6 +183,25 @@ scp() {
     cp -a --no-preserve=ownership "${copied[@]}" "/proc/${process[${address#root@}]}/root$to"
 }
 
+# The end of the logs of every host, and of a logical subscriber beside them. A script with other logs defines its own.
+explain_failure() {
+    for address in "${!process[@]}"; do
+        ssh "root@$address" 'journalctl -n 30 -u "pg*"; tail -n 20 /var/lib/pg_replica/home/postgres.log' || true
+    done
+    [[ ! -e $work/subscriber/log ]] || tail -n 20 "$work/subscriber/log"
+}
+
+# repack PACKAGE TARGET COMMAND…: builds a Debian package again, after the command has run in its files.
+repack() {
+    rm -rf "$work/package"
+    dpkg-deb --raw-extract "$1" "$work/package"
+    env --chdir "$work/package" "${@:3}"
+    dpkg-deb -Znone --root-owner-group --build "$work/package" "$2" >/dev/null
+}
+
+# next_version PACKAGE TARGET
+next_version() { repack "$1" "$2" sed -i 's/^Version: .*/Version: 99/' DEBIAN/control; }
+
 # Lets `docker` on this machine use the engine of the host NUMBER, and builds the artifacts with it. There is no
 # registry, so the base of the image is a Debian from debootstrap, as the official one is.
 build_with_docker() {

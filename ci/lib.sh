@@ -40,15 +40,31 @@ expect() {
     echo "   passed: $1"
 }
 
-# wait_for WHAT COMMAND…
-wait_for() {
-    local what=$1 limit=$((SECONDS + 60))
-    shift
-    until "$@" >/dev/null 2>&1; do
-        ((SECONDS < limit)) || fail "after 60 s, still not: $what"
+# within SECONDS WHAT COMMAND…: repeats the command until it succeeds.
+within() {
+    local limit=$((SECONDS + $1))
+    until "${@:3}" >/dev/null 2>&1; do
+        ((SECONDS < limit)) || fail "after $1 s, still not: $2"
         sleep 0.2
     done
 }
+
+wait_for() { within 60 "$@"; }
+
+# ---- Questions to a cluster
+
+# Runs a command of pg_replica against the demo. A script with another cluster defines its own.
+ask() { "$node" "$@" --api "$(apis)"; }
+
+primary() { ask status | awk '$1 == "*" { print $2 }'; }
+epoch() { ask status --json | sed -n 's/^  "epoch": \([0-9]*\),/\1/p'; }
+has_standbys() { (($(ask status | grep -c ' standby .* streaming ') == 2)); }
+await_standbys() { wait_for "two standbys stream" has_standbys; }
+
+# One line for each member, with its name and its number: db1=1.
+members() { ask members list | awk 'NR > 1 { print $1 "=" $2 }'; }
+
+sql() { psql "$url" -XAtq -v ON_ERROR_STOP=1 -c "$1"; }
 
 # ---- Hosts in namespaces. These need root.
 
@@ -147,36 +163,31 @@ apis() {
     of_nodes api listen | paste -sd,
 }
 
-# The name of the elected primary, such as n1.
+# The name of the elected primary, such as n1; nothing if no node responds.
 current_primary() {
-    "$node" status --json --api "$(apis)" 2>/dev/null |
-        sed -n 's/^ *"primary": "\(n[0-9]*\)".*/\1/p'
+    ask status --json 2>/dev/null | sed -n 's/^ *"primary": "\(n[0-9]*\)".*/\1/p'
 }
 
 # Starts the demo with these options in the background, and returns when the cluster has a primary.
 begin() {
     unset PG_REPLICA_API_TOKEN_FILE
     TMPDIR=$work "$node" demo --json "$@" >"$work/out" 2>"$work/err" &
-    local try
-    for ((try = 0; try < 300; try++)); do
-        if had_primary && [[ -n $(current_primary) ]]; then
-            # For commands that change something.
-            PG_REPLICA_API_TOKEN_FILE=$(echo "$work"/pg_replica-demo-*/token)
-            export PG_REPLICA_API_TOKEN_FILE
-            return
-        fi
-        sleep 0.2
-    done
-    cat "$work/err" >&2
-    exit 1
+    (wait_for "the demo has a primary" has_primary) || { cat "$work/err" >&2 && exit 1; }
+    # For commands that change something.
+    PG_REPLICA_API_TOKEN_FILE=$(echo "$work"/pg_replica-demo-*/token)
+    export PG_REPLICA_API_TOKEN_FILE
 }
 
-# Starts the demo without writers. Sets $url, which leads through its router, with its $password and $router_port.
-# PostgreSQL's programs are then first in the PATH.
+# Starts the demo without writers, and waits for its router. PostgreSQL's programs are then first in the PATH.
 begin_with_router() {
     PG_REPLICA_POSTGRES_BIN_DIR=${PG_REPLICA_POSTGRES_BIN_DIR:-$(.cargo/provide-postgres)}
     export PG_REPLICA_POSTGRES_BIN_DIR PATH=$PG_REPLICA_POSTGRES_BIN_DIR:$PATH
     begin --seconds 1000000 --writers 0
+    await_router
+}
+
+# Sets $url, which leads through the demo's router, with its $password and $router_port.
+await_router() {
     wait_for "the demo prints its connection string" grep -q "psql 'postgresql://" "$work/out"
     url=$(sed -n "s/^psql '\(.*\)'$/\1/p" "$work/out")
     [[ $url =~ ://demo:(.*)@.*:([0-9]+)/demo ]]
@@ -220,9 +231,9 @@ psql_at() {
     as_node psql -h "$socket" -p "${port##*.}" -U replica_keeper -d demo "$@"
 }
 
-# Whether the log of a node says that it became the primary.
-had_primary() {
-    grep -qs 'preparing -> primary' "$work"/pg_replica-demo-*/n?/log
+# Whether a primary is elected, and the log of a node says that it became the primary.
+has_primary() {
+    grep -qs 'preparing -> primary' "$work"/pg_replica-demo-*/n?/log && [[ -n $(current_primary) ]]
 }
 
 folder_of() {
@@ -233,14 +244,9 @@ postmaster_of() {
     head -1 "$(folder_of "$1")/state/data/postmaster.pid"
 }
 
-# The process IDs of PostgreSQL: the postmaster and its children.
-server_of() {
-    postmaster_of "$1"
-    pgrep -P "$(postmaster_of "$1")" || true
-}
-
 # The process IDs of everything on a member: node, guard and PostgreSQL.
 all_of() {
     pgrep -f "$(folder_of "$1")/" || true
-    server_of "$1"
+    postmaster_of "$1"
+    pgrep -P "$(postmaster_of "$1")" || true
 }
