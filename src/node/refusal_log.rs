@@ -1,9 +1,9 @@
 //! Logs refused requests, without letting a stranger fill the log.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_protocol::ids::Moment;
 
 /// The same refusal is logged once in this time.
@@ -24,7 +24,7 @@ struct RecentRefusals {
 
 impl RefusalLog {
     pub(crate) fn write(&self, now: Moment, line: String) {
-        let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.0.lock();
         let mut left_out = 0;
         if now.since(recent.since) >= PERIOD {
             left_out = recent.left_out;

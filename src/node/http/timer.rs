@@ -4,12 +4,12 @@ use std::fmt;
 use std::future::Future;
 use std::marker::PhantomData;
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use hyper::rt::Sleep;
 use openraft_rt::AsyncRuntime;
+use parking_lot::Mutex;
 
 /// The timers of the runtime `Rt`.
 pub(super) struct Timer<Rt>(PhantomData<fn() -> Rt>);
@@ -45,8 +45,7 @@ impl Future for RunningSleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let sleep = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
-        sleep.as_mut().poll(context)
+        self.0.get_mut().as_mut().poll(context)
     }
 }
 

@@ -7,15 +7,13 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-use std::sync::Mutex;
 use std::time::Duration;
 use std::{io, thread};
 
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
-
-use super::lock;
 
 /// How long a connection waits for a lookup if there is an earlier answer. A DNS server that is
 /// down often does not answer at all, and a lookup then takes longer than a lease lasts.
@@ -32,7 +30,7 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
 /// none, or if `host` is not a name.
 #[must_use]
 pub fn last_ip_address(address: &str) -> Option<IpAddr> {
-    lock(&OF_PROCESS.names).get(address)?.worked.map(|at| at.ip())
+    OF_PROCESS.names.lock().get(address)?.worked.map(|at| at.ip())
 }
 
 /// What is known about each `host:port`. There are only as many as members have had addresses.
@@ -66,13 +64,13 @@ impl HostNames {
         let (mut lookup, patience) = self.begin_lookup(address)?;
         let _ = timeout(patience, lookup.changed()).await;
         let stream = TcpStream::connect(&self.addresses(address)?[..]).await?;
-        lock(&self.names).entry(address.to_owned()).or_default().worked = stream.peer_addr().ok();
+        self.names.lock().entry(address.to_owned()).or_default().worked = stream.peer_addr().ok();
         Ok(stream)
     }
 
     /// Returns the lookup in progress, and how long to wait for it.
     fn begin_lookup(&'static self, address: &str) -> io::Result<(watch::Receiver<()>, Duration)> {
-        let mut names = lock(&self.names);
+        let mut names = self.names.lock();
         let name = names.entry(address.to_owned()).or_default();
         let patience = if name.found.is_empty() { Duration::MAX } else { LOOKUP_PATIENCE };
         if let Some(lookup) = &name.lookup {
@@ -88,7 +86,7 @@ impl HostNames {
     }
 
     fn note_answer(&self, address: &str, answer: io::Result<Vec<SocketAddr>>) {
-        let mut names = lock(&self.names);
+        let mut names = self.names.lock();
         if let Ok(found) = &answer {
             // A container's name is gone while it is down, and another one may get its address.
             let others = names.iter_mut().filter(|(other, _)| *other != address);
@@ -123,7 +121,7 @@ impl HostNames {
 
     /// The addresses to try, beginning with the address of the last successful connection.
     fn addresses(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
-        let mut names = lock(&self.names);
+        let mut names = self.names.lock();
         let name = names.entry(address.to_owned()).or_default();
         if name.found.is_empty() {
             let why = name.failure.as_deref().unwrap_or("it has no address");
@@ -164,7 +162,7 @@ mod tests {
             Ok::<_, String>(stream.peer_addr().unwrap().port())
         };
         let end_of_lookup = async || {
-            while lock(&NAMES.names)["db1:1"].lookup.is_some() {
+            while NAMES.names.lock()["db1:1"].lookup.is_some() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };

@@ -18,11 +18,12 @@ mod tls;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
 
 use openraft_rt::{AsyncRuntime, Instant};
+use parking_lot::Mutex;
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
@@ -104,7 +105,7 @@ impl<I> Default for PeerWarnings<I> {
 impl<I: Instant> PeerWarnings<I> {
     /// Logs a warning about `peer`, unless the same one was logged recently.
     fn warn(&self, peer: &str, problem: &str) {
-        let mut recent = lock(&self.0);
+        let mut recent = self.0.lock();
         recent.retain(|_, (_, at)| at.elapsed() < REPEAT_WARNING_AFTER);
         let is_known = recent.get(peer).is_some_and(|(before, _)| before == problem);
         // The limit protects the log against many different clients that fail their handshake.
@@ -118,7 +119,7 @@ impl<I: Instant> PeerWarnings<I> {
     /// Forgets the warning about `peer`, because the problem is over. The next one is logged at
     /// once.
     fn clear(&self, peer: &str) {
-        lock(&self.0).remove(peer);
+        self.0.lock().remove(peer);
     }
 }
 
@@ -232,7 +233,7 @@ impl<S: Sockets> OsNetwork<S> {
     }
 
     fn connection(&self, peer: &Peer, purpose: Purpose) -> PeerConnection<S::Rt> {
-        let mut connections = lock(&self.0.connections);
+        let mut connections = self.0.connections.lock();
         // Number and store ID are part of the key, because the handshake checks them only once.
         let key = (format!("{} {} {}", peer.node, peer.address, peer.store_id), purpose);
         connections.retain(|_, connection| !connection.is_closed());
@@ -262,8 +263,4 @@ impl<S: Sockets> Network for OsNetwork<S> {
         let _ = self.0.store_id.set(store_id);
         self.0.arrivals.lock().await.recv().await
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,10 +5,11 @@
 //! the control state.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, fs, io};
 
+use parking_lot::Mutex;
 use pg_replica_protocol::certificate_names::{is_server_name, member_name, wildcard_name};
 use pg_replica_protocol::ids::{self, NodeId};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -20,8 +21,6 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, S
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use webpki::{EndEntityCert, KeyUsage};
-
-use super::lock;
 
 /// A certificate, followed by those of the CAs between it and a root.
 pub(crate) type Chain = Vec<CertificateDer<'static>>;
@@ -150,7 +149,7 @@ impl Certificates {
 
     /// From now on these are the same as `new`. Returns whether that is a change.
     pub fn replace(&self, new: &Self) -> bool {
-        let (new, mut present) = (new.now(), lock(&self.0));
+        let (new, mut present) = (new.now(), self.0.lock());
         let differs = new.pem != present.pem;
         if differs {
             *present = new;
@@ -212,7 +211,7 @@ impl Certificates {
     }
 
     pub(crate) fn now(&self) -> Arc<Loaded> {
-        lock(&self.0).clone()
+        self.0.lock().clone()
     }
 }
 

@@ -78,8 +78,9 @@ impl<E: NodeEnv> Node<E> {
         mut report: Box<Report>,
         ask: Ask,
     ) {
-        report.written_history = self.context.written_history.get();
-        report.problem = report.problem.take().or_else(|| self.context.written_history.problem());
+        report.written_history = *self.context.written_history.last.lock();
+        report.problem =
+            report.problem.take().or_else(|| self.context.written_history.problem.lock().clone());
         // The core forgets the primary's WAL position in a restart; the Raft store keeps it.
         report.primary_position = report.primary_position.max(self.context.raft.primary_position());
         report.awaited_voters = standing::awaited_voters(&self.context);

@@ -11,11 +11,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft_rt::AsyncRuntime;
+use parking_lot::Mutex;
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::{Moment, NodeId, StoreId, UnixTime, WalPosition};
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,6 @@ use tokio::sync::oneshot;
 use crate::env::{Clock, Entropy, Network, Peer};
 
 use super::node::{NodeContext, NodeInput};
-use super::senders::lock;
 use super::wire::{Request, Response};
 use super::{NodeEnv, RunError};
 
@@ -90,7 +90,7 @@ pub(super) struct Recoveries {
 impl Recoveries {
     /// What `status` says about the rivals.
     pub(super) fn notice(&self, now: Moment) -> Option<String> {
-        let mut rivals = lock(&self.rivals);
+        let mut rivals = self.rivals.lock();
         rivals.retain(|_, (_, last)| now.since(*last) < RIVAL_FOR);
         let (rival, _) =
             rivals.iter().find(|(_, (first, last))| last.since(*first) > RIVAL_AFTER)?;
@@ -105,7 +105,7 @@ impl Recoveries {
 fn note_rival<E: NodeEnv>(context: &NodeContext<E>, rival: NodeId) {
     let (now, recoveries) = (context.env.clock().now(), &context.recoveries);
     let was_known = recoveries.notice(now).is_some();
-    lock(&recoveries.rivals).entry(rival).or_insert((now, now)).1 = now;
+    recoveries.rivals.lock().entry(rival).or_insert((now, now)).1 = now;
     if let Some(notice) = recoveries.notice(now).filter(|_| !was_known) {
         tracing::warn!(node = %context.config.node, "{notice}");
     }

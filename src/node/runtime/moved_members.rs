@@ -8,10 +8,11 @@
 //! the same about itself.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
+use parking_lot::Mutex;
 use pg_replica_protocol::control::{Applied, Command};
 use pg_replica_protocol::ids::NodeId;
 
@@ -36,14 +37,10 @@ pub(super) struct NewAddresses(Arc<Mutex<BTreeMap<NodeId, (String, String)>>>);
 impl NewAddresses {
     /// The address at which to call a member that has this address on record.
     pub(super) fn address_of(&self, node: NodeId, recorded: &str) -> String {
-        match self.lock().get(&node) {
+        match self.0.lock().get(&node) {
             Some((old, new)) if old == recorded => new.clone(),
             Some(_) | None => recorded.to_owned(),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (String, String)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -73,11 +70,11 @@ async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer
     while is_on_record() {
         // The member's own file has to agree, because this node's file may be the outdated one.
         if ask(&context, &old).await.is_some() {
-            context.raft.new_addresses().lock().remove(&node);
+            context.raft.new_addresses().0.lock().remove(&node);
         } else if let Some(found) = ask(&context, &new).await.filter(|it| it.node == new.address) {
             let (from, address) = (old.address.clone(), found.node);
             let both = (from.clone(), address.clone());
-            if context.raft.new_addresses().lock().insert(node, both).is_none() {
+            if context.raft.new_addresses().0.lock().insert(node, both).is_none() {
                 tracing::info!(
                     node = %own,
                     "{node} does not answer at its recorded address {from}, but at {address}, \

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use openraft_rt::AsyncRuntime;
+use parking_lot::{Mutex, MutexGuard};
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ha::{Action, Core, Event, OperatorRequest, RaftView, Report, RequestId};
 use pg_replica_protocol::ids::{Moment, NodeId, StoreId, Term, UnixTime};
@@ -27,7 +28,7 @@ use super::observer::Observer;
 use super::operations::{QUEUED_OPERATIONS_MAX, QueuedOperation};
 use super::raft::{OpenError, RaftHandle, RaftOptions};
 use super::record_history::{WrittenHistory, record_history};
-use super::senders::{OwnProcess, Senders, lock};
+use super::senders::{OwnProcess, Senders};
 use super::wire::{MemberReport, Request, Response};
 use super::{NodeEnv, serve, standing};
 
@@ -134,7 +135,7 @@ impl<E: NodeEnv> NodeContext<E> {
     }
 
     pub(super) fn senders(&self) -> MutexGuard<'_, Senders> {
-        lock(&self.senders)
+        self.senders.lock()
     }
 
     /// Starts a task that is dropped when the node ends. Boxed, because the future is many

@@ -251,9 +251,9 @@ pub(super) fn outcome_of<T>(result: Result<T, PostgresError>) -> Outcome<T> {
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
-    use std::sync::{Mutex, PoisonError};
     use std::task::Waker;
 
+    use parking_lot::Mutex;
     use pg_replica_protocol::ids::{ClusterId, Lsn, Moment, NodeId, SystemId};
     use pg_replica_protocol::postgres::{
         Check, CheckFailure, Observation, RewindReport, StartMode, StopMode, SyncStandbys, Upstream,
@@ -271,20 +271,20 @@ mod tests {
 
     impl RecordingPostgres {
         fn record(&self, call: &'static str) {
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).0.push(call);
+            self.0.lock().0.push(call);
         }
 
         fn calls(&self) -> Vec<&'static str> {
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
+            self.0.lock().0.clone()
         }
 
         fn release(&self) {
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).1 = true;
+            self.0.lock().1 = true;
         }
 
         async fn wait(&self) {
             poll_fn(|_| {
-                let free = self.0.lock().unwrap_or_else(PoisonError::into_inner).1;
+                let free = self.0.lock().1;
                 if free { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;

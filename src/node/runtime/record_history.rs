@@ -3,9 +3,10 @@
 //! Nothing waits for it. If it fails, the control state keeps the history, and the next attempt or
 //! the next primary writes it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
@@ -23,31 +24,18 @@ const QUICK_FAILURES: u32 = 5;
 /// How often it is tried then.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The last epoch in which this member wrote to the event log, and the number of the last entry
-/// that it wrote. Beside them, why it cannot write the rest, if that lasts.
+/// How far this member has written the event log.
 #[derive(Debug, Default)]
-pub(super) struct WrittenHistory(Mutex<(Epoch, u64)>, Mutex<Option<String>>);
-
-impl WrittenHistory {
-    pub(super) fn get(&self) -> (Epoch, u64) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn set(&self, written: (Epoch, u64)) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = written;
-    }
-
-    pub(super) fn problem(&self) -> Option<String> {
-        self.1.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn set_problem(&self, problem: Option<String>) {
-        *self.1.lock().unwrap_or_else(PoisonError::into_inner) = problem;
-    }
+pub(super) struct WrittenHistory {
+    /// The last epoch in which it wrote, and the number of the last entry that it wrote.
+    pub(super) last: Mutex<(Epoch, u64)>,
+    /// Why it cannot write the rest, if that lasts.
+    pub(super) problem: Mutex<Option<String>>,
 }
 
 pub(super) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let (node, clock) = (context.config.node, context.env.clock());
+    let written = &context.written_history;
     let (mut failed, mut failures) = (String::new(), 0);
     loop {
         let wait = if failures > QUICK_FAILURES { RETRY_INTERVAL } else { INTERVAL };
@@ -57,8 +45,8 @@ pub(super) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
         // mode can lose the end of the log.
         let epoch = control.elected.epoch;
         let last = control.history.back().map_or(0, |last| last.number);
-        if !is_primary(&control, node) || context.written_history.get() == (epoch, last) {
-            context.written_history.set_problem(None);
+        if !is_primary(&control, node) || *written.last.lock() == (epoch, last) {
+            *written.problem.lock() = None;
             // Failures in one epoch must not delay the entries of the next one.
             failures = 0;
             continue;
@@ -66,7 +54,7 @@ pub(super) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
         let why = match context.env.postgres().record_history(&RecentHistory::of(&control)).await {
             Ok(()) => {
                 failures = 0;
-                context.written_history.set((epoch, last));
+                *written.last.lock() = (epoch, last);
                 String::new()
             }
             Err(why) => {
@@ -75,7 +63,7 @@ pub(super) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
             }
         };
         let problem = || format!("cannot write the cluster's history to the event log: {why}");
-        context.written_history.set_problem((failures > QUICK_FAILURES).then(problem));
+        *written.problem.lock() = (failures > QUICK_FAILURES).then(problem);
         // Log the same problem only once: a disk can be full for a while.
         if !why.is_empty() && why != failed {
             tracing::info!(%node, "{}; retrying", problem());

@@ -10,10 +10,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
+use parking_lot::Mutex;
 use pg_replica_protocol::control::Command;
 use pg_replica_protocol::ha::Standing;
 use pg_replica_protocol::ids::{Moment, NodeId};
@@ -104,7 +105,7 @@ impl OwnProcess {
         let request = Request::Stamped(self.stamp(version), Box::new(request));
         let response = network.call(peer, request, deadline).await;
         if let Err(NetworkError::WrongStoreId(node)) = response {
-            lock(&self.other_stores).insert(node);
+            self.other_stores.lock().insert(node);
             self.met_other_store.notify_one();
         }
         let response = response?;
@@ -114,12 +115,12 @@ impl OwnProcess {
 
     /// The members that have answered with another store ID since the last call.
     pub(super) fn take_other_stores(&self) -> BTreeSet<NodeId> {
-        std::mem::take(&mut lock(&self.other_stores))
+        std::mem::take(&mut *self.other_stores.lock())
     }
 
     /// Answers a member that has dialled this one.
     pub(super) fn has_sent(&self, stamp: Stamp) -> bool {
-        let has_sent = stamp.process == self.number && lock(&self.sent).contains(&stamp.request);
+        let has_sent = stamp.process == self.number && self.sent.lock().contains(&stamp.request);
         if has_sent {
             self.note_reached();
         }
@@ -128,12 +129,12 @@ impl OwnProcess {
 
     /// Whether the others take this process for the member.
     pub(super) fn standing(&self) -> Standing {
-        lock(&self.standing).clone()
+        self.standing.lock().clone()
     }
 
     fn stamp(&self, version: u64) -> Stamp {
         let request = (self.draw)();
-        let mut sent = lock(&self.sent);
+        let mut sent = self.sent.lock();
         sent.truncate(REMEMBERED_REQUESTS - 1);
         sent.push_front(request);
         Stamp { process: self.number, request, version }
@@ -141,7 +142,7 @@ impl OwnProcess {
 
     /// Another member has dialled this member, and has reached this process.
     fn note_reached(&self) {
-        if std::mem::replace(&mut *lock(&self.standing), Standing::Member) != Standing::Member {
+        if std::mem::replace(&mut *self.standing.lock(), Standing::Member) != Standing::Member {
             self.changed.notify_one();
         }
     }
@@ -160,7 +161,7 @@ impl OwnProcess {
                  {node} has moved here, or stop this host if it is a copy"
             ),
         };
-        let mut standing = lock(&self.standing);
+        let mut standing = self.standing.lock();
         *standing = match (&*standing, doubt) {
             (Standing::Member | Standing::Unproven(_), Doubt::Copy) => Standing::Copy(why.clone()),
             (Standing::Unproven(None), Doubt::NoAnswer) => Standing::Unproven(Some(why.clone())),
@@ -382,10 +383,6 @@ async fn dial<E: NodeEnv>(context: Arc<NodeContext<E>>, claim: Claim, tell: ones
         // Too late for this request. The next one of the same process is refused.
         refuse(&context, &claim, Doubt::Copy);
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -19,7 +19,6 @@ use crate::env::{Clock, Disk};
 
 use super::node::NodeContext;
 use super::raft::{FILE, Progress};
-use super::senders::lock;
 use super::wire::{Request, Response};
 use super::{NodeEnv, lost_majority};
 
@@ -78,7 +77,7 @@ pub(super) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
 /// The voters for which this member has just waited as long as an election would.
 pub(super) fn awaited_voters<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<NodeId> {
     let now = context.env.clock().now();
-    let awaited = lock(&context.awaited).0.clone();
+    let awaited = context.awaited.lock().0.clone();
     let just_over = |until: Moment| until <= now && now.since(until) < context.raft.gather_limit();
     awaited.filter(|(_, until)| just_over(*until)).map(|(silent, _)| silent).unwrap_or_default()
 }
@@ -102,7 +101,7 @@ fn standing<E: NodeEnv>(context: &NodeContext<E>, waits_for: Duration) -> Standi
     if matches!(standing, Standing::Copy(_)) || raft.has_recalled_epoch() {
         return standing;
     }
-    let why = match &lock(&context.awaited).0 {
+    let why = match &context.awaited.lock().0 {
         _ if !raft.is_asking() => Some(LACKS_ENTRIES.into()),
         None => None,
         Some((silent, _)) => Some(format!(
@@ -144,7 +143,7 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
         }
         if has_booted && (answer.is_some() || raft.was_called()) {
             let until = *until.get_or_insert(clock.now() + raft.gather_limit());
-            *lock(&context.awaited) = Awaited((needed > 0).then(|| (silent.clone(), until)));
+            *context.awaited.lock() = Awaited((needed > 0).then(|| (silent.clone(), until)));
         }
     }
     if has_booted {

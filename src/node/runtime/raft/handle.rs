@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -17,6 +17,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Precondition, Raft, RaftMetrics, ReadPolicy, ServerState, SnapshotPolicy};
 use openraft_rt::{AsyncRuntime, Select2, WatchReceiver};
+use parking_lot::Mutex;
 use pg_replica_protocol::control::{self, Applied, Command, ControlState, LogEntry};
 use pg_replica_protocol::ha::{DecisiveEntry, NEAR_ENTRIES_MAX, PromisedLeases, RaftView};
 use pg_replica_protocol::ids::{Epoch, NodeId, StoreId, Term, UnixTime, WalPosition};

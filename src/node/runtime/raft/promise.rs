@@ -1,17 +1,16 @@
 //! Promises leases, and keeps these promises: until a promised lease is over, this member's Raft
 //! log gets no election that relies on its end, and no change of the voters. The rule itself is in
-//! [`PromisedLeases`].
+//! [`PromisedLeases`](pg_replica_protocol::ha::PromisedLeases).
 //!
 //! I4: without a Raft leader, the control state cannot record how much WAL the primary has written.
 //! So each voter saves that position in its own store, and reports it to the next leader.
 
 use std::collections::BTreeSet;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft_rt::{AsyncRuntime, WatchReceiver, WatchSender};
 use pg_replica_protocol::control::Command;
-use pg_replica_protocol::ha::{DecisiveEntry, LeasePromise, PromisedLeases};
+use pg_replica_protocol::ha::{DecisiveEntry, LeasePromise};
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, WalPosition};
 
 use crate::env::Clock;
@@ -29,7 +28,7 @@ pub(super) struct VoterChange<E: NodeEnv>(RaftHandle<E>);
 
 impl<E: NodeEnv> Drop for VoterChange<E> {
     fn drop(&mut self) {
-        self.0.promised().end_voter_change();
+        self.0.0.promised.lock().end_voter_change();
     }
 }
 
@@ -47,7 +46,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             // It may have forgotten the end of this epoch.
             return None;
         }
-        let mut promised = self.promised();
+        let mut promised = self.0.promised.lock();
         // Read the Raft log before the control state. Otherwise both reads could miss an entry that
         // is applied between them.
         let voters = self.certain_voters(epoch)?;
@@ -146,7 +145,8 @@ impl<E: NodeEnv> RaftHandle<E> {
     ) -> Vec<VoterChange<E>> {
         let (mut changes, mut admitted_at) = (Vec::new(), Moment::default());
         for entry in entries {
-            admitted_at = admitted_at.max(self.promised().receive(entry, self.0.options.rules));
+            admitted_at =
+                admitted_at.max(self.0.promised.lock().receive(entry, self.0.options.rules));
             if entry == DecisiveEntry::Voters {
                 changes.push(VoterChange(self.clone()));
             }
@@ -155,9 +155,5 @@ impl<E: NodeEnv> RaftHandle<E> {
             self.0.clock.sleep_until(admitted_at).await;
         }
         changes
-    }
-
-    fn promised(&self) -> MutexGuard<'_, PromisedLeases> {
-        self.0.promised.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

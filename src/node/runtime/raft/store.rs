@@ -11,12 +11,13 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::{LogState, OptionalSend};
 use openraft_rt::AsyncRuntime;
+use parking_lot::{Mutex, MutexGuard};
 use pg_replica_protocol::control::{self, ControlState};
 use pg_replica_protocol::ids::{NodeId, StoreId, WalPosition};
 use pg_replica_protocol::rules::Rules;
@@ -117,7 +118,7 @@ struct WriteTurn {
 impl WriteOrder {
     fn next_turn(self: &Arc<Self>) -> WriteTurn {
         let (ends, ended) = oneshot::channel();
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         self.requested.fetch_add(1, Ordering::Relaxed);
         WriteTurn { order: self.clone(), previous: last.replace(ended), _ends: ends }
     }
@@ -325,7 +326,7 @@ impl<D: Disk> Store<D> {
     }
 
     fn cache(&self) -> MutexGuard<'_, RaftLogCache> {
-        self.store.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.store.cache.lock()
     }
 }
 

@@ -10,10 +10,10 @@
 //! elect a primary. It sends nothing more, because every message would count as a sign of life, and
 //! another member takes over.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use openraft_rt::Instant;
+use parking_lot::Mutex;
 
 /// A leader gives up if one write takes longer. Another member's disk may be faster.
 const DISK_LIMIT: Duration = Duration::from_millis(600);
@@ -33,7 +33,7 @@ impl<I: Instant> DiskContact<I> {
 
     /// Takes the number of the oldest unfinished write. Returns whether the disk answers.
     pub(super) fn note(&self, unfinished: Option<u64>) -> bool {
-        let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.0.lock();
         let same = waiting.take().filter(|(write, _)| Some(*write) == unfinished);
         *waiting = same.or(unfinished.map(|write| (write, I::now())));
         waiting.as_ref().is_none_or(|(_, since)| since.elapsed() < DISK_LIMIT)
@@ -41,7 +41,7 @@ impl<I: Instant> DiskContact<I> {
 
     /// Whether the disk answered at the last check.
     pub(super) fn answers(&self) -> bool {
-        let waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let waiting = self.0.lock();
         waiting.as_ref().is_none_or(|(_, since)| since.elapsed() < DISK_LIMIT)
     }
 }
@@ -63,12 +63,12 @@ impl<I: Instant> LeaderContact<I> {
 
     /// Stores the present time as that of the last contact.
     pub(super) fn record_now(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(I::now());
+        *self.0.lock() = Some(I::now());
     }
 
     /// The time since the last contact; `None` if there was none.
     pub(super) fn silence(&self) -> Option<Duration> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).map(|heard| heard.elapsed())
+        self.0.lock().map(|heard| heard.elapsed())
     }
 }
 

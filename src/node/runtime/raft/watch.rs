@@ -5,11 +5,12 @@
 //! repeated.
 
 use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use openraft_rt::watch::{RecvError, SendError, WatchReceiver, WatchSender};
 use openraft_rt::{OptionalSend, OptionalSync, Watch};
+use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 
 /// The channel, as a type for the async runtime.
@@ -96,11 +97,11 @@ impl<T: OptionalSend + OptionalSync> WatchSender<OrderedWatch, T> for Sender<T> 
     }
 
     fn borrow_watched(&self) -> Ref<'_, T> {
-        Ref(self.0.read())
+        Ref(self.0.state.read())
     }
 
     fn subscribe(&self) -> Receiver<T> {
-        let seen = self.0.read().version;
+        let seen = self.0.state.read().version;
         self.0.receivers.fetch_add(1, Ordering::AcqRel);
         Receiver { channel: self.0.clone(), seen }
     }
@@ -113,7 +114,7 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<OrderedWatch, T> for Receiver
             // not missed.
             let notified = self.channel.changed.notified();
             {
-                let state = self.channel.read();
+                let state = self.channel.state.read();
                 if state.version != self.seen {
                     self.seen = state.version;
                     return Ok(());
@@ -127,11 +128,11 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<OrderedWatch, T> for Receiver
     }
 
     fn borrow_watched(&self) -> Ref<'_, T> {
-        Ref(self.channel.read())
+        Ref(self.channel.state.read())
     }
 
     fn borrow_and_update(&mut self) -> Ref<'_, T> {
-        let state = self.channel.read();
+        let state = self.channel.state.read();
         self.seen = state.version;
         Ref(state)
     }
@@ -147,7 +148,7 @@ impl<T> Clone for Sender<T> {
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
         if self.0.senders.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.0.state.write().unwrap_or_else(PoisonError::into_inner).closed = true;
+            self.0.state.write().closed = true;
             self.0.changed.notify_waiters();
         }
     }
@@ -167,14 +168,9 @@ impl<T> Drop for Receiver<T> {
 }
 
 impl<T> Channel<T> {
-    fn read(&self) -> RwLockReadGuard<'_, State<T>> {
-        // The value is complete even if a writer has panicked, because writers only assign it.
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn modify(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
         let modified = {
-            let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.state.write();
             let modified = modify(&mut state.value);
             if modified {
                 state.version += 1;
