@@ -315,9 +315,9 @@ fn file_error(file: &Path) -> impl FnOnce(io::Error) -> AuthorityError + use<> {
 mod tests {
     use super::*;
 
-    struct Folder(PathBuf);
+    struct AuthorityFolder(PathBuf);
 
-    impl Folder {
+    impl AuthorityFolder {
         fn new(name: &str) -> Self {
             let folder = std::env::temp_dir().join(format!("{name}-{}", std::process::id()));
             let _ = fs::remove_dir_all(&folder);
@@ -335,7 +335,7 @@ mod tests {
         }
     }
 
-    impl Drop for Folder {
+    impl Drop for AuthorityFolder {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0);
         }
@@ -349,7 +349,7 @@ mod tests {
 
     #[test]
     fn a_members_certificate_is_valid_for_that_member_only() {
-        let folder = Folder::new("authority-members");
+        let folder = AuthorityFolder::new("authority-members");
         let pairs = provide(&folder.wanted("main", &[1, 2])).unwrap();
         assert_eq!(pairs.len(), 5);
         assert!(pairs.iter().all(|pair| !pair.kept));
@@ -405,7 +405,7 @@ mod tests {
 
     #[test]
     fn a_members_certificate_contains_its_own_hosts_and_the_common_ones() {
-        let folder = Folder::new("authority-hosts");
+        let folder = AuthorityFolder::new("authority-hosts");
         provide(&folder.wanted("main", &[1, 2])).unwrap();
         let is_for = |node: u64, host: &str| {
             let chain = Pem::read(&folder.0.join(format!("n{node}.crt"))).unwrap();
@@ -454,7 +454,7 @@ mod tests {
 
     #[test]
     fn other_users_cannot_read_the_keys() {
-        let folder = Folder::new("authority-modes");
+        let folder = AuthorityFolder::new("authority-modes");
         provide(&folder.wanted("main", &[1])).unwrap();
         for (file, mode) in
             [("", 0o700), ("ca.key", 0o600), ("n1.key", 0o640), ("alice.key", 0o600)]
@@ -466,7 +466,7 @@ mod tests {
 
     #[test]
     fn a_new_member_gets_a_certificate_of_the_same_ca_and_no_file_is_overwritten() {
-        let folder = Folder::new("authority-later");
+        let folder = AuthorityFolder::new("authority-later");
         provide(&folder.wanted("main", &[1])).unwrap();
         let before = fs::read(folder.0.join("n1.crt")).unwrap();
         let pairs = provide(&folder.wanted("main", &[1, 4])).unwrap();
@@ -478,7 +478,7 @@ mod tests {
 
     #[test]
     fn the_ca_of_another_cluster_is_refused_and_no_file_is_created() {
-        let folder = Folder::new("authority-foreign");
+        let folder = AuthorityFolder::new("authority-foreign");
         provide(&folder.wanted("other", &[1])).unwrap();
         let why = provide(&folder.wanted("main", &[2])).unwrap_err().to_string();
         assert!(why.contains("not the CA of the cluster main"), "{why}");
@@ -487,7 +487,7 @@ mod tests {
 
     #[test]
     fn a_key_without_its_certificate_is_refused() {
-        let folder = Folder::new("authority-half");
+        let folder = AuthorityFolder::new("authority-half");
         provide(&folder.wanted("main", &[1])).unwrap();
         fs::remove_file(folder.0.join("n1.crt")).unwrap();
         let why = provide(&folder.wanted("main", &[1])).unwrap_err().to_string();

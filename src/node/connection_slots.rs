@@ -38,11 +38,11 @@ struct OpenConnections {
 
 struct OpenConnection {
     evict: oneshot::Sender<()>,
-    client: Client,
+    holder: SlotHolder,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Client {
+enum SlotHolder {
     Unidentified,
     Identified,
     Member(NodeId),
@@ -65,7 +65,8 @@ impl ConnectionSlots {
     pub(super) fn acquire(&self) -> Option<ConnectionSlot> {
         let mut open = self.open();
         if open.by_number.len() >= self.0.max {
-            let oldest = open.by_number.iter().find(|(_, it)| it.client == Client::Unidentified);
+            let oldest =
+                open.by_number.iter().find(|(_, it)| it.holder == SlotHolder::Unidentified);
             let oldest = *oldest?.0;
             if let Some(oldest) = open.by_number.remove(&oldest) {
                 // An error means that the connection has just ended by itself.
@@ -75,7 +76,7 @@ impl ConnectionSlots {
         let number = open.next_number;
         open.next_number += 1;
         let (evict, eviction) = oneshot::channel();
-        open.by_number.insert(number, OpenConnection { evict, client: Client::Unidentified });
+        open.by_number.insert(number, OpenConnection { evict, holder: SlotHolder::Unidentified });
         drop(open);
         Some(ConnectionSlot { slots: self.clone(), number, eviction: Some(eviction) })
     }
@@ -89,7 +90,7 @@ impl ConnectionSlot {
     /// Marks the client as identified: the connection cannot be evicted any more.
     pub(super) fn mark_identified(&self) {
         if let Some(own) = self.slots.open().by_number.get_mut(&self.number) {
-            own.client = Client::Identified;
+            own.holder = SlotHolder::Identified;
         }
     }
 
@@ -98,11 +99,11 @@ impl ConnectionSlot {
     pub(super) fn mark_as_member(&self, node: NodeId) {
         let open = &mut self.slots.open().by_number;
         if let Some(own) = open.get_mut(&self.number) {
-            own.client = Client::Member(node);
+            own.holder = SlotHolder::Member(node);
         }
-        let of_member = open.values_mut().filter(|it| it.client == Client::Member(node));
+        let of_member = open.values_mut().filter(|it| it.holder == SlotHolder::Member(node));
         for older in of_member.rev().skip(IDENTIFIED_PER_MEMBER) {
-            older.client = Client::Unidentified;
+            older.holder = SlotHolder::Unidentified;
         }
     }
 

@@ -22,7 +22,7 @@ use crate::net::{Certificates, names_in};
 
 use super::super::connection_slots::{ConnectionSlot, ConnectionSlots};
 use super::super::sockets::{Socket, Sockets, with_timeout};
-use super::timer::Timer;
+use super::timer::HyperTimer;
 
 /// The limit on open connections: enough for several load balancers, dashboards and people.
 pub(super) const CONNECTIONS_MAX: usize = 256;
@@ -133,7 +133,7 @@ async fn serve_http<Rt: AsyncRuntime>(
         // A slot that has served an order cannot be evicted, so the connection has to end after
         // it.
         .keep_alive(false)
-        .timer(Timer::<Rt>::default())
+        .timer(HyperTimer::<Rt>::default())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(HEADER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service_with_caller)

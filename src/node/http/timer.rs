@@ -12,24 +12,24 @@ use openraft_rt::AsyncRuntime;
 use parking_lot::Mutex;
 
 /// The timers of the runtime `Rt`.
-pub(super) struct Timer<Rt>(PhantomData<fn() -> Rt>);
+pub(super) struct HyperTimer<Rt>(PhantomData<fn() -> Rt>);
 
 /// A running timer. Hyper requires it to be `Sync`; the mutex makes it so.
 struct RunningSleep(Mutex<Pin<Box<dyn Future<Output = ()> + Send>>>);
 
-impl<Rt> Default for Timer<Rt> {
+impl<Rt> Default for HyperTimer<Rt> {
     fn default() -> Self {
         Self(PhantomData)
     }
 }
 
-impl<Rt> fmt::Debug for Timer<Rt> {
+impl<Rt> fmt::Debug for HyperTimer<Rt> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Timer")
+        f.write_str("HyperTimer")
     }
 }
 
-impl<Rt: AsyncRuntime> hyper::rt::Timer for Timer<Rt> {
+impl<Rt: AsyncRuntime> hyper::rt::Timer for HyperTimer<Rt> {
     fn sleep(&self, span: Duration) -> Pin<Box<dyn Sleep>> {
         // Creates the timer at the first poll, when the task certainly runs inside the runtime.
         let sleep = async move { Rt::sleep(span).await };

@@ -45,8 +45,7 @@ struct Call<Rt: AsyncRuntime + Send + Sync> {
     answer: oneshot::Sender<CallResult<Rt>>,
 }
 
-/// A connection to one peer for one [`Purpose`](super::Purpose). It connects when there is
-/// something to send.
+/// A connection of one kind to one peer. It connects when there is something to send.
 pub(super) struct PeerConnection<Rt: AsyncRuntime + Send + Sync> {
     calls: mpsc::Sender<Call<Rt>>,
     numbers: Arc<AtomicU64>,

@@ -5,8 +5,8 @@
 //! the connection.
 //!
 //! After that the client sends numbered requests. The responses carry the same numbers and may come
-//! in any order. There is one connection per peer and `Purpose`, so that a large snapshot cannot
-//! delay the renewal of a lease. If a connection fails, the next request opens a new one.
+//! in any order. There is one connection per peer and `ConnectionKind`, so that a large snapshot
+//! cannot delay the renewal of a lease. If a connection fails, the next request opens a new one.
 
 mod client;
 mod frame;
@@ -141,10 +141,10 @@ struct Envelope<T> {
     body: T,
 }
 
-/// What a connection is used for. Each purpose has its own connection, so slow messages delay only
+/// What a connection is used for. Each kind has its own connection, so slow messages delay only
 /// messages of the same kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Purpose {
+enum ConnectionKind {
     /// Raft votes and log entries.
     Raft,
     /// Raft snapshots, which may be large.
@@ -155,7 +155,7 @@ enum Purpose {
     Other,
 }
 
-impl Purpose {
+impl ConnectionKind {
     fn of<Rt: AsyncRuntime + Send + Sync>(request: &Request<Rt>) -> Self {
         match request {
             wire::Request::Stamped(_, request) => Self::of(request),
@@ -179,8 +179,8 @@ impl Purpose {
     }
 }
 
-/// The open connections, by member, address, expected store ID and purpose.
-type PeerConnections<Rt> = BTreeMap<(String, Purpose), PeerConnection<Rt>>;
+/// The open connections, by member, address, expected store ID and kind.
+type PeerConnections<Rt> = BTreeMap<(String, ConnectionKind), PeerConnection<Rt>>;
 type IncomingRequest<Rt> = Incoming<Request<Rt>, Response<Rt>>;
 
 struct NetworkState<S: Sockets> {
@@ -232,10 +232,10 @@ impl<S: Sockets> OsNetwork<S> {
         network
     }
 
-    fn connection(&self, peer: &Peer, purpose: Purpose) -> PeerConnection<S::Rt> {
+    fn connection(&self, peer: &Peer, kind: ConnectionKind) -> PeerConnection<S::Rt> {
         let mut connections = self.0.connections.lock();
         // Number and store ID are part of the key, because the handshake checks them only once.
-        let key = (format!("{} {} {}", peer.node, peer.address, peer.store_id), purpose);
+        let key = (format!("{} {} {}", peer.node, peer.address, peer.store_id), kind);
         connections.retain(|_, connection| !connection.is_closed());
         let NetworkState { sockets, identity, tls, .. } = &*self.0;
         let open =
@@ -254,8 +254,8 @@ impl<S: Sockets> Network for OsNetwork<S> {
         request: Request<S::Rt>,
         deadline: Duration,
     ) -> Result<Response<S::Rt>, NetworkError> {
-        let purpose = Purpose::of(&request);
-        self.connection(peer, purpose).call(peer.node, &request, deadline).await
+        let kind = ConnectionKind::of(&request);
+        self.connection(peer, kind).call(peer.node, &request, deadline).await
     }
 
     async fn accept(&self, store_id: StoreId) -> Option<IncomingRequest<S::Rt>> {

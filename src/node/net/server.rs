@@ -35,10 +35,10 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 type Inbox<Rt> = mpsc::Sender<IncomingRequest<Rt>>;
-type Stream = Framed<Box<dyn Duplex>, Frames>;
+type FramedStream = Framed<Box<dyn Duplex>, Frames>;
 
 /// The client of a connection.
-struct Client {
+struct AcceptedClient {
     node: NodeId,
     /// Its IP address.
     source: String,
@@ -48,7 +48,7 @@ struct Client {
     checked_with: Arc<Loaded>,
 }
 
-impl Client {
+impl AcceptedClient {
     /// An open connection must not outlive the trust in its CA.
     fn is_still_trusted(&mut self) -> bool {
         let before = std::mem::replace(&mut self.checked_with, self.tls.now());
@@ -117,7 +117,7 @@ async fn serve_connection<S: Sockets>(
 async fn handshake<S: Sockets>(
     stream: S::Stream,
     network: &Weak<NetworkState<S>>,
-) -> io::Result<Option<(Stream, Client)>> {
+) -> io::Result<Option<(FramedStream, AcceptedClient)>> {
     let Some(network) = network.upgrade() else { return Ok(None) };
     let (source, checked_with) = (stream.peer_address()?.to_string(), network.tls.now());
     let own = network.identity.node;
@@ -125,7 +125,7 @@ async fn handshake<S: Sockets>(
         let problem = format!("{own} refused its connection: TLS handshake failed: {why}");
         network.warnings.warn(&source, &problem);
     })?;
-    let mut stream: Stream = Framed::new(Box::new(stream), Frames::new());
+    let mut stream: FramedStream = Framed::new(Box::new(stream), Frames::new());
     let Some(frame) = stream.next().await else { return Ok(None) };
     let (from, reply) = check_handshake(&frame?, &network, &names_in(&certificate))?;
     let accepted = matches!(reply, HandshakeReply::Accepted(_));
@@ -138,7 +138,7 @@ async fn handshake<S: Sockets>(
     }
     stream.send(encode(&reply)?).await?;
     let client =
-        |node| Client { node, source, certificate, tls: network.tls.clone(), checked_with };
+        |node| AcceptedClient { node, source, certificate, tls: network.tls.clone(), checked_with };
     Ok(from.filter(|_| accepted).map(|from| (stream, client(from))))
 }
 
@@ -189,8 +189,8 @@ fn check_handshake<S: Sockets>(
 
 /// Reads requests and writes the responses as they become ready.
 async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
-    stream: Stream,
-    mut client: Client,
+    stream: FramedStream,
+    mut client: AcceptedClient,
     inbox: Inbox<Rt>,
 ) -> io::Result<()> {
     let (mut sink, mut source) = stream.split();

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use crate::env::{Clock, Disk};
 
 use super::node::NodeContext;
-use super::raft::{FILE, Progress};
+use super::raft::{FILE, RaftProgress};
 use super::wire::{Request, Response};
 use super::{NodeEnv, lost_majority};
 
@@ -131,7 +131,7 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
     silent.remove(&own);
     let mut asking: FuturesUnordered<_> = silent.iter().map(|it| ask(&context, *it)).collect();
     let mut until = (!has_booted).then(|| clock.now() + SHORT_LIMIT);
-    let mut others = Progress::default();
+    let mut others = RaftProgress::default();
     while needed > 0
         && until.is_none_or(|until| clock.now() < until)
         && context.config.rules.recall_before_voting()
@@ -159,7 +159,7 @@ fn answers_needed(voters: &BTreeSet<NodeId>, own: NodeId) -> usize {
 }
 
 /// Asks one voter until it answers.
-async fn ask<E: NodeEnv>(context: &NodeContext<E>, voter: NodeId) -> (NodeId, Progress) {
+async fn ask<E: NodeEnv>(context: &NodeContext<E>, voter: NodeId) -> (NodeId, RaftProgress) {
     let limit = Duration::from_millis(context.config.raft_election_ms.1);
     loop {
         if let Some(peer) = context.peer(voter)

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::config::Addresses;
 use super::lost_majority::{RecoverRequest, Survey};
-use super::raft::{Progress, TypeConfig};
+use super::raft::{RaftProgress, TypeConfig};
 use super::senders::{Doubt, Stamp};
 
 /// A request.
@@ -106,7 +106,7 @@ pub enum Response<Rt: AsyncRuntime + Send + Sync> {
     /// To `Recall`.
     Recalled {
         /// How far this member is.
-        progress: Progress,
+        progress: RaftProgress,
         /// The highest version of the control state that the member who asks was seen to have.
         version_seen: u64,
     },

@@ -36,9 +36,9 @@ use super::network::PeerConnector;
 use super::recall::Recall;
 use super::state_machine::StateMachine;
 use super::store::{Store, StoreOwner};
-use super::ticks::{DiskContact, LeaderContact, TickPlan, tick_plan};
+use super::ticks::{DiskContact, LastLeaderMessage, TickPlan, tick_plan};
 use super::types::{Entry, Membership, Payload, RaftNode, Snapshot, TypeConfig};
-use super::watch;
+use super::watch::{self, OrderedReceiver, OrderedSender};
 
 /// After a snapshot, the last fifth of the entries since the previous one is kept in the Raft log.
 /// A member that was away for a short time then needs no snapshot.
@@ -151,15 +151,15 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     /// The leases that this member has promised.
     pub(super) promised: Mutex<PromisedLeases>,
     /// The newest WAL position that a primary has sent with a request for a promise.
-    pub(super) primary_position: watch::Sender<Option<WalPosition>>,
-    pub(super) recall: watch::Sender<Recall>,
+    pub(super) primary_position: OrderedSender<Option<WalPosition>>,
+    pub(super) recall: OrderedSender<Recall>,
     /// The last entry of the history that the event log has, as far as this member knows.
     written_history: AtomicU64,
-    control: watch::Receiver<Arc<ControlState>>,
+    control: OrderedReceiver<Arc<ControlState>>,
     /// The members to which Raft cannot connect.
-    refusing: watch::Receiver<BTreeSet<NodeId>>,
+    refusing: OrderedReceiver<BTreeSet<NodeId>>,
     new_addresses: NewAddresses,
-    leader_contact: LeaderContact<Instant<E>>,
+    leader_contact: LastLeaderMessage<Instant<E>>,
     pub(super) store: Store<E::Disk>,
     disk_contact: DiskContact<Instant<E>>,
     last_reported: tokio::sync::Mutex<LastReported<E>>,
@@ -168,8 +168,8 @@ pub(super) struct RaftInstance<E: NodeEnv> {
 /// What `changed` returned last, to detect the next change.
 struct LastReported<E: NodeEnv> {
     metrics: WatchReceiverOf<Config<E>, Metrics<E>>,
-    control: watch::Receiver<Arc<ControlState>>,
-    refusing: watch::Receiver<BTreeSet<NodeId>>,
+    control: OrderedReceiver<Arc<ControlState>>,
+    refusing: OrderedReceiver<BTreeSet<NodeId>>,
     view: RaftView,
 }
 
@@ -216,7 +216,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             refusing: refusing.clone(),
             view: RaftView::default(),
         });
-        let leader_contact = LeaderContact::none();
+        let leader_contact = LastLeaderMessage::none();
         let instance = Arc::new(RaftInstance {
             raft,
             options,

@@ -25,7 +25,7 @@ mod watch;
 
 pub use error::OpenError;
 pub use handle::{Proposal, RaftHandle, RaftOptions};
-pub use recall::Progress;
+pub use recall::RaftProgress;
 pub use state_machine::StateMachine;
 pub use store::{FILE, Store, StoreOwner, StoredState};
 pub use types::{RaftNode, TypeConfig};

@@ -25,7 +25,7 @@ use crate::runtime::wire::{Request, Response};
 use crate::runtime::{NodeEnv, OwnProcess};
 
 use super::types::{RaftNode, Snapshot, TypeConfig, Vote};
-use super::watch;
+use super::watch::{OrderedReceiver, OrderedSender};
 
 /// The pause before the next attempt to reach a member. It is reached again within twice this time
 /// after its network has recovered.
@@ -40,9 +40,9 @@ pub(super) struct PeerConnector<E: Env> {
     pub(super) network: E::Network,
     pub(super) node: NodeId,
     pub(super) process: Option<Arc<OwnProcess>>,
-    pub(super) control: watch::Receiver<Arc<ControlState>>,
+    pub(super) control: OrderedReceiver<Arc<ControlState>>,
     /// The members to which this one cannot connect.
-    pub(super) refusing: watch::Sender<BTreeSet<NodeId>>,
+    pub(super) refusing: OrderedSender<BTreeSet<NodeId>>,
     pub(super) new_addresses: NewAddresses,
     /// The time limit for sending log entries, including the sync on the other member's disk.
     pub(super) append_deadline: Duration,
@@ -50,24 +50,24 @@ pub(super) struct PeerConnector<E: Env> {
 
 /// The connection to one member.
 #[derive(Debug)]
-pub(super) struct Connection<E: Env> {
+pub(super) struct RaftConnection<E: Env> {
     network: E::Network,
     node: NodeId,
     process: Option<Arc<OwnProcess>>,
     /// The member, with the address that it had when it was added.
     peer: Peer,
     /// The control state that this member has applied, which knows the present addresses.
-    control: watch::Receiver<Arc<ControlState>>,
-    refusing: watch::Sender<BTreeSet<NodeId>>,
+    control: OrderedReceiver<Arc<ControlState>>,
+    refusing: OrderedSender<BTreeSet<NodeId>>,
     new_addresses: NewAddresses,
     append_deadline: Duration,
 }
 
 impl<E: NodeEnv> RaftNetworkFactory<Config<E>> for PeerConnector<E> {
-    type Network = Connection<E>;
+    type Network = RaftConnection<E>;
 
-    async fn new_client(&mut self, target: u64, node: &RaftNode) -> Connection<E> {
-        Connection {
+    async fn new_client(&mut self, target: u64, node: &RaftNode) -> RaftConnection<E> {
+        RaftConnection {
             network: self.network.clone(),
             node: self.node,
             process: self.process.clone(),
@@ -84,7 +84,7 @@ impl<E: NodeEnv> RaftNetworkFactory<Config<E>> for PeerConnector<E> {
     }
 }
 
-impl<E: NodeEnv> RaftNetworkV2<Config<E>> for Connection<E> {
+impl<E: NodeEnv> RaftNetworkV2<Config<E>> for RaftConnection<E> {
     type SnapshotData = Vec<u8>;
 
     async fn append_entries(
@@ -162,7 +162,7 @@ impl<E: NodeEnv> RaftNetworkV2<Config<E>> for Connection<E> {
     }
 }
 
-impl<E: NodeEnv> Connection<E> {
+impl<E: NodeEnv> RaftConnection<E> {
     async fn call(
         &self,
         request: Request<E::Rt>,

@@ -1,7 +1,7 @@
 //! I8: a Raft store may be older than it was, because its host was restored from a snapshot. The
 //! member has then forgotten votes and entries that the others rely on, and cannot tell by itself.
 //!
-//! So after a start it first asks the other voters how far they are ([`Progress`]). Whatever it has
+//! So after a start it first asks the other voters how far they are ([`RaftProgress`]). Whatever it has
 //! voted for or acknowledged, another voter has, too. It gives no vote in their newest term, and
 //! helps to elect no leader that lacks their entries. `runtime::standing` does the asking.
 
@@ -26,7 +26,7 @@ const NOBODY: u64 = 0;
 
 /// How far a member is, or the furthest of several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
+pub struct RaftProgress {
     term: u64,
     /// The last entry of the Raft log.
     last: Option<LogId>,
@@ -36,7 +36,7 @@ pub struct Progress {
     epoch: (Epoch, bool, bool),
 }
 
-impl Progress {
+impl RaftProgress {
     /// The furthest of both, in each respect.
     #[must_use]
     pub fn furthest(self, other: Self) -> Self {
@@ -56,7 +56,7 @@ pub(super) struct Recall {
     is_asking: bool,
     /// A Raft message has come during that wait.
     was_called: bool,
-    others: Progress,
+    others: RaftProgress,
     /// Until then, entries count that may not be committed. Their only holder may be gone for good.
     patient_until: Moment,
     /// When it turned out that the store had gone back; `None` if that is not known.
@@ -75,12 +75,12 @@ impl Recall {
 impl<E: NodeEnv> RaftHandle<E> {
     /// How far this member is.
     #[must_use]
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> RaftProgress {
         let committed = self.0.raft.metrics().borrow_watched().last_applied;
         let (vote, last) = self.0.store.vote_and_last_entry();
         let control = self.control();
         let elected = &control.elected;
-        Progress {
+        RaftProgress {
             term: vote.map_or(0, |vote| vote.leader_id.term),
             last: last.max(committed),
             committed,
@@ -94,7 +94,7 @@ impl<E: NodeEnv> RaftHandle<E> {
     }
 
     /// The other voters are this far. Their uncommitted entries count for `patience`.
-    pub async fn end_asking(&self, others: Progress, patience: Duration) {
+    pub async fn end_asking(&self, others: RaftProgress, patience: Duration) {
         let own = self.progress();
         if others.term > own.term {
             // It may have voted in that term. And from now on it refuses every earlier leader.
@@ -182,7 +182,8 @@ impl<E: NodeEnv> RaftHandle<E> {
     /// The Raft leader has counted on an entry that this member lacks.
     pub(super) fn note_forgotten(&self, last: Option<LogId>, committed: Option<LogId>) {
         if self.0.options.rules.recall_before_voting() {
-            let known = Progress { last: last.max(committed), committed, ..Progress::default() };
+            let known =
+                RaftProgress { last: last.max(committed), committed, ..RaftProgress::default() };
             let patient_until = self.0.clock.now() + self.gather_limit();
             self.change_recall(|recall| {
                 *recall =

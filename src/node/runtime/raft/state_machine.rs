@@ -19,7 +19,7 @@ use crate::runtime::{NoObserver, Observer};
 
 use super::store::{AppliedProgress, Store, StoredState};
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
-use super::watch;
+use super::watch::{self, OrderedReceiver, OrderedSender};
 
 /// The Raft state machine of this member.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub struct StateMachine<D: Disk> {
     store: Store<D>,
     progress: AppliedProgress,
     control: Arc<ControlState>,
-    published: watch::Sender<Arc<ControlState>>,
+    published: OrderedSender<Arc<ControlState>>,
     rules: Rules,
     observer: Arc<dyn Observer>,
 }
@@ -45,7 +45,7 @@ impl<D: Disk> StateMachine<D> {
         store: Store<D>,
         stored: StoredState,
         rules: Rules,
-    ) -> (Self, watch::Receiver<Arc<ControlState>>) {
+    ) -> (Self, OrderedReceiver<Arc<ControlState>>) {
         let control = Arc::new(stored.control);
         let (published, receiver) = watch::channel(control.clone());
         let observer = Arc::new(NoObserver);

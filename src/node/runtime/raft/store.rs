@@ -164,7 +164,7 @@ impl RaftLogCache {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Identity {
+struct StoreIdentity {
     marker: String,
     format: u32,
     cluster: String,
@@ -179,7 +179,7 @@ struct StoredFormat {
 
 /// The content of a valid store.
 struct Contents {
-    identity: Identity,
+    identity: StoreIdentity,
     cache: RaftLogCache,
     stored: StoredState,
 }
@@ -511,7 +511,7 @@ fn carry_out_recovery(
         return Ok(contents);
     };
     let store_id = first.members.get(&owner.node).map_or(owner.new_store_id, |own| own.store_id);
-    let identity = Identity { store_id, ..contents.identity };
+    let identity = StoreIdentity { store_id, ..contents.identity };
     let identity = serde_json::to_vec(&identity).map_err(io::Error::from)?;
     commit(database, Durability::Immediate, |it| begin_again(it, &first, &identity))?;
     let contents = database.as_ref().and_then(|database| read(database).ok()?);
@@ -520,7 +520,7 @@ fn carry_out_recovery(
 
 /// Writes the identity into a new store.
 fn create_store(database: &Option<Database>, owner: &StoreOwner) -> Result<Contents, redb::Error> {
-    let identity = Identity {
+    let identity = StoreIdentity {
         marker: MARKER.to_owned(),
         format: FORMAT,
         cluster: owner.cluster.clone(),
@@ -539,7 +539,7 @@ fn create_store(database: &Option<Database>, owner: &StoreOwner) -> Result<Conte
     Ok(Contents { identity, cache: RaftLogCache::default(), stored })
 }
 
-fn check_owner(identity: &Identity, owner: &StoreOwner) -> Result<(), OpenError> {
+fn check_owner(identity: &StoreIdentity, owner: &StoreOwner) -> Result<(), OpenError> {
     if identity.cluster != owner.cluster {
         return Err(OpenError::OtherCluster {
             found: identity.cluster.clone(),

@@ -20,7 +20,7 @@ const DISK_LIMIT: Duration = Duration::from_millis(600);
 
 /// When this member last heard from the Raft leader or, as the leader, sent heartbeats.
 #[derive(Debug)]
-pub(super) struct LeaderContact<I>(Mutex<Option<I>>);
+pub(super) struct LastLeaderMessage<I>(Mutex<Option<I>>);
 
 /// Since when the Raft store has been waiting for the same write.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ pub(super) struct TickPlan {
     pub(super) check_after: Duration,
 }
 
-impl<I: Instant> LeaderContact<I> {
+impl<I: Instant> LastLeaderMessage<I> {
     /// No contact yet.
     pub(super) fn none() -> Self {
         Self(Mutex::new(None))
@@ -73,7 +73,7 @@ impl<I: Instant> LeaderContact<I> {
 }
 
 /// Returns the plan for a member that `leads` or not, whose disk answers or not, and whose last
-/// [`LeaderContact`] is `silence` ago. After `no_election`, the member may start an election.
+/// [`LastLeaderMessage`] is `silence` ago. After `no_election`, the member may start an election.
 pub(super) fn tick_plan(
     leads: bool,
     disk_answers: bool,

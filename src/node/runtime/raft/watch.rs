@@ -19,11 +19,11 @@ pub struct OrderedWatch;
 
 /// The sending end.
 #[derive(Debug)]
-pub struct Sender<T>(Arc<Channel<T>>);
+pub struct OrderedSender<T>(Arc<Channel<T>>);
 
 /// A receiving end.
 #[derive(Debug)]
-pub struct Receiver<T> {
+pub struct OrderedReceiver<T> {
     channel: Arc<Channel<T>>,
     /// The last version that this end has seen.
     seen: u64,
@@ -31,40 +31,40 @@ pub struct Receiver<T> {
 
 /// The current value, locked for reading.
 #[derive(Debug)]
-pub struct Ref<'a, T>(RwLockReadGuard<'a, State<T>>);
+pub struct Ref<'a, T>(RwLockReadGuard<'a, Versioned<T>>);
 
 #[derive(Debug)]
 struct Channel<T> {
-    state: RwLock<State<T>>,
+    state: RwLock<Versioned<T>>,
     changed: Notify,
     senders: AtomicUsize,
     receivers: AtomicUsize,
 }
 
 #[derive(Debug)]
-struct State<T> {
+struct Versioned<T> {
     version: u64,
     closed: bool,
     value: T,
 }
 
 /// Creates a channel. The receiver counts `initial` as seen.
-pub(super) fn channel<T>(initial: T) -> (Sender<T>, Receiver<T>) {
+pub(super) fn channel<T>(initial: T) -> (OrderedSender<T>, OrderedReceiver<T>) {
     let channel = Arc::new(Channel {
-        state: RwLock::new(State { version: 0, closed: false, value: initial }),
+        state: RwLock::new(Versioned { version: 0, closed: false, value: initial }),
         changed: Notify::new(),
         senders: AtomicUsize::new(1),
         receivers: AtomicUsize::new(1),
     });
-    (Sender(channel.clone()), Receiver { channel, seen: 0 })
+    (OrderedSender(channel.clone()), OrderedReceiver { channel, seen: 0 })
 }
 
 impl Watch for OrderedWatch {
-    type Sender<T: OptionalSend + OptionalSync> = Sender<T>;
-    type Receiver<T: OptionalSend + OptionalSync> = Receiver<T>;
+    type Sender<T: OptionalSend + OptionalSync> = OrderedSender<T>;
+    type Receiver<T: OptionalSend + OptionalSync> = OrderedReceiver<T>;
     type Ref<'a, T: OptionalSend + 'a> = Ref<'a, T>;
 
-    fn channel<T: OptionalSend + OptionalSync>(init: T) -> (Sender<T>, Receiver<T>) {
+    fn channel<T: OptionalSend + OptionalSync>(init: T) -> (OrderedSender<T>, OrderedReceiver<T>) {
         channel(init)
     }
 }
@@ -77,7 +77,7 @@ impl<T> Deref for Ref<'_, T> {
     }
 }
 
-impl<T: OptionalSend + OptionalSync> WatchSender<OrderedWatch, T> for Sender<T> {
+impl<T: OptionalSend + OptionalSync> WatchSender<OrderedWatch, T> for OrderedSender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
         if self.0.receivers.load(Ordering::Acquire) == 0 {
             return Err(SendError(value));
@@ -100,14 +100,14 @@ impl<T: OptionalSend + OptionalSync> WatchSender<OrderedWatch, T> for Sender<T> 
         Ref(self.0.state.read())
     }
 
-    fn subscribe(&self) -> Receiver<T> {
+    fn subscribe(&self) -> OrderedReceiver<T> {
         let seen = self.0.state.read().version;
         self.0.receivers.fetch_add(1, Ordering::AcqRel);
-        Receiver { channel: self.0.clone(), seen }
+        OrderedReceiver { channel: self.0.clone(), seen }
     }
 }
 
-impl<T: OptionalSend + OptionalSync> WatchReceiver<OrderedWatch, T> for Receiver<T> {
+impl<T: OptionalSend + OptionalSync> WatchReceiver<OrderedWatch, T> for OrderedReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
             // Created before the check below, so that a change between the check and the wait is
@@ -138,14 +138,14 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<OrderedWatch, T> for Receiver
     }
 }
 
-impl<T> Clone for Sender<T> {
+impl<T> Clone for OrderedSender<T> {
     fn clone(&self) -> Self {
         self.0.senders.fetch_add(1, Ordering::AcqRel);
         Self(self.0.clone())
     }
 }
 
-impl<T> Drop for Sender<T> {
+impl<T> Drop for OrderedSender<T> {
     fn drop(&mut self) {
         if self.0.senders.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.0.state.write().closed = true;
@@ -154,14 +154,14 @@ impl<T> Drop for Sender<T> {
     }
 }
 
-impl<T> Clone for Receiver<T> {
+impl<T> Clone for OrderedReceiver<T> {
     fn clone(&self) -> Self {
         self.channel.receivers.fetch_add(1, Ordering::AcqRel);
         Self { channel: self.channel.clone(), seen: self.seen }
     }
 }
 
-impl<T> Drop for Receiver<T> {
+impl<T> Drop for OrderedReceiver<T> {
     fn drop(&mut self) {
         self.channel.receivers.fetch_sub(1, Ordering::AcqRel);
     }
