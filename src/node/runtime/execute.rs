@@ -2,34 +2,28 @@
 //! tasks of their own and end with an event.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
 use pg_replica_protocol::control::{Applied, Command};
-use pg_replica_protocol::ha::{
-    Action, Ask, Event, GuardDeadline, HeartbeatReply, Lease, Report, RequestId,
-};
-use pg_replica_protocol::ids::{ActionId, Epoch, Moment, NodeId};
-use pg_replica_protocol::postgres::{Check, CheckFailure, Outcome, PostgresError};
-use tokio::sync::mpsc;
+use pg_replica_protocol::ha::{Action, Ask, Event, HeartbeatReply, Report, RequestId};
+use pg_replica_protocol::ids::{ActionId, Moment, NodeId};
+use pg_replica_protocol::postgres::{Outcome, PostgresError};
 
-use crate::env::{Clock, Guard, Postgres, ReplyTo};
+use crate::env::ReplyTo;
 
-use super::node::{Node, NodeContext, NodeInput, PendingReply};
-use super::operations::{OperationQueue, QueuedOperation, outcome_of};
+use super::NodeEnv;
+use super::context::{NodeContext, NodeInput};
+use super::node::{Node, PendingReply};
+use super::postgres::{GuardCommand, QueuedOperation, observe, run_check};
+use super::questions::standing;
 use super::raft::{Proposal, RaftNode};
 use super::wire::{Request, Response};
-use super::{NodeEnv, standing};
 
 /// How long to wait until the leader has applied a command that this member sent to it. Then the
 /// command is sent again. A duplicate is refused, because every command names the state that it
 /// expects, or the order that it carries out.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(600);
-/// How often PostgreSQL is maintained. A cluster writes little WAL in this time, so little is kept
-/// longer than necessary.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 
 impl<E: NodeEnv> Node<E> {
     pub(super) fn execute(&mut self, action: Action) {
@@ -165,119 +159,6 @@ fn raft_nodes_for<E: NodeEnv>(
         (*node, RaftNode { address, store_id: member.store_id })
     }));
     nodes
-}
-
-async fn observe<E: NodeEnv>(context: Arc<NodeContext<E>>, id: ActionId) {
-    let outcome = outcome_of(context.env.postgres().observe().await.map(Box::new));
-    context.send_event(Event::Observed { id, outcome }).await;
-}
-
-async fn run_check<E: NodeEnv>(context: Arc<NodeContext<E>>, check: Check, limit: Duration) {
-    let clock = context.env.clock();
-    let too_late = pin!(clock.sleep_until(clock.now() + limit));
-    let failure = match select(pin!(context.env.postgres().check(&check)), too_late).await {
-        Either::Left((result, _)) => result.err(),
-        Either::Right(_) => Some(CheckFailure::Dead(format!("no answer within {limit:?}"))),
-    };
-    context.send_event(Event::Checked { check, failure }).await;
-}
-
-/// Runs the operations on PostgreSQL and passes their results to the loop.
-pub(super) async fn drive_postgres<E: NodeEnv>(
-    context: Arc<NodeContext<E>>,
-    mut operations: mpsc::Receiver<QueuedOperation>,
-) {
-    let rules = context.config.rules;
-    let mut queue =
-        OperationQueue::<E::Postgres, E::Rt>::new(context.env.postgres().clone(), rules);
-    while let Some((id, outcome)) = queue.next(&mut operations).await {
-        context.send_event(Event::OperationDone { id, outcome }).await;
-    }
-}
-
-/// Tells the core at once when PostgreSQL has ended.
-pub(super) async fn await_end_of_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) {
-    loop {
-        context.env.postgres().ended().await;
-        context.send_event(Event::PostgresEnded).await;
-    }
-}
-
-/// Regularly makes PostgreSQL keep the WAL that the other members may need from this one, and
-/// restores its settings.
-pub(super) async fn maintain_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) {
-    let own = context.config.node;
-    let mut failed = String::new();
-    loop {
-        let clock = context.env.clock();
-        clock.sleep_until(clock.now() + MAINTENANCE_INTERVAL).await;
-        let control = context.raft.control();
-        if !control.keeps_data(own) {
-            continue;
-        }
-        let others = control.data_members().filter(|node| *node != own).collect();
-        let relayed = control.relays.keys();
-        let relayed = relayed.filter_map(|it| Some((*it, control.known_wal.get(it)?.flush_lsn)));
-        let why = match context.env.postgres().maintain(&others, &relayed.collect()).await {
-            Ok(()) => String::new(),
-            Err(why) => why.to_string(),
-        };
-        // Log the same problem only once; PostgreSQL may be down for a while.
-        if !why.is_empty() && why == failed {
-            tracing::debug!(node = %own, "maintenance of PostgreSQL still fails: {why}");
-        } else if !why.is_empty() {
-            tracing::info!(
-                node = %own,
-                "cannot update the replication slots or the settings of PostgreSQL: {why}; \
-                 retrying every 10 s"
-            );
-        }
-        failed = why;
-    }
-}
-
-/// A command for the guard.
-pub(super) enum GuardCommand {
-    /// Set the guard's deadline, which belongs to `lease`.
-    Arm { id: ActionId, lease: Lease, deadline: Moment },
-    /// Remove the deadline: PostgreSQL has ended.
-    Disarm { epoch: Epoch },
-}
-
-/// Sends commands to the guard, one after the other. Out of order, a `Disarm` could remove the
-/// deadline of a later `Arm`.
-pub(super) async fn drive_guard<E: NodeEnv>(
-    context: Arc<NodeContext<E>>,
-    mut commands: mpsc::Receiver<GuardCommand>,
-) {
-    while let Some(command) = commands.recv().await {
-        match command {
-            GuardCommand::Arm { id, lease, deadline } => arm(&context, id, lease, deadline).await,
-            // An error means that there is no guard, and so no deadline either.
-            GuardCommand::Disarm { epoch } => drop(context.env.guard().disarm(epoch).await),
-        }
-    }
-}
-
-/// Arms the guard, and only then reports the lease to the core: a lease counts only while the guard
-/// enforces it. The commit fence follows.
-async fn arm<E: NodeEnv>(
-    context: &Arc<NodeContext<E>>,
-    id: ActionId,
-    lease: Lease,
-    deadline: Moment,
-) {
-    let Lease { epoch, until } = lease;
-    let ok = context.env.guard().arm(GuardDeadline { epoch, deadline, until }).await.is_ok();
-    context.send_event(Event::GuardArmed { id, lease, ok }).await;
-    if ok {
-        // In a task of its own, because PostgreSQL may hang. An error is ignored: if PostgreSQL is
-        // down or has no commit fence, there is nothing to extend.
-        let server = context.env.postgres().clone();
-        context.spawn(async move {
-            drop(server.extend_lease(epoch, until).await);
-        });
-    }
 }
 
 async fn exchange_heartbeat<E: NodeEnv>(

@@ -1,41 +1,35 @@
 //! The node: an event loop that passes events to the core and carries out the actions that the core
 //! returns.
 //!
-//! `node` is the loop. `execute` carries out actions, and `operations` runs those on PostgreSQL one
-//! after the other. `record_history` writes the event log. `serve` answers other members as far
-//! as `admission` allows, `wire` defines the messages, and `bootstrap` starts a new cluster.
-//! `moved_members` finds members at new addresses, `senders` tells a member from a copy of its
-//! host, and `standing` says whether this process may act as its member. `lost_majority` is
-//! `pg_replica recover`. The protocol is in `src/protocol`, and everything about the host is behind
-//! [`env`](crate::env).
+//! `node` is the loop, and `context` what it shares with its tasks. `execute` carries out actions,
+//! with `postgres` for those on PostgreSQL and the guard. `wire` defines the messages between
+//! members: `serve` answers them, and `questions` has those that a node asks for itself. `recover`
+//! is `pg_replica recover`. The protocol is in `src/protocol`, and everything about the host is
+//! behind [`env`](crate::env).
 
 use crate::env::{Env, Network};
 
-mod admission;
-mod bootstrap;
 mod config;
+mod context;
 mod execute;
-mod lost_majority;
-mod moved_members;
 mod node;
 mod observer;
-mod operations;
+mod postgres;
+mod questions;
 pub mod raft;
-mod record_history;
-mod senders;
+mod recover;
 mod serve;
-mod standing;
 pub mod wire;
 
-pub use admission::PeerKind;
-pub use bootstrap::BootstrapError;
 pub use config::{
     Addresses, InitialMember, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY,
 };
-pub use lost_majority::RecoverRequest;
 pub use node::{RunError, run};
 pub use observer::{NoObserver, Observer};
-pub use senders::{Doubt, OwnProcess, Stamp};
+pub use questions::bootstrap::BootstrapError;
+pub use recover::RecoverRequest;
+pub use serve::PeerKind;
+pub use serve::senders::{Doubt, OwnProcess, Stamp};
 
 /// An environment whose network carries the messages of [`wire`]. Every such [`Env`] is a
 /// `NodeEnv`.

@@ -8,29 +8,28 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use openraft_rt::AsyncRuntime;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pg_replica_protocol::control::ControlState;
-use pg_replica_protocol::ha::{Action, Core, Event, OperatorRequest, RaftView, Report, RequestId};
-use pg_replica_protocol::ids::{Moment, NodeId, StoreId, Term, UnixTime};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use pg_replica_protocol::ha::{Action, Core, Event, RaftView, RequestId};
+use pg_replica_protocol::ids::{Moment, Term, UnixTime};
+use tokio::sync::{Semaphore, mpsc};
 
-use crate::env::{Clock, Guard, NetworkError, Peer, ReplyTo};
+use crate::env::{Clock, Guard, ReplyTo};
 use crate::refusal_log::RefusalLog;
 
-use super::bootstrap::{self, BootstrapError};
-use super::config::NodeConfig;
-use super::execute::{
-    GuardCommand, await_end_of_postgres, drive_guard, drive_postgres, maintain_postgres,
+use super::context::{NodeContext, NodeInput};
+use super::postgres::{
+    GuardCommand, QUEUED_OPERATIONS_MAX, QueuedOperation, WrittenHistory, await_end_of_postgres,
+    drive_guard, drive_postgres, maintain_postgres, record_history,
 };
-use super::lost_majority::{self, DatabaseCopy, Recoveries};
-use super::moved_members;
-use super::observer::Observer;
-use super::operations::{QUEUED_OPERATIONS_MAX, QueuedOperation};
+use super::questions::bootstrap::{self, BootstrapError};
+use super::questions::recoveries::{self, Recoveries};
+use super::questions::{moved_members, standing};
 use super::raft::{OpenError, RaftHandle, RaftOptions};
-use super::record_history::{WrittenHistory, record_history};
-use super::senders::{OwnProcess, Senders};
-use super::wire::{MemberReport, Request, Response};
-use super::{NodeEnv, serve, standing};
+use super::recover::DatabaseCopy;
+use super::serve::senders::OwnProcess;
+use super::wire::{MemberReport, Response};
+use super::{NodeConfig, NodeEnv, Observer, serve};
 
 /// How many events may wait for the loop. If the queue is full, the host is overloaded, and the
 /// senders wait.
@@ -61,26 +60,6 @@ pub enum RunError {
     Recovered,
 }
 
-/// What the loop receives.
-pub(super) enum NodeInput<E: NodeEnv> {
-    /// An event for the core.
-    Event(Box<Event>),
-    /// A heartbeat of another member.
-    Heartbeat {
-        report: Box<Report>,
-        ask: pg_replica_protocol::ha::Ask,
-        reply: ReplyTo<Response<E::Rt>>,
-    },
-    /// A request for the latest reports of all members.
-    Reports { reply: ReplyTo<Response<E::Rt>> },
-    /// An operator's request for this member's PostgreSQL.
-    OperatorRequest { operator_request: OperatorRequest, reply: ReplyTo<Response<E::Rt>> },
-    /// A question about this member's database, before a recovery.
-    DatabaseCopy { reply: oneshot::Sender<DatabaseCopy> },
-    /// An error after which the node has to stop.
-    Fatal(RunError),
-}
-
 /// Where to send the core's answer to a request.
 pub(super) enum PendingReply<E: NodeEnv> {
     /// To another member, whose heartbeat it was.
@@ -91,81 +70,12 @@ pub(super) enum PendingReply<E: NodeEnv> {
     Operator(ReplyTo<Response<E::Rt>>),
 }
 
-/// What the loop and its tasks have in common.
-pub(super) struct NodeContext<E: NodeEnv> {
-    pub(super) env: E,
-    pub(super) config: NodeConfig,
-    pub(super) raft: RaftHandle<E>,
-    pub(super) inbox: mpsc::Sender<NodeInput<E>>,
-    pub(super) observer: Arc<dyn Observer>,
-    pub(super) written_history: WrittenHistory,
-    pub(super) process: Arc<OwnProcess>,
-    pub(super) refusals: RefusalLog,
-    senders: Mutex<Senders>,
-    pub(super) awaited: Mutex<standing::Awaited>,
-    pub(super) recoveries: Recoveries,
-    /// Is closed when the node ends, which stops all tasks. It never has a permit.
-    ended: Arc<Semaphore>,
-}
-
 /// Stops all tasks of the node when it is dropped.
 struct StopTasksOnDrop(Arc<Semaphore>);
 
 impl Drop for StopTasksOnDrop {
     fn drop(&mut self) {
         self.0.close();
-    }
-}
-
-impl<E: NodeEnv> NodeContext<E> {
-    /// Sends an event to the loop. Does nothing if the loop has ended.
-    pub(super) async fn send_event(&self, event: Event) {
-        let _ = self.inbox.send(NodeInput::Event(Box::new(event))).await;
-    }
-
-    /// Sends a request in which this member speaks for itself.
-    pub(super) async fn call(
-        &self,
-        peer: &Peer,
-        request: Request<E::Rt>,
-        deadline: Duration,
-    ) -> Result<Response<E::Rt>, NetworkError> {
-        let version = self.raft.control().version;
-        self.process.call(self.env.network(), (peer, version), request, deadline).await
-    }
-
-    pub(super) fn senders(&self) -> MutexGuard<'_, Senders> {
-        self.senders.lock()
-    }
-
-    /// Starts a task that is dropped when the node ends. Boxed, because the future is many
-    /// kilobytes long and would be copied several times.
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let (ended, task) = (self.ended.clone(), Box::pin(task));
-        drop(E::Rt::spawn(async move {
-            drop(select(pin!(ended.acquire()), task).await);
-        }));
-    }
-
-    /// From now on, commands that this member proposes say how much of the history the event log
-    /// has.
-    pub(super) fn note_written_history(&self, report: &Report) {
-        let elected = &self.raft.control().elected;
-        let (epoch, written) = report.written_history;
-        if elected.primary == Some(report.node) && elected.epoch == epoch {
-            self.raft.set_written_history(written);
-        }
-    }
-
-    /// The address of a member: from the control state, or in a new cluster from the configuration.
-    pub(super) fn peer(&self, node: NodeId) -> Option<Peer> {
-        let control = self.raft.control();
-        if let Some(member) = control.members.get(&node) {
-            let address = self.raft.new_addresses().address_of(node, &member.address);
-            return Some(Peer { node, address, store_id: member.store_id });
-        }
-        let member = self.config.initial_members.get(&node)?;
-        Some(Peer { node, address: member.address.clone(), store_id: StoreId::default() })
     }
 }
 
@@ -230,7 +140,7 @@ fn start_tasks<E: NodeEnv>(context: &Arc<NodeContext<E>>) -> Node<E> {
     context.spawn(bootstrap::bootstrap_cluster(context.clone()));
     context.spawn(standing::keep_standing(context.clone()));
     context.spawn(watch_raft(context.clone()));
-    context.spawn(lost_majority::keep_asking(context.clone()));
+    context.spawn(recoveries::keep_asking(context.clone()));
     moved_members::look_for_all(context);
 
     let (guard_commands, commands) = mpsc::channel(GUARD_COMMANDS_MAX);

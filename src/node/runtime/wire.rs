@@ -14,9 +14,9 @@ use pg_replica_protocol::ids::{ClusterId, NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 
 use super::config::Addresses;
-use super::lost_majority::{RecoverRequest, Survey};
 use super::raft::{RaftProgress, TypeConfig};
-use super::senders::{Doubt, Stamp};
+use super::recover::{RecoverRequest, Survey};
+use super::serve::senders::{Doubt, Stamp};
 
 /// A request.
 #[derive(Debug, Serialize, Deserialize)]

@@ -5,39 +5,32 @@
 //! core distinguishes. It makes no decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
-use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
 use openraft::errors::{ClientWriteError, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::type_config::alias::WatchReceiverOf;
-use openraft::{Precondition, Raft, RaftMetrics, ReadPolicy, ServerState, SnapshotPolicy};
+use openraft::{Raft, RaftMetrics, ReadPolicy, ServerState, SnapshotPolicy};
 use openraft_rt::{AsyncRuntime, Select2, WatchReceiver};
 use parking_lot::Mutex;
-use pg_replica_protocol::control::{self, Applied, Command, ControlState, LogEntry};
-use pg_replica_protocol::ha::{DecisiveEntry, NEAR_ENTRIES_MAX, PromisedLeases, RaftView};
+use pg_replica_protocol::control::{Applied, Command, ControlState, LogEntry};
+use pg_replica_protocol::ha::{DecisiveEntry, PromisedLeases, RaftView};
 use pg_replica_protocol::ids::{Epoch, NodeId, StoreId, Term, UnixTime, WalPosition};
 use pg_replica_protocol::rules::Rules;
 
 use crate::env::{Clock, Entropy, Env};
-use crate::runtime::wire::{Request, Response};
+use crate::runtime::questions::moved_members::NewAddresses;
 use crate::runtime::{
     NoObserver, NodeEnv, Observer, OwnProcess, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY,
 };
 
-use super::super::moved_members::NewAddresses;
-use super::error::OpenError;
-use super::membership::{MembershipStep, TargetMembership};
 use super::network::PeerConnector;
 use super::recall::Recall;
 use super::state_machine::StateMachine;
-use super::store::{Store, StoreOwner};
-use super::ticks::{DiskContact, LastLeaderMessage, TickPlan, tick_plan};
-use super::types::{Entry, Membership, Payload, RaftNode, Snapshot, TypeConfig};
+use super::store::{OpenError, Store, StoreOwner};
+use super::ticks::{DiskContact, LastLeaderMessage, drive_ticks};
+use super::types::{RaftNode, TypeConfig, TypesOf};
 use super::watch::{self, OrderedReceiver, OrderedSender};
 
 /// After a snapshot, the last fifth of the entries since the previous one is kept in the Raft log.
@@ -48,13 +41,9 @@ const SNAPSHOT_TIMEOUT_MS: u64 = 2_000;
 /// How long a request waits for a Raft leader that cannot commit, in longest election timeouts.
 const TIMEOUT_ELECTIONS: u32 = 4;
 
-/// How long a heartbeat waits for the library's answer, which may wait for the disk.
-const HEARTBEAT_PATIENCE: Duration = Duration::from_millis(20);
-
-type Config<E> = TypeConfig<<E as Env>::Rt>;
-type Library<E> = Raft<Config<E>, StateMachine<<E as Env>::Disk>>;
+type Library<E> = Raft<TypesOf<E>, StateMachine<<E as Env>::Disk>>;
 type Instant<E> = <<E as Env>::Rt as AsyncRuntime>::Instant;
-type Metrics<E> = RaftMetrics<Config<E>>;
+type Metrics<E> = RaftMetrics<TypesOf<E>>;
 
 /// The Raft configuration of this member.
 #[derive(Clone, Debug)]
@@ -98,7 +87,7 @@ impl RaftOptions {
 
     /// For so long after a message from the Raft leader, a member starts no election and votes for
     /// no other member.
-    fn no_election_ms(&self) -> u64 {
+    pub(super) fn no_election_ms(&self) -> u64 {
         // The library refuses a timeout of zero.
         (self.election_max_ms / 2).max(4)
     }
@@ -159,15 +148,15 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     /// The members to which Raft cannot connect.
     refusing: OrderedReceiver<BTreeSet<NodeId>>,
     new_addresses: NewAddresses,
-    leader_contact: LastLeaderMessage<Instant<E>>,
+    pub(super) leader_contact: LastLeaderMessage<Instant<E>>,
     pub(super) store: Store<E::Disk>,
-    disk_contact: DiskContact<Instant<E>>,
+    pub(super) disk_contact: DiskContact<Instant<E>>,
     last_reported: tokio::sync::Mutex<LastReported<E>>,
 }
 
 /// What `changed` returned last, to detect the next change.
 struct LastReported<E: NodeEnv> {
-    metrics: WatchReceiverOf<Config<E>, Metrics<E>>,
+    metrics: WatchReceiverOf<TypesOf<E>, Metrics<E>>,
     control: OrderedReceiver<Arc<ControlState>>,
     refusing: OrderedReceiver<BTreeSet<NodeId>>,
     view: RaftView,
@@ -283,90 +272,6 @@ impl<E: NodeEnv> RaftHandle<E> {
         let members: BTreeMap<u64, RaftNode> =
             members.into_iter().map(|(id, node)| (id.0, node)).collect();
         self.0.raft.initialize(members).await.map_err(|error| error.to_string())
-    }
-
-    /// The library answers once everything that it has accepted is on the disk. A heartbeat need
-    /// not wait for that: it asks only whether this member still follows the leader. Otherwise one
-    /// slow sync would stop the renewal of leases.
-    async fn append_entries(
-        &self,
-        request: AppendEntriesRequest<Config<E>>,
-    ) -> Result<AppendEntriesResponse<Config<E>>, RaftError<Config<E>>> {
-        let (vote, previous) = (request.vote, request.prev_log_id);
-        let is_heartbeat = request.entries.is_empty();
-        let raft = &self.0.raft;
-        let mut answer = pin!(raft.append_entries(request));
-        if is_heartbeat && self.0.store.write_order().unfinished().is_some() {
-            let patience = pin!(E::Rt::sleep(HEARTBEAT_PATIENCE));
-            if let Either::Left((answer, _)) = select(answer.as_mut(), patience).await {
-                return answer;
-            }
-            // The library reads this after it has processed the heartbeat and all votes before it.
-            let follows = raft.with_raft_state(move |state| *state.vote_ref() == vote).await?;
-            if follows && self.0.store.has_synced(vote, previous) {
-                return Ok(AppendEntriesResponse::Success);
-            }
-        }
-        answer.await
-    }
-
-    /// Answers a Raft message of another member.
-    pub async fn serve(&self, request: Request<E::Rt>) -> Response<E::Rt> {
-        if let Err(why) = self.admit(&request).await {
-            return Response::Refused(why.into());
-        }
-        let raft = &self.0.raft;
-        match request {
-            Request::Append(request) => {
-                // A majority has already accepted what is committed.
-                let is_new = |entry: &&Entry| Some(entry.log_id) > request.leader_commit;
-                let entries = request.entries.iter().filter(is_new);
-                let entries = entries.filter_map(|entry| self.decisive(entry));
-                let _changes = self.await_promised(entries).await;
-                // A request without entries names one that this member has acknowledged.
-                let acknowledged = request.prev_log_id.filter(|_| request.entries.is_empty());
-                let committed = request.leader_commit;
-                let outcome = self.append_entries(request).await;
-                if acknowledged.is_some() && matches!(outcome, Ok(AppendEntriesResponse::Conflict))
-                {
-                    self.note_forgotten(acknowledged, committed);
-                }
-                if let Ok(response) = &outcome
-                    && !matches!(response, AppendEntriesResponse::HigherVote(_))
-                {
-                    self.0.leader_contact.record_now();
-                }
-                response_of(outcome, Response::Append)
-            }
-            Request::Vote(request) => response_of(raft.vote(request).await, Response::Vote),
-            Request::PreVote(request) => response_of(raft.pre_vote(request).await, Response::Vote),
-            Request::Snapshot { vote, meta, data } => {
-                // Check the snapshot first: if the library cannot install it, Raft ends.
-                if let Err(error) = control::decode(&data) {
-                    return Response::Refused(error.to_string());
-                }
-                let snapshot = Snapshot { meta, snapshot: data };
-                let installed = raft.install_full_snapshot(vote, snapshot).await;
-                response_of(installed, Response::Snapshot)
-            }
-            Request::TransferLeader(request) => {
-                // This member may now become the leader, which needs the library's timers.
-                raft.runtime_config().tick(true);
-                response_of(raft.handle_transfer_leader(request).await, Response::Transferred)
-            }
-            Request::Heartbeat { .. }
-            | Request::Propose(_)
-            | Request::Stamped(..)
-            | Request::HasSent(_)
-            | Request::Recall
-            | Request::Hello
-            | Request::Addresses
-            | Request::Reports
-            | Request::Recover(_)
-            | Request::Survey { .. }
-            | Request::LastRecovery { .. }
-            | Request::OperatorRequest(_) => Response::Refused("not a Raft message".into()),
-        }
     }
 
     /// The event log has the history up to this entry.
@@ -493,31 +398,6 @@ impl<E: NodeEnv> RaftHandle<E> {
         }
     }
 
-    /// Makes `voters` the Raft voters and the other `members` learners. Nodes that are not in
-    /// `members` are removed.
-    ///
-    /// It changes the membership step by step. An interrupted change is completed first. If this
-    /// fails half-way, the next call continues there.
-    pub async fn change_voters(
-        &self,
-        voters: BTreeSet<NodeId>,
-        members: BTreeMap<NodeId, RaftNode>,
-    ) -> Result<(), String> {
-        let target = TargetMembership::new(&voters, members)?;
-        loop {
-            let present = self.0.raft.metrics().borrow_watched().membership_config.clone();
-            let MembershipStep::Write { membership, new_voters } =
-                target.next(present.membership())?
-            else {
-                return Ok(());
-            };
-            self.await_replication(&new_voters).await?;
-            let expected =
-                Precondition::LastMembershipLogId { last_membership_log_id: *present.log_id() };
-            self.write_membership(membership, expected).await?;
-        }
-    }
-
     /// Stops Raft on this member.
     pub async fn shutdown(&self) {
         // An error means that Raft has already ended.
@@ -534,104 +414,12 @@ impl<E: NodeEnv> RaftHandle<E> {
         Some(Term(term))
     }
 
-    fn request_timeout(&self) -> Duration {
+    pub(super) fn request_timeout(&self) -> Duration {
         Duration::from_millis(self.0.options.election_max_ms) * TIMEOUT_ELECTIONS
     }
-
-    /// Waits until these members have nearly the whole Raft log. A voter without it would count for
-    /// the quorum, but could not help to commit.
-    async fn await_replication(&self, new_voters: &BTreeSet<u64>) -> Result<(), String> {
-        let mut metrics = self.0.raft.metrics();
-        let lagging = |behind: &BTreeMap<NodeId, u64>| {
-            let new_voters =
-                new_voters.iter().map(|id| NodeId(*id)).filter(|id| *id != self.0.options.node);
-            new_voters
-                .into_iter()
-                .find(|id| behind.get(id).is_none_or(|lag| *lag > NEAR_ENTRIES_MAX))
-        };
-        let waited = E::Rt::timeout(self.request_timeout(), async {
-            while lagging(&view(&metrics.borrow_and_update(), &BTreeSet::new()).behind).is_some() {
-                if metrics.changed().await.is_err() {
-                    break;
-                }
-            }
-        });
-        // After a timeout, the check below reports what is missing.
-        let _ = waited.await;
-        match lagging(&self.view().behind) {
-            Some(member) => {
-                Err(format!("{member} has not received enough of the Raft log to vote"))
-            }
-            None => Ok(()),
-        }
-    }
-
-    async fn write_membership(
-        &self,
-        membership: Membership,
-        expected: Precondition<Config<E>>,
-    ) -> Result<(), String> {
-        let decisive = self.changes_voters(&membership).then_some(DecisiveEntry::Voters);
-        let changes = self.await_promised(decisive).await;
-        let raft = self.0.raft.clone();
-        let written = E::Rt::spawn(async move {
-            let written = raft.append_membership(membership, Payload::Blank, [expected]).await;
-            // After a timeout, the entry may still get into the log.
-            drop(changes);
-            written.map(drop).map_err(|error| error.to_string())
-        });
-        match E::Rt::timeout(self.request_timeout(), written).await {
-            Ok(Ok(written)) => written,
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("no quorum confirmed the change of the membership in time".into()),
-        }
-    }
 }
 
-/// Pauses and resumes the library's timers (see [`super::ticks`]) until Raft has ended.
-async fn drive_ticks<E: NodeEnv>(member: Weak<RaftInstance<E>>) {
-    while let Some(instance) = member.upgrade() {
-        let Some(plan) = instance.plan_ticks() else { return };
-        if plan.send_heartbeat {
-            instance.leader_contact.record_now();
-            if instance.raft.trigger().heartbeat().await.is_err() {
-                return;
-            }
-        }
-        drop(instance);
-        E::Rt::sleep(plan.check_after).await;
-    }
-}
-
-impl<E: NodeEnv> RaftInstance<E> {
-    /// Applies the current plan and returns it; `None` if Raft has ended.
-    fn plan_ticks(&self) -> Option<TickPlan> {
-        let (alive, leads) = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            (metrics.running_state.is_ok(), metrics.state == ServerState::Leader)
-        };
-        let no_election = Duration::from_millis(self.options.no_election_ms());
-        let heartbeat = Duration::from_millis(self.options.heartbeat_ms);
-        let disk_answers = self.disk_contact.note(self.store.write_order().unfinished());
-        let plan =
-            tick_plan(leads, disk_answers, self.leader_contact.silence(), no_election, heartbeat);
-        self.raft.runtime_config().tick(plan.library_ticks);
-        alive.then_some(plan)
-    }
-}
-
-fn response_of<Rt: AsyncRuntime + Send + Sync, T>(
-    outcome: Result<T, impl Display>,
-    wrap: impl FnOnce(T) -> Response<Rt>,
-) -> Response<Rt> {
-    match outcome {
-        Ok(value) => wrap(value),
-        Err(error) => Response::Refused(error.to_string()),
-    }
-}
-
-fn view<Rt: AsyncRuntime + Send + Sync>(
+pub(super) fn view<Rt: AsyncRuntime + Send + Sync>(
     metrics: &RaftMetrics<TypeConfig<Rt>>,
     refusing: &BTreeSet<NodeId>,
 ) -> RaftView {

@@ -1,24 +1,106 @@
-//! Plans a change of the Raft membership, one step at a time, as a pure function.
+//! Changes the Raft membership, one step at a time. A pure function plans each step.
 //!
 //! Each step has a quorum in common with the previous one. A new member first becomes a learner and
 //! receives the Raft log, then it can vote. A removed member first loses its vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use openraft::Precondition;
+use openraft_rt::{AsyncRuntime, WatchReceiver};
+use pg_replica_protocol::ha::{DecisiveEntry, NEAR_ENTRIES_MAX};
 use pg_replica_protocol::ids::NodeId;
 
-use super::types::{Membership, RaftNode};
+use crate::runtime::NodeEnv;
+
+use super::handle::{RaftHandle, view};
+use super::types::{Membership, Payload, RaftNode, TypesOf};
+
+impl<E: NodeEnv> RaftHandle<E> {
+    /// Makes `voters` the Raft voters and the other `members` learners. Nodes that are not in
+    /// `members` are removed.
+    ///
+    /// It changes the membership step by step. An interrupted change is completed first. If this
+    /// fails half-way, the next call continues there.
+    pub async fn change_voters(
+        &self,
+        voters: BTreeSet<NodeId>,
+        members: BTreeMap<NodeId, RaftNode>,
+    ) -> Result<(), String> {
+        let target = TargetMembership::new(&voters, members)?;
+        loop {
+            let present = self.0.raft.metrics().borrow_watched().membership_config.clone();
+            let MembershipStep::Write { membership, new_voters } =
+                target.next(present.membership())?
+            else {
+                return Ok(());
+            };
+            self.await_replication(&new_voters).await?;
+            let expected =
+                Precondition::LastMembershipLogId { last_membership_log_id: *present.log_id() };
+            self.write_membership(membership, expected).await?;
+        }
+    }
+
+    /// Waits until these members have nearly the whole Raft log. A voter without it would count for
+    /// the quorum, but could not help to commit.
+    async fn await_replication(&self, new_voters: &BTreeSet<u64>) -> Result<(), String> {
+        let mut metrics = self.0.raft.metrics();
+        let lagging = |behind: &BTreeMap<NodeId, u64>| {
+            let new_voters =
+                new_voters.iter().map(|id| NodeId(*id)).filter(|id| *id != self.0.options.node);
+            new_voters
+                .into_iter()
+                .find(|id| behind.get(id).is_none_or(|lag| *lag > NEAR_ENTRIES_MAX))
+        };
+        let waited = E::Rt::timeout(self.request_timeout(), async {
+            while lagging(&view(&metrics.borrow_and_update(), &BTreeSet::new()).behind).is_some() {
+                if metrics.changed().await.is_err() {
+                    break;
+                }
+            }
+        });
+        // After a timeout, the check below reports what is missing.
+        let _ = waited.await;
+        match lagging(&self.view().behind) {
+            Some(member) => {
+                Err(format!("{member} has not received enough of the Raft log to vote"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    async fn write_membership(
+        &self,
+        membership: Membership,
+        expected: Precondition<TypesOf<E>>,
+    ) -> Result<(), String> {
+        let decisive = self.changes_voters(&membership).then_some(DecisiveEntry::Voters);
+        let changes = self.await_promised(decisive).await;
+        let raft = self.0.raft.clone();
+        let written = E::Rt::spawn(async move {
+            let written = raft.append_membership(membership, Payload::Blank, [expected]).await;
+            // After a timeout, the entry may still get into the log.
+            drop(changes);
+            written.map(drop).map_err(|error| error.to_string())
+        });
+        match E::Rt::timeout(self.request_timeout(), written).await {
+            Ok(Ok(written)) => written,
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err("no quorum confirmed the change of the membership in time".into()),
+        }
+    }
+}
 
 /// The membership to reach.
 #[derive(Debug)]
-pub(super) struct TargetMembership {
+struct TargetMembership {
     voters: BTreeSet<u64>,
     nodes: BTreeMap<u64, RaftNode>,
 }
 
 /// The next step.
 #[derive(Debug)]
-pub(super) enum MembershipStep {
+enum MembershipStep {
     /// None: the target is reached.
     Done,
     /// Write this membership, after `new_voters` have received the Raft log.
@@ -32,10 +114,7 @@ pub(super) enum MembershipStep {
 
 impl TargetMembership {
     /// Checks that there are voters, and that all of them are members.
-    pub(super) fn new(
-        voters: &BTreeSet<NodeId>,
-        members: BTreeMap<NodeId, RaftNode>,
-    ) -> Result<Self, String> {
+    fn new(voters: &BTreeSet<NodeId>, members: BTreeMap<NodeId, RaftNode>) -> Result<Self, String> {
         if voters.is_empty() {
             return Err("there must be at least one voter".into());
         }
@@ -49,7 +128,7 @@ impl TargetMembership {
     }
 
     /// The step that comes after the membership `present`.
-    pub(super) fn next(&self, present: &Membership) -> Result<MembershipStep, String> {
+    fn next(&self, present: &Membership) -> Result<MembershipStep, String> {
         let configs = present.get_joint_config();
         let known: BTreeMap<u64, RaftNode> =
             present.nodes().map(|(id, node)| (*id, node.clone())).collect();

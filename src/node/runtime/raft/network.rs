@@ -20,19 +20,18 @@ use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::NodeId;
 
 use crate::env::{Env, Network, NetworkError, Peer};
-use crate::runtime::moved_members::NewAddresses;
+use crate::runtime::questions::moved_members::NewAddresses;
 use crate::runtime::wire::{Request, Response};
 use crate::runtime::{NodeEnv, OwnProcess};
 
-use super::types::{RaftNode, Snapshot, TypeConfig, Vote};
+use super::types::{RaftNode, Snapshot, TypesOf, Vote};
 use super::watch::{OrderedReceiver, OrderedSender};
 
 /// The pause before the next attempt to reach a member. It is reached again within twice this time
 /// after its network has recovered.
 const BACKOFF: Duration = Duration::from_millis(100);
 
-type Config<E> = TypeConfig<<E as Env>::Rt>;
-type RpcFailure<E> = RPCError<Config<E>>;
+type RpcFailure<E> = RPCError<TypesOf<E>>;
 
 /// Creates the connections to other members.
 #[derive(Debug)]
@@ -63,7 +62,7 @@ pub(super) struct RaftConnection<E: Env> {
     append_deadline: Duration,
 }
 
-impl<E: NodeEnv> RaftNetworkFactory<Config<E>> for PeerConnector<E> {
+impl<E: NodeEnv> RaftNetworkFactory<TypesOf<E>> for PeerConnector<E> {
     type Network = RaftConnection<E>;
 
     async fn new_client(&mut self, target: u64, node: &RaftNode) -> RaftConnection<E> {
@@ -84,14 +83,14 @@ impl<E: NodeEnv> RaftNetworkFactory<Config<E>> for PeerConnector<E> {
     }
 }
 
-impl<E: NodeEnv> RaftNetworkV2<Config<E>> for RaftConnection<E> {
+impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
     type SnapshotData = Vec<u8>;
 
     async fn append_entries(
         &mut self,
-        request: AppendEntriesRequest<Config<E>>,
+        request: AppendEntriesRequest<TypesOf<E>>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Config<E>>, RpcFailure<E>> {
+    ) -> Result<AppendEntriesResponse<TypesOf<E>>, RpcFailure<E>> {
         let deadline =
             if request.entries.is_empty() { option.hard_ttl() } else { self.append_deadline };
         let request = Request::Append(request);
@@ -104,9 +103,9 @@ impl<E: NodeEnv> RaftNetworkV2<Config<E>> for RaftConnection<E> {
 
     async fn vote(
         &mut self,
-        request: VoteRequest<Config<E>>,
+        request: VoteRequest<TypesOf<E>>,
         option: RPCOption,
-    ) -> Result<VoteResponse<Config<E>>, RpcFailure<E>> {
+    ) -> Result<VoteResponse<TypesOf<E>>, RpcFailure<E>> {
         let response = self.call(Request::Vote(request), option.hard_ttl(), RPCTypes::Vote).await?;
         let Response::Vote(response) = response else {
             return Err(self.unexpected_response());
@@ -116,9 +115,9 @@ impl<E: NodeEnv> RaftNetworkV2<Config<E>> for RaftConnection<E> {
 
     async fn pre_vote(
         &mut self,
-        request: VoteRequest<Config<E>>,
+        request: VoteRequest<TypesOf<E>>,
         option: RPCOption,
-    ) -> Result<VoteResponse<Config<E>>, RpcFailure<E>> {
+    ) -> Result<VoteResponse<TypesOf<E>>, RpcFailure<E>> {
         let response =
             self.call(Request::PreVote(request), option.hard_ttl(), RPCTypes::Vote).await?;
         let Response::Vote(response) = response else {
@@ -133,7 +132,7 @@ impl<E: NodeEnv> RaftNetworkV2<Config<E>> for RaftConnection<E> {
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<Config<E>>, StreamingError<Config<E>>> {
+    ) -> Result<SnapshotResponse<TypesOf<E>>, StreamingError<TypesOf<E>>> {
         let request = Request::Snapshot { vote, meta: snapshot.meta, data: snapshot.snapshot };
         let sent = self.call(request, option.hard_ttl(), RPCTypes::InstallSnapshot);
         match E::Rt::select2(cancel, sent).await {
@@ -146,9 +145,9 @@ impl<E: NodeEnv> RaftNetworkV2<Config<E>> for RaftConnection<E> {
 
     async fn transfer_leader(
         &mut self,
-        request: TransferLeaderRequest<Config<E>>,
+        request: TransferLeaderRequest<TypesOf<E>>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<Config<E>>, RpcFailure<E>> {
+    ) -> Result<TransferLeaderResponse<TypesOf<E>>, RpcFailure<E>> {
         let request = Request::TransferLeader(request);
         let response = self.call(request, option.hard_ttl(), RPCTypes::TransferLeader).await?;
         let Response::Transferred(response) = response else {

@@ -3,7 +3,7 @@
 //!
 //! So after a start it first asks the other voters how far they are ([`RaftProgress`]). Whatever it has
 //! voted for or acknowledged, another voter has, too. It gives no vote in their newest term, and
-//! helps to elect no leader that lacks their entries. `runtime::standing` does the asking.
+//! helps to elect no leader that lacks their entries. `questions::standing` does the asking.
 
 use std::time::Duration;
 

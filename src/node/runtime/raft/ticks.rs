@@ -10,10 +10,16 @@
 //! elect a primary. It sends nothing more, because every message would count as a sign of life, and
 //! another member takes over.
 
+use std::sync::Weak;
 use std::time::Duration;
 
-use openraft_rt::Instant;
+use openraft::ServerState;
+use openraft_rt::{AsyncRuntime, Instant, WatchReceiver};
 use parking_lot::Mutex;
+
+use crate::runtime::NodeEnv;
+
+use super::handle::RaftInstance;
 
 /// A leader gives up if one write takes longer. Another member's disk may be faster.
 const DISK_LIMIT: Duration = Duration::from_millis(600);
@@ -48,11 +54,11 @@ impl<I: Instant> DiskContact<I> {
 
 /// What to do until the next check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct TickPlan {
-    pub(super) library_ticks: bool,
+struct TickPlan {
+    library_ticks: bool,
     /// Whether to send a heartbeat now.
-    pub(super) send_heartbeat: bool,
-    pub(super) check_after: Duration,
+    send_heartbeat: bool,
+    check_after: Duration,
 }
 
 impl<I: Instant> LastLeaderMessage<I> {
@@ -72,9 +78,42 @@ impl<I: Instant> LastLeaderMessage<I> {
     }
 }
 
+/// Pauses and resumes the library's timers until Raft has ended.
+pub(super) async fn drive_ticks<E: NodeEnv>(member: Weak<RaftInstance<E>>) {
+    while let Some(instance) = member.upgrade() {
+        let Some(plan) = instance.plan_ticks() else { return };
+        if plan.send_heartbeat {
+            instance.leader_contact.record_now();
+            if instance.raft.trigger().heartbeat().await.is_err() {
+                return;
+            }
+        }
+        drop(instance);
+        E::Rt::sleep(plan.check_after).await;
+    }
+}
+
+impl<E: NodeEnv> RaftInstance<E> {
+    /// Applies the current plan and returns it; `None` if Raft has ended.
+    fn plan_ticks(&self) -> Option<TickPlan> {
+        let (alive, leads) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            (metrics.running_state.is_ok(), metrics.state == ServerState::Leader)
+        };
+        let no_election = Duration::from_millis(self.options.no_election_ms());
+        let heartbeat = Duration::from_millis(self.options.heartbeat_ms);
+        let disk_answers = self.disk_contact.note(self.store.write_order().unfinished());
+        let plan =
+            tick_plan(leads, disk_answers, self.leader_contact.silence(), no_election, heartbeat);
+        self.raft.runtime_config().tick(plan.library_ticks);
+        alive.then_some(plan)
+    }
+}
+
 /// Returns the plan for a member that `leads` or not, whose disk answers or not, and whose last
 /// [`LastLeaderMessage`] is `silence` ago. After `no_election`, the member may start an election.
-pub(super) fn tick_plan(
+fn tick_plan(
     leads: bool,
     disk_answers: bool,
     silence: Option<Duration>,

@@ -10,6 +10,8 @@ use pg_replica_protocol::control::{Applied, LogEntry};
 use pg_replica_protocol::ids::StoreId;
 use serde::{Deserialize, Serialize};
 
+use crate::env::Env;
+
 /// The term of the leader that wrote a log entry.
 type CommittedLeaderId = <LeaderId as openraft::vote::RaftLeaderId>::Committed;
 /// A term, and the candidate in it.
@@ -30,6 +32,8 @@ pub(super) type StoredMembership = openraft::StoredMembership<CommittedLeaderId,
 pub(super) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, RaftNode>;
 /// A snapshot, with the encoded control state.
 pub(super) type Snapshot = openraft::Snapshot<CommittedLeaderId, u64, RaftNode, Vec<u8>>;
+/// The type configuration in the environment `E`.
+pub(super) type TypesOf<E> = TypeConfig<<E as Env>::Rt>;
 
 /// The type configuration. It has no data and depends only on the async runtime `Rt`.
 pub struct TypeConfig<Rt>(PhantomData<fn() -> Rt>);

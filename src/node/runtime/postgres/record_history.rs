@@ -12,9 +12,8 @@ use pg_replica_protocol::ids::{Epoch, NodeId};
 
 use crate::env::{Clock, Postgres};
 use crate::event_log::RecentHistory;
-
-use super::NodeEnv;
-use super::node::NodeContext;
+use crate::runtime::NodeEnv;
+use crate::runtime::context::NodeContext;
 
 /// How often to look for new entries, and to try again after a failure.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -26,14 +25,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How far this member has written the event log.
 #[derive(Debug, Default)]
-pub(super) struct WrittenHistory {
+pub(crate) struct WrittenHistory {
     /// The last epoch in which it wrote, and the number of the last entry that it wrote.
-    pub(super) last: Mutex<(Epoch, u64)>,
+    pub(crate) last: Mutex<(Epoch, u64)>,
     /// Why it cannot write the rest, if that lasts.
-    pub(super) problem: Mutex<Option<String>>,
+    pub(crate) problem: Mutex<Option<String>>,
 }
 
-pub(super) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+pub(crate) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let (node, clock) = (context.config.node, context.env.clock());
     let written = &context.written_history;
     let (mut failed, mut failures) = (String::new(), 0);

@@ -26,23 +26,23 @@ use crate::env::Postgres;
 
 /// How many operations may wait. The core asks for one at a time, and a stop after it, so a full
 /// queue means that PostgreSQL hangs. Further operations fail.
-pub(super) const QUEUED_OPERATIONS_MAX: usize = 32;
+pub(crate) const QUEUED_OPERATIONS_MAX: usize = 32;
 /// For the mutant `sync-after-promote`: how long a new primary accepts writes without synchronous
 /// standbys.
 const UNSAFE_WRITES_FOR: Duration = Duration::from_millis(500);
 
 /// An operation that the core has asked for.
-pub(super) struct QueuedOperation {
-    pub(super) id: ActionId,
-    pub(super) epoch: Epoch,
-    pub(super) operation: Operation,
+pub(crate) struct QueuedOperation {
+    pub(crate) id: ActionId,
+    pub(crate) epoch: Epoch,
+    pub(crate) operation: Operation,
 }
 
 type FinishedOperation = (ActionId, Outcome<OperationResult>);
 type OperationFuture = Pin<Box<dyn Future<Output = FinishedOperation> + Send>>;
 
 /// The operations that wait, run, or have just finished.
-pub(super) struct OperationQueue<P, Rt> {
+pub(crate) struct OperationQueue<P, Rt> {
     postgres: P,
     rules: Rules,
     /// Increases with every stop. An operation from before a stop makes no further call to
@@ -57,7 +57,7 @@ pub(super) struct OperationQueue<P, Rt> {
 }
 
 impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
-    pub(super) fn new(postgres: P, rules: Rules) -> Self {
+    pub(crate) fn new(postgres: P, rules: Rules) -> Self {
         Self {
             postgres,
             rules,
@@ -71,7 +71,7 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
     }
 
     /// Returns the next result; `None` once the sender of `incoming` is dropped.
-    pub(super) async fn next(
+    pub(crate) async fn next(
         &mut self,
         incoming: &mut mpsc::Receiver<QueuedOperation>,
     ) -> Option<FinishedOperation> {
@@ -240,7 +240,7 @@ fn without_result<T>(_: T) -> OperationResult {
 }
 
 /// Converts the result of a call for the core.
-pub(super) fn outcome_of<T>(result: Result<T, PostgresError>) -> Outcome<T> {
+pub(crate) fn outcome_of<T>(result: Result<T, PostgresError>) -> Outcome<T> {
     match result {
         Ok(value) => Outcome::Done(value),
         Err(why) if why.outcome_unknown() => Outcome::Unknown,

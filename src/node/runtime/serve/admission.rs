@@ -7,9 +7,9 @@ use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::control::Command;
 use pg_replica_protocol::ids::{NodeId, Term};
 
-use super::NodeEnv;
-use super::node::NodeContext;
-use super::wire::Request;
+use crate::runtime::NodeEnv;
+use crate::runtime::context::NodeContext;
+use crate::runtime::wire::Request;
 
 /// How far the term of a message may be ahead. No cluster has so many elections, and a term near
 /// the largest number would leave none for the next one.
@@ -30,7 +30,7 @@ pub enum PeerKind {
 }
 
 impl PeerKind {
-    pub(super) fn of<E: NodeEnv>(context: &NodeContext<E>, from: NodeId) -> Self {
+    pub(crate) fn of<E: NodeEnv>(context: &NodeContext<E>, from: NodeId) -> Self {
         let (raft, control) = (&context.raft, context.raft.control());
         if control.keeps_data(from) || from == context.config.node {
             Self::Trusted

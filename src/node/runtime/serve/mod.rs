@@ -1,6 +1,12 @@
 //! Answers the requests of other members. Raft messages go to Raft, heartbeats to the core. A
 //! member that is not the Raft leader relays heartbeats to the leader. Every member may be asked to
 //! promise a lease.
+//!
+//! Before that, `admission` decides what the sender may ask, and `senders` tells a member from a
+//! copy of its host.
+
+mod admission;
+pub(super) mod senders;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +16,14 @@ use pg_replica_protocol::ha::{Ask, HeartbeatReply, Report};
 use pg_replica_protocol::ids::NodeId;
 
 use crate::env::{Clock, Incoming, Network, ReplyTo};
+use crate::runtime::context::{NodeContext, NodeInput};
+use crate::runtime::execute::{pass_heartbeat_to_loop, promise_lease, submit_for_caller};
+use crate::runtime::questions::recoveries;
+use crate::runtime::wire::{Request, Response};
+use crate::runtime::{NodeEnv, recover};
 
-use super::admission::PeerKind;
-use super::execute::{pass_heartbeat_to_loop, promise_lease, submit_for_caller};
-use super::node::{NodeContext, NodeInput};
-use super::senders::{self, Claim};
-use super::wire::{Request, Response};
-use super::{NodeEnv, lost_majority};
+pub use admission::PeerKind;
+use senders::Claim;
 
 /// How long to wait for the leader's reply to a relayed heartbeat.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(300);
@@ -25,7 +32,7 @@ type IncomingOf<E> =
     Incoming<Request<<E as crate::env::Env>::Rt>, Response<<E as crate::env::Env>::Rt>>;
 
 /// Answers requests until the network is shut down.
-pub(super) async fn serve<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+pub(crate) async fn serve<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let store_id = context.raft.store_id();
     while let Some(incoming) = context.env.network().accept(store_id).await {
         context.spawn(answer(context.clone(), incoming));
@@ -73,14 +80,14 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E
             drop(context.inbox.send(NodeInput::OperatorRequest { operator_request, reply }).await)
         }
         Request::Recover(request) => {
-            let decided = lost_majority::recover(&context, request).await;
+            let decided = recover::recover(&context, request).await;
             reply.send(decided.map_or_else(Response::Refused, Response::Accepted));
         }
         Request::Survey { lost } => {
-            reply.send(Response::Survey(Box::new(lost_majority::survey(&context, lost).await)));
+            reply.send(Response::Survey(Box::new(recover::survey(&context, lost).await)));
         }
         Request::LastRecovery { known } => {
-            reply.send(lost_majority::last_recovery(&context, from, known));
+            reply.send(recoveries::last_recovery(&context, from, known));
         }
         request @ (Request::Append(_)
         | Request::Vote(_)

@@ -17,12 +17,11 @@ use pg_replica_protocol::control::{Applied, Command};
 use pg_replica_protocol::ids::NodeId;
 
 use crate::env::{Network, Peer};
-
-use super::NodeEnv;
-use super::config::Addresses;
-use super::execute::submit_command;
-use super::node::NodeContext;
-use super::wire::{Request, Response};
+use crate::runtime::NodeEnv;
+use crate::runtime::config::Addresses;
+use crate::runtime::context::NodeContext;
+use crate::runtime::execute::submit_command;
+use crate::runtime::wire::{Request, Response};
 
 /// How long to wait for an answer. Longer than the network tries to connect.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -32,11 +31,11 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// The members that were found at a new address, each with its recorded address and the new one.
 /// Clones share everything.
 #[derive(Clone, Debug, Default)]
-pub(super) struct NewAddresses(Arc<Mutex<BTreeMap<NodeId, (String, String)>>>);
+pub(crate) struct NewAddresses(Arc<Mutex<BTreeMap<NodeId, (String, String)>>>);
 
 impl NewAddresses {
     /// The address at which to call a member that has this address on record.
-    pub(super) fn address_of(&self, node: NodeId, recorded: &str) -> String {
+    pub(crate) fn address_of(&self, node: NodeId, recorded: &str) -> String {
         match self.0.lock().get(&node) {
             Some((old, new)) if old == recorded => new.clone(),
             Some(_) | None => recorded.to_owned(),
@@ -45,7 +44,7 @@ impl NewAddresses {
 }
 
 /// Starts to look for each member that has another address in the file than on record.
-pub(super) fn look_for_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
+pub(crate) fn look_for_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
     let control = context.raft.control();
     for (&node, in_file) in &context.config.addresses {
         let Some(member) = control.members.get(&node) else { continue };

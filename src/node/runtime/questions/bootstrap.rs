@@ -16,12 +16,11 @@ use pg_replica_protocol::control::{Command, Member, MemberTags};
 use pg_replica_protocol::ids::{NodeId, StoreId};
 
 use crate::env::{Network, Peer};
-
-use super::NodeEnv;
-use super::config::InitialMember;
-use super::node::{NodeContext, NodeInput};
-use super::raft::{Proposal, RaftNode};
-use super::wire::{Request, Response};
+use crate::runtime::NodeEnv;
+use crate::runtime::config::InitialMember;
+use crate::runtime::context::{NodeContext, NodeInput};
+use crate::runtime::raft::{Proposal, RaftNode};
+use crate::runtime::wire::{Request, Response};
 
 /// How long to wait for a member's answer.
 const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
@@ -57,7 +56,7 @@ pub enum BootstrapError {
 
 /// Asks the other first members until Raft is initialised, and initialises it if that is this
 /// member's task. Reports a fatal error if this member has lost its store.
-pub(super) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let own = context.config.node;
     let accept_lost_store = !context.config.rules.refuse_wiped_member();
     let mut warned = BTreeMap::new();
@@ -136,7 +135,7 @@ async fn start_raft<E: NodeEnv>(context: &NodeContext<E>, replies: &BTreeMap<Nod
 }
 
 /// Proposes the first command of a new cluster. Returns `false` if it has to be proposed again.
-pub(super) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> bool {
+pub(crate) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> bool {
     if !context.raft.control().cluster.is_empty() {
         return true;
     }

@@ -16,11 +16,12 @@ use pg_replica_protocol::ids::{Moment, NodeId};
 use tokio::sync::oneshot;
 
 use crate::env::{Clock, Disk};
+use crate::runtime::NodeEnv;
+use crate::runtime::context::NodeContext;
+use crate::runtime::raft::{FILE, RaftProgress};
+use crate::runtime::wire::{Request, Response};
 
-use super::node::NodeContext;
-use super::raft::{FILE, RaftProgress};
-use super::wire::{Request, Response};
-use super::{NodeEnv, lost_majority};
+use super::recoveries;
 
 /// How long the others are asked if only the node has restarted, and not its host.
 const SHORT_LIMIT: Duration = Duration::from_millis(100);
@@ -39,10 +40,10 @@ const LACKS_ENTRIES: &str = "another member knows more of the primary, so this o
 
 /// The voters that have not answered since the host has booted, and when the wait for them ends.
 #[derive(Debug, Default)]
-pub(super) struct Awaited(Option<(BTreeSet<NodeId>, Moment)>);
+pub(crate) struct Awaited(Option<(BTreeSet<NodeId>, Moment)>);
 
 /// Asks the other voters how far they are, and keeps the core informed.
-pub(super) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+pub(crate) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let (raft, clock) = (&context.raft, context.env.clock());
     let mut boot = context.env.disk().boot_mark(FILE);
     let has_booted = boot.take_if(|boot| Some(&*boot) == raft.boot_mark().as_ref()).is_none();
@@ -75,7 +76,7 @@ pub(super) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
 }
 
 /// The voters for which this member has just waited as long as an election would.
-pub(super) fn awaited_voters<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<NodeId> {
+pub(crate) fn awaited_voters<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<NodeId> {
     let now = context.env.clock().now();
     let awaited = context.awaited.lock().0.clone();
     let just_over = |until: Moment| until <= now && now.since(until) < context.raft.gather_limit();
@@ -83,7 +84,7 @@ pub(super) fn awaited_voters<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<N
 }
 
 /// What `status` says about a member whose store went back.
-pub(super) fn notice<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Option<String> {
+pub(crate) fn notice<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Option<String> {
     context.raft.went_back_at().filter(|at| now.since(*at) < NOTICE_FOR)?;
     let state = match context.raft.has_recalled_log() {
         true => "it has the missing entries again, and there is nothing to do",
@@ -123,7 +124,7 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
     let (asked_all, has_asked_all) = oneshot::channel();
     let asker = context.clone();
     context.spawn(async move {
-        lost_majority::ask_all(&asker).await;
+        recoveries::ask_all(&asker).await;
         let _ = asked_all.send(());
     });
     let mut silent = raft.control().voters();

@@ -6,51 +6,52 @@
 //! after the store has reported that they are durable. Anything else is changed in the file first,
 //! and in memory once that is durable. Raft's commit index is not stored: the applied state is
 //! durable before it is used, and replaces it.
+//!
+//! `open` reads the store, on top of `file`. `begin_again` replaces its content after `pg_replica
+//! recover`.
+
+mod begin_again;
+mod error;
+mod file;
+mod open;
+mod write_order;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::{LogState, OptionalSend};
 use openraft_rt::AsyncRuntime;
 use parking_lot::{Mutex, MutexGuard};
-use pg_replica_protocol::control::{self, ControlState};
+use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::{NodeId, StoreId, WalPosition};
 use pg_replica_protocol::rules::Rules;
-use redb::{
-    Database, Durability, ReadableDatabase, ReadableTable, TableDefinition, TableError,
-    WriteTransaction,
-};
-use serde::de::DeserializeOwned;
+use redb::{Database, Durability, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
 
 use crate::env::Disk;
 
-use super::begin_again::begin_again;
-use super::error::OpenError;
-use super::file::{self, FileState, MARKER, WriteGate};
 use super::types::{Entry, LogId, Membership, Payload, StoredMembership, TypeConfig, Vote};
+
+pub use error::OpenError;
+use file::WriteGate;
+use open::open_file;
+use write_order::{WriteOrder, WriteTurn};
 
 /// The name of the store's file.
 pub const FILE: &str = "raft.redb";
-/// The version of the file's format, and the newest one that this program can read. From the first
-/// release on, it grows with every change that an older program could not read, including changes
-/// of [`Command`](pg_replica_protocol::control::Command).
-const FORMAT: u32 = 1;
 
-pub(super) const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
-pub(super) const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
-pub(super) const IDENTITY: &str = "identity";
-pub(super) const VOTE: &str = "vote";
-pub(super) const PURGED: &str = "purged";
-pub(super) const APPLIED: &str = "applied";
-pub(super) const CONTROL: &str = "control";
-pub(super) const PRIMARY_POSITION: &str = "primary_position";
+const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
+const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
+const IDENTITY: &str = "identity";
+const VOTE: &str = "vote";
+const PURGED: &str = "purged";
+const APPLIED: &str = "applied";
+const CONTROL: &str = "control";
+const PRIMARY_POSITION: &str = "primary_position";
 const BOOT_MARK: &str = "boot_mark";
 /// The first control state after the last recovery.
 const RECOVERY: &str = "recovery";
@@ -98,53 +99,6 @@ struct OpenStore {
     rules: Rules,
 }
 
-/// Runs the writes in the order in which they were requested, also those that run in the
-/// background.
-#[derive(Debug, Default)]
-pub(super) struct WriteOrder {
-    /// Closed when the last requested write has ended.
-    last: Mutex<Option<oneshot::Receiver<()>>>,
-    requested: AtomicU64,
-    ended: AtomicU64,
-}
-
-/// The turn of one write. Dropping it lets the next one begin.
-struct WriteTurn {
-    order: Arc<WriteOrder>,
-    previous: Option<oneshot::Receiver<()>>,
-    _ends: oneshot::Sender<()>,
-}
-
-impl WriteOrder {
-    fn next_turn(self: &Arc<Self>) -> WriteTurn {
-        let (ends, ended) = oneshot::channel();
-        let mut last = self.last.lock();
-        self.requested.fetch_add(1, Ordering::Relaxed);
-        WriteTurn { order: self.clone(), previous: last.replace(ended), _ends: ends }
-    }
-
-    /// The number of the oldest write that has not ended; `None` if all have.
-    pub(super) fn unfinished(&self) -> Option<u64> {
-        let ended = self.ended.load(Ordering::Relaxed);
-        (ended < self.requested.load(Ordering::Relaxed)).then_some(ended)
-    }
-}
-
-impl Drop for WriteTurn {
-    fn drop(&mut self) {
-        self.order.ended.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-impl WriteTurn {
-    async fn begin(&mut self) {
-        if let Some(previous) = self.previous.take() {
-            // The sender is dropped, never used.
-            let _ = previous.await;
-        }
-    }
-}
-
 #[derive(Debug, Default)]
 struct RaftLogCache {
     entries: BTreeMap<u64, Entry>,
@@ -161,27 +115,6 @@ impl RaftLogCache {
     fn contains(&self, id: LogId) -> bool {
         self.entries.get(&id.index).is_some_and(|entry| entry.log_id == id)
     }
-}
-
-#[derive(Serialize, Deserialize)]
-struct StoreIdentity {
-    marker: String,
-    format: u32,
-    cluster: String,
-    node: NodeId,
-    store_id: StoreId,
-}
-
-#[derive(Deserialize)]
-struct StoredFormat {
-    format: u32,
-}
-
-/// The content of a valid store.
-struct Contents {
-    identity: StoreIdentity,
-    cache: RaftLogCache,
-    stored: StoredState,
 }
 
 impl<D: Disk> Store<D> {
@@ -458,176 +391,4 @@ where
     work(&transaction)?;
     transaction.commit()?;
     Ok(())
-}
-
-fn open_file<F: redb::StorageBackend>(
-    file: F,
-    owner: &StoreOwner,
-    rules: Rules,
-) -> Result<(OpenStore, StoredState), OpenError> {
-    let unusable = |cause| OpenError::Unusable { file: FILE, cause };
-    let found = file::inspect(&file).map_err(unusable)?;
-    let (new, known) = match found {
-        FileState::New => (true, None),
-        FileState::Damaged(cause) => return Err(OpenError::Damaged { file: FILE, cause }),
-        // On a damaged file, redb may panic instead of returning an error.
-        FileState::Sound(copy) => {
-            let contents = file::catch_panic(|| read(&copy))
-                .unwrap_or_else(|cause| Err(ReadError::Damaged(cause.to_string())));
-            (false, contents.map_err(OpenError::from)?)
-        }
-    };
-    if let Some(contents) = &known {
-        check_owner(&contents.identity, owner)?;
-    }
-    let gate = WriteGate::default();
-    let database = Some(file::open(file, new, &gate).map_err(unusable)?);
-    let contents = match known {
-        Some(contents) => gate
-            .allow_writes(|| carry_out_recovery(&database, contents, owner))
-            .map_err(unusable)?,
-        None => gate.allow_writes(|| create_store(&database, owner)).map_err(unusable)?,
-    };
-    let store = OpenStore {
-        database,
-        gate,
-        cache: Mutex::new(contents.cache),
-        order: Arc::default(),
-        store_id: contents.identity.store_id,
-        rules,
-    };
-    Ok((store, contents.stored))
-}
-
-/// Begins again if a recovery was saved that the control state does not have yet.
-fn carry_out_recovery(
-    database: &Option<Database>,
-    contents: Contents,
-    owner: &StoreOwner,
-) -> Result<Contents, redb::Error> {
-    let is_new =
-        |first: &Arc<ControlState>| first.recoveries() > contents.stored.control.recoveries();
-    let Some(first) = contents.cache.first_after_recovery.clone().filter(is_new) else {
-        return Ok(contents);
-    };
-    let store_id = first.members.get(&owner.node).map_or(owner.new_store_id, |own| own.store_id);
-    let identity = StoreIdentity { store_id, ..contents.identity };
-    let identity = serde_json::to_vec(&identity).map_err(io::Error::from)?;
-    commit(database, Durability::Immediate, |it| begin_again(it, &first, &identity))?;
-    let contents = database.as_ref().and_then(|database| read(database).ok()?);
-    contents.ok_or_else(|| io::Error::other("the recovered store cannot be read").into())
-}
-
-/// Writes the identity into a new store.
-fn create_store(database: &Option<Database>, owner: &StoreOwner) -> Result<Contents, redb::Error> {
-    let identity = StoreIdentity {
-        marker: MARKER.to_owned(),
-        format: FORMAT,
-        cluster: owner.cluster.clone(),
-        node: owner.node,
-        store_id: owner.new_store_id,
-    };
-    let bytes = serde_json::to_vec(&identity)
-        .map_err(|cause| redb::Error::Io(std::io::Error::other(cause)))?;
-    commit(database, Durability::Immediate, |transaction| {
-        transaction.open_table(LOG)?;
-        transaction.open_table(META)?.insert(IDENTITY, bytes.as_slice())?;
-        Ok(())
-    })?;
-    let stored =
-        StoredState { progress: AppliedProgress::default(), control: ControlState::default() };
-    Ok(Contents { identity, cache: RaftLogCache::default(), stored })
-}
-
-fn check_owner(identity: &StoreIdentity, owner: &StoreOwner) -> Result<(), OpenError> {
-    if identity.cluster != owner.cluster {
-        return Err(OpenError::OtherCluster {
-            found: identity.cluster.clone(),
-            expected: owner.cluster.clone(),
-        });
-    }
-    if identity.node != owner.node {
-        return Err(OpenError::OtherNode { found: identity.node, expected: owner.node });
-    }
-    Ok(())
-}
-
-enum ReadError {
-    Damaged(String),
-    Newer(String),
-}
-
-impl From<ReadError> for OpenError {
-    fn from(error: ReadError) -> Self {
-        match error {
-            ReadError::Damaged(cause) => Self::Damaged { file: FILE, cause },
-            ReadError::Newer(what) => Self::Newer(what),
-        }
-    }
-}
-
-impl<E: Into<redb::Error>> From<E> for ReadError {
-    fn from(error: E) -> Self {
-        Self::Damaged(error.into().to_string())
-    }
-}
-
-/// Reads the whole store. Returns `None` if nothing was ever written to it.
-fn read(database: &Database) -> Result<Option<Contents>, ReadError> {
-    let transaction = database.begin_read()?;
-    let meta = match transaction.open_table(META) {
-        Ok(meta) => meta,
-        Err(TableError::TableDoesNotExist(_)) => return Ok(None),
-        Err(error) => return Err(error.into()),
-    };
-    let envelope: Option<StoredFormat> = value(&meta, IDENTITY)?;
-    match envelope {
-        Some(StoredFormat { format }) if format > FORMAT => {
-            return Err(ReadError::Newer(format!(
-                "it has format {format}, and this version reads formats up to {FORMAT}"
-            )));
-        }
-        Some(_) => {}
-        None => return Err(ReadError::Damaged("it has no identity".into())),
-    }
-    let Some(identity) = value(&meta, IDENTITY)? else {
-        return Err(ReadError::Damaged("it has no identity".into()));
-    };
-    let mut entries = BTreeMap::new();
-    for row in transaction.open_table(LOG)?.iter()? {
-        let (index, bytes) = row?;
-        entries.insert(index.value(), parse("log entry", bytes.value())?);
-    }
-    let control = match meta.get(CONTROL)? {
-        Some(bytes) => control::decode(bytes.value()).map_err(|error| match error {
-            control::SnapshotError::Newer { .. } => ReadError::Newer(error.to_string()),
-            control::SnapshotError::Damaged(_) => ReadError::Damaged(error.to_string()),
-        })?,
-        None => ControlState::default(),
-    };
-    let stored = StoredState { progress: value(&meta, APPLIED)?.unwrap_or_default(), control };
-    let cache = RaftLogCache {
-        synced: entries.last_key_value().map(|(_, entry): (_, &Entry)| entry.log_id),
-        entries,
-        vote: value(&meta, VOTE)?,
-        purged: value(&meta, PURGED)?,
-        primary_position: value(&meta, PRIMARY_POSITION)?,
-        boot_mark: value(&meta, BOOT_MARK)?,
-        first_after_recovery: value(&meta, RECOVERY)?.map(Arc::new),
-    };
-    Ok(Some(Contents { identity, cache, stored }))
-}
-
-fn value<T: DeserializeOwned>(
-    meta: &impl ReadableTable<&'static str, &'static [u8]>,
-    key: &'static str,
-) -> Result<Option<T>, ReadError> {
-    match meta.get(key)? {
-        Some(bytes) => parse(key, bytes.value()).map(Some),
-        None => Ok(None),
-    }
-}
-
-fn parse<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, ReadError> {
-    serde_json::from_slice(bytes).map_err(|cause| ReadError::Damaged(format!("{what}: {cause}")))
 }

@@ -22,10 +22,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 
 use crate::env::{Clock, Entropy, Network, NetworkError, Peer};
-
-use super::NodeEnv;
-use super::node::NodeContext;
-use super::wire::{Request, Response};
+use crate::runtime::NodeEnv;
+use crate::runtime::context::NodeContext;
+use crate::runtime::wire::{Request, Response};
 
 /// How many of its requests a process remembers: more than a Raft leader sends while one of them
 /// is checked.
@@ -74,14 +73,14 @@ pub struct OwnProcess {
     sent: Mutex<VecDeque<u64>>,
     standing: Mutex<Standing>,
     /// The standing has changed.
-    pub(super) changed: Notify,
+    pub(crate) changed: Notify,
     /// The members that have answered with another store ID, as they do after a recovery.
     other_stores: Mutex<BTreeSet<NodeId>>,
-    pub(super) met_other_store: Notify,
+    pub(crate) met_other_store: Notify,
 }
 
 impl OwnProcess {
-    pub(super) fn new(node: NodeId, entropy: impl Entropy) -> Self {
+    pub(crate) fn new(node: NodeId, entropy: impl Entropy) -> Self {
         Self {
             node,
             number: entropy.next_u64(),
@@ -95,7 +94,7 @@ impl OwnProcess {
     }
 
     /// Sends a request with a stamp. `version` is that of this member's control state.
-    pub(super) async fn call<Rt: AsyncRuntime + Send + Sync>(
+    pub(crate) async fn call<Rt: AsyncRuntime + Send + Sync>(
         &self,
         network: &impl Network<Request = Request<Rt>, Response = Response<Rt>>,
         (peer, version): (&Peer, u64),
@@ -114,12 +113,12 @@ impl OwnProcess {
     }
 
     /// The members that have answered with another store ID since the last call.
-    pub(super) fn take_other_stores(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn take_other_stores(&self) -> BTreeSet<NodeId> {
         std::mem::take(&mut *self.other_stores.lock())
     }
 
     /// Answers a member that has dialled this one.
-    pub(super) fn has_sent(&self, stamp: Stamp) -> bool {
+    pub(crate) fn has_sent(&self, stamp: Stamp) -> bool {
         let has_sent = stamp.process == self.number && self.sent.lock().contains(&stamp.request);
         if has_sent {
             self.note_reached();
@@ -128,7 +127,7 @@ impl OwnProcess {
     }
 
     /// Whether the others take this process for the member.
-    pub(super) fn standing(&self) -> Standing {
+    pub(crate) fn standing(&self) -> Standing {
         self.standing.lock().clone()
     }
 
@@ -181,7 +180,7 @@ impl fmt::Debug for OwnProcess {
 
 /// What this member has found out about the senders of requests.
 #[derive(Debug, Default)]
-pub(super) struct Senders {
+pub(crate) struct Senders {
     confirmed: BTreeMap<NodeId, Confirmed>,
     /// The processes that were refused, by the member that they claim to be and their IP address.
     suspects: BTreeMap<(NodeId, String), Suspect>,
@@ -208,23 +207,23 @@ struct Suspect {
 
 /// A request's claim to come from a member.
 #[derive(Clone, Debug)]
-pub(super) struct Claim {
+pub(crate) struct Claim {
     /// The member, and where it is dialled.
-    pub(super) member: Peer,
+    pub(crate) member: Peer,
     /// The IP address that the request came from.
-    pub(super) source: String,
-    pub(super) stamp: Stamp,
+    pub(crate) source: String,
+    pub(crate) stamp: Stamp,
 }
 
 impl Senders {
     /// The highest version of the control state that this member has seen `node` have.
-    pub(super) fn version_of(&self, node: NodeId) -> u64 {
+    pub(crate) fn version_of(&self, node: NodeId) -> u64 {
         self.versions.get(&node).copied().unwrap_or_default()
     }
 
     /// A sentence about each process that keeps being refused, with the member that it claims to
     /// be.
-    pub(super) fn notices(&self, now: Moment) -> Vec<(NodeId, String)> {
+    pub(crate) fn notices(&self, now: Moment) -> Vec<(NodeId, String)> {
         let suspects = self.suspects.iter();
         let shown = suspects.filter(|(_, it)| it.lasts() && now.since(it.last) < REPORT_FOR);
         shown.map(|((node, source), it)| (*node, it.sentence(*node, source))).collect()
@@ -310,7 +309,7 @@ impl Suspect {
 
 /// Whether only the member itself may send this request. The others change nothing, or come from an
 /// operator, who may use any host.
-pub(super) fn speaks_for_member<Rt: AsyncRuntime + Send + Sync>(request: &Request<Rt>) -> bool {
+pub(crate) fn speaks_for_member<Rt: AsyncRuntime + Send + Sync>(request: &Request<Rt>) -> bool {
     match request {
         Request::Append(_)
         | Request::Vote(_)
@@ -336,7 +335,7 @@ pub(super) fn speaks_for_member<Rt: AsyncRuntime + Send + Sync>(request: &Reques
 ///
 /// The entries of a Raft leader also pass if nothing answers: they may be what tells this member
 /// the leader's new address. A copy cannot have been elected, because it gets no votes.
-pub(super) async fn check<E: NodeEnv>(
+pub(crate) async fn check<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     claim: Claim,
     is_from_leader: bool,

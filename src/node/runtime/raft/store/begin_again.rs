@@ -9,10 +9,11 @@ use pg_replica_protocol::control::{self, ControlState, Recovery};
 use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use serde::Serialize;
 
-use super::store::{
+use crate::runtime::raft::types::{LogId, Membership, RaftNode, StoredMembership, Vote};
+
+use super::{
     APPLIED, AppliedProgress, CONTROL, IDENTITY, LOG, META, PRIMARY_POSITION, PURGED, VOTE,
 };
-use super::types::{LogId, Membership, RaftNode, StoredMembership, Vote};
 
 /// I7: what the store had before each recovery, by the count of that recovery and the former key.
 const MOVED_ASIDE: TableDefinition<(u64, &str), &[u8]> = TableDefinition::new("moved_aside");

@@ -1,0 +1,55 @@
+//! Passes the core's leases on to the guard, and to the commit fence in PostgreSQL.
+
+use std::sync::Arc;
+
+use pg_replica_protocol::ha::{Event, GuardDeadline, Lease};
+use pg_replica_protocol::ids::{ActionId, Epoch, Moment};
+use tokio::sync::mpsc;
+
+use crate::env::{Guard, Postgres};
+use crate::runtime::NodeEnv;
+use crate::runtime::context::NodeContext;
+
+/// A command for the guard.
+pub(crate) enum GuardCommand {
+    /// Set the guard's deadline, which belongs to `lease`.
+    Arm { id: ActionId, lease: Lease, deadline: Moment },
+    /// Remove the deadline: PostgreSQL has ended.
+    Disarm { epoch: Epoch },
+}
+
+/// Sends commands to the guard, one after the other. Out of order, a `Disarm` could remove the
+/// deadline of a later `Arm`.
+pub(crate) async fn drive_guard<E: NodeEnv>(
+    context: Arc<NodeContext<E>>,
+    mut commands: mpsc::Receiver<GuardCommand>,
+) {
+    while let Some(command) = commands.recv().await {
+        match command {
+            GuardCommand::Arm { id, lease, deadline } => arm(&context, id, lease, deadline).await,
+            // An error means that there is no guard, and so no deadline either.
+            GuardCommand::Disarm { epoch } => drop(context.env.guard().disarm(epoch).await),
+        }
+    }
+}
+
+/// Arms the guard, and only then reports the lease to the core: a lease counts only while the guard
+/// enforces it. The commit fence follows.
+async fn arm<E: NodeEnv>(
+    context: &Arc<NodeContext<E>>,
+    id: ActionId,
+    lease: Lease,
+    deadline: Moment,
+) {
+    let Lease { epoch, until } = lease;
+    let ok = context.env.guard().arm(GuardDeadline { epoch, deadline, until }).await.is_ok();
+    context.send_event(Event::GuardArmed { id, lease, ok }).await;
+    if ok {
+        // In a task of its own, because PostgreSQL may hang. An error is ignored: if PostgreSQL is
+        // down or has no commit fence, there is nothing to extend.
+        let server = context.env.postgres().clone();
+        context.spawn(async move {
+            drop(server.extend_lease(epoch, until).await);
+        });
+    }
+}

@@ -1,0 +1,105 @@
+//! The node's tasks that call PostgreSQL and the guard.
+//!
+//! `operations` runs what the core asks for, one operation after the other. `guard` passes leases
+//! on, and `record_history` writes the event log.
+
+mod guard;
+mod operations;
+mod record_history;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use pg_replica_protocol::ha::Event;
+use pg_replica_protocol::ids::ActionId;
+use pg_replica_protocol::postgres::{Check, CheckFailure};
+use tokio::sync::mpsc;
+
+use crate::env::{Clock, Postgres};
+
+use super::NodeEnv;
+use super::context::NodeContext;
+
+pub(super) use guard::{GuardCommand, drive_guard};
+use operations::{OperationQueue, outcome_of};
+pub(super) use operations::{QUEUED_OPERATIONS_MAX, QueuedOperation};
+pub(super) use record_history::{WrittenHistory, record_history};
+
+/// How often PostgreSQL is maintained. A cluster writes little WAL in this time, so little is kept
+/// longer than necessary.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) async fn observe<E: NodeEnv>(context: Arc<NodeContext<E>>, id: ActionId) {
+    let outcome = outcome_of(context.env.postgres().observe().await.map(Box::new));
+    context.send_event(Event::Observed { id, outcome }).await;
+}
+
+pub(super) async fn run_check<E: NodeEnv>(
+    context: Arc<NodeContext<E>>,
+    check: Check,
+    limit: Duration,
+) {
+    let clock = context.env.clock();
+    let too_late = pin!(clock.sleep_until(clock.now() + limit));
+    let failure = match select(pin!(context.env.postgres().check(&check)), too_late).await {
+        Either::Left((result, _)) => result.err(),
+        Either::Right(_) => Some(CheckFailure::Dead(format!("no answer within {limit:?}"))),
+    };
+    context.send_event(Event::Checked { check, failure }).await;
+}
+
+/// Runs the operations on PostgreSQL and passes their results to the loop.
+pub(super) async fn drive_postgres<E: NodeEnv>(
+    context: Arc<NodeContext<E>>,
+    mut operations: mpsc::Receiver<QueuedOperation>,
+) {
+    let rules = context.config.rules;
+    let mut queue =
+        OperationQueue::<E::Postgres, E::Rt>::new(context.env.postgres().clone(), rules);
+    while let Some((id, outcome)) = queue.next(&mut operations).await {
+        context.send_event(Event::OperationDone { id, outcome }).await;
+    }
+}
+
+/// Tells the core at once when PostgreSQL has ended.
+pub(super) async fn await_end_of_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+    loop {
+        context.env.postgres().ended().await;
+        context.send_event(Event::PostgresEnded).await;
+    }
+}
+
+/// Regularly makes PostgreSQL keep the WAL that the other members may need from this one, and
+/// restores its settings.
+pub(super) async fn maintain_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+    let own = context.config.node;
+    let mut failed = String::new();
+    loop {
+        let clock = context.env.clock();
+        clock.sleep_until(clock.now() + MAINTENANCE_INTERVAL).await;
+        let control = context.raft.control();
+        if !control.keeps_data(own) {
+            continue;
+        }
+        let others = control.data_members().filter(|node| *node != own).collect();
+        let relayed = control.relays.keys();
+        let relayed = relayed.filter_map(|it| Some((*it, control.known_wal.get(it)?.flush_lsn)));
+        let why = match context.env.postgres().maintain(&others, &relayed.collect()).await {
+            Ok(()) => String::new(),
+            Err(why) => why.to_string(),
+        };
+        // Log the same problem only once; PostgreSQL may be down for a while.
+        if !why.is_empty() && why == failed {
+            tracing::debug!(node = %own, "maintenance of PostgreSQL still fails: {why}");
+        } else if !why.is_empty() {
+            tracing::info!(
+                node = %own,
+                "cannot update the replication slots or the settings of PostgreSQL: {why}; \
+                 retrying every 10 s"
+            );
+        }
+        failed = why;
+    }
+}

@@ -1,0 +1,204 @@
+//! Learns of a recovery that another member has decided (`runtime::recover`).
+//!
+//! Every node keeps asking the other members whether they know a later recovery than its own. If
+//! one does, the node saves the first control state of that recovery, too, and begins again with
+//! it. A lost member learns in the same way that it is no member any more.
+//!
+//! No node accepts such a state unasked. So it comes only from a member with data, at its recorded
+//! address: a removed host keeps its certificate, and a copy of a host has one, too.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft_rt::AsyncRuntime;
+use parking_lot::Mutex;
+use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::ids::{Moment, NodeId, StoreId};
+
+use crate::env::{Clock, Network, Peer};
+use crate::runtime::context::{NodeContext, NodeInput};
+use crate::runtime::wire::{Request, Response};
+use crate::runtime::{NodeEnv, RunError};
+
+/// How often a node asks one other member, and all of them while it knows no Raft leader.
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest pause between two rounds of questions.
+const ASK_PAUSE: Duration = Duration::from_millis(200);
+/// After saving a recovery, the node runs on for this long, so that the operator gets an answer.
+const ANSWER_TIME: Duration = Duration::from_millis(100);
+
+/// A lost member that goes on as a member for longer than this is not about to stop.
+const RIVAL_AFTER: Duration = Duration::from_secs(3);
+/// `status` names such a member for so long after the last contact. Members are asked in turns.
+const RIVAL_FOR: Duration = Duration::from_secs(30);
+
+/// This node's part in recoveries.
+#[derive(Debug, Default)]
+pub(crate) struct Recoveries {
+    /// Held while a recovery is decided or saved. `true` once one is saved.
+    pub(crate) is_saved: tokio::sync::Mutex<bool>,
+    /// The *rivals*: former members that are members of another part of this cluster, which has
+    /// removed this one. With the first and the last contact. Neither part can believe the other.
+    rivals: Mutex<BTreeMap<NodeId, (Moment, Moment)>>,
+}
+
+impl Recoveries {
+    /// What `status` says about the rivals.
+    pub(crate) fn notice(&self, now: Moment) -> Option<String> {
+        let mut rivals = self.rivals.lock();
+        rivals.retain(|_, (_, last)| now.since(*last) < RIVAL_FOR);
+        let (rival, _) =
+            rivals.iter().find(|(_, (first, last))| last.since(*first) > RIVAL_AFTER)?;
+        Some(format!(
+            "`pg_replica recover` has split this cluster, and {rival} runs in the other part, so \
+             there may be two primaries with different data; decide which part goes on, and stop \
+             the nodes of the other one"
+        ))
+    }
+}
+
+fn note_rival<E: NodeEnv>(context: &NodeContext<E>, rival: NodeId) {
+    let (now, recoveries) = (context.env.clock().now(), &context.recoveries);
+    let was_known = recoveries.notice(now).is_some();
+    recoveries.rivals.lock().entry(rival).or_insert((now, now)).1 = now;
+    if let Some(notice) = recoveries.notice(now).filter(|_| !was_known) {
+        tracing::warn!(node = %context.config.node, "{notice}");
+    }
+}
+
+/// Asks every member with data once whether it knows a later recovery.
+pub(crate) async fn ask_all<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
+    let others = others(context);
+    join_all(others.into_iter().map(|node| ask(context.clone(), node))).await;
+}
+
+/// Keeps asking. A member that answers with another store ID is asked at once.
+pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+    let clock = context.env.clock();
+    let (mut turn, mut had_leader_at) = (0, clock.now());
+    let mut due = clock.now() + ASK_INTERVAL;
+    loop {
+        let met = pin!(context.process.met_other_store.notified());
+        let _ = E::Rt::timeout(due.since(clock.now()), met).await;
+        let now = clock.now();
+        let mut asked = context.process.take_other_stores();
+        if context.raft.has_live_leader() {
+            had_leader_at = now;
+        }
+        if now >= due {
+            // An election of a Raft leader is over sooner, and should not compete with these.
+            let has_leader = now.since(had_leader_at) <= ASK_INTERVAL;
+            let mut all = others(&context);
+            all.extend(lost_with_own_address(&context.raft.control()).into_keys());
+            let count = if has_leader { 1 } else { all.len() };
+            asked.extend(all.iter().cycle().skip(turn % all.len().max(1)).take(count));
+            (turn, due) = (turn + 1, now + ASK_INTERVAL);
+        }
+        asked.into_iter().for_each(|node| context.spawn(ask(context.clone(), node)));
+        E::Rt::sleep(ASK_PAUSE).await;
+    }
+}
+
+/// The members from which this node would accept a recovery.
+fn others<E: NodeEnv>(context: &NodeContext<E>) -> Vec<NodeId> {
+    let (own, control) = (context.config.node, context.raft.control());
+    let asks = control.members.contains_key(&own) && context.config.rules.stop_when_declared_lost();
+    control.data_members().filter(|node| asks && *node != own).collect()
+}
+
+fn lost_with_own_address(control: &ControlState) -> BTreeMap<NodeId, String> {
+    let mut lost = control.recovery.as_ref().map(|it| it.lost.clone()).unwrap_or_default();
+    lost.retain(|_, address| control.members.values().all(|member| member.address != *address));
+    lost
+}
+
+async fn ask<E: NodeEnv>(context: Arc<NodeContext<E>>, node: NodeId) {
+    let control = context.raft.control();
+    let lost_at = lost_with_own_address(&control).remove(&node);
+    let is_trusted = others(&context).contains(&node);
+    let address = context.peer(node).filter(|_| is_trusted).map(|peer| peer.address);
+    let Some(address) = address.or(lost_at) else { return };
+    let request = Request::LastRecovery { known: control.recovery.as_ref().map(|it| it.id) };
+    let answer = call(&context, (node, address), request, 1).await;
+    let Some(Response::LastRecovery { first, member_of }) = answer else { return };
+    let is_later = |first: &ControlState| first.recoveries() > control.recoveries();
+    let own = context.config.node;
+    if !is_trusted {
+        if member_of == Some(control.id) && control.members.contains_key(&own) {
+            note_rival(&context, node);
+        }
+    } else if let Some(mut first) = first.filter(|it| it.id == control.id && is_later(it)) {
+        if !first.members.contains_key(&own) {
+            // The lost members may have added this one without the others' knowledge.
+            first.removed_members.insert(own);
+        }
+        let mut is_saved = context.recoveries.is_saved.lock().await;
+        if !*is_saved {
+            *is_saved = save(&context, &first).await.is_ok();
+        }
+    }
+}
+
+/// The answer to [`Request::LastRecovery`].
+pub(crate) fn last_recovery<E: NodeEnv>(
+    context: &NodeContext<E>,
+    from: NodeId,
+    known: Option<u64>,
+) -> Response<E::Rt> {
+    let control = context.raft.control();
+    let is_member = control.members.contains_key(&context.config.node);
+    let is_other = known != control.recovery.as_ref().map(|recovery| recovery.id);
+    if is_member && is_other && known.is_some() && control.removed_members.contains(&from) {
+        note_rival(context, from);
+    }
+    let first = context.raft.first_after_recovery().filter(|_| is_other).and_then(|first| {
+        if !first.members.contains_key(&from) {
+            return Some(Box::new(first.for_lost_member()));
+        }
+        // A lost member has only the state without secrets, which a remaining one cannot use.
+        (is_member && control.members.contains_key(&from)).then(|| Box::new((*first).clone()))
+    });
+    Response::LastRecovery { first, member_of: is_member.then_some(control.id) }
+}
+
+/// Saves the first state of the new Raft group, and ends this run of the node.
+pub(crate) async fn save<E: NodeEnv>(
+    context: &Arc<NodeContext<E>>,
+    first: &ControlState,
+) -> Result<(), String> {
+    let own = context.config.node;
+    if let Err(why) = context.raft.save_recovery(first).await {
+        let _ = context.inbox.send(NodeInput::Fatal(RunError::StoreFailed)).await;
+        return Err(format!("{own} cannot write to its Raft store: {why}"));
+    }
+    if first.members.contains_key(&own) {
+        tracing::warn!(node = %own, "a majority was declared lost: {own} goes on without it");
+    } else {
+        tracing::warn!(
+            node = %own,
+            "{own} was declared lost, and the other members have gone on without it: it stops its \
+             PostgreSQL for good; the host can come back as a new member"
+        );
+    }
+    let ending = context.clone();
+    context.spawn(async move {
+        E::Rt::sleep(ANSWER_TIME).await;
+        let _ = ending.inbox.send(NodeInput::Fatal(RunError::Recovered)).await;
+    });
+    Ok(())
+}
+
+/// Calls a member whatever its store ID is, and waits for so many Raft election timeouts.
+pub(crate) async fn call<E: NodeEnv>(
+    context: &NodeContext<E>,
+    (node, address): (NodeId, String),
+    request: Request<E::Rt>,
+    timeouts: u64,
+) -> Option<Response<E::Rt>> {
+    let peer = Peer { node, address, store_id: StoreId::default() };
+    let limit = Duration::from_millis(context.config.raft_election_ms.1 * timeouts);
+    context.env.network().call(&peer, request, limit).await.ok()
+}

@@ -1,0 +1,116 @@
+//! Raft's messages between members, and how a member answers them.
+
+use std::fmt::Display;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use openraft::errors::RaftError;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft_rt::AsyncRuntime;
+use pg_replica_protocol::control;
+
+use crate::runtime::NodeEnv;
+use crate::runtime::wire::{Request, Response};
+
+use super::handle::RaftHandle;
+use super::types::{Entry, Snapshot, TypesOf};
+
+/// How long a heartbeat waits for the library's answer, which may wait for the disk.
+const HEARTBEAT_PATIENCE: Duration = Duration::from_millis(20);
+
+impl<E: NodeEnv> RaftHandle<E> {
+    /// The library answers once everything that it has accepted is on the disk. A heartbeat need
+    /// not wait for that: it asks only whether this member still follows the leader. Otherwise one
+    /// slow sync would stop the renewal of leases.
+    async fn append_entries(
+        &self,
+        request: AppendEntriesRequest<TypesOf<E>>,
+    ) -> Result<AppendEntriesResponse<TypesOf<E>>, RaftError<TypesOf<E>>> {
+        let (vote, previous) = (request.vote, request.prev_log_id);
+        let is_heartbeat = request.entries.is_empty();
+        let raft = &self.0.raft;
+        let mut answer = pin!(raft.append_entries(request));
+        if is_heartbeat && self.0.store.write_order().unfinished().is_some() {
+            let patience = pin!(E::Rt::sleep(HEARTBEAT_PATIENCE));
+            if let Either::Left((answer, _)) = select(answer.as_mut(), patience).await {
+                return answer;
+            }
+            // The library reads this after it has processed the heartbeat and all votes before it.
+            let follows = raft.with_raft_state(move |state| *state.vote_ref() == vote).await?;
+            if follows && self.0.store.has_synced(vote, previous) {
+                return Ok(AppendEntriesResponse::Success);
+            }
+        }
+        answer.await
+    }
+
+    /// Answers a Raft message of another member.
+    pub async fn serve(&self, request: Request<E::Rt>) -> Response<E::Rt> {
+        if let Err(why) = self.admit(&request).await {
+            return Response::Refused(why.into());
+        }
+        let raft = &self.0.raft;
+        match request {
+            Request::Append(request) => {
+                // A majority has already accepted what is committed.
+                let is_new = |entry: &&Entry| Some(entry.log_id) > request.leader_commit;
+                let entries = request.entries.iter().filter(is_new);
+                let entries = entries.filter_map(|entry| self.decisive(entry));
+                let _changes = self.await_promised(entries).await;
+                // A request without entries names one that this member has acknowledged.
+                let acknowledged = request.prev_log_id.filter(|_| request.entries.is_empty());
+                let committed = request.leader_commit;
+                let outcome = self.append_entries(request).await;
+                if acknowledged.is_some() && matches!(outcome, Ok(AppendEntriesResponse::Conflict))
+                {
+                    self.note_forgotten(acknowledged, committed);
+                }
+                if let Ok(response) = &outcome
+                    && !matches!(response, AppendEntriesResponse::HigherVote(_))
+                {
+                    self.0.leader_contact.record_now();
+                }
+                response_of(outcome, Response::Append)
+            }
+            Request::Vote(request) => response_of(raft.vote(request).await, Response::Vote),
+            Request::PreVote(request) => response_of(raft.pre_vote(request).await, Response::Vote),
+            Request::Snapshot { vote, meta, data } => {
+                // Check the snapshot first: if the library cannot install it, Raft ends.
+                if let Err(error) = control::decode(&data) {
+                    return Response::Refused(error.to_string());
+                }
+                let snapshot = Snapshot { meta, snapshot: data };
+                let installed = raft.install_full_snapshot(vote, snapshot).await;
+                response_of(installed, Response::Snapshot)
+            }
+            Request::TransferLeader(request) => {
+                // This member may now become the leader, which needs the library's timers.
+                raft.runtime_config().tick(true);
+                response_of(raft.handle_transfer_leader(request).await, Response::Transferred)
+            }
+            Request::Heartbeat { .. }
+            | Request::Propose(_)
+            | Request::Stamped(..)
+            | Request::HasSent(_)
+            | Request::Recall
+            | Request::Hello
+            | Request::Addresses
+            | Request::Reports
+            | Request::Recover(_)
+            | Request::Survey { .. }
+            | Request::LastRecovery { .. }
+            | Request::OperatorRequest(_) => Response::Refused("not a Raft message".into()),
+        }
+    }
+}
+
+fn response_of<Rt: AsyncRuntime + Send + Sync, T>(
+    outcome: Result<T, impl Display>,
+    wrap: impl FnOnce(T) -> Response<Rt>,
+) -> Response<Rt> {
+    match outcome {
+        Ok(value) => wrap(value),
+        Err(error) => Response::Refused(error.to_string()),
+    }
+}

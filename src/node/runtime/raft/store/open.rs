@@ -1,0 +1,220 @@
+//! Opens the Raft store: reads and checks an existing one, or creates a new one.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use pg_replica_protocol::control::{self, ControlState};
+use pg_replica_protocol::ids::{NodeId, StoreId};
+use pg_replica_protocol::rules::Rules;
+use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableError};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::runtime::raft::types::Entry;
+
+use super::begin_again::begin_again;
+use super::file::{self, FileState, MARKER, WriteGate};
+use super::{
+    APPLIED, AppliedProgress, BOOT_MARK, CONTROL, FILE, IDENTITY, LOG, META, OpenError, OpenStore,
+    PRIMARY_POSITION, PURGED, RECOVERY, RaftLogCache, StoreOwner, StoredState, VOTE, commit,
+};
+
+/// The version of the file's format, and the newest one that this program can read. From the first
+/// release on, it grows with every change that an older program could not read, including changes
+/// of [`Command`](pg_replica_protocol::control::Command).
+const FORMAT: u32 = 1;
+
+#[derive(Serialize, Deserialize)]
+struct StoreIdentity {
+    marker: String,
+    format: u32,
+    cluster: String,
+    node: NodeId,
+    store_id: StoreId,
+}
+
+#[derive(Deserialize)]
+struct StoredFormat {
+    format: u32,
+}
+
+/// The content of a valid store.
+struct Contents {
+    identity: StoreIdentity,
+    cache: RaftLogCache,
+    stored: StoredState,
+}
+
+pub(super) fn open_file<F: redb::StorageBackend>(
+    file: F,
+    owner: &StoreOwner,
+    rules: Rules,
+) -> Result<(OpenStore, StoredState), OpenError> {
+    let unusable = |cause| OpenError::Unusable { file: FILE, cause };
+    let found = file::inspect(&file).map_err(unusable)?;
+    let (new, known) = match found {
+        FileState::New => (true, None),
+        FileState::Damaged(cause) => return Err(OpenError::Damaged { file: FILE, cause }),
+        // On a damaged file, redb may panic instead of returning an error.
+        FileState::Sound(copy) => {
+            let contents = file::catch_panic(|| read(&copy))
+                .unwrap_or_else(|cause| Err(ReadError::Damaged(cause.to_string())));
+            (false, contents.map_err(OpenError::from)?)
+        }
+    };
+    if let Some(contents) = &known {
+        check_owner(&contents.identity, owner)?;
+    }
+    let gate = WriteGate::default();
+    let database = Some(file::open(file, new, &gate).map_err(unusable)?);
+    let contents = match known {
+        Some(contents) => gate
+            .allow_writes(|| carry_out_recovery(&database, contents, owner))
+            .map_err(unusable)?,
+        None => gate.allow_writes(|| create_store(&database, owner)).map_err(unusable)?,
+    };
+    let store = OpenStore {
+        database,
+        gate,
+        cache: Mutex::new(contents.cache),
+        order: Arc::default(),
+        store_id: contents.identity.store_id,
+        rules,
+    };
+    Ok((store, contents.stored))
+}
+
+/// Begins again if a recovery was saved that the control state does not have yet.
+fn carry_out_recovery(
+    database: &Option<Database>,
+    contents: Contents,
+    owner: &StoreOwner,
+) -> Result<Contents, redb::Error> {
+    let is_new =
+        |first: &Arc<ControlState>| first.recoveries() > contents.stored.control.recoveries();
+    let Some(first) = contents.cache.first_after_recovery.clone().filter(is_new) else {
+        return Ok(contents);
+    };
+    let store_id = first.members.get(&owner.node).map_or(owner.new_store_id, |own| own.store_id);
+    let identity = StoreIdentity { store_id, ..contents.identity };
+    let identity = serde_json::to_vec(&identity).map_err(io::Error::from)?;
+    commit(database, Durability::Immediate, |it| begin_again(it, &first, &identity))?;
+    let contents = database.as_ref().and_then(|database| read(database).ok()?);
+    contents.ok_or_else(|| io::Error::other("the recovered store cannot be read").into())
+}
+
+/// Writes the identity into a new store.
+fn create_store(database: &Option<Database>, owner: &StoreOwner) -> Result<Contents, redb::Error> {
+    let identity = StoreIdentity {
+        marker: MARKER.to_owned(),
+        format: FORMAT,
+        cluster: owner.cluster.clone(),
+        node: owner.node,
+        store_id: owner.new_store_id,
+    };
+    let bytes = serde_json::to_vec(&identity)
+        .map_err(|cause| redb::Error::Io(std::io::Error::other(cause)))?;
+    commit(database, Durability::Immediate, |transaction| {
+        transaction.open_table(LOG)?;
+        transaction.open_table(META)?.insert(IDENTITY, bytes.as_slice())?;
+        Ok(())
+    })?;
+    let stored =
+        StoredState { progress: AppliedProgress::default(), control: ControlState::default() };
+    Ok(Contents { identity, cache: RaftLogCache::default(), stored })
+}
+
+fn check_owner(identity: &StoreIdentity, owner: &StoreOwner) -> Result<(), OpenError> {
+    if identity.cluster != owner.cluster {
+        return Err(OpenError::OtherCluster {
+            found: identity.cluster.clone(),
+            expected: owner.cluster.clone(),
+        });
+    }
+    if identity.node != owner.node {
+        return Err(OpenError::OtherNode { found: identity.node, expected: owner.node });
+    }
+    Ok(())
+}
+
+enum ReadError {
+    Damaged(String),
+    Newer(String),
+}
+
+impl From<ReadError> for OpenError {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Damaged(cause) => Self::Damaged { file: FILE, cause },
+            ReadError::Newer(what) => Self::Newer(what),
+        }
+    }
+}
+
+impl<E: Into<redb::Error>> From<E> for ReadError {
+    fn from(error: E) -> Self {
+        Self::Damaged(error.into().to_string())
+    }
+}
+
+/// Reads the whole store. Returns `None` if nothing was ever written to it.
+fn read(database: &Database) -> Result<Option<Contents>, ReadError> {
+    let transaction = database.begin_read()?;
+    let meta = match transaction.open_table(META) {
+        Ok(meta) => meta,
+        Err(TableError::TableDoesNotExist(_)) => return Ok(None),
+        Err(error) => return Err(error.into()),
+    };
+    let envelope: Option<StoredFormat> = value(&meta, IDENTITY)?;
+    match envelope {
+        Some(StoredFormat { format }) if format > FORMAT => {
+            return Err(ReadError::Newer(format!(
+                "it has format {format}, and this version reads formats up to {FORMAT}"
+            )));
+        }
+        Some(_) => {}
+        None => return Err(ReadError::Damaged("it has no identity".into())),
+    }
+    let Some(identity) = value(&meta, IDENTITY)? else {
+        return Err(ReadError::Damaged("it has no identity".into()));
+    };
+    let mut entries = BTreeMap::new();
+    for row in transaction.open_table(LOG)?.iter()? {
+        let (index, bytes) = row?;
+        entries.insert(index.value(), parse("log entry", bytes.value())?);
+    }
+    let control = match meta.get(CONTROL)? {
+        Some(bytes) => control::decode(bytes.value()).map_err(|error| match error {
+            control::SnapshotError::Newer { .. } => ReadError::Newer(error.to_string()),
+            control::SnapshotError::Damaged(_) => ReadError::Damaged(error.to_string()),
+        })?,
+        None => ControlState::default(),
+    };
+    let stored = StoredState { progress: value(&meta, APPLIED)?.unwrap_or_default(), control };
+    let cache = RaftLogCache {
+        synced: entries.last_key_value().map(|(_, entry): (_, &Entry)| entry.log_id),
+        entries,
+        vote: value(&meta, VOTE)?,
+        purged: value(&meta, PURGED)?,
+        primary_position: value(&meta, PRIMARY_POSITION)?,
+        boot_mark: value(&meta, BOOT_MARK)?,
+        first_after_recovery: value(&meta, RECOVERY)?.map(Arc::new),
+    };
+    Ok(Some(Contents { identity, cache, stored }))
+}
+
+fn value<T: DeserializeOwned>(
+    meta: &impl ReadableTable<&'static str, &'static [u8]>,
+    key: &'static str,
+) -> Result<Option<T>, ReadError> {
+    match meta.get(key)? {
+        Some(bytes) => parse(key, bytes.value()).map(Some),
+        None => Ok(None),
+    }
+}
+
+fn parse<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, ReadError> {
+    serde_json::from_slice(bytes).map_err(|cause| ReadError::Damaged(format!("{what}: {cause}")))
+}
