@@ -92,7 +92,7 @@ async fn run_full_node<S: Sockets>(
     let router = api::router(board.clone(), operator.clone(), access);
     let serving = engine::spawn(http::serve::<S>(http, router, Some(certificates)));
 
-    let postgres = SimPostgres::new(member.server.clone());
+    let postgres = Some(SimPostgres::new(member.server.clone()));
     let env: SimEnv<_, _, S::Rt> = host.env_over(network, postgres, member.guard.clone());
     let ended = run_with_board(env, &member, &board, &*operator, observer).await;
     // The HTTP interface ends with the node.

@@ -6,7 +6,7 @@ use pg_replica_node::net::OsNetwork;
 
 use super::guard::OsGuard;
 use super::postgres::OsPostgres;
-use super::{DataMemberOnly, OsClock, OsDisk, OsEntropy};
+use super::{OsClock, OsDisk, OsEntropy};
 
 /// The environment of a node on a real host.
 #[derive(Clone, Debug)]
@@ -15,8 +15,8 @@ pub struct OsEnv {
     entropy: OsEntropy,
     network: OsNetwork,
     disk: OsDisk,
-    postgres: DataMemberOnly<OsPostgres>,
-    guard: DataMemberOnly<OsGuard>,
+    postgres: Option<OsPostgres>,
+    guard: Option<OsGuard>,
 }
 
 impl OsEnv {
@@ -28,7 +28,6 @@ impl OsEnv {
         postgres: Option<OsPostgres>,
         guard: Option<OsGuard>,
     ) -> Self {
-        let (postgres, guard) = (DataMemberOnly(postgres), DataMemberOnly(guard));
         Self { clock: OsClock, entropy: OsEntropy, network, disk, postgres, guard }
     }
 }
@@ -38,8 +37,8 @@ impl Env for OsEnv {
     type Clock = OsClock;
     type Network = OsNetwork;
     type Disk = OsDisk;
-    type Postgres = DataMemberOnly<OsPostgres>;
-    type Guard = DataMemberOnly<OsGuard>;
+    type Postgres = OsPostgres;
+    type Guard = OsGuard;
     type Entropy = OsEntropy;
 
     fn clock(&self) -> &OsClock {
@@ -54,12 +53,12 @@ impl Env for OsEnv {
         &self.disk
     }
 
-    fn postgres(&self) -> &DataMemberOnly<OsPostgres> {
-        &self.postgres
+    fn postgres(&self) -> Option<&OsPostgres> {
+        self.postgres.as_ref()
     }
 
-    fn guard(&self) -> &DataMemberOnly<OsGuard> {
-        &self.guard
+    fn guard(&self) -> Option<&OsGuard> {
+        self.guard.as_ref()
     }
 
     fn entropy(&self) -> &OsEntropy {

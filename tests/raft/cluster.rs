@@ -9,20 +9,14 @@ use std::time::Duration;
 use openraft_rt::{AsyncRuntime, Instant};
 use tokio::sync::{mpsc, oneshot};
 
-use pg_replica_node::env::{
-    Clock, Entropy, Env, Guard, GuardError, Incoming, Network, NetworkError, Peer, Postgres,
-    ReplyTo,
-};
-use pg_replica_node::event_log::RecentHistory;
+use pg_replica_host::guard::OsGuard;
+use pg_replica_host::postgres::OsPostgres;
+use pg_replica_node::env::{Clock, Entropy, Env, Incoming, Network, NetworkError, Peer, ReplyTo};
 use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode, RaftOptions};
 use pg_replica_node::runtime::wire;
 use pg_replica_protocol::control::{Applied, Command, EndReason, FencingProof};
-use pg_replica_protocol::ha::GuardDeadline;
-use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId};
-use pg_replica_protocol::postgres::{
-    Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
-    SyncStandbys, TimelineOrigin, Upstream,
-};
+use pg_replica_protocol::ids::{Epoch, Moment, NodeId, StoreId};
+use pg_replica_protocol::postgres::SyncStandbys;
 
 use super::bootstrap_command;
 use super::disk::MemoryDisk;
@@ -31,10 +25,6 @@ use super::runtime::OrderedRuntime;
 type Request = wire::Request<OrderedRuntime>;
 type Response = wire::Response<OrderedRuntime>;
 type Handle = RaftHandle<TestEnv>;
-
-/// Stands for PostgreSQL and guard, which Raft never uses.
-#[derive(Clone, Copy, Debug)]
-enum Unused {}
 
 /// A clock that stands still.
 #[derive(Clone, Copy, Debug)]
@@ -49,85 +39,6 @@ impl Clock for WallClock {
     }
     async fn sleep_until(&self, _: Moment) {
         unreachable!("Raft uses the timers of the async runtime")
-    }
-}
-
-impl Guard for Unused {
-    async fn arm(&self, _: GuardDeadline) -> Result<(), GuardError> {
-        match *self {}
-    }
-    async fn disarm(&self, _: Epoch) -> Result<(), GuardError> {
-        match *self {}
-    }
-    async fn armed(&self) -> Result<Option<GuardDeadline>, GuardError> {
-        match *self {}
-    }
-}
-
-impl Postgres for Unused {
-    async fn observe(&self) -> Result<Observation, PostgresError> {
-        match *self {}
-    }
-    async fn initdb(&self, _: ClusterId, _: Epoch) -> Result<SystemId, PostgresError> {
-        match *self {}
-    }
-    async fn base_backup(&self, _: &[Upstream]) -> Result<(), PostgresError> {
-        match *self {}
-    }
-    async fn rewind(&self, _: &Upstream) -> Result<RewindReport, PostgresError> {
-        match *self {}
-    }
-    async fn start(&self, _: &StartMode) -> Result<(), PostgresError> {
-        match *self {}
-    }
-    async fn promote(&self, _: Epoch) -> Result<TimelineOrigin, PostgresError> {
-        match *self {}
-    }
-    async fn follow(&self, _: &Upstream) -> Result<(), PostgresError> {
-        match *self {}
-    }
-    async fn check(&self, _: &Check) -> Result<(), CheckFailure> {
-        match *self {}
-    }
-    async fn release_replay(&self) -> Result<(), PostgresError> {
-        match *self {}
-    }
-    async fn detach(&self) -> Result<(), PostgresError> {
-        match *self {}
-    }
-    async fn set_sync_standbys(&self, _: &SyncStandbys) -> Result<(), PostgresError> {
-        match *self {}
-    }
-    async fn set_parameters(
-        &self,
-        _: &std::collections::BTreeMap<String, String>,
-    ) -> Result<(), PostgresError> {
-        Ok(())
-    }
-    async fn maintain(
-        &self,
-        _: &BTreeSet<NodeId>,
-        _: &BTreeMap<NodeId, Lsn>,
-    ) -> Result<(), PostgresError> {
-        match *self {}
-    }
-    async fn checkpoint(&self) -> Result<(), PostgresError> {
-        match *self {}
-    }
-    async fn purge(&self) -> Result<(), PostgresError> {
-        match *self {}
-    }
-    async fn accept_clients(&self) -> Result<(), PostgresError> {
-        match *self {}
-    }
-    async fn extend_lease(&self, _: Epoch, _: Moment) -> Result<(), PostgresError> {
-        match *self {}
-    }
-    async fn record_history(&self, _: &RecentHistory) -> Result<(), PostgresError> {
-        match *self {}
-    }
-    async fn stop(&self, _: StopMode) -> Result<(), PostgresError> {
-        match *self {}
     }
 }
 
@@ -202,8 +113,8 @@ impl Env for TestEnv {
     type Clock = WallClock;
     type Network = TestNetwork;
     type Disk = MemoryDisk;
-    type Postgres = Unused;
-    type Guard = Unused;
+    type Postgres = OsPostgres;
+    type Guard = OsGuard;
     type Entropy = FixedEntropy;
 
     fn clock(&self) -> &WallClock {
@@ -215,11 +126,11 @@ impl Env for TestEnv {
     fn disk(&self) -> &MemoryDisk {
         &self.disk
     }
-    fn postgres(&self) -> &Unused {
-        unreachable!("Raft does not use PostgreSQL")
+    fn postgres(&self) -> Option<&OsPostgres> {
+        None
     }
-    fn guard(&self) -> &Unused {
-        unreachable!("Raft does not use the guard")
+    fn guard(&self) -> Option<&OsGuard> {
+        None
     }
     fn entropy(&self) -> &FixedEntropy {
         &self.entropy

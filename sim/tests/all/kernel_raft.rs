@@ -1,22 +1,15 @@
 //! Raft works on simulated hosts, survives their faults, and is deterministic.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::Either;
 use madsim::runtime::Runtime;
-use pg_replica_node::env::{Network, Postgres};
-use pg_replica_node::event_log::RecentHistory;
+use pg_replica_node::env::Network;
 use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode, RaftOptions};
 use pg_replica_protocol::control::{Command, Order};
-use pg_replica_protocol::ids::{
-    ClusterId, CommandId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId,
-};
-use pg_replica_protocol::postgres::{
-    Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
-    SyncStandbys, TimelineOrigin, Upstream,
-};
+use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
 use pg_replica_protocol::rules::Rules;
 use sim::env::clock::{sleep, true_now};
 use sim::env::endpoint::Endpoint;
@@ -25,75 +18,10 @@ use sim::env::guard::SimGuard;
 use sim::env::host::{Host, ProcessKind, SimEnv};
 use sim::env::rt;
 use sim::env::transport::Exchange;
+use sim::postgres::SimPostgres;
 use sim::streams::{Concern, Streams};
 
-type Result<T> = std::result::Result<T, PostgresError>;
-type Env = SimEnv<NoPostgres>;
-
-/// A host without PostgreSQL. Raft does not need it.
-#[derive(Clone, Debug)]
-struct NoPostgres;
-
-impl Postgres for NoPostgres {
-    async fn observe(&self) -> Result<Observation> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn initdb(&self, _: ClusterId, _: Epoch) -> Result<SystemId> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn base_backup(&self, _: &[Upstream]) -> Result<()> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn rewind(&self, _: &Upstream) -> Result<RewindReport> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn start(&self, _: &StartMode) -> Result<()> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn promote(&self, _: Epoch) -> Result<TimelineOrigin> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn follow(&self, _: &Upstream) -> Result<()> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn check(&self, _: &Check) -> std::result::Result<(), CheckFailure> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn release_replay(&self) -> Result<()> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn detach(&self) -> Result<()> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn set_sync_standbys(&self, _: &SyncStandbys) -> Result<()> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn set_parameters(&self, _: &std::collections::BTreeMap<String, String>) -> Result<()> {
-        Ok(())
-    }
-    async fn maintain(&self, _: &BTreeSet<NodeId>, _: &BTreeMap<NodeId, Lsn>) -> Result<()> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn checkpoint(&self) -> Result<()> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn purge(&self) -> Result<()> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn accept_clients(&self) -> Result<()> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn extend_lease(&self, _: Epoch, _: Moment) -> Result<()> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn record_history(&self, _: &RecentHistory) -> Result<()> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-    async fn stop(&self, _: StopMode) -> Result<()> {
-        unreachable!("this test runs no PostgreSQL")
-    }
-}
-
+type Env = SimEnv<SimPostgres>;
 type Handles = Arc<Mutex<BTreeMap<NodeId, RaftHandle<Env>>>>;
 
 struct Cluster {
@@ -120,7 +48,7 @@ impl Cluster {
         host.start(ProcessKind::Node);
         let stream = host.streams().stream(Concern::Guard(node));
         let guard = SimGuard::new(host.clock().clone(), stream, Rules::ALL_KEPT, || {});
-        let env = host.env(&self.exchange, NoPostgres, guard);
+        let env = host.env(&self.exchange, None::<SimPostgres>, guard);
         let handles = self.handles.clone();
         drop(host.spawn_on(ProcessKind::Node, async move {
             let options = RaftOptions::new(node, "test");

@@ -47,10 +47,10 @@ pub trait Env: Clone + Send + Sync + 'static {
     fn network(&self) -> &Self::Network;
     /// This host's disk.
     fn disk(&self) -> &Self::Disk;
-    /// This host's PostgreSQL server.
-    fn postgres(&self) -> &Self::Postgres;
-    /// This host's guard.
-    fn guard(&self) -> &Self::Guard;
+    /// This host's PostgreSQL server; `None` on a witness.
+    fn postgres(&self) -> Option<&Self::Postgres>;
+    /// This host's guard; `None` on a witness.
+    fn guard(&self) -> Option<&Self::Guard>;
     /// This host's random numbers.
     fn entropy(&self) -> &Self::Entropy;
 }

@@ -176,7 +176,10 @@ async fn run_loop<E: NodeEnv>(
     // The core first gets what the node knew before a restart: the control state and the guard's
     // deadline.
     node.step(&mut core, Event::Control(context.raft.control()), &mut actions).await;
-    let armed = context.env.guard().armed().await.ok().flatten();
+    let armed = match context.env.guard() {
+        Some(guard) => guard.armed().await.ok().flatten(),
+        None => None,
+    };
     node.step(&mut core, Event::Started { armed }, &mut actions).await;
     loop {
         let event = match next_input(context, &mut events, &core).await {

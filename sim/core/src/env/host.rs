@@ -45,8 +45,8 @@ pub struct SimEnv<P, N = SimNetwork, R = SimRt> {
     pub network: N,
     /// The disk of the host.
     pub disk: SimDisk,
-    /// PostgreSQL.
-    pub postgres: P,
+    /// PostgreSQL; `None` for a test that runs only Raft.
+    pub postgres: Option<P>,
     /// The guard.
     pub guard: SimGuard,
     /// Random numbers.
@@ -166,7 +166,12 @@ impl Host {
     /// The environment for a node process that starts now. Its network listens until the process
     /// ends.
     #[must_use]
-    pub fn env<P: Postgres>(&self, exchange: &Exchange, postgres: P, guard: SimGuard) -> SimEnv<P> {
+    pub fn env<P: Postgres>(
+        &self,
+        exchange: &Exchange,
+        postgres: Option<P>,
+        guard: SimGuard,
+    ) -> SimEnv<P> {
         lock(&self.0.state).exchange = Some(exchange.clone());
         let network = exchange.open(self.0.node, self.0.clock.clone()).claiming(self.0.member);
         self.env_over(network, postgres, guard)
@@ -174,7 +179,12 @@ impl Host {
 
     /// The same environment with another network and runtime.
     #[must_use]
-    pub fn env_over<P, N, R>(&self, network: N, postgres: P, guard: SimGuard) -> SimEnv<P, N, R>
+    pub fn env_over<P, N, R>(
+        &self,
+        network: N,
+        postgres: Option<P>,
+        guard: SimGuard,
+    ) -> SimEnv<P, N, R>
     where
         P: Postgres,
         N: Network,
@@ -384,12 +394,12 @@ impl<P: Postgres, N: Network, R: AsyncRuntime + Send + Sync> Env for SimEnv<P, N
         &self.disk
     }
 
-    fn postgres(&self) -> &P {
-        &self.postgres
+    fn postgres(&self) -> Option<&P> {
+        self.postgres.as_ref()
     }
 
-    fn guard(&self) -> &SimGuard {
-        &self.guard
+    fn guard(&self) -> Option<&SimGuard> {
+        Some(&self.guard)
     }
 
     fn entropy(&self) -> &Stream {

@@ -49,7 +49,7 @@ pub(super) async fn run_node(
     exchange: &Exchange,
     observer: Arc<dyn Observer>,
 ) -> Result<(), RunError> {
-    let postgres = SimPostgres::new(member.server.clone());
+    let postgres = Some(SimPostgres::new(member.server.clone()));
     let env = member.host.env(exchange, postgres, member.guard.clone());
     if !member.runs_schedule {
         return run(env, (*member.config).clone(), observer).await;

@@ -25,31 +25,24 @@ pub(crate) async fn drive_guard<E: NodeEnv>(
     mut commands: mpsc::Receiver<GuardCommand>,
 ) {
     while let Some(command) = commands.recv().await {
-        match command {
-            GuardCommand::Arm { id, lease, deadline } => arm(&context, id, lease, deadline).await,
-            // An error means that there is no guard, and so no deadline either.
-            GuardCommand::Disarm { epoch } => drop(context.env.guard().disarm(epoch).await),
+        match (command, context.env.guard()) {
+            (GuardCommand::Arm { id, lease, deadline }, Some(guard)) => {
+                let Lease { epoch, until } = lease;
+                let ok = guard.arm(GuardDeadline { epoch, deadline, until }).await.is_ok();
+                // Only now: a lease counts only while the guard enforces it.
+                context.send_event(Event::GuardArmed { id, lease, ok }).await;
+                if ok && let Some(postgres) = context.env.postgres().cloned() {
+                    // In a task of its own, because PostgreSQL may hang. An error is ignored: if
+                    // PostgreSQL is down or has no commit fence, there is nothing to extend.
+                    context.spawn(async move { drop(postgres.extend_lease(epoch, until).await) });
+                }
+            }
+            (GuardCommand::Arm { id, lease, .. }, None) => {
+                context.send_event(Event::GuardArmed { id, lease, ok: false }).await;
+            }
+            // An error means that the guard has ended, and its deadline with it.
+            (GuardCommand::Disarm { epoch }, Some(guard)) => drop(guard.disarm(epoch).await),
+            (GuardCommand::Disarm { .. }, None) => {}
         }
-    }
-}
-
-/// Arms the guard, and only then reports the lease to the core: a lease counts only while the guard
-/// enforces it. The commit fence follows.
-async fn arm<E: NodeEnv>(
-    context: &Arc<NodeContext<E>>,
-    id: ActionId,
-    lease: Lease,
-    deadline: Moment,
-) {
-    let Lease { epoch, until } = lease;
-    let ok = context.env.guard().arm(GuardDeadline { epoch, deadline, until }).await.is_ok();
-    context.send_event(Event::GuardArmed { id, lease, ok }).await;
-    if ok {
-        // In a task of its own, because PostgreSQL may hang. An error is ignored: if PostgreSQL is
-        // down or has no commit fence, there is nothing to extend.
-        let server = context.env.postgres().clone();
-        context.spawn(async move {
-            drop(server.extend_lease(epoch, until).await);
-        });
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use pg_replica_protocol::ha::Event;
 use pg_replica_protocol::ids::ActionId;
-use pg_replica_protocol::postgres::{Check, CheckFailure};
+use pg_replica_protocol::postgres::{Check, CheckFailure, Observation};
 use tokio::sync::mpsc;
 
 use crate::env::{Clock, Postgres};
@@ -23,7 +23,7 @@ use super::NodeEnv;
 use super::context::NodeContext;
 
 pub(super) use guard::{GuardCommand, drive_guard};
-use operations::{OperationQueue, outcome_of};
+use operations::{OperationQueue, no_postgres, outcome_of};
 pub(super) use operations::{QUEUED_OPERATIONS_MAX, QueuedOperation};
 pub(super) use record_history::{WrittenHistory, record_history};
 
@@ -32,8 +32,11 @@ pub(super) use record_history::{WrittenHistory, record_history};
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) async fn observe<E: NodeEnv>(context: Arc<NodeContext<E>>, id: ActionId) {
-    let outcome = outcome_of(context.env.postgres().observe().await.map(Box::new));
-    context.send_event(Event::Observed { id, outcome }).await;
+    let seen = match context.env.postgres() {
+        Some(postgres) => postgres.observe().await,
+        None => Ok(Observation::of_empty_directory()),
+    };
+    context.send_event(Event::Observed { id, outcome: outcome_of(seen.map(Box::new)) }).await;
 }
 
 pub(super) async fn run_check<E: NodeEnv>(
@@ -43,7 +46,11 @@ pub(super) async fn run_check<E: NodeEnv>(
 ) {
     let clock = context.env.clock();
     let too_late = pin!(clock.sleep_until(clock.now() + limit));
-    let failure = match select(pin!(context.env.postgres().check(&check)), too_late).await {
+    let checked = async {
+        let refused = || CheckFailure::Refused(no_postgres().to_string());
+        context.env.postgres().ok_or_else(refused)?.check(&check).await
+    };
+    let failure = match select(pin!(checked), too_late).await {
         Either::Left((result, _)) => result.err(),
         Either::Right(_) => Some(CheckFailure::Dead(format!("no answer within {limit:?}"))),
     };
@@ -55,9 +62,8 @@ pub(super) async fn drive_postgres<E: NodeEnv>(
     context: Arc<NodeContext<E>>,
     mut operations: mpsc::Receiver<QueuedOperation>,
 ) {
-    let rules = context.config.rules;
-    let mut queue =
-        OperationQueue::<E::Postgres, E::Rt>::new(context.env.postgres().clone(), rules);
+    let postgres = context.env.postgres().cloned();
+    let mut queue = OperationQueue::<_, E::Rt>::new(postgres, context.config.rules);
     while let Some((id, outcome)) = queue.next(&mut operations).await {
         context.send_event(Event::OperationDone { id, outcome }).await;
     }
@@ -65,8 +71,8 @@ pub(super) async fn drive_postgres<E: NodeEnv>(
 
 /// Tells the core at once when PostgreSQL has ended.
 pub(super) async fn await_end_of_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) {
-    loop {
-        context.env.postgres().ended().await;
+    while let Some(postgres) = context.env.postgres() {
+        postgres.ended().await;
         context.send_event(Event::PostgresEnded).await;
     }
 }
@@ -74,6 +80,7 @@ pub(super) async fn await_end_of_postgres<E: NodeEnv>(context: Arc<NodeContext<E
 /// Regularly makes PostgreSQL keep the WAL that the other members may need from this one, and
 /// restores its settings.
 pub(super) async fn maintain_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+    let Some(postgres) = context.env.postgres() else { return };
     let own = context.config.node;
     let mut failed = String::new();
     loop {
@@ -86,7 +93,7 @@ pub(super) async fn maintain_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) 
         let others = control.data_members().filter(|node| *node != own).collect();
         let relayed = control.relays.keys();
         let relayed = relayed.filter_map(|it| Some((*it, control.known_wal.get(it)?.flush_lsn)));
-        let why = match context.env.postgres().maintain(&others, &relayed.collect()).await {
+        let why = match postgres.maintain(&others, &relayed.collect()).await {
             Ok(()) => String::new(),
             Err(why) => why.to_string(),
         };

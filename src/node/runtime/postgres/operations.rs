@@ -43,7 +43,8 @@ type OperationFuture = Pin<Box<dyn Future<Output = FinishedOperation> + Send>>;
 
 /// The operations that wait, run, or have just finished.
 pub(crate) struct OperationQueue<P, Rt> {
-    postgres: P,
+    /// `None` on a witness.
+    postgres: Option<P>,
     rules: Rules,
     /// Increases with every stop. An operation from before a stop makes no further call to
     /// PostgreSQL.
@@ -57,7 +58,7 @@ pub(crate) struct OperationQueue<P, Rt> {
 }
 
 impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
-    pub(crate) fn new(postgres: P, rules: Rules) -> Self {
+    pub(crate) fn new(postgres: Option<P>, rules: Rules) -> Self {
         Self {
             postgres,
             rules,
@@ -169,7 +170,7 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
 
 /// One operation on PostgreSQL, which may consist of several calls.
 struct OperationCall<P> {
-    postgres: P,
+    postgres: Option<P>,
     rules: Rules,
     generation_at_start: u64,
     generation: Arc<AtomicU64>,
@@ -181,44 +182,40 @@ impl<P: Postgres> OperationCall<P> {
         epoch: Epoch,
         operation: &Operation,
     ) -> Result<OperationResult, PostgresError> {
-        let postgres = &self.postgres;
+        let Some(postgres) = &self.postgres else {
+            let is_stop = matches!(operation, Operation::Stop(_));
+            return if is_stop { Ok(OperationResult::Plain) } else { Err(no_postgres()) };
+        };
         match operation {
-            Operation::Initdb(cluster) => {
-                postgres.initdb(*cluster, epoch).await.map(without_result)
-            }
-            Operation::BaseBackup(sources) => {
-                postgres.base_backup(sources).await.map(without_result)
-            }
+            Operation::Initdb(cluster) => _ = postgres.initdb(*cluster, epoch).await?,
+            Operation::BaseBackup(sources) => postgres.base_backup(sources).await?,
             Operation::Rewind(source) => {
-                postgres.rewind(source).await.map(OperationResult::Rewound)
+                return postgres.rewind(source).await.map(OperationResult::Rewound);
             }
-            Operation::Start(how) => postgres.start(how).await.map(without_result),
+            Operation::Start(how) => postgres.start(how).await?,
             Operation::Promote(sync) if !self.rules.set_sync_before_promote() => {
                 postgres.promote(epoch).await?;
                 postgres.accept_clients().await?;
                 Rt::sleep(UNSAFE_WRITES_FOR).await;
-                postgres.set_sync_standbys(sync).await.map(without_result)
+                postgres.set_sync_standbys(sync).await?;
             }
             Operation::Promote(sync) => {
                 // The synchronous standbys must be in force before the first write.
                 postgres.set_sync_standbys(sync).await?;
                 self.check_not_overtaken()?;
-                postgres.promote(epoch).await.map(without_result)
+                postgres.promote(epoch).await?;
             }
-            Operation::Follow(upstream) => postgres.follow(upstream).await.map(without_result),
-            Operation::Detach => postgres.detach().await.map(without_result),
-            Operation::SetSyncStandbys(sync) => {
-                postgres.set_sync_standbys(sync).await.map(without_result)
-            }
-            Operation::Checkpoint => postgres.checkpoint().await.map(without_result),
-            Operation::AcceptClients => postgres.accept_clients().await.map(without_result),
-            Operation::SetParameters(parameters) => {
-                postgres.set_parameters(parameters).await.map(without_result)
-            }
-            Operation::ReleaseReplay => postgres.release_replay().await.map(without_result),
-            Operation::Purge => postgres.purge().await.map(without_result),
-            Operation::Stop(how) => postgres.stop(*how).await.map(without_result),
+            Operation::Follow(upstream) => postgres.follow(upstream).await?,
+            Operation::Detach => postgres.detach().await?,
+            Operation::SetSyncStandbys(sync) => postgres.set_sync_standbys(sync).await?,
+            Operation::Checkpoint => postgres.checkpoint().await?,
+            Operation::AcceptClients => postgres.accept_clients().await?,
+            Operation::SetParameters(parameters) => postgres.set_parameters(parameters).await?,
+            Operation::ReleaseReplay => postgres.release_replay().await?,
+            Operation::Purge => postgres.purge().await?,
+            Operation::Stop(how) => postgres.stop(*how).await?,
         }
+        Ok(OperationResult::Plain)
     }
 
     /// Fails if a stop has started since this operation did. Checked between two calls.
@@ -235,8 +232,8 @@ fn overtaken_by_stop() -> PostgresError {
     PostgresError::Transient("interrupted by a stop of PostgreSQL".into())
 }
 
-fn without_result<T>(_: T) -> OperationResult {
-    OperationResult::Plain
+pub(super) fn no_postgres() -> PostgresError {
+    PostgresError::Permanent("this member is a witness and has no PostgreSQL".into())
 }
 
 /// Converts the result of a call for the core.
@@ -384,7 +381,7 @@ mod tests {
         fn new() -> Self {
             let postgres = RecordingPostgres::default();
             let (sender, receiver) = mpsc::channel(QUEUED_OPERATIONS_MAX);
-            let queue = OperationQueue::new(postgres.clone(), Rules::ALL_KEPT);
+            let queue = OperationQueue::new(Some(postgres.clone()), Rules::ALL_KEPT);
             Self { postgres, queue, sender, receiver, next: 0 }
         }
 
@@ -434,6 +431,13 @@ mod tests {
             ["set sync", "stop"],
             "PostgreSQL must not be promoted after the stop"
         );
+    }
+
+    #[test]
+    fn on_a_witness_only_a_stop_succeeds() {
+        let mut bench = Bench { queue: OperationQueue::new(None, Rules::ALL_KEPT), ..Bench::new() };
+        assert_eq!(bench.add(start()).run(), [(1, false)]);
+        assert_eq!(bench.add(Operation::Stop(StopMode::Fast)).run(), [(2, true)]);
     }
 
     #[test]

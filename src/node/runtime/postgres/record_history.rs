@@ -33,6 +33,7 @@ pub(crate) struct WrittenHistory {
 }
 
 pub(crate) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+    let Some(postgres) = context.env.postgres() else { return };
     let (node, clock) = (context.config.node, context.env.clock());
     let written = &context.written_history;
     let (mut failed, mut failures) = (String::new(), 0);
@@ -50,7 +51,7 @@ pub(crate) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
             failures = 0;
             continue;
         }
-        let why = match context.env.postgres().record_history(&RecentHistory::of(&control)).await {
+        let why = match postgres.record_history(&RecentHistory::of(&control)).await {
             Ok(()) => {
                 failures = 0;
                 *written.last.lock() = (epoch, last);
