@@ -6,6 +6,7 @@ use openraft_rt_tokio::TokioRuntime;
 use pg_replica_node::api::fixtures::{TestNode, cluster, report, standby};
 use pg_replica_node::net::messages_in;
 use pg_replica_node::runtime::PeerKind;
+use pg_replica_node::runtime::raft::RaftRequest;
 use pg_replica_node::runtime::wire::Request;
 use pg_replica_protocol::control::{Command, Order, SettingsChange, decode};
 use pg_replica_protocol::ha::{Ask, Event};
@@ -15,8 +16,8 @@ use pg_replica_protocol::rules::Rules;
 type Message = Request<TokioRuntime>;
 
 const OF_RAFT: [&str; 2] = [
-    r#"{"Vote":{"vote":VOTE,"last_log_id":null}}"#,
-    r#"{"Append":{"vote":VOTE,"prev_log_id":null,"entries":[],"leader_commit":null}}"#,
+    r#"{"Raft":{"Vote":{"vote":VOTE,"last_log_id":null}}}"#,
+    r#"{"Raft":{"Append":{"vote":VOTE,"prev_log_id":null,"entries":[],"leader_commit":null}}}"#,
 ];
 
 fn examples() -> impl Iterator<Item = String> {
@@ -55,7 +56,7 @@ fn receive(bytes: &[u8]) {
                 node.leads(1_001, vec![*report]);
                 node.step(9_000, Event::Wake);
             }
-            Request::Snapshot { data, .. } => drop(decode(&data)),
+            Request::Raft(RaftRequest::Snapshot { data, .. }) => drop(decode(&data)),
             _ => {}
         }
     }

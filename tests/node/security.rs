@@ -16,6 +16,7 @@ use pg_replica_cli::demo::processes_in;
 use pg_replica_node::api::Status;
 use pg_replica_node::env::{Network, Peer};
 use pg_replica_node::net::{Certificates, Identity, OsNetwork};
+use pg_replica_node::runtime::raft::RaftRequest;
 use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::control::{Command, Order};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
@@ -212,7 +213,7 @@ fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &Cluster) {
         let order = Command::Operate { id: CommandId(1), order: Order::Pause, by: None };
         let requests = [
             Request::Propose(Box::new(order)),
-            Request::Vote(VoteRequest::new(Vote::new(u64::MAX, 2), None)),
+            Request::Raft(RaftRequest::Vote(VoteRequest::new(Vote::new(u64::MAX, 2), None))),
         ];
         for (number, request) in (1..=3).flat_map(|it| requests.clone().map(|one| (it, one))) {
             let (node, address) = (NodeId(number as u64), cluster.hosts[number].peers.to_string());

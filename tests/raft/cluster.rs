@@ -167,6 +167,7 @@ impl Cluster {
         drop(OrderedRuntime::spawn(async move {
             while let Some(Incoming { request, reply, .. }) = inbox.recv().await {
                 let server = server.clone();
+                let (_, Request::Raft(request)) = request.split_stamp() else { unreachable!() };
                 drop(OrderedRuntime::spawn(async move {
                     reply.send(server.serve(request).await);
                 }));

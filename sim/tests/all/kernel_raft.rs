@@ -17,7 +17,7 @@ use sim::env::fabric::Fabric;
 use sim::env::guard::SimGuard;
 use sim::env::host::{Host, ProcessKind, SimEnv};
 use sim::env::rt;
-use sim::env::transport::Exchange;
+use sim::env::transport::{Exchange, Request};
 use sim::postgres::SimPostgres;
 use sim::streams::{Concern, Streams};
 
@@ -56,9 +56,9 @@ impl Cluster {
             handles.lock().unwrap().insert(node, raft.clone());
             while let Some(incoming) = env.network.accept(raft.store_id()).await {
                 let raft = raft.clone();
+                let (_, Request::Raft(request)) = incoming.request.split_stamp() else { continue };
                 drop(madsim::task::spawn(async move {
-                    let response = raft.serve(incoming.request).await;
-                    incoming.reply.send(response);
+                    incoming.reply.send(raft.serve(request).await);
                 }));
             }
         }));

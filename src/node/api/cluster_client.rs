@@ -324,22 +324,7 @@ where
                 settled(outcome).map_or(Attempt::Accepted(PENDING_TIMEOUT), Attempt::Ended)
             }
             Ok(Response::Refused(why)) => Attempt::Uncertain(format!("{}: {why}", leader.node)),
-            Ok(
-                Response::Append(_)
-                | Response::Vote(_)
-                | Response::Snapshot(_)
-                | Response::Transferred(_)
-                | Response::Heartbeat(_)
-                | Response::HasSent(_)
-                | Response::Doubted { .. }
-                | Response::Recalled { .. }
-                | Response::Hello { .. }
-                | Response::Addresses(_)
-                | Response::Reports { .. }
-                | Response::Survey(_)
-                | Response::LastRecovery { .. }
-                | Response::Accepted(_),
-            ) => Attempt::Uncertain(unexpected_response(leader.node)),
+            Ok(_) => Attempt::Uncertain(unexpected_response(leader.node)),
             Err(why) if why.outcome_unknown() => Attempt::Uncertain(why.to_string()),
             Err(why) => Attempt::NotAccepted(why.to_string()),
         }

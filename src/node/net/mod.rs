@@ -30,8 +30,8 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
 use crate::env::{Incoming, Network, NetworkError, Peer};
-use crate::runtime::wire::{self, Request, Response};
-
+use crate::runtime::raft::RaftRequest;
+use crate::runtime::wire::{Request, Response};
 use crate::sockets::{Sockets, Tcp};
 
 use client::PeerConnection;
@@ -158,23 +158,20 @@ enum ConnectionKind {
 impl ConnectionKind {
     fn of<Rt: AsyncRuntime + Send + Sync>(request: &Request<Rt>) -> Self {
         match request {
-            wire::Request::Stamped(_, request) => Self::of(request),
-            wire::Request::Append(_)
-            | wire::Request::Vote(_)
-            | wire::Request::PreVote(_)
-            | wire::Request::TransferLeader(_) => Self::Raft,
-            wire::Request::Snapshot { .. } => Self::Snapshot,
-            wire::Request::Heartbeat { .. } => Self::Heartbeat,
-            wire::Request::Propose(_)
-            | wire::Request::HasSent(_)
-            | wire::Request::Recall
-            | wire::Request::Hello
-            | wire::Request::Addresses
-            | wire::Request::Reports
-            | wire::Request::Recover(_)
-            | wire::Request::Survey { .. }
-            | wire::Request::LastRecovery { .. }
-            | wire::Request::OperatorRequest(_) => Self::Other,
+            Request::Stamped(_, request) => Self::of(request),
+            Request::Raft(RaftRequest::Snapshot { .. }) => Self::Snapshot,
+            Request::Raft(_) => Self::Raft,
+            Request::Heartbeat { .. } => Self::Heartbeat,
+            Request::Propose(_)
+            | Request::HasSent(_)
+            | Request::Recall
+            | Request::Hello
+            | Request::Addresses
+            | Request::Reports
+            | Request::Recover(_)
+            | Request::Survey { .. }
+            | Request::LastRecovery { .. }
+            | Request::OperatorRequest(_) => Self::Other,
         }
     }
 }

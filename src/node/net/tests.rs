@@ -35,7 +35,7 @@ fn serve(network: OsNetwork, store_id: u64) {
     drop(tokio::spawn(async move {
         while let Some(incoming) = network.accept(StoreId(store_id)).await {
             let members = BTreeMap::from([(incoming.from, StoreId(store_id))]);
-            incoming.reply.send(wire::Response::Hello {
+            incoming.reply.send(Response::Hello {
                 store_id: StoreId(store_id),
                 cluster: "test".into(),
                 initialised: true,
@@ -46,7 +46,7 @@ fn serve(network: OsNetwork, store_id: u64) {
 }
 
 async fn hello(caller: &OsNetwork, peer: &Peer) -> Result<Response<TokioRuntime>, NetworkError> {
-    caller.call(peer, wire::Request::<TokioRuntime>::Hello, SECOND).await
+    caller.call(peer, Request::<TokioRuntime>::Hello, SECOND).await
 }
 
 #[tokio::test]
@@ -55,7 +55,7 @@ async fn a_request_gets_its_response_and_the_server_knows_the_caller() {
     serve(two, 2);
     sleep(Duration::from_millis(20)).await;
     for _ in 0..3 {
-        let Ok(wire::Response::Hello { store_id, members, .. }) = hello(&one, &to_two).await else {
+        let Ok(Response::Hello { store_id, members, .. }) = hello(&one, &to_two).await else {
             panic!("no answer");
         };
         assert_eq!(store_id, StoreId(2));
@@ -205,7 +205,7 @@ async fn a_restarted_member_is_reached_again() {
         }
     });
     sleep(Duration::from_millis(20)).await;
-    let unanswered = one.call(&peer, wire::Request::Hello, Duration::from_millis(200)).await;
+    let unanswered = one.call(&peer, Request::Hello, Duration::from_millis(200)).await;
     assert_eq!(unanswered.unwrap_err(), NetworkError::TimedOut(NodeId(2)));
     serving.abort();
     drop(before);

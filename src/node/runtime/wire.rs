@@ -2,49 +2,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
-};
-use openraft::type_config::alias::{SnapshotMetaOf, VoteOf};
-use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::control::{Applied, Command, ControlState};
 use pg_replica_protocol::ha::{Ask, HeartbeatReply, OperatorRequest, Report};
 use pg_replica_protocol::ids::{ClusterId, NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 
 use super::config::Addresses;
-use super::raft::{RaftProgress, TypeConfig};
+use super::raft::{RaftProgress, RaftRequest, RaftResponse, TypeConfig};
 use super::recover::{RecoverRequest, Survey};
 use super::serve::senders::{Doubt, Stamp};
 
-/// A request.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(bound = "")]
-pub enum Request<Rt: AsyncRuntime + Send + Sync> {
+/// A request between nodes with the async runtime `Rt`, on which the types of Raft depend.
+pub type Request<Rt> = RequestWith<RaftRequest<TypeConfig<Rt>>>;
+/// The response to such a request.
+pub type Response<Rt> = ResponseWith<RaftResponse<TypeConfig<Rt>>>;
+
+/// A [`Request`], with this type for the messages of Raft.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum RequestWith<Raft> {
     /// A request in which a member speaks for itself, and which process has sent it.
     Stamped(Stamp, Box<Self>),
     /// Has this process sent the request with this stamp?
     HasSent(Stamp),
     /// How far is this member? Asked by one that has started, and may have forgotten something.
     Recall,
-    /// Raft: new log entries, or a heartbeat of the Raft leader.
-    Append(AppendEntriesRequest<TypeConfig<Rt>>),
-    /// Raft: a candidate asks for a vote.
-    Vote(VoteRequest<TypeConfig<Rt>>),
-    /// Raft: would this member vote for the sender?
-    PreVote(VoteRequest<TypeConfig<Rt>>),
-    /// Raft: a snapshot. It is small, so it is sent in one message.
-    Snapshot {
-        /// The sender's vote.
-        vote: VoteOf<TypeConfig<Rt>>,
-        /// The Raft log entries that it covers.
-        meta: SnapshotMetaOf<TypeConfig<Rt>>,
-        /// The control state, encoded.
-        data: Vec<u8>,
-    },
-    /// Raft: take over the leadership.
-    TransferLeader(TransferLeaderRequest<TypeConfig<Rt>>),
+    /// A message of Raft.
+    Raft(Raft),
     /// A member's report, and what it asks for. A member that is not the Raft leader relays it
     /// once.
     Heartbeat {
@@ -81,6 +64,17 @@ pub enum Request<Rt: AsyncRuntime + Send + Sync> {
     },
 }
 
+impl<Raft> RequestWith<Raft> {
+    /// The stamp, if the request has one, and the request without it.
+    pub fn split_stamp(self) -> (Option<Stamp>, Self) {
+        if let Self::Stamped(stamp, request) = self {
+            (Some(stamp), *request)
+        } else {
+            (None, self)
+        }
+    }
+}
+
 /// A member's latest report, as the Raft leader has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberReport {
@@ -90,10 +84,9 @@ pub struct MemberReport {
     pub age_ms: u64,
 }
 
-/// A response.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(bound = "")]
-pub enum Response<Rt: AsyncRuntime + Send + Sync> {
+/// A [`Response`], with this type for the messages of Raft.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum ResponseWith<Raft> {
     /// To `Stamped`: the sender is not taken for the member that it claims to be.
     Doubted {
         /// Why not.
@@ -110,14 +103,8 @@ pub enum Response<Rt: AsyncRuntime + Send + Sync> {
         /// The highest version of the control state that the member who asks was seen to have.
         version_seen: u64,
     },
-    /// To `Append`.
-    Append(AppendEntriesResponse<TypeConfig<Rt>>),
-    /// To `Vote` and `PreVote`.
-    Vote(VoteResponse<TypeConfig<Rt>>),
-    /// To `Snapshot`.
-    Snapshot(SnapshotResponse<TypeConfig<Rt>>),
-    /// To `TransferLeader`: whether this member tries to become the leader.
-    Transferred(openraft::raft::TransferLeaderResponse<TypeConfig<Rt>>),
+    /// To `Raft`.
+    Raft(Raft),
     /// To `Heartbeat`.
     Heartbeat(HeartbeatReply),
     /// To `Propose`.
@@ -155,72 +142,4 @@ pub enum Response<Rt: AsyncRuntime + Send + Sync> {
     Accepted(String),
     /// The request was not carried out, for this reason.
     Refused(String),
-}
-
-// Not derived: `#[derive(Clone)]` would require `Rt: Clone`, which no runtime is.
-impl<Rt: AsyncRuntime + Send + Sync> Clone for Request<Rt> {
-    fn clone(&self) -> Self {
-        match self {
-            Self::Stamped(stamp, request) => Self::Stamped(*stamp, request.clone()),
-            Self::HasSent(stamp) => Self::HasSent(*stamp),
-            Self::Recall => Self::Recall,
-            Self::Append(request) => Self::Append(request.clone()),
-            Self::Vote(request) => Self::Vote(request.clone()),
-            Self::PreVote(request) => Self::PreVote(request.clone()),
-            Self::Snapshot { vote, meta, data } => {
-                Self::Snapshot { vote: *vote, meta: meta.clone(), data: data.clone() }
-            }
-            Self::TransferLeader(request) => Self::TransferLeader(request.clone()),
-            Self::Heartbeat { report, ask, relayed, promise } => Self::Heartbeat {
-                report: report.clone(),
-                ask: *ask,
-                relayed: *relayed,
-                promise: *promise,
-            },
-            Self::Propose(command) => Self::Propose(command.clone()),
-            Self::Hello => Self::Hello,
-            Self::Addresses => Self::Addresses,
-            Self::Reports => Self::Reports,
-            Self::OperatorRequest(operator_request) => Self::OperatorRequest(*operator_request),
-            Self::Recover(request) => Self::Recover(request.clone()),
-            Self::Survey { lost } => Self::Survey { lost: lost.clone() },
-            Self::LastRecovery { known } => Self::LastRecovery { known: *known },
-        }
-    }
-}
-
-impl<Rt: AsyncRuntime + Send + Sync> Clone for Response<Rt> {
-    fn clone(&self) -> Self {
-        match self {
-            Self::Doubted { doubt, address } => {
-                Self::Doubted { doubt: *doubt, address: address.clone() }
-            }
-            Self::HasSent(has_sent) => Self::HasSent(*has_sent),
-            Self::Recalled { progress, version_seen } => {
-                Self::Recalled { progress: *progress, version_seen: *version_seen }
-            }
-            Self::Append(response) => Self::Append(response.clone()),
-            Self::Vote(response) => Self::Vote(response.clone()),
-            Self::Snapshot(response) => Self::Snapshot(response.clone()),
-            Self::Transferred(response) => Self::Transferred(response.clone()),
-            Self::Heartbeat(answer) => Self::Heartbeat(answer.clone()),
-            Self::Proposed(applied) => Self::Proposed(applied.clone()),
-            Self::Hello { store_id, cluster, initialised, members } => Self::Hello {
-                members: members.clone(),
-                store_id: *store_id,
-                cluster: cluster.clone(),
-                initialised: *initialised,
-            },
-            Self::Reports { heard, obstacle } => {
-                Self::Reports { heard: heard.clone(), obstacle: obstacle.clone() }
-            }
-            Self::Addresses(addresses) => Self::Addresses(addresses.clone()),
-            Self::Survey(survey) => Self::Survey(survey.clone()),
-            Self::LastRecovery { first, member_of } => {
-                Self::LastRecovery { first: first.clone(), member_of: *member_of }
-            }
-            Self::Accepted(what) => Self::Accepted(what.clone()),
-            Self::Refused(why) => Self::Refused(why.clone()),
-        }
-    }
 }

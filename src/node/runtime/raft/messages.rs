@@ -5,19 +5,75 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use openraft::RaftTypeConfig;
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
 use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::control;
+use pg_replica_protocol::ids::{NodeId, Term};
+use serde::{Deserialize, Serialize};
 
 use crate::runtime::NodeEnv;
-use crate::runtime::wire::{Request, Response};
+use crate::runtime::wire::Response;
 
 use super::handle::RaftHandle;
-use super::types::{Entry, Snapshot, TypesOf};
+use super::types::{Entry, Snapshot, SnapshotMeta, TypeConfig, TypesOf, Vote};
 
 /// How long a heartbeat waits for the library's answer, which may wait for the disk.
 const HEARTBEAT_PATIENCE: Duration = Duration::from_millis(20);
+
+/// A request of Raft.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(bound = "")]
+pub enum RaftRequest<C: RaftTypeConfig<Entry: Clone>> {
+    /// New log entries, or a heartbeat of the Raft leader.
+    Append(AppendEntriesRequest<C>),
+    /// A candidate asks for a vote.
+    Vote(VoteRequest<C>),
+    /// Would this member vote for the sender?
+    PreVote(VoteRequest<C>),
+    /// A snapshot. It is small, so it is sent in one message.
+    Snapshot {
+        /// The sender's vote.
+        vote: Vote,
+        /// The Raft log entries that it covers.
+        meta: SnapshotMeta,
+        /// The control state, encoded.
+        data: Vec<u8>,
+    },
+    /// Become the leader.
+    TransferLeader(TransferLeaderRequest<C>),
+}
+
+/// The response to a [`RaftRequest`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(bound = "")]
+pub enum RaftResponse<C: RaftTypeConfig> {
+    /// To `Append`.
+    Append(AppendEntriesResponse<C>),
+    /// To `Vote` and `PreVote`.
+    Vote(VoteResponse<C>),
+    /// To `Snapshot`.
+    Snapshot(SnapshotResponse<C>),
+    /// To `TransferLeader`: whether this member tries to become the leader.
+    Transferred(TransferLeaderResponse<C>),
+}
+
+impl<Rt: AsyncRuntime + Send + Sync> RaftRequest<TypeConfig<Rt>> {
+    /// The leader or candidate in whose name this request is sent, and its term.
+    pub(crate) fn sender(&self) -> (NodeId, Term) {
+        let vote = match self {
+            Self::Append(request) => &request.vote,
+            Self::Vote(request) | Self::PreVote(request) => &request.vote,
+            Self::Snapshot { vote, .. } => vote,
+            Self::TransferLeader(request) => request.from_leader(),
+        };
+        (NodeId(vote.leader_id.voted_for), Term(vote.leader_id.term))
+    }
+}
 
 impl<E: NodeEnv> RaftHandle<E> {
     /// The library answers once everything that it has accepted is on the disk. A heartbeat need
@@ -46,13 +102,13 @@ impl<E: NodeEnv> RaftHandle<E> {
     }
 
     /// Answers a Raft message of another member.
-    pub async fn serve(&self, request: Request<E::Rt>) -> Response<E::Rt> {
+    pub async fn serve(&self, request: RaftRequest<TypesOf<E>>) -> Response<E::Rt> {
         if let Err(why) = self.admit(&request).await {
             return Response::Refused(why.into());
         }
         let raft = &self.0.raft;
         match request {
-            Request::Append(request) => {
+            RaftRequest::Append(request) => {
                 // A majority has already accepted what is committed.
                 let is_new = |entry: &&Entry| Some(entry.log_id) > request.leader_commit;
                 let entries = request.entries.iter().filter(is_new);
@@ -71,46 +127,36 @@ impl<E: NodeEnv> RaftHandle<E> {
                 {
                     self.0.leader_contact.record_now();
                 }
-                response_of(outcome, Response::Append)
+                response_of(outcome, RaftResponse::Append)
             }
-            Request::Vote(request) => response_of(raft.vote(request).await, Response::Vote),
-            Request::PreVote(request) => response_of(raft.pre_vote(request).await, Response::Vote),
-            Request::Snapshot { vote, meta, data } => {
+            RaftRequest::Vote(request) => response_of(raft.vote(request).await, RaftResponse::Vote),
+            RaftRequest::PreVote(request) => {
+                response_of(raft.pre_vote(request).await, RaftResponse::Vote)
+            }
+            RaftRequest::Snapshot { vote, meta, data } => {
                 // Check the snapshot first: if the library cannot install it, Raft ends.
                 if let Err(error) = control::decode(&data) {
                     return Response::Refused(error.to_string());
                 }
                 let snapshot = Snapshot { meta, snapshot: data };
                 let installed = raft.install_full_snapshot(vote, snapshot).await;
-                response_of(installed, Response::Snapshot)
+                response_of(installed, RaftResponse::Snapshot)
             }
-            Request::TransferLeader(request) => {
+            RaftRequest::TransferLeader(request) => {
                 // This member may now become the leader, which needs the library's timers.
                 raft.runtime_config().tick(true);
-                response_of(raft.handle_transfer_leader(request).await, Response::Transferred)
+                response_of(raft.handle_transfer_leader(request).await, RaftResponse::Transferred)
             }
-            Request::Heartbeat { .. }
-            | Request::Propose(_)
-            | Request::Stamped(..)
-            | Request::HasSent(_)
-            | Request::Recall
-            | Request::Hello
-            | Request::Addresses
-            | Request::Reports
-            | Request::Recover(_)
-            | Request::Survey { .. }
-            | Request::LastRecovery { .. }
-            | Request::OperatorRequest(_) => Response::Refused("not a Raft message".into()),
         }
     }
 }
 
 fn response_of<Rt: AsyncRuntime + Send + Sync, T>(
     outcome: Result<T, impl Display>,
-    wrap: impl FnOnce(T) -> Response<Rt>,
+    wrap: impl FnOnce(T) -> RaftResponse<TypeConfig<Rt>>,
 ) -> Response<Rt> {
     match outcome {
-        Ok(value) => wrap(value),
+        Ok(value) => Response::Raft(wrap(value)),
         Err(error) => Response::Refused(error.to_string()),
     }
 }

@@ -1,5 +1,4 @@
-//! Raft, by means of the openraft library. Outside this folder, only the message types in `wire`
-//! use the library.
+//! Raft, by means of the openraft library. Outside this folder, only tests use the library.
 //!
 //! `handle` is what the rest of the node uses. `store` keeps the Raft log and the vote on disk, and
 //! `state_machine` the control state. `network` sends Raft's `messages`, and `membership` changes
@@ -20,6 +19,7 @@ mod types;
 mod watch;
 
 pub use handle::{Proposal, RaftHandle, RaftOptions};
+pub use messages::{RaftRequest, RaftResponse};
 pub use recall::RaftProgress;
 pub use state_machine::StateMachine;
 pub use store::{FILE, OpenError, Store, StoreOwner, StoredState};

@@ -24,6 +24,7 @@ use crate::runtime::questions::moved_members::NewAddresses;
 use crate::runtime::wire::{Request, Response};
 use crate::runtime::{NodeEnv, OwnProcess};
 
+use super::messages::{RaftRequest, RaftResponse};
 use super::types::{RaftNode, Snapshot, TypesOf, Vote};
 use super::watch::{OrderedReceiver, OrderedSender};
 
@@ -93,9 +94,9 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
     ) -> Result<AppendEntriesResponse<TypesOf<E>>, RpcFailure<E>> {
         let deadline =
             if request.entries.is_empty() { option.hard_ttl() } else { self.append_deadline };
-        let request = Request::Append(request);
+        let request = RaftRequest::Append(request);
         let response = self.call(request, deadline, RPCTypes::AppendEntries).await?;
-        let Response::Append(response) = response else {
+        let RaftResponse::Append(response) = response else {
             return Err(self.unexpected_response());
         };
         Ok(response)
@@ -106,8 +107,9 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
         request: VoteRequest<TypesOf<E>>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypesOf<E>>, RpcFailure<E>> {
-        let response = self.call(Request::Vote(request), option.hard_ttl(), RPCTypes::Vote).await?;
-        let Response::Vote(response) = response else {
+        let response =
+            self.call(RaftRequest::Vote(request), option.hard_ttl(), RPCTypes::Vote).await?;
+        let RaftResponse::Vote(response) = response else {
             return Err(self.unexpected_response());
         };
         Ok(response)
@@ -119,8 +121,8 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
         option: RPCOption,
     ) -> Result<VoteResponse<TypesOf<E>>, RpcFailure<E>> {
         let response =
-            self.call(Request::PreVote(request), option.hard_ttl(), RPCTypes::Vote).await?;
-        let Response::Vote(response) = response else {
+            self.call(RaftRequest::PreVote(request), option.hard_ttl(), RPCTypes::Vote).await?;
+        let RaftResponse::Vote(response) = response else {
             return Err(self.unexpected_response());
         };
         Ok(response)
@@ -133,11 +135,11 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypesOf<E>>, StreamingError<TypesOf<E>>> {
-        let request = Request::Snapshot { vote, meta: snapshot.meta, data: snapshot.snapshot };
+        let request = RaftRequest::Snapshot { vote, meta: snapshot.meta, data: snapshot.snapshot };
         let sent = self.call(request, option.hard_ttl(), RPCTypes::InstallSnapshot);
         match E::Rt::select2(cancel, sent).await {
             Select2::First(closed) => Err(closed.into()),
-            Select2::Second(Ok(Response::Snapshot(response))) => Ok(response),
+            Select2::Second(Ok(RaftResponse::Snapshot(response))) => Ok(response),
             Select2::Second(Ok(_)) => Err(self.unexpected_response().into()),
             Select2::Second(Err(error)) => Err(error.into()),
         }
@@ -148,9 +150,9 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
         request: TransferLeaderRequest<TypesOf<E>>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypesOf<E>>, RpcFailure<E>> {
-        let request = Request::TransferLeader(request);
+        let request = RaftRequest::TransferLeader(request);
         let response = self.call(request, option.hard_ttl(), RPCTypes::TransferLeader).await?;
-        let Response::Transferred(response) = response else {
+        let RaftResponse::Transferred(response) = response else {
             return Err(self.unexpected_response());
         };
         Ok(response)
@@ -164,10 +166,11 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
 impl<E: NodeEnv> RaftConnection<E> {
     async fn call(
         &self,
-        request: Request<E::Rt>,
+        request: RaftRequest<TypesOf<E>>,
         deadline: Duration,
         action: RPCTypes,
-    ) -> Result<Response<E::Rt>, RpcFailure<E>> {
+    ) -> Result<RaftResponse<TypesOf<E>>, RpcFailure<E>> {
+        let request = Request::Raft(request);
         let mut peer = self.peer.clone();
         if let Some(member) = self.control.borrow_watched().members.get(&peer.node)
             && member.store_id == peer.store_id
@@ -191,7 +194,8 @@ impl<E: NodeEnv> RaftConnection<E> {
             Ok(Response::Refused(why)) => {
                 Err(self.unreachable(&format!("{} refused the request: {why}", self.peer.node)))
             }
-            Ok(response) => Ok(response),
+            Ok(Response::Raft(response)) => Ok(response),
+            Ok(_) => Err(self.unexpected_response()),
             Err(NetworkError::TimedOut(_)) => Err(RPCError::Timeout(Timeout {
                 action,
                 id: self.node.0,

@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::env::Clock;
 use crate::runtime::NodeEnv;
-use crate::runtime::wire::Request;
 
 use super::handle::RaftHandle;
-use super::types::{LogId, Vote};
+use super::messages::RaftRequest;
+use super::types::{LogId, TypesOf, Vote};
 
 /// How long a Raft message waits while this member asks the others. They usually answer sooner.
 const HOLD_LIMIT: Duration = Duration::from_millis(100);
@@ -194,7 +194,10 @@ impl<E: NodeEnv> RaftHandle<E> {
     }
 
     /// Whether this member may answer a Raft message. The error says why not.
-    pub(super) async fn admit(&self, request: &Request<E::Rt>) -> Result<(), &'static str> {
+    pub(super) async fn admit(
+        &self,
+        request: &RaftRequest<TypesOf<E>>,
+    ) -> Result<(), &'static str> {
         if self.is_asking() {
             self.change_recall(|recall| recall.was_called = true);
             let mut recall = self.0.recall.subscribe();
@@ -204,7 +207,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             let asked = E::Rt::timeout(HOLD_LIMIT, asked).await;
             asked.map_err(|_| "it has started, and waits for the answers of the other voters")?;
         }
-        let (Request::Vote(candidate) | Request::PreVote(candidate)) = request else {
+        let (RaftRequest::Vote(candidate) | RaftRequest::PreVote(candidate)) = request else {
             return Ok(());
         };
         let is_enough = self.recall().is_enough(candidate.last_log_id, self.0.clock.now());

@@ -1,7 +1,5 @@
 //! The types that the Raft library is configured with.
 
-use std::cmp::Ordering;
-use std::fmt;
 use std::marker::PhantomData;
 
 use openraft::RaftTypeConfig;
@@ -36,40 +34,12 @@ pub(super) type Snapshot = openraft::Snapshot<CommittedLeaderId, u64, RaftNode, 
 pub(super) type TypesOf<E> = TypeConfig<<E as Env>::Rt>;
 
 /// The type configuration. It has no data and depends only on the async runtime `Rt`.
-pub struct TypeConfig<Rt>(PhantomData<fn() -> Rt>);
+pub type TypeConfig<Rt> = RaftTypes<PhantomData<fn() -> Rt>>;
 
-impl<Rt> Clone for TypeConfig<Rt> {
-    fn clone(&self) -> Self {
-        *self
-    }
-}
-impl<Rt> Copy for TypeConfig<Rt> {}
-impl<Rt> Default for TypeConfig<Rt> {
-    fn default() -> Self {
-        Self(PhantomData)
-    }
-}
-impl<Rt> PartialEq for TypeConfig<Rt> {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-impl<Rt> Eq for TypeConfig<Rt> {}
-impl<Rt> PartialOrd for TypeConfig<Rt> {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl<Rt> Ord for TypeConfig<Rt> {
-    fn cmp(&self, _: &Self) -> Ordering {
-        Ordering::Equal
-    }
-}
-impl<Rt> fmt::Debug for TypeConfig<Rt> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TypeConfig")
-    }
-}
+/// The type behind [`TypeConfig`]. Its parameter is a marker, which has all these traits even
+/// though no runtime has them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RaftTypes<Marker>(Marker);
 
 /// A node in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,12 +48,6 @@ pub struct RaftNode {
     pub address: String,
     /// Its store ID when it joined.
     pub store_id: StoreId,
-}
-
-impl fmt::Display for RaftNode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.address, self.store_id)
-    }
 }
 
 impl<Rt: AsyncRuntime + Send + Sync> RaftTypeConfig for TypeConfig<Rt> {

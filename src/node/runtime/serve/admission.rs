@@ -53,38 +53,35 @@ impl PeerKind {
         request: &Request<Rt>,
         term: impl FnOnce() -> Term,
     ) -> Result<(), &'static str> {
-        let vote = match request {
-            Request::Stamped(_, request) => return self.admits(from, request, term),
+        match request {
+            Request::Stamped(_, request) => self.admits(from, request, term),
             // A node needs these before it is a member. They change nothing.
-            Request::Hello | Request::Addresses | Request::HasSent(_) => return Ok(()),
+            Request::Hello | Request::Addresses | Request::HasSent(_) => Ok(()),
             // A lost member needs this one. The answer depends on who asks.
-            Request::LastRecovery { .. } => return Ok(()),
-            _ if self == Self::Outsider => return Err("it is not a member of this cluster"),
-            Request::Recall => return Ok(()),
-            Request::Append(request) => &request.vote,
-            Request::Vote(request) | Request::PreVote(request) => &request.vote,
-            Request::Snapshot { vote, .. } => vote,
-            Request::TransferLeader(request) => request.from_leader(),
-            _ if self == Self::PossibleLeader => return Err("it is not known as a member yet"),
+            Request::LastRecovery { .. } => Ok(()),
+            _ if self == Self::Outsider => Err("it is not a member of this cluster"),
+            Request::Recall => Ok(()),
+            Request::Raft(request) => {
+                let (sender, its_term) = request.sender();
+                if sender != from {
+                    return Err("the Raft message is in the name of another member");
+                }
+                let is_plausible = its_term.0.saturating_sub(term().0) <= TERM_STEP_MAX;
+                is_plausible.then_some(()).ok_or("the term of the Raft message is too far ahead")
+            }
+            _ if self == Self::PossibleLeader => Err("it is not known as a member yet"),
             Request::Heartbeat { report, relayed: false, .. } if report.node != from => {
-                return Err("a member reports only for itself");
+                Err("a member reports only for itself")
             }
-            Request::Heartbeat { .. } | Request::Reports => return Ok(()),
-            Request::Propose(command) if matches!(**command, Command::MemberMoved { .. }) => {
-                return Ok(());
-            }
+            Request::Heartbeat { .. } | Request::Reports => Ok(()),
+            Request::Propose(command) if matches!(**command, Command::MemberMoved { .. }) => Ok(()),
             Request::Propose(_)
             | Request::OperatorRequest(_)
             | Request::Recover(_)
             | Request::Survey { .. } => {
-                return (self == Self::Trusted).then_some(()).ok_or("it is no member with data");
+                (self == Self::Trusted).then_some(()).ok_or("it is no member with data")
             }
-        };
-        if vote.leader_id.voted_for != from.0 {
-            return Err("the Raft message is in the name of another member");
         }
-        let is_plausible = vote.leader_id.term.saturating_sub(term().0) <= TERM_STEP_MAX;
-        is_plausible.then_some(()).ok_or("the term of the Raft message is too far ahead")
     }
 }
 
@@ -98,6 +95,7 @@ mod tests {
 
     use super::PeerKind::{Outsider, PossibleLeader, RaftOnly, Trusted};
     use super::*;
+    use crate::runtime::raft::RaftRequest;
 
     /// Which of these senders, all n2, may send the request.
     fn admitted(request: &Request<TokioRuntime>) -> [bool; 4] {
@@ -106,7 +104,7 @@ mod tests {
     }
 
     fn vote(term: u64, node: u64) -> Request<TokioRuntime> {
-        Request::Vote(VoteRequest::new(Vote::new(term, node), None))
+        Request::Raft(RaftRequest::Vote(VoteRequest::new(Vote::new(term, node), None)))
     }
 
     #[test]

@@ -19,6 +19,7 @@ use crate::env::{Clock, Incoming, Network, ReplyTo};
 use crate::runtime::context::{NodeContext, NodeInput};
 use crate::runtime::execute::{pass_heartbeat_to_loop, promise_lease, submit_for_caller};
 use crate::runtime::questions::recoveries;
+use crate::runtime::raft::RaftRequest;
 use crate::runtime::wire::{Request, Response};
 use crate::runtime::{NodeEnv, recover};
 
@@ -89,11 +90,7 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E
         Request::LastRecovery { known } => {
             reply.send(recoveries::last_recovery(&context, from, known));
         }
-        request @ (Request::Append(_)
-        | Request::Vote(_)
-        | Request::PreVote(_)
-        | Request::Snapshot { .. }
-        | Request::TransferLeader(_)) => reply.send(context.raft.serve(request).await),
+        Request::Raft(request) => reply.send(context.raft.serve(request).await),
     }
 }
 
@@ -106,15 +103,12 @@ async fn open<E: NodeEnv>(
     source: String,
     request: Request<E::Rt>,
 ) -> Result<Request<E::Rt>, Box<Response<E::Rt>>> {
-    let (stamp, request) = if let Request::Stamped(stamp, request) = request {
-        (Some(stamp), *request)
-    } else {
-        (None, request)
-    };
+    let (stamp, request) = request.split_stamp();
     let is_checked = senders::speaks_for_member(&request) && context.config.rules.confirm_sender();
     let Some(member) = context.peer(from).filter(|_| is_checked) else { return Ok(request) };
     let stamp = stamp.ok_or_else(|| Response::Refused("the request has no stamp".into()))?;
-    let is_from_leader = matches!(request, Request::Append(_) | Request::Snapshot { .. });
+    let is_from_leader =
+        matches!(request, Request::Raft(RaftRequest::Append(_) | RaftRequest::Snapshot { .. }));
     let address = member.address.clone();
     match senders::check(context, Claim { member, source, stamp }, is_from_leader).await {
         Ok(()) => Ok(request),

@@ -311,14 +311,9 @@ impl Suspect {
 /// operator, who may use any host.
 pub(crate) fn speaks_for_member<Rt: AsyncRuntime + Send + Sync>(request: &Request<Rt>) -> bool {
     match request {
-        Request::Append(_)
-        | Request::Vote(_)
-        | Request::PreVote(_)
-        | Request::Snapshot { .. }
-        | Request::TransferLeader(_)
-        | Request::Heartbeat { .. }
-        | Request::Recall
-        | Request::Stamped(..) => true,
+        Request::Raft(_) | Request::Heartbeat { .. } | Request::Recall | Request::Stamped(..) => {
+            true
+        }
         Request::Propose(command) => !matches!(**command, Command::Operate { .. }),
         Request::Hello
         | Request::Addresses
