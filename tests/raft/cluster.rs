@@ -12,8 +12,8 @@ use tokio::sync::{mpsc, oneshot};
 use pg_replica_host::guard::OsGuard;
 use pg_replica_host::postgres::OsPostgres;
 use pg_replica_node::env::{Clock, Entropy, Env, Incoming, Network, NetworkError, Peer, ReplyTo};
-use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode, RaftOptions};
-use pg_replica_node::runtime::wire;
+use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode};
+use pg_replica_node::runtime::{NoObserver, NodeConfig, wire};
 use pg_replica_protocol::control::{Applied, Command, EndReason, FencingProof};
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, StoreId};
 use pg_replica_protocol::postgres::SyncStandbys;
@@ -162,7 +162,8 @@ impl Cluster {
         let (send, mut inbox) = mpsc::unbounded_channel();
         let network = TestNetwork { node, hub: self.hub.clone() };
         let env = TestEnv { network, disk: disk.clone(), entropy: FixedEntropy(id) };
-        let handle = Handle::open(&env, RaftOptions::new(node, "blue")).await.unwrap();
+        let config = Arc::new(NodeConfig::joining(node, "blue"));
+        let handle = Handle::open(&env, config, Arc::new(NoObserver)).await.unwrap();
         let server = handle.clone();
         drop(OrderedRuntime::spawn(async move {
             while let Some(Incoming { request, reply, .. }) = inbox.recv().await {

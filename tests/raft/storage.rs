@@ -12,6 +12,7 @@ use openraft_rt::{AsyncRuntime, WatchReceiver};
 use openraft_rt_tokio::TokioRuntime;
 use redb::{ReadableDatabase, TableDefinition};
 
+use pg_replica_node::runtime::NoObserver;
 use pg_replica_node::runtime::raft::{
     OpenError, StateMachine, Store, StoreOwner, StoredState, TypeConfig,
 };
@@ -32,7 +33,7 @@ struct Builder;
 impl StoreBuilder<C, MemoryStore, MemoryMachine> for Builder {
     async fn build(&self) -> Result<((), MemoryStore, MemoryMachine), StorageError<C>> {
         let (store, stored) = open(&MemoryDisk::default()).await;
-        let (machine, _) = StateMachine::new(store.clone(), stored, Rules::ALL_KEPT);
+        let (machine, _) = StateMachine::new(store.clone(), stored, Arc::new(NoObserver));
         Ok(((), store, machine))
     }
 }
@@ -99,7 +100,7 @@ async fn apply(machine: &mut MemoryMachine, entries: Vec<EntryOf<C>>) -> io::Res
 }
 
 fn control(store: MemoryStore, stored: StoredState) -> Arc<ControlState> {
-    let (_, published) = StateMachine::new(store, stored, Rules::ALL_KEPT);
+    let (_, published) = StateMachine::new(store, stored, Arc::new(NoObserver));
     published.borrow_watched().clone()
 }
 
@@ -107,7 +108,7 @@ fn control(store: MemoryStore, stored: StoredState) -> Arc<ControlState> {
 async fn used_store() -> Vec<u8> {
     let disk = MemoryDisk::default();
     let (mut store, stored) = open(&disk).await;
-    let (mut machine, _) = StateMachine::new(store.clone(), stored, Rules::ALL_KEPT);
+    let (mut machine, _) = StateMachine::new(store.clone(), stored, Arc::new(NoObserver));
     save_vote(&mut store, vote(1, 1)).await.unwrap();
     append(&mut store, vec![bootstrap_entry(0), bootstrap_entry(1)]).await.unwrap();
     apply(&mut machine, vec![bootstrap_entry(0), bootstrap_entry(1)]).await.unwrap();
@@ -138,7 +139,7 @@ fn vote_and_log_survive_a_power_loss() {
 fn an_applied_state_survives_a_power_loss() {
     TokioRuntime::run(async {
         let (store, stored) = open(&MemoryDisk::holding(used_store().await)).await;
-        let (mut machine, published) = StateMachine::new(store, stored, Rules::ALL_KEPT);
+        let (mut machine, published) = StateMachine::new(store, stored, Arc::new(NoObserver));
         assert_eq!(published.borrow_watched().cluster, "blue");
         let (applied, _) = RaftStateMachine::<C>::applied_state(&mut machine).await.unwrap();
         assert_eq!(applied, Some(log_id(1)));
@@ -203,7 +204,7 @@ fn rewrite(file: &MemoryFile, key: &str, old: &str, new: &str) {
 fn a_newer_snapshot_is_refused() {
     TokioRuntime::run(async {
         let (store, stored) = open(&MemoryDisk::default()).await;
-        let (mut machine, _) = StateMachine::new(store, stored, Rules::ALL_KEPT);
+        let (mut machine, _) = StateMachine::new(store, stored, Arc::new(NoObserver));
         let meta = SnapshotMetaOf::<C> {
             last_log_id: Some(log_id(5)),
             last_membership: Default::default(),
@@ -343,7 +344,7 @@ fn the_same_operations_write_the_same_bytes_in_the_same_order() {
         let disk = MemoryDisk::default();
         for round in 0..4 {
             let (mut store, stored) = open(&disk).await;
-            let (mut machine, _) = StateMachine::new(store.clone(), stored, Rules::ALL_KEPT);
+            let (mut machine, _) = StateMachine::new(store.clone(), stored, Arc::new(NoObserver));
             save_vote(&mut store, vote(round, 1)).await.unwrap();
             for index in round * 100..(round + 1) * 100 {
                 append(&mut store, vec![bootstrap_entry(index)]).await.unwrap();
@@ -400,9 +401,8 @@ fn each_mutant_of_the_store_loses_the_data_that_its_rule_protects() {
         assert_eq!(last_log_id(&mut store).await, None);
 
         let disk = MemoryDisk::default();
-        let rules = Rules::broken_by(Mutant::ForgetAppliedState);
-        let (store, stored) = open(&disk).await;
-        let (mut machine, published) = StateMachine::new(store, stored, rules);
+        let (store, stored) = open_mutant(&disk, Mutant::ForgetAppliedState).await;
+        let (mut machine, published) = StateMachine::new(store, stored, Arc::new(NoObserver));
         apply(&mut machine, vec![bootstrap_entry(0)]).await.unwrap();
         assert_eq!(published.borrow_watched().cluster, "blue");
         let (store, stored) = open(&after_power_loss(&disk)).await;

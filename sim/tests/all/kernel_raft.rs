@@ -7,7 +7,8 @@ use std::time::Duration;
 use futures_util::future::Either;
 use madsim::runtime::Runtime;
 use pg_replica_node::env::Network;
-use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode, RaftOptions};
+use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode};
+use pg_replica_node::runtime::{NoObserver, NodeConfig};
 use pg_replica_protocol::control::{Command, Order};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
 use pg_replica_protocol::rules::Rules;
@@ -51,8 +52,8 @@ impl Cluster {
         let env = host.env(&self.exchange, None::<SimPostgres>, guard);
         let handles = self.handles.clone();
         drop(host.spawn_on(ProcessKind::Node, async move {
-            let options = RaftOptions::new(node, "test");
-            let raft = RaftHandle::open(&env, options).await.unwrap();
+            let config = Arc::new(NodeConfig::joining(node, "test"));
+            let raft = RaftHandle::open(&env, config, Arc::new(NoObserver)).await.unwrap();
             handles.lock().unwrap().insert(node, raft.clone());
             while let Some(incoming) = env.network.accept(raft.store_id()).await {
                 let raft = raft.clone();

@@ -1,6 +1,7 @@
 //! The configuration of a node.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use pg_replica_protocol::control::{MemberKind, Settings};
 use pg_replica_protocol::ids::{NodeId, SystemId};
@@ -72,4 +73,30 @@ pub struct NodeConfig {
     pub raft_snapshot_every: u64,
     /// The rules in force: all of them, except in a simulation.
     pub rules: Rules,
+}
+
+impl NodeConfig {
+    /// A node that joins a cluster, with the usual timing.
+    #[must_use]
+    pub fn joining(node: NodeId, cluster: &str) -> Self {
+        Self {
+            node,
+            cluster: cluster.into(),
+            zone: None,
+            initial_members: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            settings: Settings::default(),
+            adopts: None,
+            waits_for_first_copy: false,
+            raft_heartbeat_ms: RAFT_HEARTBEAT_MS,
+            raft_election_ms: RAFT_ELECTION_MS,
+            raft_snapshot_every: SNAPSHOT_EVERY,
+            rules: Rules::ALL_KEPT,
+        }
+    }
+
+    /// The longest Raft election timeout.
+    pub(super) fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.raft_election_ms.1)
+    }
 }

@@ -19,7 +19,7 @@ use super::questions::recoveries::Recoveries;
 use super::questions::standing;
 use super::raft::RaftHandle;
 use super::recover::DatabaseCopy;
-use super::serve::senders::{OwnProcess, Senders};
+use super::serve::senders::Senders;
 use super::wire::{Request, Response};
 use super::{NodeConfig, NodeEnv, Observer, RunError};
 
@@ -42,12 +42,11 @@ pub(crate) enum NodeInput<E: NodeEnv> {
 /// What the loop and its tasks have in common.
 pub(crate) struct NodeContext<E: NodeEnv> {
     pub(super) env: E,
-    pub(super) config: NodeConfig,
+    pub(super) config: Arc<NodeConfig>,
     pub(super) raft: RaftHandle<E>,
     pub(super) inbox: mpsc::Sender<NodeInput<E>>,
     pub(super) observer: Arc<dyn Observer>,
     pub(super) written_history: WrittenHistory,
-    pub(super) process: Arc<OwnProcess>,
     pub(super) refusals: RefusalLog,
     pub(super) senders: Mutex<Senders>,
     pub(super) awaited: Mutex<standing::Awaited>,
@@ -70,7 +69,7 @@ impl<E: NodeEnv> NodeContext<E> {
         deadline: Duration,
     ) -> Result<Response<E::Rt>, NetworkError> {
         let version = self.raft.control().version;
-        self.process.call(self.env.network(), (peer, version), request, deadline).await
+        self.raft.process().call(self.env.network(), (peer, version), request, deadline).await
     }
 
     pub(super) fn senders(&self) -> MutexGuard<'_, Senders> {
@@ -100,7 +99,7 @@ impl<E: NodeEnv> NodeContext<E> {
     pub(super) fn peer(&self, node: NodeId) -> Option<Peer> {
         let control = self.raft.control();
         if let Some(member) = control.members.get(&node) {
-            let address = self.raft.new_addresses().address_of(node, &member.address);
+            let address = self.raft.process().new_addresses.address_of(node, &member.address);
             return Some(Peer { node, address, store_id: member.store_id });
         }
         let member = self.config.initial_members.get(&node)?;

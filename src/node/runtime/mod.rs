@@ -29,7 +29,8 @@ pub use observer::{NoObserver, Observer};
 pub use questions::bootstrap::BootstrapError;
 pub use recover::RecoverRequest;
 pub use serve::PeerKind;
-pub use serve::senders::{Doubt, OwnProcess, Stamp};
+use serve::senders::OwnProcess;
+pub use serve::senders::{Doubt, Stamp};
 
 /// An environment whose network carries the messages of [`wire`]. Every such [`Env`] is a
 /// `NodeEnv`.

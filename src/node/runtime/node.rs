@@ -25,9 +25,8 @@ use super::postgres::{
 use super::questions::bootstrap::{self, BootstrapError};
 use super::questions::recoveries::{self, Recoveries};
 use super::questions::{moved_members, standing};
-use super::raft::{OpenError, RaftHandle, RaftOptions};
+use super::raft::{OpenError, RaftHandle};
 use super::recover::DatabaseCopy;
-use super::serve::senders::OwnProcess;
 use super::wire::{MemberReport, Response};
 use super::{NodeConfig, NodeEnv, Observer, serve};
 
@@ -97,19 +96,8 @@ pub async fn run<E: NodeEnv>(
     config: NodeConfig,
     observer: Arc<dyn Observer>,
 ) -> Result<(), RunError> {
-    let process = Arc::new(OwnProcess::new(config.node, env.entropy().clone()));
-    let options = RaftOptions {
-        node: config.node,
-        cluster: config.cluster.clone(),
-        rules: config.rules,
-        heartbeat_ms: config.raft_heartbeat_ms,
-        election_min_ms: config.raft_election_ms.0,
-        election_max_ms: config.raft_election_ms.1,
-        snapshot_every: config.raft_snapshot_every,
-        observer: observer.clone(),
-        process: Some(process.clone()),
-    };
-    let raft = RaftHandle::open(&env, options).await?;
+    let config = Arc::new(config);
+    let raft = RaftHandle::open(&env, config.clone(), observer.clone()).await?;
     raft.begin_asking();
     let (inbox, events) = mpsc::channel(INBOX_MAX);
     let ended = Arc::new(Semaphore::new(0));
@@ -121,7 +109,6 @@ pub async fn run<E: NodeEnv>(
         inbox,
         observer,
         written_history: WrittenHistory::default(),
-        process,
         refusals: RefusalLog::default(),
         senders: Mutex::default(),
         awaited: Mutex::default(),

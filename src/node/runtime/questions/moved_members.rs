@@ -29,9 +29,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The members that were found at a new address, each with its recorded address and the new one.
-/// Clones share everything.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct NewAddresses(Arc<Mutex<BTreeMap<NodeId, (String, String)>>>);
+#[derive(Debug, Default)]
+pub(crate) struct NewAddresses(Mutex<BTreeMap<NodeId, (String, String)>>);
 
 impl NewAddresses {
     /// The address at which to call a member that has this address on record.
@@ -65,15 +64,15 @@ async fn look_for<E: NodeEnv>(context: Arc<NodeContext<E>>, old: Peer, new: Peer
         let control = context.raft.control();
         control.members.get(&node).is_some_and(|member| member.address == old.address)
     };
-    let mut is_refused = false;
+    let (new_addresses, mut is_refused) = (&context.raft.process().new_addresses.0, false);
     while is_on_record() {
         // The member's own file has to agree, because this node's file may be the outdated one.
         if ask(&context, &old).await.is_some() {
-            context.raft.new_addresses().0.lock().remove(&node);
+            new_addresses.lock().remove(&node);
         } else if let Some(found) = ask(&context, &new).await.filter(|it| it.node == new.address) {
             let (from, address) = (old.address.clone(), found.node);
             let both = (from.clone(), address.clone());
-            if context.raft.new_addresses().0.lock().insert(node, both).is_none() {
+            if new_addresses.lock().insert(node, both).is_none() {
                 tracing::info!(
                     node = %own,
                     "{node} does not answer at its recorded address {from}, but at {address}, \

@@ -81,10 +81,10 @@ pub(crate) async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let (mut turn, mut had_leader_at) = (0, clock.now());
     let mut due = clock.now() + ASK_INTERVAL;
     loop {
-        let met = pin!(context.process.met_other_store.notified());
+        let met = pin!(context.raft.process().met_other_store.notified());
         let _ = E::Rt::timeout(due.since(clock.now()), met).await;
         let now = clock.now();
-        let mut asked = context.process.take_other_stores();
+        let mut asked = context.raft.process().take_other_stores();
         if context.raft.has_live_leader() {
             had_leader_at = now;
         }
@@ -154,13 +154,14 @@ pub(crate) fn last_recovery<E: NodeEnv>(
     if is_member && is_other && known.is_some() && control.removed_members.contains(&from) {
         note_rival(context, from);
     }
-    let first = context.raft.first_after_recovery().filter(|_| is_other).and_then(|first| {
-        if !first.members.contains_key(&from) {
-            return Some(Box::new(first.for_lost_member()));
-        }
-        // A lost member has only the state without secrets, which a remaining one cannot use.
-        (is_member && control.members.contains_key(&from)).then(|| Box::new((*first).clone()))
-    });
+    let first =
+        context.raft.store().first_after_recovery().filter(|_| is_other).and_then(|first| {
+            if !first.members.contains_key(&from) {
+                return Some(Box::new(first.for_lost_member()));
+            }
+            // A lost member has only the state without secrets, which a remaining one cannot use.
+            (is_member && control.members.contains_key(&from)).then(|| Box::new((*first).clone()))
+        });
     Response::LastRecovery { first, member_of: is_member.then_some(control.id) }
 }
 
@@ -170,7 +171,7 @@ pub(crate) async fn save<E: NodeEnv>(
     first: &ControlState,
 ) -> Result<(), String> {
     let own = context.config.node;
-    if let Err(why) = context.raft.save_recovery(first).await {
+    if let Err(why) = context.raft.store().save_recovery(first).await {
         let _ = context.inbox.send(NodeInput::Fatal(RunError::StoreFailed)).await;
         return Err(format!("{own} cannot write to its Raft store: {why}"));
     }
@@ -196,9 +197,9 @@ pub(crate) async fn call<E: NodeEnv>(
     context: &NodeContext<E>,
     (node, address): (NodeId, String),
     request: Request<E::Rt>,
-    timeouts: u64,
+    timeouts: u32,
 ) -> Option<Response<E::Rt>> {
     let peer = Peer { node, address, store_id: StoreId::default() };
-    let limit = Duration::from_millis(context.config.raft_election_ms.1 * timeouts);
+    let limit = context.config.election_timeout() * timeouts;
     context.env.network().call(&peer, request, limit).await.ok()
 }

@@ -46,7 +46,8 @@ pub(crate) struct Awaited(Option<(BTreeSet<NodeId>, Moment)>);
 pub(crate) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let (raft, clock) = (&context.raft, context.env.clock());
     let mut boot = context.env.disk().boot_mark(FILE);
-    let has_booted = boot.take_if(|boot| Some(&*boot) == raft.boot_mark().as_ref()).is_none();
+    let has_booted =
+        boot.take_if(|boot| Some(&*boot) == raft.store().boot_mark().as_ref()).is_none();
     context.spawn(ask_voters(context.clone(), has_booted));
     let (mut told, mut waits) = (None, None::<((bool, bool), Moment)>);
     loop {
@@ -63,9 +64,9 @@ pub(crate) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
         if let Some(boot) = boot.take_if(|_| has_recalled) {
             let raft = raft.clone();
             // Without the mark, the next start only waits longer.
-            context.spawn(async move { drop(raft.save_boot_mark(boot).await) });
+            context.spawn(async move { drop(raft.store().save_boot_mark(&boot).await) });
         }
-        let reached = pin!(context.process.changed.notified());
+        let reached = pin!(context.raft.process().changed.notified());
         let changed = select(reached, changed);
         if has_recalled {
             changed.await;
@@ -97,7 +98,7 @@ pub(crate) fn notice<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Optio
 
 fn standing<E: NodeEnv>(context: &NodeContext<E>, waits_for: Duration) -> Standing {
     let raft = &context.raft;
-    let standing = context.process.standing();
+    let standing = context.raft.process().standing();
     let standing = if context.config.rules.confirm_sender() { standing } else { Standing::Member };
     if matches!(standing, Standing::Copy(_)) || raft.has_recalled_epoch() {
         return standing;
@@ -161,7 +162,7 @@ fn answers_needed(voters: &BTreeSet<NodeId>, own: NodeId) -> usize {
 
 /// Asks one voter until it answers.
 async fn ask<E: NodeEnv>(context: &NodeContext<E>, voter: NodeId) -> (NodeId, RaftProgress) {
-    let limit = Duration::from_millis(context.config.raft_election_ms.1);
+    let limit = context.config.election_timeout();
     loop {
         if let Some(peer) = context.peer(voter)
             && let Ok(Response::Recalled { progress, version_seen }) =

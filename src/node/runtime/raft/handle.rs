@@ -17,20 +17,16 @@ use parking_lot::Mutex;
 use pg_replica_protocol::control::{Applied, Command, ControlState, LogEntry};
 use pg_replica_protocol::ha::{DecisiveEntry, PromisedLeases, RaftView};
 use pg_replica_protocol::ids::{Epoch, NodeId, StoreId, Term, UnixTime, WalPosition};
-use pg_replica_protocol::rules::Rules;
 
 use crate::env::{Clock, Entropy, Env};
-use crate::runtime::questions::moved_members::NewAddresses;
-use crate::runtime::{
-    NoObserver, NodeEnv, Observer, OwnProcess, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY,
-};
+use crate::runtime::{NodeConfig, NodeEnv, Observer, OwnProcess};
 
 use super::network::PeerConnector;
 use super::recall::Recall;
 use super::state_machine::StateMachine;
 use super::store::{OpenError, Store, StoreOwner};
 use super::ticks::{DiskContact, LastLeaderMessage, drive_ticks};
-use super::types::{RaftNode, TypeConfig, TypesOf};
+use super::types::{LogId, RaftNode, TypeConfig, TypesOf};
 use super::watch::{self, OrderedReceiver, OrderedSender};
 
 /// After a snapshot, the last fifth of the entries since the previous one is kept in the Raft log.
@@ -45,78 +41,37 @@ type Library<E> = Raft<TypesOf<E>, StateMachine<<E as Env>::Disk>>;
 type Instant<E> = <<E as Env>::Rt as AsyncRuntime>::Instant;
 type Metrics<E> = RaftMetrics<TypesOf<E>>;
 
-/// The Raft configuration of this member.
-#[derive(Clone, Debug)]
-pub struct RaftOptions {
-    /// This member.
-    pub node: NodeId,
-    /// The cluster's name.
-    pub cluster: String,
-    /// The rules in force: all of them, except in a simulation.
-    pub rules: Rules,
-    /// The interval between two heartbeats of the leader.
-    pub heartbeat_ms: u64,
-    /// The shortest election timeout.
-    pub election_min_ms: u64,
-    /// The longest election timeout.
-    pub election_max_ms: u64,
-    /// The number of log entries between two snapshots.
-    pub snapshot_every: u64,
-    /// Is told what this member applies.
-    pub observer: Arc<dyn Observer>,
-    /// Stamps the requests; `None` if Raft runs without a node around it.
-    pub process: Option<Arc<OwnProcess>>,
+/// For so long after a message from the Raft leader, a member starts no election and votes for no
+/// other member.
+pub(super) fn no_election_ms(config: &NodeConfig) -> u64 {
+    // The library refuses a timeout of zero.
+    (config.raft_election_ms.1 / 2).max(4)
 }
 
-impl RaftOptions {
-    /// With the default timing.
-    #[must_use]
-    pub fn new(node: NodeId, cluster: impl Into<String>) -> Self {
-        Self {
-            node,
-            cluster: cluster.into(),
-            rules: Rules::ALL_KEPT,
-            heartbeat_ms: RAFT_HEARTBEAT_MS,
-            election_min_ms: RAFT_ELECTION_MS.0,
-            election_max_ms: RAFT_ELECTION_MS.1,
-            snapshot_every: SNAPSHOT_EVERY,
-            observer: Arc::new(NoObserver),
-            process: None,
-        }
+fn library_config(config: &NodeConfig) -> Result<openraft::Config, OpenError> {
+    // The library first waits for `election_timeout_max`, and then for a random time between the
+    // two timeouts.
+    let no_election_ms = no_election_ms(config);
+    let shortest_ms = config.raft_election_ms.0.saturating_sub(no_election_ms);
+    let shortest_ms = shortest_ms.clamp(no_election_ms / 2, no_election_ms - 1);
+    openraft::Config {
+        cluster_name: config.cluster.clone(),
+        // Only the time limit for an answer. When heartbeats are sent is decided in `ticks`.
+        heartbeat_interval: shortest_ms - 1,
+        election_timeout_min: shortest_ms,
+        election_timeout_max: no_election_ms,
+        install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(config.raft_snapshot_every),
+        max_in_snapshot_log_to_keep: config.raft_snapshot_every / KEPT_FRACTION,
+        enable_pre_vote: Some(true),
+        // A restarted leader has to be elected again.
+        enable_leader_restore: Some(false),
+        // A member may have been restored from a snapshot: see `recall`.
+        allow_log_reversion: Some(config.rules.resend_lost_entries()),
+        ..openraft::Config::default()
     }
-
-    /// For so long after a message from the Raft leader, a member starts no election and votes for
-    /// no other member.
-    pub(super) fn no_election_ms(&self) -> u64 {
-        // The library refuses a timeout of zero.
-        (self.election_max_ms / 2).max(4)
-    }
-
-    fn config(&self) -> Result<openraft::Config, OpenError> {
-        // The library first waits for `election_timeout_max`, and then for a random time between
-        // the two timeouts.
-        let no_election_ms = self.no_election_ms();
-        let shortest_ms = self.election_min_ms.saturating_sub(no_election_ms);
-        let shortest_ms = shortest_ms.clamp(no_election_ms / 2, no_election_ms - 1);
-        openraft::Config {
-            cluster_name: self.cluster.clone(),
-            // Only the time limit for an answer. When heartbeats are sent is decided in `ticks`.
-            heartbeat_interval: shortest_ms - 1,
-            election_timeout_min: shortest_ms,
-            election_timeout_max: no_election_ms,
-            install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
-            max_in_snapshot_log_to_keep: self.snapshot_every / KEPT_FRACTION,
-            enable_pre_vote: Some(true),
-            // A restarted leader has to be elected again.
-            enable_leader_restore: Some(false),
-            // A member may have been restored from a snapshot: see `recall`.
-            allow_log_reversion: Some(self.rules.resend_lost_entries()),
-            ..openraft::Config::default()
-        }
-        .validate()
-        .map_err(|error| OpenError::Failed(error.to_string()))
-    }
+    .validate()
+    .map_err(|error| OpenError::Failed(error.to_string()))
 }
 
 /// The outcome of a proposal.
@@ -131,11 +86,13 @@ pub enum Proposal {
 }
 
 /// Raft on this member. Clones share everything.
+#[derive(Clone)]
 pub struct RaftHandle<E: NodeEnv>(pub(super) Arc<RaftInstance<E>>);
 
 pub(super) struct RaftInstance<E: NodeEnv> {
     pub(super) raft: Library<E>,
-    pub(super) options: RaftOptions,
+    pub(super) config: Arc<NodeConfig>,
+    process: Arc<OwnProcess>,
     pub(super) clock: E::Clock,
     /// The leases that this member has promised.
     pub(super) promised: Mutex<PromisedLeases>,
@@ -147,7 +104,6 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     control: OrderedReceiver<Arc<ControlState>>,
     /// The members to which Raft cannot connect.
     refusing: OrderedReceiver<BTreeSet<NodeId>>,
-    new_addresses: NewAddresses,
     pub(super) leader_contact: LastLeaderMessage<Instant<E>>,
     pub(super) store: Store<E::Disk>,
     pub(super) disk_contact: DiskContact<Instant<E>>,
@@ -162,41 +118,35 @@ struct LastReported<E: NodeEnv> {
     view: RaftView,
 }
 
-impl<E: NodeEnv> Clone for RaftHandle<E> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
 impl<E: NodeEnv> RaftHandle<E> {
     /// Opens this member's Raft store, or creates it, and starts Raft.
-    pub async fn open(env: &E, options: RaftOptions) -> Result<Self, OpenError> {
-        let config = Arc::new(options.config()?);
-        let owner = StoreOwner {
-            node: options.node,
-            cluster: options.cluster.clone(),
-            new_store_id: StoreId(env.entropy().next_u64()),
-        };
-        let (store, stored) = Store::open(env.disk(), owner, options.rules).await?;
+    /// `observer` is told what this member applies.
+    pub async fn open(
+        env: &E,
+        config: Arc<NodeConfig>,
+        observer: Arc<dyn Observer>,
+    ) -> Result<Self, OpenError> {
+        let library = Arc::new(library_config(&config)?);
+        let (node, rules) = (config.node, config.rules);
+        let process = Arc::new(OwnProcess::new(node, env.entropy().clone()));
+        let new_store_id = StoreId(env.entropy().next_u64());
+        let owner = StoreOwner { node, cluster: config.cluster.clone(), new_store_id };
+        let (store, stored) = Store::open(env.disk(), owner, rules).await?;
         let present = stored.control.elected.epoch;
         // Before the first election there was no lease.
         let had_leases = present > Epoch::default();
         let wait = if had_leases { stored.control.longest_lease_wait() } else { Duration::ZERO };
         let promised = PromisedLeases::new(present, env.clock().now() + wait);
-        let (machine, control) = StateMachine::new(store.clone(), stored, options.rules);
-        let machine = machine.observed_by(options.observer.clone());
+        let (machine, control) = StateMachine::new(store.clone(), stored, observer);
         let (refused, refusing) = watch::channel(BTreeSet::new());
-        let new_addresses = NewAddresses::default();
         let connector = PeerConnector::<E> {
             network: env.network().clone(),
-            node: options.node,
-            process: options.process.clone(),
+            config: config.clone(),
+            process: process.clone(),
             control: control.clone(),
             refusing: refused,
-            new_addresses: new_addresses.clone(),
-            append_deadline: Duration::from_millis(options.election_max_ms),
         };
-        let raft = Library::<E>::new(options.node.0, config, connector, store.clone(), machine)
+        let raft = Library::<E>::new(node.0, library, connector, store.clone(), machine)
             .await
             .map_err(|error| OpenError::Failed(error.to_string()))?;
         let last_reported = tokio::sync::Mutex::new(LastReported {
@@ -205,10 +155,10 @@ impl<E: NodeEnv> RaftHandle<E> {
             refusing: refusing.clone(),
             view: RaftView::default(),
         });
-        let leader_contact = LastLeaderMessage::none();
         let instance = Arc::new(RaftInstance {
             raft,
-            options,
+            config,
+            process,
             clock: env.clock().clone(),
             promised: Mutex::new(promised),
             primary_position: watch::channel(store.primary_position()).0,
@@ -216,8 +166,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             written_history: AtomicU64::new(0),
             control,
             refusing,
-            new_addresses,
-            leader_contact,
+            leader_contact: LastLeaderMessage::none(),
             store,
             disk_contact: DiskContact::new(),
             last_reported,
@@ -232,33 +181,14 @@ impl<E: NodeEnv> RaftHandle<E> {
         self.0.store.store_id()
     }
 
-    /// The [`Disk::boot_mark`](crate::env::Disk::boot_mark) under which this member last made sure
-    /// that it has forgotten nothing.
-    #[must_use]
-    pub fn boot_mark(&self) -> Option<String> {
-        self.0.store.boot_mark()
+    /// The store, for what the node keeps there beside Raft's data.
+    pub(crate) fn store(&self) -> &Store<E::Disk> {
+        &self.0.store
     }
 
-    /// Saves that mark.
-    pub async fn save_boot_mark(&self, mark: String) -> std::io::Result<()> {
-        self.0.store.save_boot_mark(&mark).await
-    }
-
-    /// Saves the first control state after a recovery. The store begins again with it when it is
-    /// opened the next time.
-    pub async fn save_recovery(&self, first: &ControlState) -> std::io::Result<()> {
-        self.0.store.save_recovery(first).await
-    }
-
-    /// The control state with which the store began again; `None` if it never did.
-    #[must_use]
-    pub fn first_after_recovery(&self) -> Option<Arc<ControlState>> {
-        self.0.store.first_after_recovery()
-    }
-
-    /// Where Raft finds the members that are not at their recorded addresses.
-    pub(in crate::runtime) fn new_addresses(&self) -> &NewAddresses {
-        &self.0.new_addresses
+    /// This process, as the sender of all requests in the member's name.
+    pub(crate) fn process(&self) -> &OwnProcess {
+        &self.0.process
     }
 
     /// Whether this member has ever had a Raft membership, from `initialise` or from a leader.
@@ -334,7 +264,7 @@ impl<E: NodeEnv> RaftHandle<E> {
     /// Whether this member has heard from a Raft leader within an election timeout, or is one.
     #[must_use]
     pub fn has_live_leader(&self) -> bool {
-        let timeout = Duration::from_millis(self.0.options.election_max_ms);
+        let timeout = self.0.config.election_timeout();
         self.0.leader_contact.silence().is_some_and(|silence| silence < timeout)
     }
 
@@ -392,7 +322,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         let view = self.view();
         // From here until there is another leader, this one accepts no commands. So this is done
         // only if the other member can become the leader.
-        if view.leads && to != self.0.options.node && view.voters.contains(&to) {
+        if view.leads && to != self.0.config.node && view.voters.contains(&to) {
             // It fails only if Raft has failed, which `changed` reports.
             let _ = self.0.raft.trigger().transfer_leader(to.0).await;
         }
@@ -415,11 +345,11 @@ impl<E: NodeEnv> RaftHandle<E> {
     }
 
     pub(super) fn request_timeout(&self) -> Duration {
-        Duration::from_millis(self.0.options.election_max_ms) * TIMEOUT_ELECTIONS
+        self.0.config.election_timeout() * TIMEOUT_ELECTIONS
     }
 }
 
-pub(super) fn view<Rt: AsyncRuntime + Send + Sync>(
+fn view<Rt: AsyncRuntime + Send + Sync>(
     metrics: &RaftMetrics<TypeConfig<Rt>>,
     refusing: &BTreeSet<NodeId>,
 ) -> RaftView {
@@ -429,10 +359,7 @@ pub(super) fn view<Rt: AsyncRuntime + Send + Sync>(
     let leads = is_durable && metrics.state == ServerState::Leader;
     let membership = metrics.membership_config.membership();
     let length = metrics.last_log_index.map_or(0, |last| last + 1);
-    let lag = |held: &Option<_>| -> u64 {
-        let held: &Option<super::types::LogId> = held;
-        length.saturating_sub(held.map_or(0, |id| id.index + 1))
-    };
+    let lag = |held: &Option<LogId>| length.saturating_sub(held.map_or(0, |id| id.index + 1));
     let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
     RaftView {
         term: Term(term),

@@ -47,7 +47,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         let mut metrics = self.0.raft.metrics();
         let lagging = |behind: &BTreeMap<NodeId, u64>| {
             let new_voters =
-                new_voters.iter().map(|id| NodeId(*id)).filter(|id| *id != self.0.options.node);
+                new_voters.iter().map(|id| NodeId(*id)).filter(|id| *id != self.0.config.node);
             new_voters
                 .into_iter()
                 .find(|id| behind.get(id).is_none_or(|lag| *lag > NEAR_ENTRIES_MAX))

@@ -18,7 +18,7 @@ mod ticks;
 mod types;
 mod watch;
 
-pub use handle::{Proposal, RaftHandle, RaftOptions};
+pub use handle::{Proposal, RaftHandle};
 pub use messages::{RaftRequest, RaftResponse};
 pub use recall::RaftProgress;
 pub use state_machine::StateMachine;

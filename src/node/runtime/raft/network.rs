@@ -19,10 +19,9 @@ use openraft_rt::{AsyncRuntime, OptionalSend, Select2};
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::NodeId;
 
-use crate::env::{Env, Network, NetworkError, Peer};
-use crate::runtime::questions::moved_members::NewAddresses;
+use crate::env::{Env, NetworkError, Peer};
 use crate::runtime::wire::{Request, Response};
-use crate::runtime::{NodeEnv, OwnProcess};
+use crate::runtime::{NodeConfig, NodeEnv, OwnProcess};
 
 use super::messages::{RaftRequest, RaftResponse};
 use super::types::{RaftNode, Snapshot, TypesOf, Vote};
@@ -35,52 +34,31 @@ const BACKOFF: Duration = Duration::from_millis(100);
 type RpcFailure<E> = RPCError<TypesOf<E>>;
 
 /// Creates the connections to other members.
-#[derive(Debug)]
+#[derive(Clone)]
 pub(super) struct PeerConnector<E: Env> {
     pub(super) network: E::Network,
-    pub(super) node: NodeId,
-    pub(super) process: Option<Arc<OwnProcess>>,
+    pub(super) config: Arc<NodeConfig>,
+    pub(super) process: Arc<OwnProcess>,
+    /// The control state that this member has applied, which knows the present addresses.
     pub(super) control: OrderedReceiver<Arc<ControlState>>,
     /// The members to which this one cannot connect.
     pub(super) refusing: OrderedSender<BTreeSet<NodeId>>,
-    pub(super) new_addresses: NewAddresses,
-    /// The time limit for sending log entries, including the sync on the other member's disk.
-    pub(super) append_deadline: Duration,
 }
 
 /// The connection to one member.
-#[derive(Debug)]
 pub(super) struct RaftConnection<E: Env> {
-    network: E::Network,
-    node: NodeId,
-    process: Option<Arc<OwnProcess>>,
+    connector: PeerConnector<E>,
     /// The member, with the address that it had when it was added.
     peer: Peer,
-    /// The control state that this member has applied, which knows the present addresses.
-    control: OrderedReceiver<Arc<ControlState>>,
-    refusing: OrderedSender<BTreeSet<NodeId>>,
-    new_addresses: NewAddresses,
-    append_deadline: Duration,
 }
 
 impl<E: NodeEnv> RaftNetworkFactory<TypesOf<E>> for PeerConnector<E> {
     type Network = RaftConnection<E>;
 
     async fn new_client(&mut self, target: u64, node: &RaftNode) -> RaftConnection<E> {
-        RaftConnection {
-            network: self.network.clone(),
-            node: self.node,
-            process: self.process.clone(),
-            peer: Peer {
-                node: NodeId(target),
-                address: node.address.clone(),
-                store_id: node.store_id,
-            },
-            control: self.control.clone(),
-            refusing: self.refusing.clone(),
-            new_addresses: self.new_addresses.clone(),
-            append_deadline: self.append_deadline,
-        }
+        let RaftNode { address, store_id } = node.clone();
+        let peer = Peer { node: NodeId(target), address, store_id };
+        RaftConnection { connector: self.clone(), peer }
     }
 }
 
@@ -92,8 +70,9 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
         request: AppendEntriesRequest<TypesOf<E>>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypesOf<E>>, RpcFailure<E>> {
-        let deadline =
-            if request.entries.is_empty() { option.hard_ttl() } else { self.append_deadline };
+        // Entries also need a sync on the other member's disk.
+        let for_entries = self.connector.config.election_timeout();
+        let deadline = if request.entries.is_empty() { option.hard_ttl() } else { for_entries };
         let request = RaftRequest::Append(request);
         let response = self.call(request, deadline, RPCTypes::AppendEntries).await?;
         let RaftResponse::Append(response) = response else {
@@ -170,25 +149,20 @@ impl<E: NodeEnv> RaftConnection<E> {
         deadline: Duration,
         action: RPCTypes,
     ) -> Result<RaftResponse<TypesOf<E>>, RpcFailure<E>> {
-        let request = Request::Raft(request);
-        let mut peer = self.peer.clone();
-        if let Some(member) = self.control.borrow_watched().members.get(&peer.node)
+        let PeerConnector { network, config, process, control, refusing } = &self.connector;
+        let (control, mut peer) = (control.borrow_watched().clone(), self.peer.clone());
+        if let Some(member) = control.members.get(&peer.node)
             && member.store_id == peer.store_id
         {
-            peer.address = self.new_addresses.address_of(peer.node, &member.address);
+            peer.address = process.new_addresses.address_of(peer.node, &member.address);
         }
-        let version = self.control.borrow_watched().version;
-        let outcome = match &self.process {
-            Some(process) => process.call(&self.network, (&peer, version), request, deadline).await,
-            None => self.network.call(&peer, request, deadline).await,
-        };
-        match &outcome {
-            Ok(_) => self.refusing.send_if_modified(|members| members.remove(&peer.node)),
-            Err(NetworkError::Unreachable(_)) => {
-                self.refusing.send_if_modified(|members| members.insert(peer.node))
-            }
+        let request = Request::Raft(request);
+        let outcome = process.call(network, (&peer, control.version), request, deadline).await;
+        refusing.send_if_modified(|members| match &outcome {
+            Ok(_) => members.remove(&peer.node),
+            Err(NetworkError::Unreachable(_)) => members.insert(peer.node),
             Err(NetworkError::TimedOut(_) | NetworkError::WrongStoreId(_)) => false,
-        };
+        });
         match outcome {
             // Reported as unreachable, so that the library waits before it tries again.
             Ok(Response::Refused(why)) => {
@@ -198,7 +172,7 @@ impl<E: NodeEnv> RaftConnection<E> {
             Ok(_) => Err(self.unexpected_response()),
             Err(NetworkError::TimedOut(_)) => Err(RPCError::Timeout(Timeout {
                 action,
-                id: self.node.0,
+                id: config.node.0,
                 target: self.peer.node.0,
                 timeout: deadline,
             })),

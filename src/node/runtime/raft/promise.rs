@@ -52,13 +52,13 @@ impl<E: NodeEnv> RaftHandle<E> {
         let voters = self.certain_voters(epoch)?;
         let control = self.control();
         let is_current = control.elected.epoch == epoch && control.elected.primary == Some(primary);
-        if !is_current && self.0.options.rules.renew_only_current_primary() {
+        if !is_current && self.0.config.rules.renew_only_current_primary() {
             return None;
         }
         self.0.primary_position.send_if_greater(position);
         let lease_ms = control.lease_ms();
         let over_at = self.0.clock.now() + control.settings.timing.lease_wait(lease_ms);
-        let promise = LeasePromise { voter: self.0.options.node, epoch, lease_ms, voters };
+        let promise = LeasePromise { voter: self.0.config.node, epoch, lease_ms, voters };
         promised.promise(epoch, over_at).then_some(promise)
     }
 
@@ -97,13 +97,13 @@ impl<E: NodeEnv> RaftHandle<E> {
     /// Saves the primary's WAL position as it advances. No promise waits for that.
     pub async fn save_primary_positions(self) {
         let mut positions = self.0.primary_position.subscribe();
-        while self.0.options.rules.save_primary_position() && positions.changed().await.is_ok() {
+        while self.0.config.rules.save_primary_position() && positions.changed().await.is_ok() {
             let control = self.control();
             let saved = self.0.store.primary_position().max(control.recorded_position);
             let newest = self.primary_position();
             if let Some(position) = newest.filter(|it| control.must_record_position(*it, saved)) {
                 if let Err(why) = self.0.store.save_primary_position(position).await {
-                    let node = self.0.options.node;
+                    let node = self.0.config.node;
                     tracing::warn!(
                         %node,
                         "cannot save the primary's WAL position in the Raft store: {why}"
@@ -146,7 +146,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         let (mut changes, mut admitted_at) = (Vec::new(), Moment::default());
         for entry in entries {
             admitted_at =
-                admitted_at.max(self.0.promised.lock().receive(entry, self.0.options.rules));
+                admitted_at.max(self.0.promised.lock().receive(entry, self.0.config.rules));
             if entry == DecisiveEntry::Voters {
                 changes.push(VoterChange(self.clone()));
             }

@@ -137,7 +137,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         let is_news = self.went_back_at().is_none_or(|at| now.since(at) > self.gather_limit());
         if is_news {
             tracing::warn!(
-                node = %self.0.options.node,
+                node = %self.0.config.node,
                 "the Raft store of this member is older than it was (was its host restored from a \
                  snapshot?); it gets the missing entries from the Raft leader, and does not stand \
                  for election or promise a lease until then; there is nothing to do"
@@ -181,7 +181,7 @@ impl<E: NodeEnv> RaftHandle<E> {
 
     /// The Raft leader has counted on an entry that this member lacks.
     pub(super) fn note_forgotten(&self, last: Option<LogId>, committed: Option<LogId>) {
-        if self.0.options.rules.recall_before_voting() {
+        if self.0.config.rules.recall_before_voting() {
             let known =
                 RaftProgress { last: last.max(committed), committed, ..RaftProgress::default() };
             let patient_until = self.0.clock.now() + self.gather_limit();

@@ -12,10 +12,9 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use openraft_rt::{AsyncRuntime, WatchSender};
 use pg_replica_protocol::control::{self, Applied, ControlState};
-use pg_replica_protocol::rules::Rules;
 
 use crate::env::Disk;
-use crate::runtime::{NoObserver, Observer};
+use crate::runtime::Observer;
 
 use super::store::{AppliedProgress, Store, StoredState};
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
@@ -26,9 +25,8 @@ use super::watch::{self, OrderedReceiver, OrderedSender};
 pub struct StateMachine<D: Disk> {
     store: Store<D>,
     progress: AppliedProgress,
-    control: Arc<ControlState>,
+    /// The control state. There is no other copy that could differ from what the node sees.
     published: OrderedSender<Arc<ControlState>>,
-    rules: Rules,
     observer: Arc<dyn Observer>,
 }
 
@@ -40,28 +38,23 @@ pub struct SnapshotSource {
 }
 
 impl<D: Disk> StateMachine<D> {
-    /// Continues from the stored state. The receiver gets every new control state.
+    /// Continues from the stored state. The receiver gets every new control state, and `observer`
+    /// every applied command.
     pub fn new(
         store: Store<D>,
         stored: StoredState,
-        rules: Rules,
+        observer: Arc<dyn Observer>,
     ) -> (Self, OrderedReceiver<Arc<ControlState>>) {
-        let control = Arc::new(stored.control);
-        let (published, receiver) = watch::channel(control.clone());
-        let observer = Arc::new(NoObserver);
-        let progress = stored.progress;
-        (Self { store, progress, control, published, rules, observer }, receiver)
+        let (published, receiver) = watch::channel(Arc::new(stored.control));
+        (Self { store, progress: stored.progress, published, observer }, receiver)
     }
 
-    /// Sets an observer, which is told about every applied command.
-    #[must_use]
-    pub fn observed_by(mut self, observer: Arc<dyn Observer>) -> Self {
-        self.observer = observer;
-        self
+    fn control(&self) -> Arc<ControlState> {
+        self.published.borrow_watched().clone()
     }
 
     fn snapshot_source(&self) -> SnapshotSource {
-        SnapshotSource { progress: self.progress.clone(), control: self.control.clone() }
+        SnapshotSource { progress: self.progress.clone(), control: self.control() }
     }
 
     async fn advance(
@@ -69,8 +62,8 @@ impl<D: Disk> StateMachine<D> {
         progress: AppliedProgress,
         control: ControlState,
     ) -> io::Result<()> {
-        let changed = control != *self.control;
-        if self.rules.persist_applied_state() {
+        let changed = control != *self.control();
+        if self.store.rules().persist_applied_state() {
             let bytes = if changed { Some(encode(&control)?) } else { None };
             // Entries without an effect may be applied again after a restart. So the first entry of
             // a new leader, which every lease waits for, needs no sync here.
@@ -79,9 +72,10 @@ impl<D: Disk> StateMachine<D> {
         }
         self.progress = progress;
         if changed {
-            self.control = Arc::new(control);
-            // An error means that the node is shutting down.
-            let _ = self.published.send(self.control.clone());
+            self.published.send_if_modified(|published| {
+                *published = Arc::new(control);
+                true
+            });
         }
         Ok(())
     }
@@ -100,7 +94,7 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftStateMachine<TypeConfig<Rt>> f
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig<Rt>>>> + Unpin + OptionalSend,
     {
         let mut progress = self.progress.clone();
-        let mut control = (*self.control).clone();
+        let mut control = (*self.control()).clone();
         let mut answers = Vec::new();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
@@ -108,7 +102,7 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftStateMachine<TypeConfig<Rt>> f
             let applied = match entry.payload {
                 EntryPayload::Blank => Applied::Done,
                 EntryPayload::Normal(normal) => {
-                    let applied = control.apply_entry(&normal, self.rules);
+                    let applied = control.apply_entry(&normal, self.store.rules());
                     self.observer.applied(entry.log_id.index, &normal.command, &applied);
                     applied
                 }

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::runtime::NodeEnv;
 
-use super::handle::RaftInstance;
+use super::handle::{RaftInstance, no_election_ms};
 
 /// A leader gives up if one write takes longer. Another member's disk may be faster.
 const DISK_LIMIT: Duration = Duration::from_millis(600);
@@ -101,8 +101,8 @@ impl<E: NodeEnv> RaftInstance<E> {
             let metrics = metrics.borrow_watched();
             (metrics.running_state.is_ok(), metrics.state == ServerState::Leader)
         };
-        let no_election = Duration::from_millis(self.options.no_election_ms());
-        let heartbeat = Duration::from_millis(self.options.heartbeat_ms);
+        let no_election = Duration::from_millis(no_election_ms(&self.config));
+        let heartbeat = Duration::from_millis(self.config.raft_heartbeat_ms);
         let disk_answers = self.disk_contact.note(self.store.write_order().unfinished());
         let plan =
             tick_plan(leads, disk_answers, self.leader_contact.silence(), no_election, heartbeat);

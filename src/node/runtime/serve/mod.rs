@@ -54,7 +54,9 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E
     };
     match request {
         Request::Stamped(..) => reply.send(Response::Refused("stamped twice".into())),
-        Request::HasSent(stamp) => reply.send(Response::HasSent(context.process.has_sent(stamp))),
+        Request::HasSent(stamp) => {
+            reply.send(Response::HasSent(context.raft.process().has_sent(stamp)))
+        }
         Request::Recall => {
             let version_seen = context.senders().version_of(from);
             reply.send(Response::Recalled { progress: context.raft.progress(), version_seen });

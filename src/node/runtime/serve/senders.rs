@@ -9,7 +9,6 @@
 //! they come from the address that was dialled.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +23,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::env::{Clock, Entropy, Network, NetworkError, Peer};
 use crate::runtime::NodeEnv;
 use crate::runtime::context::NodeContext;
+use crate::runtime::questions::moved_members::NewAddresses;
 use crate::runtime::wire::{Request, Response};
 
 /// How many of its requests a process remembers: more than a Raft leader sends while one of them
@@ -66,7 +66,7 @@ pub enum Doubt {
 }
 
 /// This process, as a sender of requests.
-pub struct OwnProcess {
+pub(crate) struct OwnProcess {
     node: NodeId,
     number: u64,
     draw: Box<dyn Fn() -> u64 + Send + Sync>,
@@ -77,6 +77,8 @@ pub struct OwnProcess {
     /// The members that have answered with another store ID, as they do after a recovery.
     other_stores: Mutex<BTreeSet<NodeId>>,
     pub(crate) met_other_store: Notify,
+    /// Where it finds the members that are not at their recorded addresses.
+    pub(crate) new_addresses: NewAddresses,
 }
 
 impl OwnProcess {
@@ -90,6 +92,7 @@ impl OwnProcess {
             changed: Notify::new(),
             other_stores: Mutex::default(),
             met_other_store: Notify::new(),
+            new_addresses: NewAddresses::default(),
         }
     }
 
@@ -169,12 +172,6 @@ impl OwnProcess {
         };
         self.changed.notify_one();
         why
-    }
-}
-
-impl fmt::Debug for OwnProcess {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "OwnProcess({})", self.node)
     }
 }
 
@@ -336,7 +333,7 @@ pub(crate) async fn check<E: NodeEnv>(
     is_from_leader: bool,
 ) -> Result<(), Doubt> {
     if context.senders().believes(&claim) {
-        context.process.note_reached();
+        context.raft.process().note_reached();
         return Ok(());
     }
     // The sender should get the reason before it gives up. The answer is still useful after that.

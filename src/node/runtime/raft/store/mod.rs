@@ -135,6 +135,10 @@ impl<D: Disk> Store<D> {
         self.store.store_id
     }
 
+    pub(super) fn rules(&self) -> Rules {
+        self.store.rules
+    }
+
     /// Whether a log entry newer than `after` matches `is_wanted`, committed or not.
     pub(super) fn has_after(
         &self,
@@ -185,16 +189,19 @@ impl<D: Disk> Store<D> {
         (cache.vote, cache.entries.last_key_value().map(|(_, it)| it.log_id).max(cache.purged))
     }
 
-    /// The boot mark that the store had when it was opened.
-    pub(super) fn boot_mark(&self) -> Option<String> {
+    /// The [`Disk::boot_mark`] under which this member last made sure that it has forgotten
+    /// nothing, as the store had it when it was opened.
+    pub(crate) fn boot_mark(&self) -> Option<String> {
         self.cache().boot_mark.clone()
     }
 
-    pub(super) async fn save_boot_mark(&self, mark: &str) -> io::Result<()> {
+    pub(crate) async fn save_boot_mark(&self, mark: &str) -> io::Result<()> {
         self.save(BOOT_MARK, serde_json::to_vec(mark)?).await
     }
 
-    pub(super) async fn save_recovery(&self, first: &ControlState) -> io::Result<()> {
+    /// Saves the first control state after a recovery. The store begins again with it when it is
+    /// opened the next time.
+    pub(crate) async fn save_recovery(&self, first: &ControlState) -> io::Result<()> {
         self.save(RECOVERY, serde_json::to_vec(first)?).await
     }
 
