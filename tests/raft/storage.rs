@@ -243,7 +243,7 @@ fn a_damaged_file_causes_no_panic_and_is_not_changed() {
             let disk = MemoryDisk::holding(bytes.clone());
             match try_open(&disk, owner(1)).await {
                 Ok(_) => {}
-                Err(OpenError::Damaged { .. }) => {
+                Err(OpenError::Damaged(_)) => {
                     refused += 1;
                     assert!(disk.0.bytes() == bytes, "a damaged file was written to");
                 }

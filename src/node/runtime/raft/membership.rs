@@ -12,7 +12,7 @@ use pg_replica_protocol::ids::NodeId;
 
 use crate::runtime::NodeEnv;
 
-use super::handle::{RaftHandle, view};
+use super::handle::RaftHandle;
 use super::types::{Membership, Payload, RaftNode, TypesOf};
 
 impl<E: NodeEnv> RaftHandle<E> {
@@ -29,44 +29,28 @@ impl<E: NodeEnv> RaftHandle<E> {
         let target = TargetMembership::new(&voters, members)?;
         loop {
             let present = self.0.raft.metrics().borrow_watched().membership_config.clone();
-            let MembershipStep::Write { membership, new_voters } =
-                target.next(present.membership())?
-            else {
-                return Ok(());
-            };
-            self.await_replication(&new_voters).await?;
+            let Some(step) = target.next(present.membership())? else { return Ok(()) };
+            self.await_replication(&step.new_voters).await?;
             let expected =
                 Precondition::LastMembershipLogId { last_membership_log_id: *present.log_id() };
-            self.write_membership(membership, expected).await?;
+            self.write_membership(step.membership, expected).await?;
         }
     }
 
     /// Waits until these members have nearly the whole Raft log. A voter without it would count for
     /// the quorum, but could not help to commit.
     async fn await_replication(&self, new_voters: &BTreeSet<u64>) -> Result<(), String> {
-        let mut metrics = self.0.raft.metrics();
-        let lagging = |behind: &BTreeMap<NodeId, u64>| {
-            let new_voters =
-                new_voters.iter().map(|id| NodeId(*id)).filter(|id| *id != self.0.config.node);
-            new_voters
-                .into_iter()
-                .find(|id| behind.get(id).is_none_or(|lag| *lag > NEAR_ENTRIES_MAX))
+        let lagging = || {
+            let (own, behind) = (self.0.config.node, self.view().behind);
+            let mut others = new_voters.iter().map(|id| NodeId(*id)).filter(|id| *id != own);
+            others.find(|id| behind.get(id).is_none_or(|lag| *lag > NEAR_ENTRIES_MAX))
         };
-        let waited = E::Rt::timeout(self.request_timeout(), async {
-            while lagging(&view(&metrics.borrow_and_update(), &BTreeSet::new()).behind).is_some() {
-                if metrics.changed().await.is_err() {
-                    break;
-                }
-            }
-        });
+        let mut metrics = self.0.raft.metrics();
+        let replicated = async { while lagging().is_some() && metrics.changed().await.is_ok() {} };
         // After a timeout, the check below reports what is missing.
-        let _ = waited.await;
-        match lagging(&self.view().behind) {
-            Some(member) => {
-                Err(format!("{member} has not received enough of the Raft log to vote"))
-            }
-            None => Ok(()),
-        }
+        let _ = E::Rt::timeout(self.request_timeout(), replicated).await;
+        let Some(member) = lagging() else { return Ok(()) };
+        Err(format!("{member} has not received enough of the Raft log to vote"))
     }
 
     async fn write_membership(
@@ -98,18 +82,12 @@ struct TargetMembership {
     nodes: BTreeMap<u64, RaftNode>,
 }
 
-/// The next step.
+/// The next membership to write.
 #[derive(Debug)]
-enum MembershipStep {
-    /// None: the target is reached.
-    Done,
-    /// Write this membership, after `new_voters` have received the Raft log.
-    Write {
-        /// The next membership.
-        membership: Membership,
-        /// The members that get a vote in this step.
-        new_voters: BTreeSet<u64>,
-    },
+struct MembershipStep {
+    membership: Membership,
+    /// The members that get a vote in this step. They have to receive the Raft log first.
+    new_voters: BTreeSet<u64>,
 }
 
 impl TargetMembership {
@@ -127,8 +105,8 @@ impl TargetMembership {
         })
     }
 
-    /// The step that comes after the membership `present`.
-    fn next(&self, present: &Membership) -> Result<MembershipStep, String> {
+    /// The step that comes after the membership `present`; `None` if the target is reached.
+    fn next(&self, present: &Membership) -> Result<Option<MembershipStep>, String> {
         let configs = present.get_joint_config();
         let known: BTreeMap<u64, RaftNode> =
             present.nodes().map(|(id, node)| (*id, node.clone())).collect();
@@ -156,26 +134,22 @@ impl TargetMembership {
             };
             return write(next, known, new_voters);
         }
-        let kept: BTreeMap<u64, RaftNode> =
-            known.iter().filter(|(id, _)| self.nodes.contains_key(id)).map(clone_pair).collect();
+        let mut kept = known.clone();
+        kept.retain(|id, _| self.nodes.contains_key(id));
         if kept.len() < known.len() {
             return write(vec![last.clone()], kept, BTreeSet::new());
         }
-        Ok(MembershipStep::Done)
+        Ok(None)
     }
-}
-
-fn clone_pair((id, node): (&u64, &RaftNode)) -> (u64, RaftNode) {
-    (*id, node.clone())
 }
 
 fn write(
     configs: Vec<BTreeSet<u64>>,
     nodes: BTreeMap<u64, RaftNode>,
     new_voters: BTreeSet<u64>,
-) -> Result<MembershipStep, String> {
+) -> Result<Option<MembershipStep>, String> {
     let membership = Membership::new(configs, nodes).map_err(|error| error.to_string())?;
-    Ok(MembershipStep::Write { membership, new_voters })
+    Ok(Some(MembershipStep { membership, new_voters }))
 }
 
 #[cfg(test)]
@@ -202,10 +176,8 @@ mod tests {
     /// All memberships on the way from `present` to the target.
     fn path(target: &TargetMembership, present: Membership) -> Vec<Membership> {
         let mut path = vec![present];
-        while let MembershipStep::Write { membership, .. } =
-            target.next(path.last().unwrap()).unwrap()
-        {
-            path.push(membership);
+        while let Some(step) = target.next(path.last().unwrap()).unwrap() {
+            path.push(step.membership);
             assert!(path.len() < 10, "the target is never reached");
         }
         path.remove(0);

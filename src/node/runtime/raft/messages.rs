@@ -87,7 +87,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         let is_heartbeat = request.entries.is_empty();
         let raft = &self.0.raft;
         let mut answer = pin!(raft.append_entries(request));
-        if is_heartbeat && self.0.store.write_order().unfinished().is_some() {
+        if is_heartbeat && self.0.store.unfinished_write().is_some() {
             let patience = pin!(E::Rt::sleep(HEARTBEAT_PATIENCE));
             if let Either::Left((answer, _)) = select(answer.as_mut(), patience).await {
                 return answer;

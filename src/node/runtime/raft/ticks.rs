@@ -103,7 +103,7 @@ impl<E: NodeEnv> RaftInstance<E> {
         };
         let no_election = Duration::from_millis(no_election_ms(&self.config));
         let heartbeat = Duration::from_millis(self.config.raft_heartbeat_ms);
-        let disk_answers = self.disk_contact.note(self.store.write_order().unfinished());
+        let disk_answers = self.disk_contact.note(self.store.unfinished_write());
         let plan =
             tick_plan(leads, disk_answers, self.leader_contact.silence(), no_election, heartbeat);
         self.raft.runtime_config().tick(plan.library_ticks);

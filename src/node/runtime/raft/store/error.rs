@@ -4,6 +4,8 @@ use pg_replica_protocol::ids::NodeId;
 
 use crate::env::DiskError;
 
+use super::FILE;
+
 /// Why the Raft store cannot be used. Nothing was written to it.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -11,24 +13,14 @@ pub enum OpenError {
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// The file could not be read or written.
-    #[error("cannot use {file}: {cause}")]
-    Unusable {
-        /// The file's name.
-        file: &'static str,
-        /// The error.
-        cause: std::io::Error,
-    },
+    #[error("cannot use {FILE}: {0}")]
+    Unusable(std::io::Error),
     /// The file's content is not valid.
     #[error(
-        "{file} is damaged ({cause}); remove this member from the cluster, empty its data \
+        "{FILE} is damaged ({0}); remove this member from the cluster, empty its data \
          directory, and add it again under a new number"
     )]
-    Damaged {
-        /// The file's name.
-        file: &'static str,
-        /// The problem.
-        cause: String,
-    },
+    Damaged(String),
     /// The store belongs to another cluster.
     #[error(
         "the Raft store belongs to cluster {found:?}, but this node is configured for cluster \

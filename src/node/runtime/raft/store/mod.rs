@@ -82,7 +82,7 @@ pub struct StoredState {
 }
 
 /// The store. Clones share everything.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Store<D: Disk> {
     disk: D,
     store: Arc<OpenStore>,
@@ -211,9 +211,9 @@ impl<D: Disk> Store<D> {
         self.cache().first_after_recovery.clone()
     }
 
-    /// The writes in progress.
-    pub(super) fn write_order(&self) -> Arc<WriteOrder> {
-        self.store.order.clone()
+    /// The number of the oldest write that has not ended; `None` if all have.
+    pub(super) fn unfinished_write(&self) -> Option<u64> {
+        self.store.order.unfinished()
     }
 
     /// Stores the applied state. `control` is `None` if it has not changed. Without `sync`, it is
@@ -260,19 +260,15 @@ impl<D: Disk> Store<D> {
     {
         turn.begin().await;
         let store = self.store.clone();
-        self.disk
-            .run(move || store.gate.allow_writes(|| commit(&store.database, durability, work)))
-            .await
+        let write = move || {
+            let database = store.database.as_ref().ok_or(redb::Error::DatabaseClosed);
+            store.gate.allow_writes(|| commit(database?, durability, work))
+        };
+        self.disk.run(write).await
     }
 
     fn cache(&self) -> MutexGuard<'_, RaftLogCache> {
         self.store.cache.lock()
-    }
-}
-
-impl<D: Disk> Clone for Store<D> {
-    fn clone(&self) -> Self {
-        Self { disk: self.disk.clone(), store: self.store.clone() }
     }
 }
 
@@ -289,8 +285,7 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogReader<TypeConfig<Rt>> for 
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let bounds = (range.start_bound().cloned(), range.end_bound().cloned());
-        Ok(self.cache().entries.range(bounds).map(|(_, entry)| entry.clone()).collect())
+        Ok(self.cache().entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -330,11 +325,8 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
         for entry in &entries {
             rows.push((entry.log_id.index, serde_json::to_vec(entry)?));
         }
-        let durability = if !self.store.rules.sync_raft_log_before_reply() {
-            Durability::None
-        } else {
-            Durability::Immediate
-        };
+        let sync = self.store.rules.sync_raft_log_before_reply();
+        let durability = if sync { Durability::Immediate } else { Durability::None };
         let last = entries.last().map(|entry| entry.log_id);
         self.cache().entries.extend(entries.into_iter().map(|e| (e.log_id.index, e)));
         // The Raft library does nothing else while this function runs, so a slow disk would delay
@@ -384,18 +376,13 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
     }
 }
 
-fn commit<F>(
-    database: &Option<Database>,
+fn commit(
+    database: &Database,
     durability: Durability,
-    work: F,
-) -> Result<(), redb::Error>
-where
-    F: FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
-{
-    let database = database.as_ref().ok_or(redb::Error::DatabaseClosed)?;
+    work: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+) -> Result<(), redb::Error> {
     let mut transaction = database.begin_write()?;
     transaction.set_durability(durability)?;
     work(&transaction)?;
-    transaction.commit()?;
-    Ok(())
+    Ok(transaction.commit()?)
 }

@@ -17,7 +17,7 @@ use crate::runtime::raft::types::Entry;
 use super::begin_again::begin_again;
 use super::file::{self, FileState, MARKER, WriteGate};
 use super::{
-    APPLIED, AppliedProgress, BOOT_MARK, CONTROL, FILE, IDENTITY, LOG, META, OpenError, OpenStore,
+    APPLIED, AppliedProgress, BOOT_MARK, CONTROL, IDENTITY, LOG, META, OpenError, OpenStore,
     PRIMARY_POSITION, PURGED, RECOVERY, RaftLogCache, StoreOwner, StoredState, VOTE, commit,
 };
 
@@ -52,31 +52,24 @@ pub(super) fn open_file<F: redb::StorageBackend>(
     owner: &StoreOwner,
     rules: Rules,
 ) -> Result<(OpenStore, StoredState), OpenError> {
-    let unusable = |cause| OpenError::Unusable { file: FILE, cause };
-    let found = file::inspect(&file).map_err(unusable)?;
-    let (new, known) = match found {
+    let (new, known) = match file::inspect(&file).map_err(OpenError::Unusable)? {
         FileState::New => (true, None),
-        FileState::Damaged(cause) => return Err(OpenError::Damaged { file: FILE, cause }),
+        FileState::Damaged(cause) => return Err(OpenError::Damaged(cause)),
         // On a damaged file, redb may panic instead of returning an error.
-        FileState::Sound(copy) => {
-            let contents = file::catch_panic(|| read(&copy))
-                .unwrap_or_else(|cause| Err(ReadError::Damaged(cause.to_string())));
-            (false, contents.map_err(OpenError::from)?)
-        }
+        FileState::Sound(copy) => (false, file::catch_panic(|| read(&copy)).map_err(damaged)??),
     };
     if let Some(contents) = &known {
         check_owner(&contents.identity, owner)?;
     }
     let gate = WriteGate::default();
-    let database = Some(file::open(file, new, &gate).map_err(unusable)?);
-    let contents = match known {
-        Some(contents) => gate
-            .allow_writes(|| carry_out_recovery(&database, contents, owner))
-            .map_err(unusable)?,
-        None => gate.allow_writes(|| create_store(&database, owner)).map_err(unusable)?,
-    };
+    let database = file::open(file, new, &gate).map_err(OpenError::Unusable)?;
+    let contents = gate.allow_writes(|| match known {
+        Some(contents) => carry_out_recovery(&database, contents, owner),
+        None => create_store(&database, owner),
+    });
+    let contents = contents.map_err(OpenError::Unusable)?;
     let store = OpenStore {
-        database,
+        database: Some(database),
         gate,
         cache: Mutex::new(contents.cache),
         order: Arc::default(),
@@ -88,7 +81,7 @@ pub(super) fn open_file<F: redb::StorageBackend>(
 
 /// Begins again if a recovery was saved that the control state does not have yet.
 fn carry_out_recovery(
-    database: &Option<Database>,
+    database: &Database,
     contents: Contents,
     owner: &StoreOwner,
 ) -> Result<Contents, redb::Error> {
@@ -101,12 +94,12 @@ fn carry_out_recovery(
     let identity = StoreIdentity { store_id, ..contents.identity };
     let identity = serde_json::to_vec(&identity).map_err(io::Error::from)?;
     commit(database, Durability::Immediate, |it| begin_again(it, &first, &identity))?;
-    let contents = database.as_ref().and_then(|database| read(database).ok()?);
+    let contents = read(database).ok().flatten();
     contents.ok_or_else(|| io::Error::other("the recovered store cannot be read").into())
 }
 
 /// Writes the identity into a new store.
-fn create_store(database: &Option<Database>, owner: &StoreOwner) -> Result<Contents, redb::Error> {
+fn create_store(database: &Database, owner: &StoreOwner) -> Result<Contents, redb::Error> {
     let identity = StoreIdentity {
         marker: MARKER.to_owned(),
         format: FORMAT,
@@ -114,8 +107,7 @@ fn create_store(database: &Option<Database>, owner: &StoreOwner) -> Result<Conte
         node: owner.node,
         store_id: owner.new_store_id,
     };
-    let bytes = serde_json::to_vec(&identity)
-        .map_err(|cause| redb::Error::Io(std::io::Error::other(cause)))?;
+    let bytes = serde_json::to_vec(&identity).map_err(io::Error::from)?;
     commit(database, Durability::Immediate, |transaction| {
         transaction.open_table(LOG)?;
         transaction.open_table(META)?.insert(IDENTITY, bytes.as_slice())?;
@@ -139,56 +131,35 @@ fn check_owner(identity: &StoreIdentity, owner: &StoreOwner) -> Result<(), OpenE
     Ok(())
 }
 
-enum ReadError {
-    Damaged(String),
-    Newer(String),
-}
-
-impl From<ReadError> for OpenError {
-    fn from(error: ReadError) -> Self {
-        match error {
-            ReadError::Damaged(cause) => Self::Damaged { file: FILE, cause },
-            ReadError::Newer(what) => Self::Newer(what),
-        }
-    }
-}
-
-impl<E: Into<redb::Error>> From<E> for ReadError {
-    fn from(error: E) -> Self {
-        Self::Damaged(error.into().to_string())
-    }
+fn damaged(cause: impl ToString) -> OpenError {
+    OpenError::Damaged(cause.to_string())
 }
 
 /// Reads the whole store. Returns `None` if nothing was ever written to it.
-fn read(database: &Database) -> Result<Option<Contents>, ReadError> {
-    let transaction = database.begin_read()?;
+fn read(database: &Database) -> Result<Option<Contents>, OpenError> {
+    let transaction = database.begin_read().map_err(damaged)?;
     let meta = match transaction.open_table(META) {
         Ok(meta) => meta,
         Err(TableError::TableDoesNotExist(_)) => return Ok(None),
-        Err(error) => return Err(error.into()),
+        Err(error) => return Err(damaged(error)),
     };
-    let envelope: Option<StoredFormat> = value(&meta, IDENTITY)?;
-    match envelope {
-        Some(StoredFormat { format }) if format > FORMAT => {
-            return Err(ReadError::Newer(format!(
-                "it has format {format}, and this version reads formats up to {FORMAT}"
-            )));
-        }
-        Some(_) => {}
-        None => return Err(ReadError::Damaged("it has no identity".into())),
+    let no_identity = || damaged("it has no identity");
+    let StoredFormat { format } = value(&meta, IDENTITY)?.ok_or_else(no_identity)?;
+    if format > FORMAT {
+        return Err(OpenError::Newer(format!(
+            "it has format {format}, and this version reads formats up to {FORMAT}"
+        )));
     }
-    let Some(identity) = value(&meta, IDENTITY)? else {
-        return Err(ReadError::Damaged("it has no identity".into()));
-    };
+    let identity = value(&meta, IDENTITY)?.ok_or_else(no_identity)?;
     let mut entries = BTreeMap::new();
-    for row in transaction.open_table(LOG)?.iter()? {
-        let (index, bytes) = row?;
+    for row in transaction.open_table(LOG).map_err(damaged)?.iter().map_err(damaged)? {
+        let (index, bytes) = row.map_err(damaged)?;
         entries.insert(index.value(), parse("log entry", bytes.value())?);
     }
-    let control = match meta.get(CONTROL)? {
+    let control = match meta.get(CONTROL).map_err(damaged)? {
         Some(bytes) => control::decode(bytes.value()).map_err(|error| match error {
-            control::SnapshotError::Newer { .. } => ReadError::Newer(error.to_string()),
-            control::SnapshotError::Damaged(_) => ReadError::Damaged(error.to_string()),
+            control::SnapshotError::Newer { .. } => OpenError::Newer(error.to_string()),
+            control::SnapshotError::Damaged(_) => damaged(error),
         })?,
         None => ControlState::default(),
     };
@@ -208,13 +179,10 @@ fn read(database: &Database) -> Result<Option<Contents>, ReadError> {
 fn value<T: DeserializeOwned>(
     meta: &impl ReadableTable<&'static str, &'static [u8]>,
     key: &'static str,
-) -> Result<Option<T>, ReadError> {
-    match meta.get(key)? {
-        Some(bytes) => parse(key, bytes.value()).map(Some),
-        None => Ok(None),
-    }
+) -> Result<Option<T>, OpenError> {
+    meta.get(key).map_err(damaged)?.map(|bytes| parse(key, bytes.value())).transpose()
 }
 
-fn parse<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, ReadError> {
-    serde_json::from_slice(bytes).map_err(|cause| ReadError::Damaged(format!("{what}: {cause}")))
+fn parse<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, OpenError> {
+    serde_json::from_slice(bytes).map_err(|cause| damaged(format!("{what}: {cause}")))
 }

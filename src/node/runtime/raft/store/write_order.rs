@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 /// Runs the writes in the order in which they were requested, also those that run in the
 /// background.
 #[derive(Debug, Default)]
-pub(crate) struct WriteOrder {
+pub(super) struct WriteOrder {
     /// Closed when the last requested write has ended.
     last: Mutex<Option<oneshot::Receiver<()>>>,
     requested: AtomicU64,
@@ -32,7 +32,7 @@ impl WriteOrder {
     }
 
     /// The number of the oldest write that has not ended; `None` if all have.
-    pub(crate) fn unfinished(&self) -> Option<u64> {
+    pub(super) fn unfinished(&self) -> Option<u64> {
         let ended = self.ended.load(Ordering::Relaxed);
         (ended < self.requested.load(Ordering::Relaxed)).then_some(ended)
     }
