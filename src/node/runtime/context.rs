@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::select;
 use openraft_rt::AsyncRuntime;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pg_replica_protocol::ha::{Ask, Event, OperatorRequest, Report};
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -56,9 +56,20 @@ pub(crate) struct NodeContext<E: NodeEnv> {
 }
 
 impl<E: NodeEnv> NodeContext<E> {
-    /// Sends an event to the loop. Does nothing if the loop has ended.
+    /// Sends an input to the loop. Does nothing if the loop has ended: a request then times out.
+    pub(super) async fn send(&self, input: NodeInput<E>) {
+        let _ = self.inbox.send(input).await;
+    }
+
+    /// Sends an event to the core.
     pub(super) async fn send_event(&self, event: Event) {
-        let _ = self.inbox.send(NodeInput::Event(Box::new(event))).await;
+        self.send(NodeInput::Event(Box::new(event))).await;
+    }
+
+    /// The same from inside the loop, which must not wait for room in its own inbox.
+    pub(super) fn post_event(self: &Arc<Self>, event: Event) {
+        let context = self.clone();
+        self.spawn(async move { context.send_event(event).await });
     }
 
     /// Sends a request in which this member speaks for itself.
@@ -70,10 +81,6 @@ impl<E: NodeEnv> NodeContext<E> {
     ) -> Result<Response<E::Rt>, NetworkError> {
         let version = self.raft.control().version;
         self.raft.process().call(self.env.network(), (peer, version), request, deadline).await
-    }
-
-    pub(super) fn senders(&self) -> MutexGuard<'_, Senders> {
-        self.senders.lock()
     }
 
     /// Starts a task that is dropped when the node ends. Boxed, because the future is many

@@ -13,8 +13,8 @@ use pg_replica_protocol::postgres::{Outcome, PostgresError};
 use crate::env::ReplyTo;
 
 use super::NodeEnv;
-use super::context::{NodeContext, NodeInput};
-use super::node::{Node, PendingReply};
+use super::context::NodeContext;
+use super::node::NodeLoop;
 use super::postgres::{GuardCommand, QueuedOperation, observe, run_check};
 use super::questions::standing;
 use super::raft::{Proposal, RaftNode};
@@ -25,7 +25,7 @@ use super::wire::{Request, Response};
 /// expects, or the order that it carries out.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(600);
 
-impl<E: NodeEnv> Node<E> {
+impl<E: NodeEnv> NodeLoop<E> {
     pub(super) fn execute(&mut self, action: Action) {
         let context = self.context.clone();
         match action {
@@ -44,8 +44,12 @@ impl<E: NodeEnv> Node<E> {
                 self.send_heartbeat(to, promise, sent, report, ask);
             }
             Action::ConfirmLeadership { request } => self.context.spawn(confirm(context, request)),
-            Action::AnswerHeartbeat { request, answer } => self.reply_to_heartbeat(request, answer),
-            Action::AnswerOperator { request, answer } => self.reply_to_operator(request, answer),
+            Action::AnswerHeartbeat { request, answer } => {
+                self.answer(request, Response::Heartbeat(answer))
+            }
+            Action::AnswerOperator { request, answer } => {
+                self.answer(request, answer.map_or_else(Response::Refused, Response::Accepted))
+            }
             Action::Propose { id, through_leader, command } => {
                 self.context.spawn(propose(context, id, through_leader, *command));
             }
@@ -78,7 +82,7 @@ impl<E: NodeEnv> Node<E> {
         // The core forgets the primary's WAL position in a restart; the Raft store keeps it.
         report.primary_position = report.primary_position.max(self.context.raft.primary_position());
         report.awaited_voters = standing::awaited_voters(&self.context);
-        report.notices = self.context.senders().notices(sent);
+        report.notices = self.context.senders.lock().notices(sent);
         report.notices.extend(standing::notice(&self.context, sent).map(|it| (report.node, it)));
         report.notices.extend(self.context.recoveries.notice(sent).map(|it| (report.node, it)));
         report.zone.clone_from(&self.context.config.zone);
@@ -91,14 +95,16 @@ impl<E: NodeEnv> Node<E> {
         }
         if promise {
             let answer = Some(promise_lease(&context, &report, ask));
-            let event = Event::HeartbeatAnswered { to, sent, answer };
-            self.context.spawn(async move { context.send_event(event).await });
+            context.post_event(Event::HeartbeatAnswered { to, sent, answer });
             return;
         }
         context.note_written_history(&report);
-        let request = self.add_pending_reply(PendingReply::Own { sent });
-        let event = Event::Heartbeat { request, report, ask };
-        self.context.spawn(async move { context.send_event(event).await });
+        let request = self.await_answer(ReplyTo::new(move |response: Response<E::Rt>| {
+            if let Response::Heartbeat(answer) = response {
+                context.post_event(Event::HeartbeatAnswered { to, sent, answer: Some(answer) });
+            }
+        }));
+        self.context.post_event(Event::Heartbeat { request, report, ask });
     }
 
     fn queue_operation(&self, operation: QueuedOperation) {
@@ -106,9 +112,7 @@ impl<E: NodeEnv> Node<E> {
             let id = rejected.into_inner().id;
             let why =
                 PostgresError::Transient("too many operations are waiting for PostgreSQL".into());
-            let event = Event::OperationDone { id, outcome: Outcome::Failed(why) };
-            let context = self.context.clone();
-            self.context.spawn(async move { context.send_event(event).await });
+            self.context.post_event(Event::OperationDone { id, outcome: Outcome::Failed(why) });
         }
     }
 
@@ -117,31 +121,7 @@ impl<E: NodeEnv> Node<E> {
             && let GuardCommand::Arm { id, lease, .. } = rejected.into_inner()
         {
             // The guard is too far behind. Without its deadline, the lease must not be used.
-            let context = self.context.clone();
-            let event = Event::GuardArmed { id, lease, ok: false };
-            self.context.spawn(async move { context.send_event(event).await });
-        }
-    }
-
-    fn reply_to_heartbeat(&mut self, request: RequestId, answer: HeartbeatReply) {
-        match self.pending_replies.remove(&request) {
-            Some(PendingReply::Remote(reply)) => reply.send(Response::Heartbeat(answer)),
-            Some(PendingReply::Own { sent }) => {
-                let context = self.context.clone();
-                let to = context.config.node;
-                let event = Event::HeartbeatAnswered { to, sent, answer: Some(answer) };
-                self.context.spawn(async move { context.send_event(event).await });
-            }
-            Some(PendingReply::Operator(_)) | None => {}
-        }
-    }
-
-    fn reply_to_operator(&mut self, request: RequestId, answer: Result<String, String>) {
-        if let Some(PendingReply::Operator(reply)) = self.pending_replies.remove(&request) {
-            reply.send(match answer {
-                Ok(what) => Response::Accepted(what),
-                Err(why) => Response::Refused(why),
-            });
+            self.context.post_event(Event::GuardArmed { id, lease, ok: false });
         }
     }
 }
@@ -237,36 +217,4 @@ pub(super) fn promise_lease<E: NodeEnv>(
         Ask::Nothing | Ask::IsCurrent => None,
     };
     HeartbeatReply { promise, ..HeartbeatReply::nothing(context.raft.view().leader) }
-}
-
-/// Passes a heartbeat of another member to the loop.
-pub(super) async fn pass_heartbeat_to_loop<E: NodeEnv>(
-    context: &NodeContext<E>,
-    report: Box<Report>,
-    ask: Ask,
-    reply: ReplyTo<Response<E::Rt>>,
-) {
-    // If the loop has ended, the caller's request times out.
-    let _ = context.inbox.send(NodeInput::Heartbeat { report, ask, reply }).await;
-}
-
-/// Proposes a command that another member or a client has sent to this member.
-pub(super) async fn submit_for_caller<E: NodeEnv>(
-    context: &NodeContext<E>,
-    command: Command,
-    may_forward: bool,
-) -> Response<E::Rt> {
-    if may_forward {
-        return match submit_command(context, true, command).await {
-            Some(applied) => Response::Proposed(applied),
-            None => Response::Refused(
-                "the outcome is unknown; send the order again with the same ID".into(),
-            ),
-        };
-    }
-    match context.raft.propose(command).await {
-        Proposal::Applied(applied) => Response::Proposed(applied),
-        Proposal::NotLeader(_) => Response::Refused("this member is not the Raft leader".into()),
-        Proposal::Unknown => Response::Refused("the outcome is unknown".into()),
-    }
 }

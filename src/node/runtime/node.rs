@@ -2,6 +2,7 @@
 //! returns.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +10,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use openraft_rt::AsyncRuntime;
 use parking_lot::Mutex;
-use pg_replica_protocol::control::ControlState;
-use pg_replica_protocol::ha::{Action, Core, Event, RaftView, RequestId};
+use pg_replica_protocol::ha::{Core, Event, RaftView, RequestId};
 use pg_replica_protocol::ids::{Moment, Term, UnixTime};
 use tokio::sync::{Semaphore, mpsc};
 
@@ -59,16 +59,6 @@ pub enum RunError {
     Recovered,
 }
 
-/// Where to send the core's answer to a request.
-pub(super) enum PendingReply<E: NodeEnv> {
-    /// To another member, whose heartbeat it was.
-    Remote(ReplyTo<Response<E::Rt>>),
-    /// Back to the core, because it was this member's own heartbeat.
-    Own { sent: Moment },
-    /// To an operator.
-    Operator(ReplyTo<Response<E::Rt>>),
-}
-
 /// Stops all tasks of the node when it is dropped.
 struct StopTasksOnDrop(Arc<Semaphore>);
 
@@ -79,12 +69,14 @@ impl Drop for StopTasksOnDrop {
 }
 
 /// The state of the loop.
-pub(super) struct Node<E: NodeEnv> {
+pub(super) struct NodeLoop<E: NodeEnv> {
     pub(super) context: Arc<NodeContext<E>>,
-    pub(super) pending_replies: BTreeMap<RequestId, PendingReply<E>>,
+    core: Core,
+    /// Where to send the core's answer to each request.
+    pending_replies: BTreeMap<RequestId, ReplyTo<Response<E::Rt>>>,
+    last_request: RequestId,
     pub(super) guard_commands: mpsc::Sender<GuardCommand>,
     pub(super) queued_operations: mpsc::Sender<QueuedOperation>,
-    next_request: u64,
 }
 
 /// Runs a node until it fails. All of its tasks have ended when this returns.
@@ -99,7 +91,7 @@ pub async fn run<E: NodeEnv>(
     let config = Arc::new(config);
     let raft = RaftHandle::open(&env, config.clone(), observer.clone()).await?;
     raft.begin_asking();
-    let (inbox, events) = mpsc::channel(INBOX_MAX);
+    let (inbox, inputs) = mpsc::channel(INBOX_MAX);
     let ended = Arc::new(Semaphore::new(0));
     let ending = StopTasksOnDrop(ended.clone());
     let context = Arc::new(NodeContext {
@@ -115,14 +107,14 @@ pub async fn run<E: NodeEnv>(
         recoveries: Recoveries::default(),
         ended,
     });
-    let error = run_loop(&context, events).await;
+    let Err(error) = run_loop(&context, inputs).await;
     drop(ending);
     // A disk that hangs must not keep the node running.
     let _ = E::Rt::timeout(SHUTDOWN_LIMIT, context.raft.shutdown()).await;
     Err(error)
 }
 
-fn start_tasks<E: NodeEnv>(context: &Arc<NodeContext<E>>) -> Node<E> {
+fn start_tasks<E: NodeEnv>(context: &Arc<NodeContext<E>>) -> NodeLoop<E> {
     context.spawn(serve::serve(context.clone()));
     context.spawn(bootstrap::bootstrap_cluster(context.clone()));
     context.spawn(standing::keep_standing(context.clone()));
@@ -139,84 +131,109 @@ fn start_tasks<E: NodeEnv>(context: &Arc<NodeContext<E>>) -> Node<E> {
     context.spawn(record_history(context.clone()));
     context.spawn(context.raft.clone().save_primary_positions());
 
-    let pending_replies = BTreeMap::new();
-    Node {
+    NodeLoop {
         context: context.clone(),
-        pending_replies,
+        core: Core::new(context.config.node, context.config.rules),
+        pending_replies: BTreeMap::new(),
+        last_request: RequestId(0),
         guard_commands,
         queued_operations,
-        next_request: 0,
     }
 }
 
-/// Starts all tasks and runs the loop. Returns the error that ended it.
+/// Starts all tasks and runs the loop, until an error ends it.
 async fn run_loop<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
-    mut events: mpsc::Receiver<NodeInput<E>>,
-) -> RunError {
-    let mut core = Core::new(context.config.node, context.config.rules);
+    mut inputs: mpsc::Receiver<NodeInput<E>>,
+) -> Result<Infallible, RunError> {
     let mut node = start_tasks(context);
-    let mut actions = Vec::new();
-    if is_other_cluster(context, &context.raft.control()) {
-        return other_cluster_error(context, &context.raft.control()).into();
-    }
     // The core first gets what the node knew before a restart: the control state and the guard's
     // deadline.
-    node.step(&mut core, Event::Control(context.raft.control()), &mut actions).await;
+    let control = context.raft.control();
+    bootstrap::check_cluster(&context.config, &control)?;
+    node.step(Event::Control(control));
     let armed = match context.env.guard() {
         Some(guard) => guard.armed().await.ok().flatten(),
         None => None,
     };
-    node.step(&mut core, Event::Started { armed }, &mut actions).await;
+    node.step(Event::Started { armed });
     loop {
-        let event = match next_input(context, &mut events, &core).await {
-            None => Event::Wake,
-            Some(NodeInput::Event(event)) => {
-                if let Event::Control(control) = &*event {
-                    // Several tasks send the control state, so an older one can arrive later.
-                    if control.version <= core.control().version {
-                        continue;
-                    }
-                    if is_other_cluster(context, control) {
-                        return other_cluster_error(context, control).into();
-                    }
-                }
-                *event
-            }
-            Some(NodeInput::Heartbeat { report, ask, reply }) => {
-                context.note_written_history(&report);
-                let request = node.add_pending_reply(PendingReply::Remote(reply));
-                Event::Heartbeat { request, report, ask }
-            }
-            Some(NodeInput::Reports { reply }) => {
-                reply.send(reports_of(&core, context.env.clock().now()));
-                continue;
-            }
-            Some(NodeInput::OperatorRequest { operator_request, reply }) => {
-                let request = node.add_pending_reply(PendingReply::Operator(reply));
-                Event::OperatorRequest { request, operator_request }
-            }
-            Some(NodeInput::DatabaseCopy { reply }) => {
-                let _ = reply.send(database_copy(&core));
-                continue;
-            }
-            Some(NodeInput::Fatal(error)) => return error,
-        };
-        node.step(&mut core, event, &mut actions).await;
+        match next_input(context, &mut inputs, node.core.next_wake()).await {
+            None => node.step(Event::Wake),
+            Some(input) => node.take(input)?,
+        }
     }
 }
 
-/// Whether the cluster in the control state is not the one that this node is configured for.
-fn is_other_cluster<E: NodeEnv>(context: &NodeContext<E>, control: &ControlState) -> bool {
-    !control.cluster.is_empty() && control.cluster != context.config.cluster
+/// The next input; `None` if the core's timer `wake` is due before it.
+async fn next_input<E: NodeEnv>(
+    context: &NodeContext<E>,
+    inputs: &mut mpsc::Receiver<NodeInput<E>>,
+    wake: Option<Moment>,
+) -> Option<NodeInput<E>> {
+    let Some(wake) = wake else { return inputs.recv().await };
+    if let Ok(input) = inputs.try_recv() {
+        return Some(input);
+    }
+    match select(pin!(inputs.recv()), pin!(context.env.clock().sleep_until(wake))).await {
+        Either::Left((input, _)) => input,
+        Either::Right(((), _)) => None,
+    }
 }
 
-fn other_cluster_error<E: NodeEnv>(
-    context: &NodeContext<E>,
-    control: &ControlState,
-) -> BootstrapError {
-    let (own, found) = (context.config.cluster.clone(), control.cluster.clone());
-    BootstrapError::OtherCluster { own, found }
+impl<E: NodeEnv> NodeLoop<E> {
+    fn take(&mut self, input: NodeInput<E>) -> Result<(), RunError> {
+        match input {
+            NodeInput::Event(event) => {
+                if let Event::Control(control) = &*event {
+                    // Several tasks send the control state, so an older one can arrive later.
+                    if control.version <= self.core.control().version {
+                        return Ok(());
+                    }
+                    bootstrap::check_cluster(&self.context.config, control)?;
+                }
+                self.step(*event);
+            }
+            NodeInput::Heartbeat { report, ask, reply } => {
+                self.context.note_written_history(&report);
+                let request = self.await_answer(reply);
+                self.step(Event::Heartbeat { request, report, ask });
+            }
+            NodeInput::OperatorRequest { operator_request, reply } => {
+                let request = self.await_answer(reply);
+                self.step(Event::OperatorRequest { request, operator_request });
+            }
+            NodeInput::Reports { reply } => {
+                reply.send(reports_of(&self.core, self.context.env.clock().now()));
+            }
+            NodeInput::DatabaseCopy { reply } => _ = reply.send(database_copy(&self.core)),
+            NodeInput::Fatal(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    fn step(&mut self, event: Event) {
+        let (now, mut actions) = (self.context.env.clock().now(), Vec::new());
+        self.core.step(now, event.clone(), &mut actions);
+        self.context.observer.stepped(now, &event, &actions, &self.core);
+        for action in actions {
+            self.execute(action);
+        }
+    }
+
+    /// Stores where to send the core's answer to a request, and returns the request's number.
+    pub(super) fn await_answer(&mut self, reply: ReplyTo<Response<E::Rt>>) -> RequestId {
+        self.last_request.0 += 1;
+        self.pending_replies.insert(self.last_request, reply);
+        self.last_request
+    }
+
+    /// Sends the core's answer to a request.
+    pub(super) fn answer(&mut self, request: RequestId, response: Response<E::Rt>) {
+        if let Some(reply) = self.pending_replies.remove(&request) {
+            reply.send(response);
+        }
+    }
 }
 
 fn database_copy(core: &Core) -> DatabaseCopy {
@@ -239,42 +256,6 @@ fn reports_of<Rt: AsyncRuntime + Send + Sync>(core: &Core, now: Moment) -> Respo
     Response::Reports { heard: heard.collect(), obstacle: core.obstacle() }
 }
 
-async fn next_input<E: NodeEnv>(
-    context: &NodeContext<E>,
-    events: &mut mpsc::Receiver<NodeInput<E>>,
-    core: &Core,
-) -> Option<NodeInput<E>> {
-    let Some(wake) = core.next_wake() else { return events.recv().await };
-    if let Ok(input) = events.try_recv() {
-        return Some(input);
-    }
-    let input = pin!(events.recv());
-    let sleep = pin!(context.env.clock().sleep_until(wake));
-    match select(input, sleep).await {
-        Either::Left((input, _)) => input,
-        Either::Right(((), _)) => None,
-    }
-}
-
-impl<E: NodeEnv> Node<E> {
-    async fn step(&mut self, core: &mut Core, event: Event, actions: &mut Vec<Action>) {
-        let now = self.context.env.clock().now();
-        core.step(now, event.clone(), actions);
-        self.context.observer.stepped(now, &event, actions, core);
-        for action in actions.drain(..) {
-            self.execute(action);
-        }
-    }
-
-    /// Stores where to send the answer to a request, and returns the request's number.
-    pub(super) fn add_pending_reply(&mut self, pending_replies: PendingReply<E>) -> RequestId {
-        self.next_request += 1;
-        let request = RequestId(self.next_request);
-        self.pending_replies.insert(request, pending_replies);
-        request
-    }
-}
-
 /// Sends an event to the core when the control state or the state of Raft changes.
 async fn watch_raft<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let mut reported = RaftView::default();
@@ -292,8 +273,7 @@ async fn watch_raft<E: NodeEnv>(context: Arc<NodeContext<E>>) {
             context.spawn(await_readiness(context.clone(), view.term));
         }
         if !context.raft.changed().await {
-            let _ = context.inbox.send(NodeInput::Fatal(RunError::StoreFailed)).await;
-            return;
+            return context.send(NodeInput::Fatal(RunError::StoreFailed)).await;
         }
     }
 }

@@ -67,7 +67,7 @@ pub(super) async fn survey<E: NodeEnv>(context: &NodeContext<E>, lost: BTreeSet<
     };
     let reached = join_all(lost.into_iter().map(answers)).await.into_iter().flatten().collect();
     let (reply, copy) = oneshot::channel();
-    let _ = context.inbox.send(NodeInput::DatabaseCopy { reply }).await;
+    context.send(NodeInput::DatabaseCopy { reply }).await;
     Survey {
         copy: copy.await.unwrap_or_default(),
         control: (*context.raft.control()).clone(),

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
-use pg_replica_protocol::control::{Command, Member, MemberTags};
+use pg_replica_protocol::control::{Command, ControlState, Member, MemberTags};
 use pg_replica_protocol::ids::{NodeId, StoreId};
 
 use crate::env::{Network, Peer};
 use crate::runtime::NodeEnv;
-use crate::runtime::config::InitialMember;
+use crate::runtime::config::{InitialMember, NodeConfig};
 use crate::runtime::context::{NodeContext, NodeInput};
 use crate::runtime::raft::{Proposal, RaftNode};
 use crate::runtime::wire::{Request, Response};
@@ -54,6 +54,20 @@ pub enum BootstrapError {
     },
 }
 
+/// Fails if the cluster in the control state is not the one that this node is configured for.
+pub(crate) fn check_cluster(
+    config: &NodeConfig,
+    control: &ControlState,
+) -> Result<(), BootstrapError> {
+    if control.cluster.is_empty() || control.cluster == config.cluster {
+        return Ok(());
+    }
+    Err(BootstrapError::OtherCluster {
+        own: config.cluster.clone(),
+        found: control.cluster.clone(),
+    })
+}
+
 /// Asks the other first members until Raft is initialised, and initialises it if that is this
 /// member's task. Reports a fatal error if this member has lost its store.
 pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) {
@@ -81,8 +95,7 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
             && !accept_lost_store
         {
             let error = BootstrapError::StoreLost { cluster: reply.cluster.clone(), node: own };
-            let _ = context.inbox.send(NodeInput::Fatal(error.into())).await;
-            return;
+            return context.send(NodeInput::Fatal(error.into())).await;
         }
         let is_first = voters(&context).next().is_some_and(|(node, _)| *node == own);
         let all_are_new = replies.len() + 1 == context.config.initial_members.len()

@@ -172,7 +172,7 @@ pub(crate) async fn save<E: NodeEnv>(
 ) -> Result<(), String> {
     let own = context.config.node;
     if let Err(why) = context.raft.store().save_recovery(first).await {
-        let _ = context.inbox.send(NodeInput::Fatal(RunError::StoreFailed)).await;
+        context.send(NodeInput::Fatal(RunError::StoreFailed)).await;
         return Err(format!("{own} cannot write to its Raft store: {why}"));
     }
     if first.members.contains_key(&own) {
@@ -187,7 +187,7 @@ pub(crate) async fn save<E: NodeEnv>(
     let ending = context.clone();
     context.spawn(async move {
         E::Rt::sleep(ANSWER_TIME).await;
-        let _ = ending.inbox.send(NodeInput::Fatal(RunError::Recovered)).await;
+        ending.send(NodeInput::Fatal(RunError::Recovered)).await;
     });
     Ok(())
 }

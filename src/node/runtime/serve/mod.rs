@@ -17,9 +17,9 @@ use pg_replica_protocol::ids::NodeId;
 
 use crate::env::{Clock, Incoming, Network, ReplyTo};
 use crate::runtime::context::{NodeContext, NodeInput};
-use crate::runtime::execute::{pass_heartbeat_to_loop, promise_lease, submit_for_caller};
+use crate::runtime::execute::{promise_lease, submit_command};
 use crate::runtime::questions::recoveries;
-use crate::runtime::raft::RaftRequest;
+use crate::runtime::raft::{Proposal, RaftRequest};
 use crate::runtime::wire::{Request, Response};
 use crate::runtime::{NodeEnv, recover};
 
@@ -29,9 +29,6 @@ use senders::Claim;
 /// How long to wait for the leader's reply to a relayed heartbeat.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(300);
 
-type IncomingOf<E> =
-    Incoming<Request<<E as crate::env::Env>::Rt>, Response<<E as crate::env::Env>::Rt>>;
-
 /// Answers requests until the network is shut down.
 pub(crate) async fn serve<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let store_id = context.raft.store_id();
@@ -40,7 +37,10 @@ pub(crate) async fn serve<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     }
 }
 
-async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E>) {
+async fn answer<E: NodeEnv>(
+    context: Arc<NodeContext<E>>,
+    incoming: Incoming<Request<E::Rt>, Response<E::Rt>>,
+) {
     let Incoming { from, source, request, reply } = incoming;
     let term = || context.raft.term();
     if let Err(why) = PeerKind::of(&context, from).admits(from, &request, term) {
@@ -58,29 +58,27 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: IncomingOf<E
             reply.send(Response::HasSent(context.raft.process().has_sent(stamp)))
         }
         Request::Recall => {
-            let version_seen = context.senders().version_of(from);
+            let version_seen = context.senders.lock().version_of(from);
             reply.send(Response::Recalled { progress: context.raft.progress(), version_seen });
         }
         Request::Heartbeat { report, ask, promise: true, .. } => {
             reply.send(Response::Heartbeat(promise_lease(&context, &report, ask)));
             // The next Raft leader may need the report.
-            pass_heartbeat_to_loop(&context, report, Ask::Nothing, ReplyTo::new(drop)).await;
+            let reply = ReplyTo::new(drop);
+            context.send(NodeInput::Heartbeat { report, ask: Ask::Nothing, reply }).await;
         }
         Request::Heartbeat { report, ask, relayed, promise: false } => {
             heartbeat(&context, report, ask, relayed, reply).await;
         }
-        Request::Propose(command) => {
-            reply.send(propose(&context, from, *command).await);
-        }
+        Request::Propose(command) => reply.send(propose(&context, from, *command).await),
         Request::Hello => reply.send(hello(&context).await),
         Request::Addresses => {
             let own = context.config.addresses.get(&context.config.node);
             reply.send(Response::Addresses(own.cloned().unwrap_or_default()));
         }
-        // If the loop has ended, the caller's request times out.
-        Request::Reports => drop(context.inbox.send(NodeInput::Reports { reply }).await),
+        Request::Reports => context.send(NodeInput::Reports { reply }).await,
         Request::OperatorRequest(operator_request) => {
-            drop(context.inbox.send(NodeInput::OperatorRequest { operator_request, reply }).await)
+            context.send(NodeInput::OperatorRequest { operator_request, reply }).await;
         }
         Request::Recover(request) => {
             let decided = recover::recover(&context, request).await;
@@ -128,8 +126,7 @@ async fn heartbeat<E: NodeEnv>(
     let leader = context.raft.view().leader;
     let pass_on = leader.filter(|leader| !relayed && *leader != context.config.node);
     let Some(peer) = pass_on.and_then(|leader| context.peer(leader)) else {
-        pass_heartbeat_to_loop(context, report, ask, reply).await;
-        return;
+        return context.send(NodeInput::Heartbeat { report, ask, reply }).await;
     };
     let request = Request::Heartbeat { report, ask, relayed: true, promise: false };
     let answer = match context.call(&peer, request, RELAY_TIMEOUT).await {
@@ -147,12 +144,21 @@ async fn propose<E: NodeEnv>(
     command: Command,
 ) -> Response<E::Rt> {
     let is_own_order = from == context.config.node && matches!(command, Command::Operate { .. });
-    if is_own_order && !context.config.rules.answer_every_order() {
-        return Response::Refused(
-            "the outcome is unknown; send the order again with the same ID".into(),
-        );
+    if !is_own_order {
+        return match context.raft.propose(command).await {
+            Proposal::Applied(applied) => Response::Proposed(applied),
+            Proposal::NotLeader(_) => {
+                Response::Refused("this member is not the Raft leader".into())
+            }
+            Proposal::Unknown => Response::Refused("the outcome is unknown".into()),
+        };
     }
-    submit_for_caller(context, command, is_own_order).await
+    if context.config.rules.answer_every_order()
+        && let Some(applied) = submit_command(context, true, command).await
+    {
+        return Response::Proposed(applied);
+    }
+    Response::Refused("the outcome is unknown; send the order again with the same ID".into())
 }
 
 async fn hello<E: NodeEnv>(context: &NodeContext<E>) -> Response<E::Rt> {

@@ -332,7 +332,7 @@ pub(crate) async fn check<E: NodeEnv>(
     claim: Claim,
     is_from_leader: bool,
 ) -> Result<(), Doubt> {
-    if context.senders().believes(&claim) {
+    if context.senders.lock().believes(&claim) {
         context.raft.process().note_reached();
         return Ok(());
     }
@@ -343,12 +343,12 @@ pub(crate) async fn check<E: NodeEnv>(
     context.spawn(dial(context.clone(), claim.clone(), tell));
     let answer = E::Rt::timeout(patience, told).await.ok().and_then(Result::ok);
     // The member may also have answered for another request in the meantime.
-    if context.senders().believes(&claim) {
+    if context.senders.lock().believes(&claim) {
         return Ok(());
     }
     let doubt = match answer {
         Some(false) => Doubt::Copy,
-        Some(true) | None => context.senders().doubt_without_answer(&claim),
+        Some(true) | None => context.senders.lock().doubt_without_answer(&claim),
     };
     if is_from_leader && doubt != Doubt::Copy {
         return Ok(());
@@ -358,7 +358,7 @@ pub(crate) async fn check<E: NodeEnv>(
 }
 
 fn refuse<E: NodeEnv>(context: &NodeContext<E>, claim: &Claim, doubt: Doubt) {
-    if let Some(news) = context.senders().refuse(claim, doubt, context.env.clock().now()) {
+    if let Some(news) = context.senders.lock().refuse(claim, doubt, context.env.clock().now()) {
         tracing::warn!(node = %context.config.node, "{news}");
     }
 }
@@ -368,7 +368,7 @@ async fn dial<E: NodeEnv>(context: Arc<NodeContext<E>>, claim: Claim, tell: ones
     let answer = context.env.network().call(&claim.member, question, DIAL_TIMEOUT).await;
     let Ok(Response::HasSent(has_sent)) = answer else { return };
     if has_sent {
-        context.senders().confirm(&claim);
+        context.senders.lock().confirm(&claim);
     }
     if tell.send(has_sent).is_err() && !has_sent {
         // Too late for this request. The next one of the same process is refused.
