@@ -9,19 +9,62 @@
 //! connections of each member number count as identified.
 
 use std::collections::BTreeMap;
-use std::future::{Future, pending};
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
+use openraft_rt::AsyncRuntime;
 use parking_lot::{Mutex, MutexGuard};
 use pg_replica_protocol::ids::NodeId;
 use tokio::sync::oneshot;
 
+use crate::sockets::{IpAddr, Sockets};
+
 /// Twice as many connections as a member usually has to another.
 const IDENTIFIED_PER_MEMBER: usize = 8;
+/// The pause after a failed `accept`, usually because the process has no free file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Accepts connections until the future is dropped, and serves up to `max` of them, each in a task
+/// of its own. `port` names the listener in the log.
+pub(super) async fn accept_all<S: Sockets, Served>(
+    listener: S::Listener,
+    port: &'static str,
+    max: usize,
+    serve: impl Fn(S::Stream, IpAddr, ConnectionSlot) -> Served,
+) where
+    Served: Future<Output = io::Result<()>> + Send + 'static,
+{
+    let slots = ConnectionSlots::new(max);
+    loop {
+        let (stream, from) = match S::accept(&listener).await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!("{port}: cannot accept connections: {error}; retrying in 100 ms");
+                S::Rt::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        let Some((slot, evicted)) = slots.acquire() else {
+            tracing::warn!("{port}: refused a connection from {from}: {max} are open");
+            continue;
+        };
+        let served = serve(stream, from, slot);
+        drop(S::Rt::spawn(async move {
+            tokio::select! {
+                biased;
+                Ok(()) = evicted => tracing::debug!("{port}: closed the idle connection of {from}"),
+                end = served => if let Err(why) = end {
+                    tracing::debug!("{port}: the connection from {from} failed: {why}");
+                },
+            }
+        }));
+    }
+}
 
 /// The slots of one listener. Clones share them.
 #[derive(Clone)]
-pub(super) struct ConnectionSlots(Arc<SlotTable>);
+struct ConnectionSlots(Arc<SlotTable>);
 
 struct SlotTable {
     max: usize,
@@ -52,17 +95,17 @@ enum SlotHolder {
 pub(super) struct ConnectionSlot {
     slots: ConnectionSlots,
     number: u64,
-    eviction: Option<oneshot::Receiver<()>>,
 }
 
 impl ConnectionSlots {
     /// Allows at most `max` connections.
-    pub(super) fn new(max: usize) -> Self {
+    fn new(max: usize) -> Self {
         Self(Arc::new(SlotTable { max, open: Mutex::default() }))
     }
 
-    /// Takes a slot for a new connection; `None` if identified clients use all of them.
-    pub(super) fn acquire(&self) -> Option<ConnectionSlot> {
+    /// Takes a slot for a new connection; `None` if identified clients use all of them. The
+    /// receiver is told when this connection has to make room for a new one.
+    fn acquire(&self) -> Option<(ConnectionSlot, oneshot::Receiver<()>)> {
         let mut open = self.open();
         if open.by_number.len() >= self.0.max {
             let oldest =
@@ -78,7 +121,7 @@ impl ConnectionSlots {
         let (evict, eviction) = oneshot::channel();
         open.by_number.insert(number, OpenConnection { evict, holder: SlotHolder::Unidentified });
         drop(open);
-        Some(ConnectionSlot { slots: self.clone(), number, eviction: Some(eviction) })
+        Some((ConnectionSlot { slots: self.clone(), number }, eviction))
     }
 
     fn open(&self) -> MutexGuard<'_, OpenConnections> {
@@ -106,21 +149,6 @@ impl ConnectionSlot {
             older.holder = SlotHolder::Unidentified;
         }
     }
-
-    /// Returns when this connection has to make room for a new one. Never returns for an identified
-    /// client.
-    pub(super) fn evicted(&mut self) -> impl Future<Output = ()> + Send + use<> {
-        let eviction = self.eviction.take();
-        async move {
-            let evicted = match eviction {
-                Some(eviction) => eviction.await.is_ok(),
-                None => false,
-            };
-            if !evicted {
-                pending::<()>().await;
-            }
-        }
-    }
 }
 
 impl Drop for ConnectionSlot {
@@ -138,14 +166,12 @@ mod tests {
     #[test]
     fn only_the_oldest_unidentified_connection_is_evicted() {
         let slots = ConnectionSlots::new(3);
-        let mut first = slots.acquire().unwrap();
-        let mut second = slots.acquire().unwrap();
-        let mut third = slots.acquire().unwrap();
-        let evictions = [&mut first, &mut second, &mut third].map(ConnectionSlot::evicted);
-        let [one, two, three] = evictions.map(|eviction| eviction.boxed().shared());
+        let [(first, one), (second, two), (third, three)] =
+            [(); 3].map(|()| slots.acquire().unwrap());
+        let [one, two, three] = [one, two, three].map(FutureExt::shared);
         first.mark_identified();
-        let fourth = slots.acquire().unwrap();
-        let evicted = || [&one, &two, &three].map(|one| one.clone().now_or_never().is_some());
+        let (fourth, _) = slots.acquire().unwrap();
+        let evicted = || [&one, &two, &three].map(|one| one.clone().now_or_never() == Some(Ok(())));
         assert_eq!(evicted(), [false, true, false]);
         // The fourth connection has its slot already: this frees none.
         drop(second);
@@ -160,10 +186,10 @@ mod tests {
     #[test]
     fn an_evicted_connection_does_not_free_the_slot_of_its_successor() {
         let slots = ConnectionSlots::new(2);
-        let first = slots.acquire().unwrap();
+        let (first, _) = slots.acquire().unwrap();
         first.mark_identified();
-        let second = slots.acquire().unwrap();
-        let third = slots.acquire().unwrap();
+        let (second, _) = slots.acquire().unwrap();
+        let (third, _) = slots.acquire().unwrap();
         third.mark_identified();
         drop(second);
         assert!(slots.acquire().is_none());

@@ -3,6 +3,7 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::marker::PhantomData;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::api::Caller;
 use crate::net::{Certificates, names_in};
 
-use super::super::connection_slots::{ConnectionSlot, ConnectionSlots};
+use super::super::connection_slots::{ConnectionSlot, accept_all};
 use super::super::sockets::{Socket, Sockets, with_timeout};
 use super::timer::HyperTimer;
 
@@ -37,44 +38,20 @@ const CONNECTION_MAX: Duration = Duration::from_secs(120);
 const HEADER_BYTES_MAX: usize = 16 << 10;
 /// The first byte of a TLS connection. No HTTP method starts with it.
 const TLS_HANDSHAKE_RECORD: u8 = 0x16;
-/// The pause after a failed `accept`, usually because the process has no free file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts and serves connections until the future is dropped.
 ///
 /// If `tls` is given, clients may use TLS or clear text on the same port, so that the health checks
 /// of a load balancer need no certificate.
 pub async fn serve<S: Sockets>(listener: S::Listener, router: Router, tls: Option<Certificates>) {
-    let slots = ConnectionSlots::new(CONNECTIONS_MAX);
-    loop {
-        let (stream, from) = match S::accept(&listener).await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::warn!("HTTP API: cannot accept connections: {error}; retrying in 100 ms");
-                S::Rt::sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
-        };
-        let Some(mut slot) = slots.acquire() else {
-            tracing::warn!(
-                "HTTP API: refused a connection from {from}: {CONNECTIONS_MAX} are open"
-            );
-            continue;
-        };
+    accept_all::<S, _>(listener, "HTTP API", CONNECTIONS_MAX, |stream, from, slot| {
         let (router, tls) = (router.clone(), tls.clone());
-        drop(S::Rt::spawn(async move {
-            let evicted = slot.evicted();
+        async move {
             let handled = handle_connection::<S>(stream, from, router, tls, &slot);
-            let handled = with_timeout::<S::Rt, _>(CONNECTION_MAX, handled);
-            tokio::select! {
-                biased;
-                () = evicted => tracing::debug!("HTTP API: closed an idle connection from {from}"),
-                end = handled => if let Ok(Err(why)) = end {
-                    tracing::debug!("HTTP API: the connection from {from} failed: {why}");
-                },
-            }
-        }));
-    }
+            with_timeout::<S::Rt, _>(CONNECTION_MAX, handled).await?
+        }
+    })
+    .await;
 }
 
 async fn handle_connection<S: Sockets>(
@@ -133,7 +110,7 @@ async fn serve_http<Rt: AsyncRuntime>(
         // A slot that has served an order cannot be evicted, so the connection has to end after
         // it.
         .keep_alive(false)
-        .timer(HyperTimer::<Rt>::default())
+        .timer(HyperTimer::<Rt>(PhantomData))
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(HEADER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service_with_caller)

@@ -1,6 +1,5 @@
 //! Makes the timers of an async runtime available to the HTTP library (hyper).
 
-use std::fmt;
 use std::future::Future;
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -12,22 +11,10 @@ use openraft_rt::AsyncRuntime;
 use parking_lot::Mutex;
 
 /// The timers of the runtime `Rt`.
-pub(super) struct HyperTimer<Rt>(PhantomData<fn() -> Rt>);
+pub(super) struct HyperTimer<Rt>(pub(super) PhantomData<fn() -> Rt>);
 
 /// A running timer. Hyper requires it to be `Sync`; the mutex makes it so.
 struct RunningSleep(Mutex<Pin<Box<dyn Future<Output = ()> + Send>>>);
-
-impl<Rt> Default for HyperTimer<Rt> {
-    fn default() -> Self {
-        Self(PhantomData)
-    }
-}
-
-impl<Rt> fmt::Debug for HyperTimer<Rt> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("HyperTimer")
-    }
-}
 
 impl<Rt: AsyncRuntime> hyper::rt::Timer for HyperTimer<Rt> {
     fn sleep(&self, span: Duration) -> Pin<Box<dyn Sleep>> {

@@ -10,18 +10,16 @@ use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
 use openraft_rt::{AsyncRuntime, Instant};
 use pg_replica_protocol::ids::{NodeId, StoreId};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::codec::Framed;
 
 use crate::env::{NetworkError, Peer};
 
 use super::super::sockets::{Sockets, with_timeout};
-use super::frame::{Frames, decode, encode};
+use super::frame::{FramedTls, decode, encode, frames};
 use super::tls::{Certificates, Loaded};
 use super::{
-    Envelope, HANDSHAKE_TIMEOUT, Handshake, HandshakeReply, Identity, OLDEST_PROTOCOL, PROTOCOL,
-    PeerWarnings, Request, Response,
+    Envelope, HANDSHAKE_TIMEOUT, HandshakeReply, Identity, PeerWarnings, Request, Response,
 };
 
 /// How many requests may wait to be sent. Further ones fail at once: a peer that is this far behind
@@ -48,7 +46,7 @@ struct Call<Rt: AsyncRuntime + Send + Sync> {
 /// A connection of one kind to one peer. It connects when there is something to send.
 pub(super) struct PeerConnection<Rt: AsyncRuntime + Send + Sync> {
     calls: mpsc::Sender<Call<Rt>>,
-    numbers: Arc<AtomicU64>,
+    numbers: AtomicU64,
 }
 
 impl<Rt: AsyncRuntime + Send + Sync> PeerConnection<Rt> {
@@ -62,7 +60,7 @@ impl<Rt: AsyncRuntime + Send + Sync> PeerConnection<Rt> {
         let warnings = PeerWarnings::default();
         let caller = ConnectionTask { sockets, identity, tls, peer, waiting, warnings };
         drop(Rt::spawn(caller.run()));
-        Self { calls, numbers: Arc::default() }
+        Self { calls, numbers: AtomicU64::new(0) }
     }
 
     /// Whether the task of this connection has ended, because the connection was unused.
@@ -89,13 +87,6 @@ impl<Rt: AsyncRuntime + Send + Sync> PeerConnection<Rt> {
             // The connection failed after the request was sent.
             Ok(Err(_)) | Err(_) => Err(NetworkError::TimedOut(to)),
         }
-    }
-}
-
-// Not derived: `#[derive(Clone)]` would require `Rt: Clone`, which no runtime is.
-impl<Rt: AsyncRuntime + Send + Sync> Clone for PeerConnection<Rt> {
-    fn clone(&self) -> Self {
-        Self { calls: self.calls.clone(), numbers: self.numbers.clone() }
     }
 }
 
@@ -138,7 +129,7 @@ impl<S: Sockets> ConnectionTask<S> {
         format!("{} at {}", self.peer.node, self.peer.address)
     }
 
-    async fn connect(&self, tls: &Loaded) -> Result<Framed<Box<dyn Duplex>, Frames>, NetworkError> {
+    async fn connect(&self, tls: &Loaded) -> Result<FramedTls<S::Stream>, NetworkError> {
         let unreachable = |why: io::Error| {
             tracing::debug!("cannot connect to {}: {why}", self.peer_name());
             NetworkError::Unreachable(self.peer.node)
@@ -150,16 +141,8 @@ impl<S: Sockets> ConnectionTask<S> {
             let problem = format!("TLS handshake with {own} failed: {why}; retrying");
             self.warnings.warn(&self.peer_name(), &problem);
         });
-        let stream: Box<dyn Duplex> = Box::new(connected.map_err(unreachable)?);
-        let mut framed = Framed::new(stream, Frames::new());
-        let handshake = Handshake {
-            oldest_protocol: OLDEST_PROTOCOL,
-            newest_protocol: PROTOCOL,
-            cluster: self.identity.cluster.clone(),
-            from: self.identity.node,
-            store_id: self.peer.store_id,
-        };
-        let frame = encode(&handshake).map_err(unreachable)?;
+        let mut framed = Framed::new(connected.map_err(unreachable)?, frames());
+        let frame = encode(&self.identity.handshake(self.peer.store_id)).map_err(unreachable)?;
         framed.send(frame).await.map_err(unreachable)?;
         let reply = match with_timeout::<S::Rt, _>(HANDSHAKE_TIMEOUT, framed.next()).await {
             Ok(Some(frame)) => decode(&frame.map_err(unreachable)?).map_err(unreachable)?,
@@ -189,7 +172,7 @@ impl<S: Sockets> ConnectionTask<S> {
     /// After a change of the certificates, it ends between two requests, and returns the next one.
     async fn run_connection(
         &mut self,
-        mut stream: Framed<Box<dyn Duplex>, Frames>,
+        mut stream: FramedTls<S::Stream>,
         opened_with: &Arc<Loaded>,
         first: Call<S::Rt>,
     ) -> Option<Call<S::Rt>> {
@@ -230,8 +213,3 @@ impl<S: Sockets> ConnectionTask<S> {
         }
     }
 }
-
-/// A stream that can be read and written.
-pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}

@@ -2,43 +2,22 @@
 
 use std::io;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio_util::codec::{Decoder, Encoder, LengthDelimitedCodec};
+use tokio_rustls::TlsStream;
+use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 /// The longest message. The longest that members send is the control state, which is much shorter.
-pub const FRAME_MAX: usize = 8 << 20;
+const FRAME_MAX: usize = 8 << 20;
+
+/// A connection between two members, as a stream of messages.
+pub(super) type FramedTls<Stream> = Framed<TlsStream<Stream>, LengthDelimitedCodec>;
 
 /// Splits a connection's bytes into messages.
-#[derive(Debug)]
-pub(super) struct Frames(LengthDelimitedCodec);
-
-impl Frames {
-    pub(super) fn new() -> Self {
-        let codec = LengthDelimitedCodec::builder()
-            .length_field_type::<u32>()
-            .max_frame_length(FRAME_MAX)
-            .new_codec();
-        Self(codec)
-    }
-}
-
-impl Decoder for Frames {
-    type Item = Bytes;
-    type Error = io::Error;
-
-    fn decode(&mut self, buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
-        Ok(self.0.decode(buffer)?.map(BytesMut::freeze))
-    }
-}
-
-impl Encoder<Bytes> for Frames {
-    type Error = io::Error;
-
-    fn encode(&mut self, frame: Bytes, buffer: &mut BytesMut) -> io::Result<()> {
-        self.0.encode(frame, buffer)
-    }
+pub(super) fn frames() -> LengthDelimitedCodec {
+    let mut builder = LengthDelimitedCodec::builder();
+    builder.length_field_type::<u32>().max_frame_length(FRAME_MAX).new_codec()
 }
 
 /// Encodes a message as JSON.
@@ -63,7 +42,8 @@ pub(super) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
 /// The messages in the bytes of a connection, for `tests/fuzz`.
 #[cfg(fuzzing)]
 pub fn messages_in<T: DeserializeOwned>(bytes: &[u8]) -> impl Iterator<Item = T> {
-    let (mut frames, mut buffer) = (Frames::new(), BytesMut::from(bytes));
+    use tokio_util::codec::Decoder;
+    let (mut frames, mut buffer) = (frames(), bytes::BytesMut::from(bytes));
     std::iter::from_fn(move || frames.decode(&mut buffer).ok()?).filter_map(|frame| {
         drop((decode::<super::Handshake>(&frame), decode::<super::HandshakeReply>(&frame)));
         Some(decode::<super::Envelope<T>>(&frame).ok()?.body)
@@ -72,7 +52,9 @@ pub fn messages_in<T: DeserializeOwned>(bytes: &[u8]) -> impl Iterator<Item = T>
 
 #[cfg(test)]
 mod tests {
+    use bytes::BytesMut;
     use openraft_rt_tokio::TokioRuntime;
+    use tokio_util::codec::{Decoder, Encoder};
 
     use crate::runtime::wire::Request;
 
@@ -82,9 +64,9 @@ mod tests {
     fn messages_are_read_back_even_if_they_arrive_byte_by_byte() {
         let mut wire = BytesMut::new();
         for message in ["first", "", "third"] {
-            Frames::new().encode(encode(&message).unwrap(), &mut wire).unwrap();
+            frames().encode(encode(&message).unwrap(), &mut wire).unwrap();
         }
-        let (mut decoder, mut buffer, mut seen) = (Frames::new(), BytesMut::new(), Vec::new());
+        let (mut decoder, mut buffer, mut seen) = (frames(), BytesMut::new(), Vec::new());
         for byte in wire {
             buffer.extend_from_slice(&[byte]);
             while let Some(frame) = decoder.decode(&mut buffer).unwrap() {
@@ -97,7 +79,7 @@ mod tests {
     #[test]
     fn a_length_of_four_gigabytes_is_refused_before_memory_is_allocated() {
         let mut buffer = BytesMut::from(&[0xff, 0xff, 0xff, 0xff, b'{'][..]);
-        let refused = Frames::new().decode(&mut buffer).unwrap_err();
+        let refused = frames().decode(&mut buffer).unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
         assert!(buffer.capacity() < FRAME_MAX);
     }
@@ -116,7 +98,7 @@ mod tests {
                 bytes[..4].copy_from_slice(&(length as u32 - 4).to_be_bytes());
             }
             let mut buffer = BytesMut::from(&bytes[..]);
-            if let Ok(Some(frame)) = Frames::new().decode(&mut buffer) {
+            if let Ok(Some(frame)) = frames().decode(&mut buffer) {
                 let _ = decode::<super::super::HandshakeReply>(&frame);
                 let _ = decode::<super::super::Envelope<Request<TokioRuntime>>>(&frame);
             }

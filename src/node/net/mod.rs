@@ -35,7 +35,6 @@ use crate::runtime::wire::{Request, Response};
 use crate::sockets::{Sockets, Tcp};
 
 use client::PeerConnection;
-pub use frame::FRAME_MAX;
 #[cfg(fuzzing)]
 pub use frame::messages_in;
 pub use tls::{Certificates, Pem, TlsError, client_config, client_config_for_any_member};
@@ -90,6 +89,18 @@ struct Handshake {
     /// From a client: the store ID that it expects of the server, or zero if it does not know it.
     /// From a server: its own store ID.
     store_id: StoreId,
+}
+
+impl Identity {
+    fn handshake(&self, store_id: StoreId) -> Handshake {
+        Handshake {
+            oldest_protocol: OLDEST_PROTOCOL,
+            newest_protocol: PROTOCOL,
+            cluster: self.cluster.clone(),
+            from: self.node,
+            store_id,
+        }
+    }
 }
 
 /// The latest warning about each peer. The same warning is logged again only after a while.
@@ -177,7 +188,7 @@ impl ConnectionKind {
 }
 
 /// The open connections, by member, address, expected store ID and kind.
-type PeerConnections<Rt> = BTreeMap<(String, ConnectionKind), PeerConnection<Rt>>;
+type PeerConnections<Rt> = BTreeMap<(String, ConnectionKind), Arc<PeerConnection<Rt>>>;
 type IncomingRequest<Rt> = Incoming<Request<Rt>, Response<Rt>>;
 
 struct NetworkState<S: Sockets> {
@@ -229,7 +240,7 @@ impl<S: Sockets> OsNetwork<S> {
         network
     }
 
-    fn connection(&self, peer: &Peer, kind: ConnectionKind) -> PeerConnection<S::Rt> {
+    fn connection(&self, peer: &Peer, kind: ConnectionKind) -> Arc<PeerConnection<S::Rt>> {
         let mut connections = self.0.connections.lock();
         // Number and store ID are part of the key, because the handshake checks them only once.
         let key = (format!("{} {} {}", peer.node, peer.address, peer.store_id), kind);
@@ -237,7 +248,7 @@ impl<S: Sockets> OsNetwork<S> {
         let NetworkState { sockets, identity, tls, .. } = &*self.0;
         let open =
             || PeerConnection::open(sockets.clone(), identity.clone(), tls.clone(), peer.clone());
-        connections.entry(key).or_insert_with(open).clone()
+        connections.entry(key).or_insert_with(|| Arc::new(open())).clone()
     }
 }
 

@@ -15,10 +15,9 @@ use tokio_util::codec::Framed;
 use crate::env::{Incoming, ReplyTo};
 use crate::runtime::wire::{Request, Response};
 
-use super::super::connection_slots::{ConnectionSlot, ConnectionSlots};
+use super::super::connection_slots::{ConnectionSlot, accept_all};
 use super::super::sockets::{Socket, Sockets, with_timeout};
-use super::client::Duplex;
-use super::frame::{Frames, decode, encode};
+use super::frame::{FramedTls, decode, encode, frames};
 use super::tls::{Certificates, Chain, Loaded, names_in};
 use super::{
     Envelope, HANDSHAKE_TIMEOUT, Handshake, HandshakeReply, IncomingRequest, NetworkState,
@@ -31,11 +30,8 @@ pub(super) const CONNECTIONS_MAX: usize = 256;
 const PENDING_REQUESTS_MAX: usize = 64;
 /// A silent connection is closed after this time. Clients close unused connections earlier.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The pause after a failed `accept`, usually because the process has no free file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 type Inbox<Rt> = mpsc::Sender<IncomingRequest<Rt>>;
-type FramedStream = Framed<Box<dyn Duplex>, Frames>;
 
 /// The client of a connection.
 struct AcceptedClient {
@@ -62,62 +58,32 @@ pub(super) async fn listen<S: Sockets>(
     network: Weak<NetworkState<S>>,
     inbox: Inbox<S::Rt>,
 ) {
-    let slots = ConnectionSlots::new(CONNECTIONS_MAX);
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            () = inbox.closed() => return,
-            accepted = S::accept(&listener) => accepted,
-        };
-        if network.strong_count() == 0 {
-            return;
-        }
-        let (stream, from) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::warn!(
-                    "cannot accept connections of other members: {error}; retrying in 100 ms"
-                );
-                S::Rt::sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
-        };
-        let Some(mut slot) = slots.acquire() else {
-            tracing::warn!("refused a connection from {from}: {CONNECTIONS_MAX} are open");
-            continue;
-        };
-        let (network, inbox) = (network.clone(), inbox.clone());
-        drop(S::Rt::spawn(async move {
-            let evicted = slot.evicted();
-            tokio::select! {
-                biased;
-                () = evicted => tracing::debug!("closed an idle connection from {from}"),
-                end = serve_connection(stream, &network, inbox, &slot) => if let Err(why) = end {
-                    tracing::debug!("the connection from {from} failed: {why}");
-                },
-            }
-        }));
+    let serve = |stream, _, slot| serve_connection(stream, network.clone(), inbox.clone(), slot);
+    tokio::select! {
+        biased;
+        () = inbox.closed() => {}
+        () = accept_all::<S, _>(listener, "members' port", CONNECTIONS_MAX, serve) => {}
     }
 }
 
 async fn serve_connection<S: Sockets>(
     stream: S::Stream,
-    network: &Weak<NetworkState<S>>,
+    network: Weak<NetworkState<S>>,
     inbox: Inbox<S::Rt>,
-    slot: &ConnectionSlot,
+    slot: ConnectionSlot,
 ) -> io::Result<()> {
     let accepted =
-        with_timeout::<S::Rt, _>(HANDSHAKE_TIMEOUT, handshake(stream, network)).await??;
+        with_timeout::<S::Rt, _>(HANDSHAKE_TIMEOUT, handshake(stream, &network)).await??;
     let Some((stream, client)) = accepted else { return Ok(()) };
     slot.mark_as_member(client.node);
-    serve_requests::<S::Rt>(stream, client, inbox).await
+    serve_requests(stream, client, inbox).await
 }
 
 /// Performs the handshake. Returns `None` if the client was refused.
 async fn handshake<S: Sockets>(
     stream: S::Stream,
     network: &Weak<NetworkState<S>>,
-) -> io::Result<Option<(FramedStream, AcceptedClient)>> {
+) -> io::Result<Option<(FramedTls<S::Stream>, AcceptedClient)>> {
     let Some(network) = network.upgrade() else { return Ok(None) };
     let (source, checked_with) = (stream.peer_address()?.to_string(), network.tls.now());
     let own = network.identity.node;
@@ -125,7 +91,7 @@ async fn handshake<S: Sockets>(
         let problem = format!("{own} refused its connection: TLS handshake failed: {why}");
         network.warnings.warn(&source, &problem);
     })?;
-    let mut stream: FramedStream = Framed::new(Box::new(stream), Frames::new());
+    let mut stream = Framed::new(stream, frames());
     let Some(frame) = stream.next().await else { return Ok(None) };
     let (from, reply) = check_handshake(&frame?, &network, &names_in(&certificate))?;
     let accepted = matches!(reply, HandshakeReply::Accepted(_));
@@ -176,20 +142,14 @@ fn check_handshake<S: Sockets>(
         Some(own) if ![StoreId::default(), *own].contains(&handshake.store_id) => {
             HandshakeReply::WrongStoreId(*own)
         }
-        Some(own) => HandshakeReply::Accepted(Handshake {
-            oldest_protocol: OLDEST_PROTOCOL,
-            newest_protocol: PROTOCOL,
-            cluster: identity.cluster.clone(),
-            from: identity.node,
-            store_id: *own,
-        }),
+        Some(own) => HandshakeReply::Accepted(identity.handshake(*own)),
     };
     Ok((Some(handshake.from), reply))
 }
 
 /// Reads requests and writes the responses as they become ready.
 async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
-    stream: FramedStream,
+    stream: FramedTls<impl Socket>,
     mut client: AcceptedClient,
     inbox: Inbox<Rt>,
 ) -> io::Result<()> {
