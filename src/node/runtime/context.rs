@@ -16,7 +16,7 @@ use crate::refusal_log::RefusalLog;
 
 use super::postgres::WrittenHistory;
 use super::questions::recoveries::Recoveries;
-use super::questions::standing;
+use super::questions::standing::AwaitedVoters;
 use super::raft::RaftHandle;
 use super::recover::DatabaseCopy;
 use super::serve::senders::Senders;
@@ -49,7 +49,8 @@ pub(crate) struct NodeContext<E: NodeEnv> {
     pub(super) written_history: WrittenHistory,
     pub(super) refusals: RefusalLog,
     pub(super) senders: Mutex<Senders>,
-    pub(super) awaited: Mutex<standing::Awaited>,
+    /// `None` if this member has not had to wait for a voter.
+    pub(super) awaited: Mutex<Option<AwaitedVoters>>,
     pub(super) recoveries: Recoveries,
     /// Is closed when the node ends, which stops all tasks. It never has a permit.
     pub(super) ended: Arc<Semaphore>,

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::select;
 use futures_util::stream::FuturesUnordered;
+use itertools::Itertools;
 use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::ha::{Event, Standing};
 use pg_replica_protocol::ids::{Moment, NodeId};
@@ -18,7 +19,7 @@ use tokio::sync::oneshot;
 use crate::env::{Clock, Disk};
 use crate::runtime::NodeEnv;
 use crate::runtime::context::NodeContext;
-use crate::runtime::raft::{FILE, RaftProgress};
+use crate::runtime::raft::{FILE, RaftProgress, RecallStage};
 use crate::runtime::wire::{Request, Response};
 
 use super::recoveries;
@@ -34,54 +35,87 @@ const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 /// For how long `status` shows that the store went back.
 const NOTICE_FOR: Duration = Duration::from_hours(1);
 
-const LACKS_ENTRIES: &str = "another member knows more of the primary, so this one waits for a \
-    Raft leader to send it the missing entries; start the members that are down, or restart this \
-    node if they are gone for good";
+const LACKS_EPOCH: &str = "another member knows more of the primary, so this one waits for a Raft \
+    leader to send it the missing entries; start the members that are down, or restart this node \
+    if they are gone for good";
 
-/// The voters that have not answered since the host has booted, and when the wait for them ends.
-#[derive(Debug, Default)]
-pub(crate) struct Awaited(Option<(BTreeSet<NodeId>, Moment)>);
+/// The voters that have not answered since the host has booted.
+#[derive(Clone, Debug)]
+pub(crate) struct AwaitedVoters {
+    silent: BTreeSet<NodeId>,
+    /// How long this member waits for them.
+    limit: Duration,
+    /// When that wait ends.
+    until: Moment,
+}
 
 /// Asks the other voters how far they are, and keeps the core informed.
 pub(crate) async fn keep_standing<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let (raft, clock) = (&context.raft, context.env.clock());
-    let mut boot = context.env.disk().boot_mark(FILE);
-    let has_booted =
-        boot.take_if(|boot| Some(&*boot) == raft.store().boot_mark().as_ref()).is_none();
+    let boot_mark = context.env.disk().boot_mark(FILE);
+    let has_booted = boot_mark.is_none() || boot_mark != raft.store().boot_mark();
+    let mut unsaved_mark = boot_mark.filter(|_| has_booted);
     context.spawn(ask_voters(context.clone(), has_booted));
-    let (mut told, mut waits) = (None, None::<((bool, bool), Moment)>);
+    let (mut stage, mut since, mut told) = (RecallStage::Asking, clock.now(), None);
     loop {
-        let changed = pin!(raft.recall_changed());
-        let has_recalled = raft.review_candidacy() && raft.has_recalled_epoch();
-        let now = clock.now();
-        let wait = (has_recalled, raft.is_asking());
-        let since = waits.filter(|(before, _)| *before == wait).map_or(now, |(_, since)| since);
-        waits = Some((wait, since));
-        let standing = standing(&context, now.since(since));
+        let recall_changed = pin!(raft.recall_changed());
+        raft.review_candidacy();
+        let before = std::mem::replace(&mut stage, raft.recall_stage());
+        if stage != before {
+            since = clock.now();
+        }
+        let is_checked = context.config.rules.confirm_sender();
+        let as_sender = if is_checked { raft.process().standing() } else { Standing::Member };
+        let awaited = context.awaited.lock().clone();
+        let standing = standing(as_sender, stage, clock.now().since(since), awaited);
         if told.replace(standing.clone()).as_ref() != Some(&standing) {
             context.send_event(Event::Standing(standing)).await;
         }
-        if let Some(boot) = boot.take_if(|_| has_recalled) {
-            let raft = raft.clone();
-            // Without the mark, the next start only waits longer.
-            context.spawn(async move { drop(raft.store().save_boot_mark(&boot).await) });
-        }
-        let reached = pin!(context.raft.process().changed.notified());
-        let changed = select(reached, changed);
-        if has_recalled {
-            changed.await;
-        } else {
+        let reached = pin!(raft.process().changed.notified());
+        let changed = select(reached, recall_changed);
+        if stage != RecallStage::Complete {
             let _ = E::Rt::timeout(REVIEW_INTERVAL, changed).await;
+            continue;
         }
+        if let Some(mark) = unsaved_mark.take() {
+            let store = raft.store().clone();
+            // Without the mark, the next start only waits longer.
+            context.spawn(async move { drop(store.save_boot_mark(&mark).await) });
+        }
+        changed.await;
     }
+}
+
+/// The standing of a process that the others take for `as_sender`, and that has been in this
+/// `stage` for the time `waited`.
+fn standing(
+    as_sender: Standing,
+    stage: RecallStage,
+    waited: Duration,
+    awaited: Option<AwaitedVoters>,
+) -> Standing {
+    let why = match stage {
+        _ if matches!(as_sender, Standing::Copy(_)) => return as_sender,
+        RecallStage::LacksEntries | RecallStage::Complete => return as_sender,
+        RecallStage::LacksEpoch => Some(LACKS_EPOCH.into()),
+        RecallStage::Asking => awaited.map(|AwaitedVoters { silent, limit, .. }| {
+            format!(
+                "this host has booted, and its disk may be older than it was; it waits up to {} s \
+                 for {} before it votes, and then goes on by itself",
+                limit.as_secs(),
+                silent.iter().join(", ")
+            )
+        }),
+    };
+    let why = why.filter(|_| waited >= EXPLAIN_AFTER);
+    Standing::Recalling(as_sender.problem().map(Into::into).or(why))
 }
 
 /// The voters for which this member has just waited as long as an election would.
 pub(crate) fn awaited_voters<E: NodeEnv>(context: &NodeContext<E>) -> BTreeSet<NodeId> {
-    let now = context.env.clock().now();
-    let awaited = context.awaited.lock().0.clone();
+    let (now, awaited) = (context.env.clock().now(), context.awaited.lock().clone());
     let just_over = |until: Moment| until <= now && now.since(until) < context.raft.gather_limit();
-    awaited.filter(|(_, until)| just_over(*until)).map(|(silent, _)| silent).unwrap_or_default()
+    awaited.filter(|it| just_over(it.until)).map(|it| it.silent).unwrap_or_default()
 }
 
 /// What `status` says about a member whose store went back.
@@ -94,27 +128,6 @@ pub(crate) fn notice<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Optio
     Some(format!(
         "its Raft store came back older than it was (from a snapshot of its host?); {state}"
     ))
-}
-
-fn standing<E: NodeEnv>(context: &NodeContext<E>, waits_for: Duration) -> Standing {
-    let raft = &context.raft;
-    let standing = context.raft.process().standing();
-    let standing = if context.config.rules.confirm_sender() { standing } else { Standing::Member };
-    if matches!(standing, Standing::Copy(_)) || raft.has_recalled_epoch() {
-        return standing;
-    }
-    let why = match &context.awaited.lock().0 {
-        _ if !raft.is_asking() => Some(LACKS_ENTRIES.into()),
-        None => None,
-        Some((silent, _)) => Some(format!(
-            "this host has booted, and its disk may be older than it was; it waits up to {} s for \
-             {} before it votes, and then goes on by itself",
-            raft.gather_limit().as_secs(),
-            silent.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-        )),
-    };
-    let why = why.filter(|_| waits_for >= EXPLAIN_AFTER);
-    Standing::Recalling(standing.problem().map(Into::into).or(why))
 }
 
 /// Asks the other voters until enough of them have answered, or the time is over. After a boot,
@@ -144,8 +157,10 @@ async fn ask_voters<E: NodeEnv>(context: Arc<NodeContext<E>>, has_booted: bool) 
             (needed, others) = (needed - 1, others.furthest(progress));
         }
         if has_booted && (answer.is_some() || raft.was_called()) {
-            let until = *until.get_or_insert(clock.now() + raft.gather_limit());
-            *context.awaited.lock() = Awaited((needed > 0).then(|| (silent.clone(), until)));
+            let (silent, limit) = (silent.clone(), raft.gather_limit());
+            let until = *until.get_or_insert(clock.now() + limit);
+            *context.awaited.lock() =
+                (needed > 0).then_some(AwaitedVoters { silent, limit, until });
         }
     }
     if has_booted {
@@ -180,6 +195,19 @@ async fn ask<E: NodeEnv>(context: &NodeContext<E>, voter: NodeId) -> (NodeId, Ra
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_process_acts_as_its_member_only_once_it_knows_the_epoch() {
+        use RecallStage::{Asking, Complete, LacksEntries, LacksEpoch};
+        let stages = [Asking, LacksEpoch, LacksEntries, Complete];
+        let of = |own: &Standing, waited| stages.map(|it| standing(own.clone(), it, waited, None));
+        let (member, quiet) = (Standing::Member, Standing::Recalling(None));
+        let at_first = [quiet.clone(), quiet, member.clone(), member.clone()];
+        assert_eq!(of(&member, Duration::ZERO), at_first);
+        assert_eq!(of(&member, EXPLAIN_AFTER)[1].problem(), Some(LACKS_EPOCH));
+        let copy = Standing::Copy("stop it".into());
+        assert!(of(&copy, EXPLAIN_AFTER).iter().all(|it| *it == copy));
+    }
 
     #[test]
     fn the_answers_meet_every_majority() {

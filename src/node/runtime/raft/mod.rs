@@ -21,6 +21,7 @@ mod watch;
 pub use handle::{Proposal, RaftHandle};
 pub use messages::{RaftRequest, RaftResponse};
 pub use recall::RaftProgress;
+pub(super) use recall::RecallStage;
 pub use state_machine::StateMachine;
 pub use store::{FILE, OpenError, Store, StoreOwner, StoredState};
 pub use types::{RaftNode, TypeConfig};

@@ -49,6 +49,20 @@ impl RaftProgress {
     }
 }
 
+/// How much a member knows again of what it may have forgotten.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RecallStage {
+    /// It waits for the answers of the other voters.
+    Asking,
+    /// Another voter knows more of the epoch. This member might follow a primary from which it had
+    /// detached (L5), or be promoted twice in one epoch (I2).
+    LacksEpoch,
+    /// It knows the epoch, but lacks entries that it may have acknowledged.
+    LacksEntries,
+    /// It has forgotten nothing that matters.
+    Complete,
+}
+
 /// What this member knows about what it may have forgotten.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Recall {
@@ -64,6 +78,18 @@ pub(super) struct Recall {
 }
 
 impl Recall {
+    fn stage(&self, own: RaftProgress, now: Moment) -> RecallStage {
+        if self.is_asking {
+            RecallStage::Asking
+        } else if own.epoch < self.others.epoch {
+            RecallStage::LacksEpoch
+        } else if !self.is_enough(own.last, now) {
+            RecallStage::LacksEntries
+        } else {
+            RecallStage::Complete
+        }
+    }
+
     /// Whether a log that ends here has everything that this member may have acknowledged.
     fn is_enough(&self, last: Option<LogId>, now: Moment) -> bool {
         let needed =
@@ -116,19 +142,13 @@ impl<E: NodeEnv> RaftHandle<E> {
         self.recall().is_enough(self.progress().last, self.0.clock.now())
     }
 
-    /// Whether this member knows the newest epoch that it may have known. Until then it might
-    /// follow a primary from which it had detached (L5), or be promoted twice in one epoch (I2).
-    #[must_use]
-    pub fn has_recalled_epoch(&self) -> bool {
-        let recall = self.recall();
-        !recall.is_asking && self.progress().epoch >= recall.others.epoch
+    pub(crate) fn recall_stage(&self) -> RecallStage {
+        self.recall().stage(self.progress(), self.0.clock.now())
     }
 
-    /// Lets this member stand for election if it may. Returns whether it may.
-    pub fn review_candidacy(&self) -> bool {
-        let may_stand = self.has_recalled_log();
-        self.0.raft.runtime_config().elect(may_stand);
-        may_stand
+    /// Lets this member stand for election if it may.
+    pub fn review_candidacy(&self) {
+        self.0.raft.runtime_config().elect(self.has_recalled_log());
     }
 
     /// Another member has seen this one further than it is.
@@ -152,13 +172,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         self.recall().went_back_at
     }
 
-    /// Whether this member waits for the answers of the other voters.
-    #[must_use]
-    pub fn is_asking(&self) -> bool {
-        self.recall().is_asking
-    }
-
-    /// Whether a Raft message has come meanwhile.
+    /// Whether a Raft message has come while this member was asking.
     #[must_use]
     pub fn was_called(&self) -> bool {
         self.recall().was_called
@@ -198,7 +212,7 @@ impl<E: NodeEnv> RaftHandle<E> {
         &self,
         request: &RaftRequest<TypesOf<E>>,
     ) -> Result<(), &'static str> {
-        if self.is_asking() {
+        if self.recall().is_asking {
             self.change_recall(|recall| recall.was_called = true);
             let mut recall = self.0.recall.subscribe();
             let asked = async {
