@@ -213,12 +213,24 @@ impl<E: NodeEnv> NodeLoop<E> {
     }
 
     fn step(&mut self, event: Event) {
+        #[cfg(feature = "sim")]
+        self.assert_consistent();
         let (now, mut actions) = (self.context.env.clock().now(), Vec::new());
         self.core.step(now, event.clone(), &mut actions);
         self.context.observer.stepped(now, &event, &actions, &self.core);
         for action in actions {
             self.execute(action);
         }
+        #[cfg(feature = "sim")]
+        self.assert_consistent();
+    }
+
+    #[cfg(feature = "sim")]
+    fn assert_consistent(&self) {
+        let (core, raft) = (&self.core, &self.context.raft);
+        // I8: the core acts only on what a restart cannot undo.
+        assert!(core.control().version <= raft.control().version, "the core is ahead of the store");
+        assert!(core.raft().term <= raft.term(), "the core knows a term that Raft does not");
     }
 
     /// Stores where to send the core's answer to a request, and returns the request's number.
@@ -230,6 +242,8 @@ impl<E: NodeEnv> NodeLoop<E> {
 
     /// Sends the core's answer to a request.
     pub(super) fn answer(&mut self, request: RequestId, response: Response<E::Rt>) {
+        #[cfg(feature = "sim")]
+        assert!(self.pending_replies.contains_key(&request), "an answer without a request");
         if let Some(reply) = self.pending_replies.remove(&request) {
             reply.send(response);
         }

@@ -85,6 +85,8 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
         context: &mut Context<'_>,
     ) -> Poll<Option<FinishedOperation>> {
         loop {
+            #[cfg(feature = "sim")]
+            self.assert_consistent();
             // Read all new operations first: there may be a stop among them.
             let closed = loop {
                 match incoming.poll_recv(context) {
@@ -102,9 +104,25 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
             let progressed =
                 self.poll_stops(context) || self.poll_running(context) || self.start_next();
             if !progressed {
+                #[cfg(feature = "sim")]
+                assert!(self.waiting.is_empty() || self.is_busy(), "an operation is stuck");
                 return Poll::Pending;
             }
         }
+    }
+
+    #[cfg(feature = "sim")]
+    fn assert_consistent(&self) {
+        let is_stop = |queued: &QueuedOperation| matches!(queued.operation, Operation::Stop(_));
+        assert!(!self.waiting.iter().any(is_stop), "a stop waits for its turn");
+        // The ID tells the order in which the core has decided.
+        let (ended, waiting) =
+            (self.ended.iter().map(|it| it.0), self.waiting.iter().map(|it| it.id));
+        assert!(ended.chain(waiting).is_sorted_by(|a, b| a < b), "operations are out of order");
+    }
+
+    fn is_busy(&self) -> bool {
+        self.running.is_some() || !self.stops.is_empty()
     }
 
     fn enqueue(&mut self, queued: QueuedOperation) {
@@ -148,7 +166,7 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
     }
 
     fn start_next(&mut self) -> bool {
-        if self.running.is_some() || !self.stops.is_empty() {
+        if self.is_busy() {
             return false;
         }
         let Some(queued) = self.waiting.pop_front() else { return false };

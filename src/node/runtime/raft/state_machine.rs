@@ -57,6 +57,17 @@ impl<D: Disk> StateMachine<D> {
         SnapshotSource { progress: self.progress.clone(), control: self.control() }
     }
 
+    #[cfg(feature = "sim")]
+    fn assert_follows(&self, progress: &AppliedProgress, control: &ControlState) {
+        assert!(*progress.membership.log_id() <= progress.last_applied, "an unapplied membership");
+        // I8: one version names one state. The loop drops a state whose version it has seen.
+        let before = self.control();
+        assert!(
+            control.version > before.version || *control == *before,
+            "a change without a version"
+        );
+    }
+
     async fn advance(
         &mut self,
         progress: AppliedProgress,
@@ -98,6 +109,8 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftStateMachine<TypeConfig<Rt>> f
         let mut answers = Vec::new();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
+            #[cfg(feature = "sim")]
+            assert!(progress.last_applied < Some(entry.log_id), "entries are applied out of order");
             progress.last_applied = Some(entry.log_id);
             let applied = match entry.payload {
                 EntryPayload::Blank => Applied::Done,
@@ -113,6 +126,8 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftStateMachine<TypeConfig<Rt>> f
             };
             answers.extend(responder.map(|responder| (responder, applied)));
         }
+        #[cfg(feature = "sim")]
+        self.assert_follows(&progress, &control);
         self.advance(progress, control).await?;
         for (responder, applied) in answers {
             responder.send(applied);

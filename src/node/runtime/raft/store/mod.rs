@@ -112,6 +112,17 @@ struct RaftLogCache {
 }
 
 impl RaftLogCache {
+    #[cfg(feature = "sim")]
+    fn assert_consistent(&self) {
+        let ends = self.entries.values().next().zip(self.entries.values().next_back());
+        let Some((first, last)) = ends.map(|(first, last)| (first.log_id, last.log_id)) else {
+            return;
+        };
+        assert_eq!(last.index - first.index + 1, self.entries.len() as u64, "the log has a gap");
+        assert!(first <= last, "the terms in the log go back");
+        assert!(self.purged.is_none_or(|it| it.index < first.index), "a purged entry is back");
+    }
+
     fn contains(&self, id: LogId) -> bool {
         self.entries.get(&id.index).is_some_and(|entry| entry.log_id == id)
     }
@@ -268,7 +279,11 @@ impl<D: Disk> Store<D> {
     }
 
     fn cache(&self) -> MutexGuard<'_, RaftLogCache> {
-        self.store.cache.lock()
+        let cache = self.store.cache.lock();
+        // Every access comes through here, so this checks each change before it is used.
+        #[cfg(feature = "sim")]
+        cache.assert_consistent();
+        cache
     }
 }
 
@@ -308,6 +323,8 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = *vote;
+        #[cfg(feature = "sim")]
+        assert!(self.cache().vote.is_none_or(|before| before <= vote), "the vote goes back");
         if self.store.rules.persist_vote() {
             self.save(VOTE, serde_json::to_vec(&vote)?).await?;
         }
