@@ -81,30 +81,19 @@ impl<'a> HttpRequest<'a> {
         deadline: Duration,
     ) -> Result<HttpResponse, HttpError> {
         let not_sent = |why: String| HttpError::NotSent(format!("{address}: {why}"));
-        let stream = match with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, sockets.connect(address)).await
-        {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return Err(not_sent(error.to_string())),
-            Err(_) => return Err(not_sent("cannot connect in time".into())),
-        };
+        let connected = with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, sockets.connect(address)).await;
+        let connected = connected.map_err(|_| not_sent("cannot connect in time".into()))?;
+        let stream = connected.map_err(|error| not_sent(error.to_string()))?;
         let request = self.build(address).map_err(not_sent)?;
-        match tls {
-            None => send_on::<S::Rt>(stream, request, address, deadline).await,
-            Some(connector) => {
-                // The connector accepts the certificate of any member.
-                let name =
-                    ServerName::try_from("node").map_err(|error| not_sent(error.to_string()))?;
-                let handshake = connector.connect(name, stream);
-                let stream = match with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, handshake).await {
-                    Ok(Ok(stream)) => stream,
-                    Ok(Err(error)) => {
-                        return Err(not_sent(format!("TLS handshake failed: {error}")));
-                    }
-                    Err(_) => return Err(not_sent("no TLS handshake in time".into())),
-                };
-                send_on::<S::Rt>(stream, request, address, deadline).await
-            }
-        }
+        let Some(connector) = tls else {
+            return send_on::<S::Rt>(stream, request, address, deadline).await;
+        };
+        // The connector accepts the certificate of any member.
+        let name = ServerName::try_from("node").map_err(|error| not_sent(error.to_string()))?;
+        let secured = with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, connector.connect(name, stream));
+        let secured = secured.await.map_err(|_| not_sent("no TLS handshake in time".into()))?;
+        let stream = secured.map_err(|error| not_sent(format!("TLS handshake failed: {error}")))?;
+        send_on::<S::Rt>(stream, request, address, deadline).await
     }
 
     fn build(self, address: &str) -> Result<Request<Full<Bytes>>, String> {

@@ -176,74 +176,61 @@ impl<P: Postgres, Rt: AsyncRuntime> OperationQueue<P, Rt> {
 
     fn call_postgres(&self, queued: QueuedOperation) -> OperationFuture {
         let QueuedOperation { id, epoch, operation } = queued;
-        let call = OperationCall {
-            postgres: self.postgres.clone(),
-            rules: self.rules,
-            generation_at_start: self.generation.load(Ordering::SeqCst),
-            generation: self.generation.clone(),
-        };
-        Box::pin(async move { (id, outcome_of(call.perform::<Rt>(epoch, &operation).await)) })
+        let (postgres, rules) = (self.postgres.clone(), self.rules);
+        let (generation, own) = (self.generation.clone(), self.generation.load(Ordering::SeqCst));
+        let is_overtaken = move || generation.load(Ordering::SeqCst) != own;
+        Box::pin(async move {
+            let result = perform::<Rt>(postgres, rules, epoch, &operation, is_overtaken).await;
+            (id, outcome_of(result))
+        })
     }
 }
 
-/// One operation on PostgreSQL, which may consist of several calls.
-struct OperationCall<P> {
-    postgres: Option<P>,
+/// Carries out one operation, which may consist of several calls. `is_overtaken` tells whether a
+/// stop has started since the operation did.
+async fn perform<Rt: AsyncRuntime>(
+    postgres: Option<impl Postgres>,
     rules: Rules,
-    generation_at_start: u64,
-    generation: Arc<AtomicU64>,
-}
-
-impl<P: Postgres> OperationCall<P> {
-    async fn perform<Rt: AsyncRuntime>(
-        &self,
-        epoch: Epoch,
-        operation: &Operation,
-    ) -> Result<OperationResult, PostgresError> {
-        let Some(postgres) = &self.postgres else {
-            let is_stop = matches!(operation, Operation::Stop(_));
-            return if is_stop { Ok(OperationResult::Plain) } else { Err(no_postgres()) };
-        };
-        match operation {
-            Operation::Initdb(cluster) => _ = postgres.initdb(*cluster, epoch).await?,
-            Operation::BaseBackup(sources) => postgres.base_backup(sources).await?,
-            Operation::Rewind(source) => {
-                return postgres.rewind(source).await.map(OperationResult::Rewound);
-            }
-            Operation::Start(how) => postgres.start(how).await?,
-            Operation::Promote(sync) if !self.rules.set_sync_before_promote() => {
-                postgres.promote(epoch).await?;
-                postgres.accept_clients().await?;
-                Rt::sleep(UNSAFE_WRITES_FOR).await;
-                postgres.set_sync_standbys(sync).await?;
-            }
-            Operation::Promote(sync) => {
-                // The synchronous standbys must be in force before the first write.
-                postgres.set_sync_standbys(sync).await?;
-                self.check_not_overtaken()?;
-                postgres.promote(epoch).await?;
-            }
-            Operation::Follow(upstream) => postgres.follow(upstream).await?,
-            Operation::Detach => postgres.detach().await?,
-            Operation::SetSyncStandbys(sync) => postgres.set_sync_standbys(sync).await?,
-            Operation::Checkpoint => postgres.checkpoint().await?,
-            Operation::AcceptClients => postgres.accept_clients().await?,
-            Operation::SetParameters(parameters) => postgres.set_parameters(parameters).await?,
-            Operation::ReleaseReplay => postgres.release_replay().await?,
-            Operation::Purge => postgres.purge().await?,
-            Operation::Stop(how) => postgres.stop(*how).await?,
+    epoch: Epoch,
+    operation: &Operation,
+    is_overtaken: impl Fn() -> bool,
+) -> Result<OperationResult, PostgresError> {
+    let Some(postgres) = postgres else {
+        let is_stop = matches!(operation, Operation::Stop(_));
+        return if is_stop { Ok(OperationResult::Plain) } else { Err(no_postgres()) };
+    };
+    match operation {
+        Operation::Initdb(cluster) => _ = postgres.initdb(*cluster, epoch).await?,
+        Operation::BaseBackup(sources) => postgres.base_backup(sources).await?,
+        Operation::Rewind(source) => {
+            return postgres.rewind(source).await.map(OperationResult::Rewound);
         }
-        Ok(OperationResult::Plain)
-    }
-
-    /// Fails if a stop has started since this operation did. Checked between two calls.
-    fn check_not_overtaken(&self) -> Result<(), PostgresError> {
-        if self.generation.load(Ordering::SeqCst) == self.generation_at_start {
-            Ok(())
-        } else {
-            Err(overtaken_by_stop())
+        Operation::Start(how) => postgres.start(how).await?,
+        Operation::Promote(sync) if !rules.set_sync_before_promote() => {
+            postgres.promote(epoch).await?;
+            postgres.accept_clients().await?;
+            Rt::sleep(UNSAFE_WRITES_FOR).await;
+            postgres.set_sync_standbys(sync).await?;
         }
+        Operation::Promote(sync) => {
+            // The synchronous standbys must be in force before the first write.
+            postgres.set_sync_standbys(sync).await?;
+            if is_overtaken() {
+                return Err(overtaken_by_stop());
+            }
+            postgres.promote(epoch).await?;
+        }
+        Operation::Follow(upstream) => postgres.follow(upstream).await?,
+        Operation::Detach => postgres.detach().await?,
+        Operation::SetSyncStandbys(sync) => postgres.set_sync_standbys(sync).await?,
+        Operation::Checkpoint => postgres.checkpoint().await?,
+        Operation::AcceptClients => postgres.accept_clients().await?,
+        Operation::SetParameters(parameters) => postgres.set_parameters(parameters).await?,
+        Operation::ReleaseReplay => postgres.release_replay().await?,
+        Operation::Purge => postgres.purge().await?,
+        Operation::Stop(how) => postgres.stop(*how).await?,
     }
+    Ok(OperationResult::Plain)
 }
 
 fn overtaken_by_stop() -> PostgresError {

@@ -37,18 +37,16 @@ impl<I: Instant> DiskContact<I> {
         Self(Mutex::new(None))
     }
 
-    /// Takes the number of the oldest unfinished write. Returns whether the disk answers.
-    pub(super) fn note(&self, unfinished: Option<u64>) -> bool {
+    /// Takes the number of the oldest unfinished write.
+    fn note(&self, unfinished: Option<u64>) {
         let mut waiting = self.0.lock();
         let same = waiting.take().filter(|(write, _)| Some(*write) == unfinished);
         *waiting = same.or(unfinished.map(|write| (write, I::now())));
-        waiting.as_ref().is_none_or(|(_, since)| since.elapsed() < DISK_LIMIT)
     }
 
     /// Whether the disk answered at the last check.
     pub(super) fn answers(&self) -> bool {
-        let waiting = self.0.lock();
-        waiting.as_ref().is_none_or(|(_, since)| since.elapsed() < DISK_LIMIT)
+        self.0.lock().as_ref().is_none_or(|(_, since)| since.elapsed() < DISK_LIMIT)
     }
 }
 
@@ -103,9 +101,9 @@ impl<E: NodeEnv> RaftInstance<E> {
         };
         let no_election = Duration::from_millis(no_election_ms(&self.config));
         let heartbeat = Duration::from_millis(self.config.raft_heartbeat_ms);
-        let disk_answers = self.disk_contact.note(self.store.unfinished_write());
-        let plan =
-            tick_plan(leads, disk_answers, self.leader_contact.silence(), no_election, heartbeat);
+        self.disk_contact.note(self.store.unfinished_write());
+        let (disk_answers, silence) = (self.disk_contact.answers(), self.leader_contact.silence());
+        let plan = tick_plan(leads, disk_answers, silence, no_election, heartbeat);
         self.raft.runtime_config().tick(plan.library_ticks);
         alive.then_some(plan)
     }
