@@ -346,6 +346,26 @@ pub enum Unusable {
     Damaged(String),
 }
 
+/// What an operator wants to know about a server. It travels unchanged from the host through the
+/// member's report to `status`, and no election depends on it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Details {
+    /// Whether a base backup is being taken from this server. A shutdown would end it.
+    pub serves_backup: bool,
+    /// How many commits were acknowledged without the confirmations of standbys, because their
+    /// clients cancelled the wait, since the node started.
+    pub cancelled_waits: u64,
+    /// The size of the data directories and WAL that base backups and rewinds have moved aside.
+    pub moved_aside_bytes: u64,
+    /// What this primary has yet to archive; `None` if it archives no WAL.
+    pub archive: Option<ArchiveState>,
+    /// The version of the extension `pg_replica` that the running server has loaded. Without the
+    /// extension, the server has no commit fence.
+    pub extension: Option<String>,
+    /// The names of the parameters whose new values need a restart.
+    pub pending_restart: Vec<String>,
+}
+
 /// The state of the server and its data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Observation {
@@ -410,25 +430,13 @@ pub struct Observation {
     pub accepts_clients: bool,
     /// The cluster's parameters that `set_parameters` set last.
     pub parameters: BTreeMap<String, String>,
-    /// The names of the parameters whose new values need a restart.
-    pub pending_restart: Vec<String>,
     /// Whether the last checkpoint that the node began is still in progress.
     pub checkpointing: bool,
-    /// Whether a base backup is being taken from this server. A shutdown would end it.
-    pub serves_backup: bool,
     /// The progress of a copy, rewind, checkpoint, start or shutdown; `None` if none of these is
     /// running, or if its progress is unknown.
     pub progress: Option<Progress>,
-    /// How many commits were acknowledged without the confirmations of standbys, because their
-    /// clients cancelled the wait, since the node started.
-    pub cancelled_waits: u64,
-    /// The size of the data directories and WAL that base backups and rewinds have moved aside.
-    pub moved_aside_bytes: u64,
-    /// What this primary has yet to archive; `None` if it archives no WAL.
-    pub archive: Option<ArchiveState>,
-    /// The version of the extension `pg_replica` that the running server has loaded. Without the
-    /// extension, the server has no commit fence.
-    pub extension: Option<String>,
+    /// What `status` shows besides.
+    pub details: Details,
     /// More about the running server; `None` if it does not answer.
     pub server: Option<ServerFacts>,
 }
@@ -461,14 +469,9 @@ impl Observation {
             sync: SyncStandbys::default(),
             accepts_clients: false,
             parameters: BTreeMap::new(),
-            pending_restart: Vec::new(),
             checkpointing: false,
-            serves_backup: false,
             progress: None,
-            cancelled_waits: 0,
-            moved_aside_bytes: 0,
-            archive: None,
-            extension: None,
+            details: Details::default(),
             server: None,
         }
     }

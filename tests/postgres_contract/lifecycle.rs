@@ -184,7 +184,7 @@ pub(crate) async fn parameters_take_effect_or_wait_for_a_restart_and_invalid_one
     server.set_parameters(&valid).await.unwrap();
     let seen = server.observe().await.unwrap();
     assert_eq!(seen.parameters, valid);
-    assert_eq!(seen.pending_restart, ["max_connections"]);
+    assert_eq!(seen.details.pending_restart, ["max_connections"]);
     assert!(seen.accepts_clients, "nothing else has changed");
     let invalid = parameters(&[("work_mem", "banana")]);
     assert!(!server.set_parameters(&invalid).await.unwrap_err().is_transient());
@@ -197,7 +197,7 @@ pub(crate) async fn parameters_take_effect_or_wait_for_a_restart_and_invalid_one
     server.start(&mode).await.unwrap();
     let seen = server.observe().await.unwrap();
     assert_eq!(seen.parameters, fewer);
-    assert!(seen.pending_restart.is_empty());
+    assert!(seen.details.pending_restart.is_empty());
 }
 
 /// PostgreSQL does not start a standby if some parameters are lower than on the primary whose WAL

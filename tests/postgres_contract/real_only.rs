@@ -210,14 +210,14 @@ fn a_raised_parameter_does_not_take_effect_by_a_crash_of_the_primary() {
         // A primary that has crashed starts as a standby, and is elected again.
         primary.start(&StartMode::Standby { upstream: None }).await.unwrap();
         promote(&cluster, 1, 2).await;
-        assert_eq!(primary.observe().await.unwrap().pending_restart, ["max_connections"]);
+        assert_eq!(primary.observe().await.unwrap().details.pending_restart, ["max_connections"]);
         follow(&cluster, 2, 1, 2).await;
         assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
         wait_for_rows(&cluster, 2, &[1, 2]).await;
         primary.stop(StopMode::Fast).await.unwrap();
         let mode = StartMode::Primary { epoch: Epoch(2), sync: SyncStandbys::default() };
         primary.start(&mode).await.unwrap();
-        assert!(primary.observe().await.unwrap().pending_restart.is_empty());
+        assert!(primary.observe().await.unwrap().details.pending_restart.is_empty());
     });
 }
 
@@ -351,7 +351,7 @@ fn commits_whose_clients_did_not_wait_for_standbys_are_counted() {
             assert_eq!(error.code(), Some(&SqlState::TRANSACTION_RESOLUTION_UNKNOWN));
         }
         server.maintain(&[].into(), &[].into()).await.unwrap();
-        assert_eq!(server.observe().await.unwrap().cancelled_waits, 2);
+        assert_eq!(server.observe().await.unwrap().details.cancelled_waits, 2);
     });
 }
 
@@ -438,9 +438,9 @@ fn a_database_with_a_tablespace_can_be_copied_again_and_purged() {
         let row = client.query_one("select number from quick", &[]).await.unwrap();
         assert_eq!(row.get::<_, i32>(0), 7);
         standby.maintain(&[NodeId(1)].into(), &[].into()).await.unwrap();
-        assert!(standby.observe().await.unwrap().moved_aside_bytes > 20 << 20);
+        assert!(standby.observe().await.unwrap().details.moved_aside_bytes > 20 << 20);
         standby.purge().await.unwrap();
-        wait_until(&cluster, 2, "purged", |seen| seen.moved_aside_bytes == 0).await;
+        wait_until(&cluster, 2, "purged", |seen| seen.details.moved_aside_bytes == 0).await;
         let row = client.query_one("select number from quick", &[]).await.unwrap();
         assert_eq!(row.get::<_, i32>(0), 7);
     });
@@ -556,7 +556,7 @@ fn a_promoted_standby_archives_what_the_former_primary_did_not() {
         for node in [1, 2] {
             cluster.server(node).maintain(&[NodeId(3 - node)].into(), &[].into()).await.unwrap();
         }
-        let state = cluster.server(1).observe().await.unwrap().archive.unwrap();
+        let state = cluster.server(1).observe().await.unwrap().details.archive.unwrap();
         assert!(state.waiting_files >= 3, "{state:?}");
         cluster.server(1).stop(StopMode::Immediate).await.unwrap();
 

@@ -146,7 +146,8 @@ fn fence_notes(status: &Status) -> Vec<String> {
     let mut lines: Vec<String> =
         sentence.map(|sentence| format!("{}: {sentence}", nodes.join(", "))).into_iter().collect();
     for member in &status.members {
-        if let Some(version) = member.extension.as_ref().filter(|it| **it != status.version) {
+        if let Some(version) = member.details.extension.as_ref().filter(|it| **it != status.version)
+        {
             lines.push(format!(
                 "{}: PostgreSQL uses version {version} of the extension pg_replica, but the node \
                  on {} has version {}: install the same version everywhere, then run `pg_replica \
@@ -193,19 +194,19 @@ fn member_notes(member: &MemberStatus) -> Vec<String> {
         ));
     }
     lines.extend(member.relay.iter().map(|relay| format!("{node}: streams from {relay}")));
-    if member.cancelled_waits > 0 {
+    if member.details.cancelled_waits > 0 {
         lines.push(format!(
             "{node}: since the node started, clients have cancelled {} commits that were waiting \
              for a standby; a failover can lose them",
-            member.cancelled_waits
+            member.details.cancelled_waits
         ));
     }
-    let archive = member.archive.as_ref().and_then(archive_note);
+    let archive = member.details.archive.as_ref().and_then(archive_note);
     lines.extend(archive.map(|why| format!("{node}: {why}")));
-    if member.moved_aside_bytes > 0 {
+    if member.details.moved_aside_bytes > 0 {
         lines.push(format!(
             "{node}: keeps {} that were moved aside; `pg_replica purge {node}` deletes them",
-            bytes_text(member.moved_aside_bytes)
+            bytes_text(member.details.moved_aside_bytes)
         ));
     }
     lines

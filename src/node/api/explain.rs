@@ -64,8 +64,8 @@ impl MemberFacts<'_> {
                 } else {
                     self.explain_standby(report, &mut explained);
                 }
-                if !report.pending_restart.is_empty() {
-                    let names = report.pending_restart.join(", ");
+                if !report.details.pending_restart.is_empty() {
+                    let names = report.details.pending_restart.join(", ");
                     let restart = format!("a restart of PostgreSQL, to apply {names}");
                     explained.waiting_for.push(restart);
                 }

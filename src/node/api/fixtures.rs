@@ -24,7 +24,8 @@ use pg_replica_protocol::ids::{
     CommandId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Term, Timeline, UnixTime, WalPosition,
 };
 use pg_replica_protocol::postgres::{
-    AttachedStandby, Observation, Outcome, Process, Side, SyncStandbys, TimelineOrigin, WalReceiver,
+    AttachedStandby, Details, Observation, Outcome, Process, Side, SyncStandbys, TimelineOrigin,
+    WalReceiver,
 };
 use pg_replica_protocol::rules::Rules;
 use serde_json::{Value, json};
@@ -122,7 +123,6 @@ pub fn primary(flush_lsn: u64) -> Observation {
         history: vec![origin(1, 1, 0)],
         complete: true,
         parameters: BTreeMap::new(),
-        pending_restart: Vec::new(),
         flush_lsn: Some(Lsn(flush_lsn)),
         replay_lsn: Some(Lsn(flush_lsn)),
         awaits_upstream: false,
@@ -131,7 +131,10 @@ pub fn primary(flush_lsn: u64) -> Observation {
         attached_standbys: [2, 3].map(attached).into(),
         sync: cluster().sync.target().cloned().unwrap(),
         accepts_clients: true,
-        extension: Some(env!("CARGO_PKG_VERSION").into()),
+        details: Details {
+            extension: Some(env!("CARGO_PKG_VERSION").into()),
+            ..Details::default()
+        },
         ..Observation::of_empty_directory()
     }
 }
@@ -179,20 +182,15 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         accepts_clients: seen.accepts_clients,
         leased: seen.side == Side::Primary,
         problem: None,
-        pending_restart: Vec::new(),
         leaving: false,
         started_at: UnixTime::default(),
         activity: None,
-        serves_backup: false,
         replay_hold: None,
         waits_for_wal_disk: false,
         user_slots: seen.user_slots.clone(),
         failed_checks: Vec::new(),
         down_ms: 0,
-        cancelled_waits: 0,
-        moved_aside_bytes: 0,
-        archive: None,
-        extension: seen.extension.clone(),
+        details: seen.details.clone(),
         api: None,
         is_vouched_for: true,
         is_replay_stalled: false,

@@ -185,7 +185,7 @@ impl MetricsPage<'_> {
         let paused = server.is_some_and(|server| server.replay_paused);
         out.flag("patroni_xlog_paused", help, paused);
         let help = "1 if changed parameters wait for a restart of PostgreSQL.";
-        let pending = observed.is_some_and(|observed| !observed.pending_restart.is_empty());
+        let pending = observed.is_some_and(|observed| !observed.details.pending_restart.is_empty());
         out.flag("patroni_pending_restart", help, pending);
         let help = "Always 0; standbys receive WAL only from the primary.";
         out.flag("patroni_postgres_in_archive_recovery", help, false);
@@ -211,7 +211,7 @@ impl MetricsPage<'_> {
         out.gauge("pg_replica_lease_left_seconds", help, seconds(left));
         let help = "1 if the guard will kill PostgreSQL when the lease expires.";
         out.flag("pg_replica_guard_armed", help, left > 0);
-        let fence = self.observed().is_some_and(|observed| observed.extension.is_some());
+        let fence = self.observed().is_some_and(|observed| observed.details.extension.is_some());
         let help = "1 if PostgreSQL has loaded the extension with the commit fence.";
         out.flag("pg_replica_commit_fence", help, fence);
         let quorum = control.settings.mode == Mode::QuorumSync;
@@ -316,15 +316,15 @@ impl MetricsPage<'_> {
         let seen = self.observed();
         let help =
             "Commits whose clients cancelled the wait for a standby. A failover can lose them.";
-        let cancelled = seen.map_or(0, |seen| seen.cancelled_waits);
+        let cancelled = seen.map_or(0, |seen| seen.details.cancelled_waits);
         out.counter("pg_replica_cancelled_waits_total", help, cancelled);
         let help = "The size of the data directories and WAL that were moved aside.";
         out.gauge(
             "pg_replica_moved_aside_bytes",
             help,
-            seen.map_or(0, |seen| seen.moved_aside_bytes),
+            seen.map_or(0, |seen| seen.details.moved_aside_bytes),
         );
-        let archive = seen.and_then(|seen| seen.archive.as_ref());
+        let archive = seen.and_then(|seen| seen.details.archive.as_ref());
         let help = "How many WAL files the primary has yet to archive.";
         let waiting = archive.map(|archive| archive.waiting_files);
         out.optional("pg_replica_archive_waiting_files", help, waiting);

@@ -254,7 +254,7 @@ async fn check_backups(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiErro
     let primary = api.board.snapshot().control.elected.primary;
     let source = reports.latest.values().find(|(report, _)| {
         let is_involved = to.is_none() || to == Some(report.node) || primary == Some(report.node);
-        report.serves_backup && is_involved
+        report.details.serves_backup && is_involved
     });
     let Some((source, _)) = source else { return Ok(()) };
     let why = format!(
@@ -421,7 +421,7 @@ async fn check_restart(
     }
     let reports = api.reports().await;
     let report = reports.latest.get(&node).map(|(report, _)| report);
-    if only_if_pending && report.is_some_and(|report| report.pending_restart.is_empty()) {
+    if only_if_pending && report.is_some_and(|report| report.details.pending_restart.is_empty()) {
         return unmet(format!("no changed parameter of {node} waits for a restart"));
     }
     Ok(())

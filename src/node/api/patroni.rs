@@ -41,7 +41,7 @@ pub(super) fn member(
                 UnixTime(server.started_ms).to_string().into(),
             );
         }
-        if !observed.pending_restart.is_empty() {
+        if !observed.details.pending_restart.is_empty() {
             body.insert("pending_restart".into(), true.into());
         }
         body.insert("xlog".into(), xlog(observed));
@@ -199,7 +199,7 @@ pub(super) fn cluster(snapshot: &Snapshot, reports: &ClusterReports, now: Moment
                 if let Some(url) = report.and_then(|report| report.api.as_ref()) {
                     map.insert("api_url".into(), format!("{url}/patroni").into());
                 }
-                if report.is_some_and(|report| !report.pending_restart.is_empty()) {
+                if report.is_some_and(|report| !report.details.pending_restart.is_empty()) {
                     map.insert("pending_restart".into(), true.into());
                 }
                 if let Some(tags) = tags(control, *node) {

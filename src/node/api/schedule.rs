@@ -53,7 +53,7 @@ fn order_that_is_due(snapshot: &Snapshot, wall_ms: u64) -> Option<Order> {
     }
     let reports = snapshot.reports.iter().flat_map(|reports| reports.values());
     let reports = reports.map(|(report, _)| report);
-    let must_wait = reports.clone().any(|report| report.serves_backup)
+    let must_wait = reports.clone().any(|report| report.details.serves_backup)
         || slot_lost_by_switchover(&snapshot.control, reports, scheduled.to).is_some();
     (!must_wait).then_some(Order::BeginScheduledSwitchover { scheduled: scheduled.id })
 }

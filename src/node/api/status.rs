@@ -8,7 +8,7 @@ use pg_replica_protocol::control::{ControlState, HandoverKind, MemberKind, Mode,
 use pg_replica_protocol::ha::{Activity, Forecast, Report, Role, ZoneLoss};
 pub(super) use pg_replica_protocol::ids::millis;
 use pg_replica_protocol::ids::{Lsn, Moment, NodeId};
-use pg_replica_protocol::postgres::{ArchiveState, Process, Progress};
+use pg_replica_protocol::postgres::{Details, Process, Progress};
 use serde::{Deserialize, Serialize};
 
 use super::board::Snapshot;
@@ -160,18 +160,9 @@ pub struct MemberStatus {
     /// What its node does to PostgreSQL, and how far it is, such as
     /// `taking a base backup (412.0 GB of 980.0 GB, about 40 min left)`.
     pub in_progress: Option<String>,
-    /// Whether a base backup is being taken from it.
-    pub serves_backup: bool,
-    /// How many of its commits were acknowledged without the confirmations of standbys, because
-    /// their clients cancelled the wait, since its node started.
-    pub cancelled_waits: u64,
-    /// The size of the data directories and WAL that were moved aside on its host.
-    pub moved_aside_bytes: u64,
-    /// The WAL files that it has yet to archive; `None` if it is not the primary or archives none.
-    pub archive: Option<ArchiveState>,
-    /// The version of the extension `pg_replica` that its PostgreSQL has loaded; `None` without the
-    /// extension, and while PostgreSQL is down.
-    pub extension: Option<String>,
+    /// More about its PostgreSQL. An outdated report shows no backup, archive or extension.
+    #[serde(flatten)]
+    pub details: Details,
     /// What is not promised because its PostgreSQL has no commit fence, in one sentence.
     pub no_commit_fence: Option<String>,
     /// The age of its last report; `None` if it has not reported yet.
@@ -199,8 +190,6 @@ pub struct MemberStatus {
     pub zone: Option<String>,
     /// The standby from which it streams; `None` if it streams from the primary.
     pub relay: Option<String>,
-    /// The changed parameters of its PostgreSQL that wait for a restart.
-    pub pending_restart: Vec<String>,
 }
 
 /// How far a member is on its way to being the primary.
@@ -431,6 +420,10 @@ fn member(
     let has_lag = !is_primary && report.is_some_and(Report::has_data);
     let lag = |lsn: Option<Lsn>| reports.lag(lsn).filter(|_| has_lag);
     let known = control.members.get(&node);
+    let mut details = report.map(|report| report.details.clone()).unwrap_or_default();
+    if valid.is_none() {
+        details = Details { serves_backup: false, archive: None, extension: None, ..details };
+    }
     MemberStatus {
         node: node.to_string(),
         number: node,
@@ -454,11 +447,7 @@ fn member(
         }),
         notices: reports.notices_about(node, now),
         in_progress: valid.and_then(|report| report.activity.as_ref()).map(activity_text),
-        serves_backup: valid.is_some_and(|report| report.serves_backup),
-        cancelled_waits: report.map_or(0, |report| report.cancelled_waits),
-        moved_aside_bytes: report.map_or(0, |report| report.moved_aside_bytes),
-        archive: valid.and_then(|report| report.archive.clone()),
-        extension: valid.and_then(|report| report.extension.clone()),
+        details,
         no_commit_fence: valid
             .filter(|report| report.lacks_commit_fence())
             .map(|_| no_commit_fence(control.settings.mode)),
@@ -474,7 +463,6 @@ fn member(
         delay_seconds: known.map_or(0, |m| m.tags.delay_seconds),
         zone: known.and_then(|m| m.zone.clone()),
         relay: control.relay_of(node).map(|relay| relay.to_string()),
-        pending_restart: report.map(|r| r.pending_restart.clone()).unwrap_or_default(),
     }
 }
 

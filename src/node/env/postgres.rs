@@ -190,7 +190,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// If PostgreSQL rejects a value, the call fails and nothing changes.
     ///
     /// - **When it returns**, the parameters are durable. A running server uses them, except those
-    ///   in [`Observation::pending_restart`].
+    ///   in `pending_restart` of [`Observation::details`].
     /// - **If cancelled**, either the old or the new parameters are set.
     /// - **A second call is harmless.**
     fn set_parameters(

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::control::Timing;
 use crate::ids::{ClusterId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{
-    ArchiveState, AttachedStandby, Check, CheckFailure, Process, Progress, ReplayHold, Side,
+    AttachedStandby, Check, CheckFailure, Details, Process, Progress, ReplayHold, Side,
     SyncStandbys, TimelineOrigin,
 };
 
@@ -130,8 +130,6 @@ pub struct Report {
     pub notices: Vec<(NodeId, String)>,
     /// The voters for which it has just waited `gather_ms` after a boot of its host.
     pub awaited_voters: BTreeSet<NodeId>,
-    /// PostgreSQL parameters whose new values need a restart.
-    pub pending_restart: Vec<String>,
     /// Whether its node is about to shut down, and PostgreSQL with it.
     pub leaving: bool,
     /// The zone in its configuration.
@@ -140,17 +138,8 @@ pub struct Report {
     pub started_at: UnixTime,
     /// What its node does to PostgreSQL now.
     pub activity: Option<Activity>,
-    /// Whether a base backup is being taken from it.
-    pub serves_backup: bool,
-    /// How many of its commits were acknowledged without the confirmations of standbys, because
-    /// their clients cancelled the wait.
-    pub cancelled_waits: u64,
-    /// The size of the data directories and WAL that were moved aside.
-    pub moved_aside_bytes: u64,
-    /// What it has yet to archive as the primary.
-    pub archive: Option<ArchiveState>,
-    /// The version of the extension `pg_replica` that its PostgreSQL has loaded.
-    pub extension: Option<String>,
+    /// What `status` shows besides.
+    pub details: Details,
     /// The address of its HTTP interface, such as `https://10.0.0.1:8008`.
     pub api: Option<String>,
     /// The last epoch in which it has written the cluster's history to the event log, and the
@@ -168,7 +157,7 @@ impl Report {
     /// Whether its PostgreSQL runs without a commit fence.
     #[must_use]
     pub fn lacks_commit_fence(&self) -> bool {
-        self.process == Process::Up && self.extension.is_none()
+        self.process == Process::Up && self.details.extension.is_none()
     }
 }
 

@@ -20,9 +20,9 @@ use pg_replica_node::env::Postgres;
 use pg_replica_node::event_log::{RecentHistory, entry_number};
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
-    AttachedStandby, Check, CheckFailure, OBSERVE_TIMEOUT, Observation, PostgresError, Process,
-    Progress, ReplayHold, RewindReport, Side, StartMode, StopMode, SyncStandbys, TimelineOrigin,
-    Upstream, WalReceiver,
+    AttachedStandby, Check, CheckFailure, Details, OBSERVE_TIMEOUT, Observation, PostgresError,
+    Process, Progress, ReplayHold, RewindReport, Side, StartMode, StopMode, SyncStandbys,
+    TimelineOrigin, Upstream, WalReceiver,
 };
 use tokio::sync::oneshot;
 
@@ -486,9 +486,12 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
     let mut observation = Observation {
         process,
         parameters: state.parameters.clone(),
-        pending_restart: state.pending.clone(),
-        // Only whether there is anything matters: a purge is refused otherwise.
-        moved_aside_bytes: u64::from(!state.moved_aside.is_empty()),
+        details: Details {
+            pending_restart: state.pending.clone(),
+            // Only whether there is anything matters: a purge is refused otherwise.
+            moved_aside_bytes: u64::from(!state.moved_aside.is_empty()),
+            ..Details::default()
+        },
         ..Observation::of_empty_directory()
     };
     let Some(directory) = &state.directory else {

@@ -69,7 +69,7 @@ pub(super) fn text(status: &Status, member: &MemberStatus) -> String {
         lines.push(format!("{node} is waiting for:"));
         lines.extend(member.waiting_for.iter().map(|what| format!("  - {what}")));
     }
-    if let Some(version) = &member.extension {
+    if let Some(version) = &member.details.extension {
         lines.push(format!("Commit fence: yes (extension pg_replica {version})"));
     }
     if let Some(sentence) = &member.no_commit_fence {

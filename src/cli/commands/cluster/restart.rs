@@ -97,7 +97,7 @@ async fn pending_when_settled(client: &ApiClient) -> Result<Vec<String>, ClientE
 
 /// The members on which changed parameters wait for a restart, the primary last.
 fn pending(status: &Status) -> Vec<String> {
-    let waits = |member: &&MemberStatus| !member.pending_restart.is_empty();
+    let waits = |member: &&MemberStatus| !member.details.pending_restart.is_empty();
     let mut members: Vec<&MemberStatus> = status.members.iter().filter(waits).collect();
     members.sort_by_key(|member| member.is_primary);
     members.into_iter().map(|member| member.node.clone()).collect()

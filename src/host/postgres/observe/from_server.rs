@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{
-    AttachedStandby, Observation, Process, ServerFacts, Side, SyncStandbys, WalReceiver,
+    AttachedStandby, Details, Observation, Process, ServerFacts, Side, SyncStandbys, WalReceiver,
 };
 
 use crate::postgres::configuration::conninfo::{address_in, value_of};
@@ -57,8 +57,11 @@ pub(super) fn interpret(
         attached_standbys: state.walsenders.iter().filter_map(attached_standby).collect(),
         sync: sync_standbys(instance, state, settled),
         accepts_clients: accepts_clients(instance),
-        serves_backup: state.walsenders.iter().any(Walsender::sends_backup),
-        extension: state.run.extension.clone(),
+        details: Details {
+            serves_backup: state.walsenders.iter().any(Walsender::sends_backup),
+            extension: state.run.extension.clone(),
+            ..Details::default()
+        },
         server: Some(ServerFacts {
             version: state.run.version,
             started_ms: milliseconds(state.run.started),

@@ -157,7 +157,7 @@ impl OsPostgres {
         let may_restart = seen.side == Side::Standby
             && seen.promoting.is_none()
             && seen.receiver.is_some()
-            && !seen.serves_backup;
+            && !seen.details.serves_backup;
         if !may_restart {
             return Ok(None);
         }

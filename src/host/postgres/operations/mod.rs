@@ -31,7 +31,7 @@ use pg_replica_node::env::Entropy;
 use pg_replica_protocol::control::runs_programs;
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId};
 use pg_replica_protocol::postgres::{
-    ArchiveState, Observation, PostgresError, Process, Side, SyncStandbys,
+    ArchiveState, Details, Observation, PostgresError, Process, Side, SyncStandbys,
 };
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -260,16 +260,15 @@ impl OsPostgres {
         } else {
             None
         };
-        Ok(Observation {
-            parameters: values,
+        let details = Details {
             pending_restart,
-            checkpointing,
-            progress: copying.or(of_server),
             cancelled_waits: self.0.observer.cancelled_waits(),
             moved_aside_bytes: self.0.moved_aside.total_bytes(),
             archive: self.0.archive.lock().clone().filter(|_| seen.side == Side::Primary),
-            ..seen
-        })
+            ..seen.details
+        };
+        let progress = copying.or(of_server);
+        Ok(Observation { parameters: values, checkpointing, progress, details, ..seen })
     }
 
     /// Whether the server is a consistent standby that accepts no sessions, so that it cannot be

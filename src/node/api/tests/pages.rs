@@ -7,7 +7,7 @@ use axum::http::{Method, Request, StatusCode, Version};
 use pg_replica_protocol::control::{Command, Member, MemberKind, Order};
 use pg_replica_protocol::ha::{Event, FailedCheck, Report};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
-use pg_replica_protocol::postgres::{Check, CheckFailure, Observation, Process, Side};
+use pg_replica_protocol::postgres::{Check, CheckFailure, Details, Observation, Process, Side};
 use serde_json::json;
 
 use crate::api::Status;
@@ -160,7 +160,7 @@ async fn liveness_is_503_while_the_main_loop_is_stuck() {
 async fn the_cluster_page_has_patronis_format() {
     let mut node = TestNode::standby();
     let behind = Report {
-        pending_restart: vec!["max_connections".into()],
+        details: Details { pending_restart: vec!["max_connections".into()], ..Details::default() },
         api: Some("http://10.0.0.3:8008".into()),
         ..report(3, &standby(250))
     };

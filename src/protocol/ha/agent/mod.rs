@@ -362,17 +362,12 @@ impl Agent {
             problem: None,
             notices: Vec::new(),
             awaited_voters: BTreeSet::new(),
-            pending_restart: seen.map_or_else(Vec::new, |seen| seen.pending_restart.clone()),
             leaving: false,
             zone: None,
             started_at: UnixTime::default(),
             activity: self.activity(now),
-            serves_backup: seen.is_some_and(|seen| seen.serves_backup),
-            cancelled_waits: seen.map_or(0, |seen| seen.cancelled_waits),
-            moved_aside_bytes: seen.map_or(0, |seen| seen.moved_aside_bytes),
-            archive: seen.and_then(|seen| seen.archive.clone()),
             written_history: Default::default(),
-            extension: seen.and_then(|seen| seen.extension.clone()),
+            details: seen.map(|seen| seen.details.clone()).unwrap_or_default(),
             api: None,
         }
     }

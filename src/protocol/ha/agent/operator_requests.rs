@@ -42,7 +42,7 @@ impl Core {
             return Err(format!("{me} is a witness and has no PostgreSQL"));
         }
         let primary = self.control.elected.primary;
-        let aside = self.agent.postgres.last().map_or(0, |seen| seen.moved_aside_bytes);
+        let aside = self.agent.postgres.last().map_or(0, |seen| seen.details.moved_aside_bytes);
         match request {
             OperatorRequest::Purge if aside == 0 => {
                 Err(format!("{me} has no data directory or WAL that was moved aside"))

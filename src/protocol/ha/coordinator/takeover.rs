@@ -223,7 +223,7 @@ impl<'a> Takeover<'a> {
         });
         let priority = |node| self.control.members.get(&node).map(|member| member.priority);
         ready
-            .max_by_key(|it| (priority(it.node), !it.serves_backup, it.started_at))
+            .max_by_key(|it| (priority(it.node), !it.details.serves_backup, it.started_at))
             .map(|it| it.node)
     }
 

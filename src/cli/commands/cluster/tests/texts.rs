@@ -67,8 +67,8 @@ async fn healthy_cluster() {
 async fn members_without_the_same_extension() {
     let mut node = healthy();
     let mut reports = reports();
-    reports[0].extension = None;
-    reports[2].extension = Some("0.0.9".into());
+    reports[0].details.extension = None;
+    reports[2].details.extension = Some("0.0.9".into());
     node.hears(1_100, reports);
     let mut control = cluster();
     let change = SettingsChange { mode: Some(Mode::Async), ..SettingsChange::default() };
