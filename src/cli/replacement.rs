@@ -5,7 +5,7 @@
 //! volume.
 
 use pg_replica_node::api::requests::{AddMember, ApiRequest, ChangeMember, RemoveMember};
-use pg_replica_node::api::{MemberStatus, Status};
+use pg_replica_node::api::{MemberStatus, PostgresState, Status};
 use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::MemberChange;
 use pg_replica_protocol::ids::NodeId;
@@ -47,7 +47,7 @@ impl Replacement {
             return NextStep::Send(change(new, tags(old)));
         }
         let has_caught_up =
-            self.postgres.is_none() || (new.state == "streaming" && !new.is_joining);
+            self.postgres.is_none() || (new.state == PostgresState::Streaming && !new.is_joining);
         if is_alive(old) && !has_caught_up {
             return NextStep::Wait;
         }
@@ -161,7 +161,7 @@ mod tests {
     fn a_living_member_stays_until_the_new_one_has_caught_up() {
         assert_eq!(step("b", &[member(3, "db3", "a")]), "PATCH /members/n3 db3.old-3");
         let old = MemberStatus { report_age_ms: Some(100), ..member(3, "db3.old-3", "a") };
-        let new = MemberStatus { state: "streaming".into(), ..member(4, "db3", "b") };
+        let new = MemberStatus { state: PostgresState::Streaming, ..member(4, "db3", "b") };
         assert_eq!(
             step("b", &[old.clone(), MemberStatus { is_joining: true, ..new.clone() }]),
             "Wait"

@@ -3,6 +3,7 @@
 use std::fs;
 
 use pg_replica_host::guard::kill_postgres;
+use pg_replica_node::api::PostgresState;
 
 use super::cluster::Cluster;
 use super::folder::Folder;
@@ -108,7 +109,9 @@ fn a_member_that_only_the_lost_ones_knew_stops_too() {
     within(LIMIT, "db4 has joined", || {
         drop(cluster.ask(2, &add));
         let status = cluster.status(2);
-        status.is_some_and(|it| it.member("n4").is_some_and(|it| it.state == "streaming"))
+        status.is_some_and(|it| {
+            it.member("n4").is_some_and(|it| it.state == PostgresState::Streaming)
+        })
     });
     for number in [4, 3, 2] {
         cluster.stop(&[number]);

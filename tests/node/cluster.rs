@@ -13,7 +13,7 @@ use std::time::Duration;
 use pg_replica_cli::demo::{kill_member, processes_in, signal_member};
 use pg_replica_host::account::Account;
 use pg_replica_host::postgres::Installation;
-use pg_replica_node::api::Status;
+use pg_replica_node::api::{PostgresState, Status};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::folder::{Folder, give_to_nodes};
@@ -208,7 +208,8 @@ impl Cluster {
                     member.address == host.peers.to_string()
                         && member.postgres == host.postgres.to_string()
                 });
-                is_recorded && members.iter().filter(|it| it.state == "streaming").count() == 2
+                is_recorded
+                    && members.iter().filter(|it| it.state == PostgresState::Streaming).count() == 2
             })
         });
     }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use openraft::Vote;
 use openraft::raft::VoteRequest;
 use pg_replica_cli::demo::processes_in;
-use pg_replica_node::api::Status;
+use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_node::env::{Network, Peer};
 use pg_replica_node::net::{Certificates, Identity, OsNetwork};
 use pg_replica_node::runtime::raft::RaftRequest;
@@ -95,7 +95,7 @@ impl Cluster {
         within(LIMIT, "the cluster could fail over", || {
             healthy = status();
             healthy.as_ref().is_some_and(|status| {
-                status.members.iter().any(|member| member.state == "streaming")
+                status.members.iter().any(|member| member.state == PostgresState::Streaming)
                     && status.members.iter().any(|it| it.is_primary && it.accepts_clients)
                     && status.members.iter().all(|member| member.problem.is_none())
             })

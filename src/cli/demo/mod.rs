@@ -22,7 +22,7 @@ pub use processes::{kill_member, processes_in, signal_member};
 use std::time::Duration;
 
 use pg_replica_host::postgres::NODE_ROLE;
-use pg_replica_node::api::Status;
+use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_protocol::control::Mode;
 use strum::VariantArray;
 use tokio::signal::unix::{SignalKind, signal};
@@ -256,7 +256,7 @@ async fn create_database(cluster: &DemoCluster, status: Option<&Status>) -> Opti
     let members = &status?.members;
     let primary = members.iter().find(|member| member.is_primary)?;
     // Before that, a commit may wait for a standby's first copy, which would look like an outage.
-    if members.iter().any(|member| !member.is_primary && member.state != "streaming") {
+    if members.iter().any(|member| !member.is_primary && member.state != PostgresState::Streaming) {
         return None;
     }
     let (socket, port) = cluster.socket_of(&primary.node)?;

@@ -123,8 +123,8 @@ fn members_table(members: &[MemberStatus], width: u16) -> Table<'static> {
         let lag = member.flush_lag_bytes.filter(|_| !member.is_primary);
         let cells = [
             member.node.clone(),
-            member.role.clone(),
-            member.state.clone(),
+            member.role.to_string(),
+            member.state.to_string(),
             lag.map_or_else(|| "-".into(), bytes_text),
             if member.has_lease { "valid".into() } else { "-".into() },
             prospects(member),

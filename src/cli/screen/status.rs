@@ -59,8 +59,8 @@ fn row(member: &MemberStatus) -> Vec<String> {
     vec![
         if member.is_primary { "*".into() } else { String::new() },
         member.node.clone(),
-        member.role.clone(),
-        member.state.clone(),
+        member.role.to_string(),
+        member.state.to_string(),
         member.timeline.map_or_else(dash, |timeline| timeline.to_string()),
         member.flush_lsn.clone().unwrap_or_else(dash),
         member.flush_lag_bytes.map_or_else(dash, bytes_text),

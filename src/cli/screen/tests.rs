@@ -4,7 +4,7 @@
 
 use std::fmt::Write;
 
-use pg_replica_node::api::MemberStatus;
+use pg_replica_node::api::{MemberRole, MemberStatus, PostgresState};
 use pg_replica_protocol::control::Mode;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
@@ -14,13 +14,17 @@ use ratatui::style::{Color, Modifier};
 use super::*;
 
 fn status() -> Status {
-    let member = |node: &str, role: &str, obstacles: &[&str]| MemberStatus {
+    let member = |node: &str, role: MemberRole, obstacles: &[&str]| MemberStatus {
         node: node.into(),
-        role: role.into(),
-        state: if role == "primary" { "up".into() } else { "streaming".into() },
-        is_primary: role == "primary",
+        role,
+        state: if role == MemberRole::Primary {
+            PostgresState::Running
+        } else {
+            PostgresState::Streaming
+        },
+        is_primary: role == MemberRole::Primary,
         accepts_clients: true,
-        has_lease: role == "primary",
+        has_lease: role == MemberRole::Primary,
         flush_lag_bytes: Some(0),
         failover_obstacles: obstacles.iter().map(|text| (*text).to_owned()).collect(),
         ..MemberStatus::default()
@@ -32,9 +36,9 @@ fn status() -> Status {
         mode: Mode::QuorumSync,
         synchronous_standbys: "ANY 1 (n1, n3)".into(),
         members: vec![
-            member("n1", "standby", &["it has not caught up yet"]),
-            member("n2", "primary", &[]),
-            member("n3", "synchronous standby", &[]),
+            member("n1", MemberRole::Standby, &["it has not caught up yet"]),
+            member("n2", MemberRole::Primary, &[]),
+            member("n3", MemberRole::SynchronousStandby, &[]),
         ],
         ..Status::default()
     }

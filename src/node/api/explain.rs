@@ -2,22 +2,15 @@
 //!
 //! These texts decide nothing: an election checks the conditions itself.
 
-use pg_replica_protocol::control::{ControlState, MemberKind, Mode};
+use std::time::Duration;
+
+use pg_replica_protocol::control::{ControlState, Member, MemberKind, Mode};
 use pg_replica_protocol::ha::{Report, Takeover};
-use pg_replica_protocol::ids::{Moment, NodeId};
-use pg_replica_protocol::postgres::{Process, Side};
+use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::postgres::Process;
 
-use super::reports::ClusterReports;
-use super::status::{PrimaryState, duration_text, is_synchronous, millis, primary_state};
-
-/// The explanation of one member.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Explanation {
-    /// Why the member could not be elected if the primary failed now. Empty if it could.
-    pub(super) failover_obstacles: Vec<String>,
-    /// What the member is waiting for.
-    pub(super) waiting_for: Vec<String>,
-}
+use super::reports::{ClusterReports, REPORT_VALID};
+use super::status::{duration_text, is_promoted, is_synchronous, millis};
 
 /// The facts that an explanation is made from.
 pub(super) struct MemberFacts<'a> {
@@ -25,156 +18,122 @@ pub(super) struct MemberFacts<'a> {
     pub(super) control: &'a ControlState,
     pub(super) reports: &'a ClusterReports,
     pub(super) takeover: &'a Takeover<'a>,
-    /// The member's last report and its time. `None`: the member has not reported yet.
-    pub(super) report: Option<&'a (Report, Moment)>,
-    pub(super) now: Moment,
+    /// The member's last report. `None`: the member has not reported yet.
+    pub(super) report: Option<&'a Report>,
 }
 
-/// Members report several times a second. A report that is older than this says nothing about the
-/// present.
-pub(super) const REPORT_VALID_MS: u128 = 1_500;
-
 impl MemberFacts<'_> {
-    pub(super) fn explain(&self) -> Explanation {
-        let mut explained = Explanation::default();
-        let Some(member) = self.control.members.get(&self.node) else {
-            explained.failover_obstacles.push(self.not_a_member());
-            return explained;
-        };
+    /// Why the member could not be elected if the primary failed now. Empty if it could. `age` is
+    /// that of its last report.
+    pub(super) fn failover_obstacles(&self, member: &Member, age: Option<Duration>) -> Vec<String> {
         if member.kind == MemberKind::Witness {
-            explained.failover_obstacles.push("a witness votes and stores no data".into());
-            return explained;
+            return vec!["a witness votes and stores no data".into()];
         }
-        if member.tags.no_vote {
-            explained.failover_obstacles.push("tagged no_vote".into());
-        }
-        if member.no_failover {
-            explained.failover_obstacles.push("tagged no_failover".into());
+        let mut all = Vec::new();
+        all.extend(member.tags.no_vote.then(|| "tagged no_vote".into()));
+        all.extend(member.no_failover.then(|| "tagged no_failover".into()));
+        if let Some(age) = age.filter(|age| *age > REPORT_VALID) {
+            all.push(format!("no report received for {}", duration_text(millis(age))));
         }
         match self.report {
-            None => explained.failover_obstacles.push("no report received yet".into()),
-            Some((report, at)) => {
-                let age = self.now.since(*at);
-                if age.as_millis() > REPORT_VALID_MS {
-                    let age = duration_text(millis(age));
-                    explained.failover_obstacles.push(format!("no report received for {age}"));
-                }
-                if self.control.elected.primary == Some(self.node) {
-                    self.explain_elected(report, &mut explained);
-                } else {
-                    self.explain_standby(report, &mut explained);
-                }
-                if !report.details.pending_restart.is_empty() {
-                    let names = report.details.pending_restart.join(", ");
-                    let restart = format!("a restart of PostgreSQL, to apply {names}");
-                    explained.waiting_for.push(restart);
-                }
+            None => all.push("no report received yet".into()),
+            Some(report) if !self.is_elected() => all.extend(self.takeover.obstacles_of(report)),
+            Some(report) if is_promoted(self.control, report) => {}
+            Some(_) => {
+                let epoch = self.control.elected.epoch.0;
+                all.push(format!("elected primary of epoch {epoch}, but not promoted yet"));
             }
         }
-        self.explain_cluster(&mut explained);
-        explained
+        all
     }
 
-    fn not_a_member(&self) -> String {
-        if self.control.removed_members.contains(&self.node) {
-            "removed from the cluster; its number cannot be used again".into()
-        } else {
-            "not a member of the cluster".into()
+    /// What the member is waiting for.
+    pub(super) fn waiting_for(&self) -> Vec<String> {
+        let mut all = Vec::new();
+        if !self.control.keeps_data(self.node) {
+            return all;
         }
-    }
-
-    fn explain_elected(&self, report: &Report, explained: &mut Explanation) {
-        if primary_state(self.control, self.node, Some(report)) == PrimaryState::Promoted {
-            self.explain_primary(report, explained);
-            return;
-        }
-        let epoch = self.control.elected.epoch.0;
-        let elected = format!("elected primary of epoch {epoch}, but not promoted yet");
-        explained.failover_obstacles.push(elected);
-        if !report.leased {
-            explained.waiting_for.push("a lease, which needs a Raft quorum and the guard".into());
-        }
-        if let Some(process) = report.process.why_not_up() {
-            explained.waiting_for.push(format!("PostgreSQL to run: {process}"));
-        }
-    }
-
-    fn explain_primary(&self, report: &Report, explained: &mut Explanation) {
-        let needed = self.control.sync.target().map_or(0, |sync| sync.confirmations as usize);
-        let connected = report.attached_standbys.iter();
-        let connected = connected.filter(|it| is_synchronous(self.control, it.node)).count();
-        if connected < needed {
-            // A standby whose node runs returns by itself, or has a problem of its own.
-            let advice = if self.takeover.standbys_alive() < needed {
-                ". Start another member. If you cannot, `pg_replica config set mode=async` lets \
-                 clients write, at the risk of losing commits"
-            } else {
-                ""
-            };
-            explained.waiting_for.push(format!(
-                "synchronous standbys: commits need {needed}, and have {connected}{advice}"
-            ));
-        } else if !report.accepts_clients {
-            explained.waiting_for.push(
-                "synchronous standbys to confirm the WAL from before its promotion or recovery; \
-                 clients can connect after that"
-                    .into(),
-            );
-        }
-    }
-
-    fn explain_standby(&self, report: &Report, explained: &mut Explanation) {
-        explained.failover_obstacles.extend(self.takeover.obstacles_of(report));
-        if !report.has_data() {
-            return;
-        }
-        self.explain_streaming(report, explained);
-        if self.control.has_no_vote(self.node) {
-            return;
-        }
-        let is_quorum_sync = self.control.settings.mode == Mode::QuorumSync;
-        if is_quorum_sync && !is_synchronous(self.control, self.node) {
-            explained.waiting_for.push("enough WAL to become a synchronous standby".into());
-        }
-        let slots = self.takeover.missing_slots(report).filter(|_| report.process == Process::Up);
-        explained.waiting_for.extend(slots.map(|slot| format!("a copy of the slot {slot}")));
-    }
-
-    fn explain_streaming(&self, report: &Report, explained: &mut Explanation) {
-        let upstream = self.control.relay_of(self.node).or(self.control.elected.primary);
-        let Some(upstream) = upstream else { return };
-        let waiting_for = match report.receiver {
-            Some(receiver) if receiver.upstream == upstream => return,
-            Some(receiver) => {
-                format!("a switch of its WAL stream from {} to {upstream}", receiver.upstream)
+        if let Some(report) = self.report {
+            if is_promoted(self.control, report) {
+                all.extend(self.primary_waits_for(report));
+            } else if self.is_elected() {
+                let lease = "a lease, which needs a Raft quorum and the guard";
+                all.extend((!report.leased).then(|| lease.into()));
+                all.extend(
+                    report.process.why_not_up().map(|it| format!("PostgreSQL to run: {it}")),
+                );
+            } else if report.has_data() {
+                all.extend(self.stream_waits_for(report));
+                all.extend(self.standby_waits_for(report));
             }
-            None => match report.replay_hold {
-                Some(hold) => format!(
-                    "its WAL stream from {upstream}, which starts only after the \
-                                       replay has caught up; {hold}"
-                ),
-                None => format!("its WAL stream from {upstream} to start"),
-            },
-        };
-        explained.waiting_for.push(waiting_for);
-    }
-
-    fn explain_cluster(&self, explained: &mut Explanation) {
+            if !report.details.pending_restart.is_empty() {
+                let names = report.details.pending_restart.join(", ");
+                all.push(format!("a restart of PostgreSQL, to apply {names}"));
+            }
+        }
         if self.control.has_no_primary()
             && let Some(obstacle) = &self.reports.election_obstacle
         {
-            explained.waiting_for.push(format!("the election of a primary: {obstacle}"));
+            all.push(format!("the election of a primary: {obstacle}"));
         }
         if let Some(handover) = &self.control.handover
             && handover.to.is_none_or(|to| to == self.node)
-            && self.control.elected.primary != Some(self.node)
+            && !self.is_elected()
         {
-            explained.waiting_for.push(format!("the handover of order {}", handover.id.0));
+            all.push(format!("the handover of order {}", handover.id.0));
         }
+        all
     }
-}
 
-/// Whether the member reports a PostgreSQL that runs as a primary.
-pub(super) fn runs_as_primary(report: &Report) -> bool {
-    report.side == Side::Primary && report.process == Process::Up
+    fn is_elected(&self) -> bool {
+        self.control.elected.primary == Some(self.node)
+    }
+
+    fn primary_waits_for(&self, report: &Report) -> Option<String> {
+        let needed = self.control.sync.target().map_or(0, |sync| sync.confirmations as usize);
+        let connected = report.attached_standbys.iter();
+        let connected = connected.filter(|it| is_synchronous(self.control, it.node)).count();
+        if connected >= needed {
+            let what = "synchronous standbys to confirm the WAL from before its promotion or \
+                        recovery; clients can connect after that";
+            return (!report.accepts_clients).then(|| what.into());
+        }
+        // A standby whose node runs returns by itself, or has a problem of its own.
+        let advice = if self.takeover.standbys_alive() < needed {
+            ". Start another member. If you cannot, `pg_replica config set mode=async` lets \
+             clients write, at the risk of losing commits"
+        } else {
+            ""
+        };
+        Some(format!("synchronous standbys: commits need {needed}, and have {connected}{advice}"))
+    }
+
+    fn stream_waits_for(&self, report: &Report) -> Option<String> {
+        let upstream = self.control.relay_of(self.node).or(self.control.elected.primary)?;
+        Some(match (report.receiver, report.replay_hold) {
+            (Some(receiver), _) if receiver.upstream == upstream => return None,
+            (Some(receiver), _) => {
+                format!("a switch of its WAL stream from {} to {upstream}", receiver.upstream)
+            }
+            (None, Some(hold)) => format!(
+                "its WAL stream from {upstream}, which starts only after the replay has caught \
+                 up; {hold}"
+            ),
+            (None, None) => format!("its WAL stream from {upstream} to start"),
+        })
+    }
+
+    fn standby_waits_for(&self, report: &Report) -> Vec<String> {
+        let mut all = Vec::new();
+        if self.control.has_no_vote(self.node) {
+            return all;
+        }
+        let is_quorum_sync = self.control.settings.mode == Mode::QuorumSync;
+        if is_quorum_sync && !is_synchronous(self.control, self.node) {
+            all.push("enough WAL to become a synchronous standby".into());
+        }
+        let slots = self.takeover.missing_slots(report).filter(|_| report.process == Process::Up);
+        all.extend(slots.map(|slot| format!("a copy of the slot {slot}")));
+        all
+    }
 }

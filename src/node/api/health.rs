@@ -220,17 +220,7 @@ fn replica(
     filter: &HealthFilter,
     now: Moment,
 ) -> Verdict {
-    let is_standby = match snapshot.role {
-        Role::Standby | Role::Detached => true,
-        Role::Idle
-        | Role::Witness
-        | Role::Rejoining
-        | Role::Preparing
-        | Role::Primary
-        | Role::Fencing
-        | Role::Removed => false,
-    };
-    if !is_standby {
+    if !matches!(snapshot.role, Role::Standby | Role::Detached) {
         return Err(format!("{} is not a standby (role {})", snapshot.node, snapshot.role));
     }
     let observed = running(snapshot, now)?;

@@ -60,8 +60,8 @@ pub use role_change::RoleChange;
 pub use route::RoutePage;
 pub use schedule::begin_scheduled_switchovers;
 pub use status::{
-    ASYNC_WITHOUT_FENCE, FailoverForecast, MemberStatus, Status, ZoneStatus, bytes_text,
-    duration_text,
+    ASYNC_WITHOUT_FENCE, FailoverForecast, MemberRole, MemberStatus, PostgresState, Status,
+    ZoneStatus, bytes_text, duration_text,
 };
 
 use pg_replica_protocol::control::{AccessRole, Author, OperatorRequest};

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::board::Snapshot;
 use super::health;
 use super::reports::ClusterReports;
-use super::status::{PrimaryState, is_synchronous, members, primary_state};
+use super::status::{is_synchronous, members};
 
 /// The version of Patroni whose interface this module follows. Tools read it to find out which
 /// fields there are.
@@ -176,11 +176,10 @@ pub(super) fn cluster(snapshot: &Snapshot, reports: &ClusterReports, now: Moment
         .map(|(member, (node, _))| {
             let (host, port) = split_address(&member.postgres);
             let report = reports.latest.get(node).map(|(report, _)| report);
-            let promoted = primary_state(control, *node, report) == PrimaryState::Promoted;
             let mut body = json!({
                 "name": member.node,
                 "role": match () {
-                    () if promoted && member.is_primary => "leader",
+                    () if member.is_primary => "leader",
                     () if is_synchronous(control, *node) => "quorum_standby",
                     () => "replica",
                 },

@@ -16,8 +16,10 @@ use tokio::sync::Mutex;
 
 use super::board::{Snapshot, StatusBoard};
 use super::cluster_client::{Backend, LeaderReports};
-use super::explain::REPORT_VALID_MS;
 
+/// Members report several times a second. A report that is older than this says nothing about the
+/// present.
+pub(super) const REPORT_VALID: Duration = Duration::from_millis(1_500);
 /// How long the leader's response is used again. The reports in it are as old anyway.
 const MAX_AGE: Duration = Duration::from_millis(500);
 
@@ -114,19 +116,20 @@ impl ClusterReports {
         }
     }
 
-    /// What follows from the reports that are recent enough.
+    /// The reports that are recent enough.
+    fn valid(&self, now: Moment) -> impl Iterator<Item = &Report> {
+        let valid = self.latest.values().filter(move |(_, at)| now.since(*at) <= REPORT_VALID);
+        valid.map(|(report, _)| report)
+    }
+
+    /// What follows from these reports.
     pub(super) fn takeover<'a>(&'a self, control: &'a ControlState, now: Moment) -> Takeover<'a> {
-        let all = self.latest.values();
-        let valid = all.filter(|(_, at)| now.since(*at).as_millis() <= REPORT_VALID_MS);
-        let primary_end = self.primary_flush_lsn.map(|(_, lsn)| lsn);
-        Takeover::new(control, valid.map(|(report, _)| report), primary_end)
+        Takeover::new(control, self.valid(now), self.primary_flush_lsn.map(|(_, lsn)| lsn))
     }
 
     /// What the members that are alive have noticed about `node`. Several may say the same.
     pub(super) fn notices_about(&self, node: NodeId, now: Moment) -> Vec<String> {
-        let all = self.latest.values();
-        let valid = all.filter(|(_, at)| now.since(*at).as_millis() <= REPORT_VALID_MS);
-        let notices = valid.flat_map(|(report, _)| &report.notices).filter(|(of, _)| *of == node);
+        let notices = self.valid(now).flat_map(|it| &it.notices).filter(|(of, _)| *of == node);
         let distinct: BTreeSet<&String> = notices.map(|(_, notice)| notice).collect();
         distinct.into_iter().cloned().collect()
     }

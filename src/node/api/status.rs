@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use pg_replica_protocol::control::{ControlState, HandoverKind, MemberKind, Mode, Writes};
+use pg_replica_protocol::control::{ControlState, Member, Mode, Writes};
 use pg_replica_protocol::ha::{Activity, Forecast, Report, Role, ZoneLoss};
 pub(super) use pg_replica_protocol::ids::millis;
 use pg_replica_protocol::ids::{Lsn, Moment, NodeId};
@@ -12,9 +12,9 @@ use pg_replica_protocol::postgres::{Details, Process, Progress};
 use serde::{Deserialize, Serialize};
 
 use super::board::Snapshot;
-use super::explain::{MemberFacts, REPORT_VALID_MS, runs_as_primary};
+use super::explain::MemberFacts;
 use super::health;
-use super::reports::ClusterReports;
+use super::reports::{ClusterReports, REPORT_VALID};
 
 /// The document.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,11 +123,10 @@ pub struct MemberStatus {
     pub node: String,
     /// Its number, which its certificate and its configuration file have.
     pub number: NodeId,
-    /// `primary`, `preparing` (elected and not promoted yet), `standby`, `synchronous standby`,
-    /// `witness` or `unknown`.
-    pub role: String,
+    /// Its role.
+    pub role: MemberRole,
     /// The state of its PostgreSQL.
-    pub state: String,
+    pub state: PostgresState,
     /// The timeline of its data.
     pub timeline: Option<u32>,
     /// The epoch in which that timeline began.
@@ -192,33 +191,52 @@ pub struct MemberStatus {
     pub relay: Option<String>,
 }
 
-/// How far a member is on its way to being the primary.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PrimaryState {
-    /// The member was elected, and its PostgreSQL runs as the primary of this epoch.
-    Promoted,
-    /// The member was elected, and its PostgreSQL is not the primary of this epoch yet.
-    Elected,
-    /// The member is not the elected primary.
-    NotElected,
+/// A member's role, as the other members see it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum MemberRole {
+    /// It was elected, and its PostgreSQL runs as the primary of this epoch.
+    Primary,
+    /// It was elected, and is not promoted yet.
+    Preparing,
+    /// No commit waits for it.
+    Standby,
+    /// Its confirmation counts for commits.
+    #[serde(rename = "synchronous standby")]
+    #[strum(to_string = "synchronous standby")]
+    SynchronousStandby,
+    /// It votes and keeps no data.
+    Witness,
+    /// It was elected, and does not report.
+    #[default]
+    Unknown,
 }
 
-/// Combines the control state with the member's own report.
-pub(super) fn primary_state(
-    control: &ControlState,
-    node: NodeId,
-    report: Option<&Report>,
-) -> PrimaryState {
-    if control.elected.primary != Some(node) {
-        return PrimaryState::NotElected;
-    }
-    let timeline_epoch = report.and_then(|report| report.origin).map(|origin| origin.epoch);
-    let of_this_epoch = timeline_epoch == Some(control.elected.epoch);
-    if report.is_some_and(runs_as_primary) && of_this_epoch {
-        PrimaryState::Promoted
-    } else {
-        PrimaryState::Elected
-    }
+/// The state of a member's PostgreSQL, in Patroni's words where Patroni has one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+#[allow(missing_docs, reason = "the names say it")]
+pub enum PostgresState {
+    Streaming,
+    Running,
+    Starting,
+    Stopping,
+    Stopped,
+    Unresponsive,
+    #[serde(rename = "creating replica")]
+    #[strum(to_string = "creating replica")]
+    CreatingReplica,
+    #[default]
+    Unknown,
+}
+
+/// Whether the member was elected, and its PostgreSQL runs as the primary of this epoch.
+pub(super) fn is_promoted(control: &ControlState, report: &Report) -> bool {
+    control.elected.primary == Some(report.node)
+        && report.origin.is_some_and(|origin| origin.epoch == control.elected.epoch)
+        && report.runs_as_primary()
 }
 
 /// A duration for people: `40 ms`, `0.7 s`, `75 s`, `40 min`.
@@ -375,14 +393,9 @@ fn synchronous_standbys(control: &ControlState) -> String {
 
 fn handover(control: &ControlState) -> Option<String> {
     let handover = control.handover.as_ref()?;
-    let kind = match handover.kind {
-        HandoverKind::Switchover => "switchover",
-        HandoverKind::Failover { accept_data_loss: false } => "failover",
-        HandoverKind::Failover { accept_data_loss: true } => "failover with data loss accepted",
-    };
     let to =
         handover.to.map_or_else(|| "the standby with the most WAL".into(), |to| to.to_string());
-    Some(format!("{kind} to {to} (order {})", handover.id.0))
+    Some(format!("{} to {to} (order {})", handover.kind, handover.id.0))
 }
 
 /// All members, in the order of their numbers.
@@ -391,35 +404,34 @@ pub(super) fn members(
     reports: &ClusterReports,
     now: Moment,
 ) -> Vec<MemberStatus> {
-    let nodes = snapshot.control.members.keys();
-    nodes.map(|node| member(*node, snapshot, reports, now)).collect()
+    let members = snapshot.control.members.iter();
+    members.map(|(node, known)| member(*node, known, snapshot, reports, now)).collect()
 }
 
 fn member(
     node: NodeId,
+    known: &Member,
     snapshot: &Snapshot,
     reports: &ClusterReports,
     now: Moment,
 ) -> MemberStatus {
     let control = &snapshot.control;
-    let last = reports.latest.get(&node);
-    let report = last.map(|(report, _)| report);
-    let age = last.map(|(_, at)| now.since(*at));
-    let valid = report.filter(|_| age.is_some_and(|age| age.as_millis() <= REPORT_VALID_MS));
+    let (report, age) = reports.latest.get(&node).map(|(it, at)| (it, now.since(*at))).unzip();
+    let valid = report.filter(|_| age <= Some(REPORT_VALID));
     let takeover = &reports.takeover(control, now);
-    let facts = MemberFacts { node, control, reports, takeover, report: last, now };
-    let mut explained = facts.explain();
+    let facts = MemberFacts { node, control, reports, takeover, report };
+    let mut waiting_for = facts.waiting_for();
     let own = snapshot.observed.as_ref().filter(|_| node == snapshot.node);
     if let Some(why) = own.and_then(|(observed, _)| observed.stream_refusal.as_ref()) {
         let refused = format!("new data, because the primary refuses to stream WAL to it: {why}");
-        explained.waiting_for.push(refused);
+        waiting_for.push(refused);
     }
-    let is_primary = primary_state(control, node, valid) == PrimaryState::Promoted;
+    let role = role(control, node, valid);
+    let is_primary = role == MemberRole::Primary;
     let flush_lsn = report.and_then(|report| report.position).map(|position| position.flush_lsn);
     let replay_lsn = report.and_then(|report| report.replay_lsn).map(|replay| replay.flush_lsn);
     let has_lag = !is_primary && report.is_some_and(Report::has_data);
     let lag = |lsn: Option<Lsn>| reports.lag(lsn).filter(|_| has_lag);
-    let known = control.members.get(&node);
     let mut details = report.map(|report| report.details.clone()).unwrap_or_default();
     if valid.is_none() {
         details = Details { serves_backup: false, archive: None, extension: None, ..details };
@@ -427,8 +439,8 @@ fn member(
     MemberStatus {
         node: node.to_string(),
         number: node,
-        role: role_text(control, node, valid).into(),
-        state: postgres_state(snapshot, node, valid).into(),
+        role,
+        state: postgres_state(snapshot, node, valid),
         timeline: report.and_then(|r| r.origin).map(|origin| origin.timeline.0),
         timeline_epoch: report.and_then(|r| r.origin).map(|origin| origin.epoch.0),
         flush_lsn: flush_lsn.map(|lsn| lsn.to_string()),
@@ -439,8 +451,8 @@ fn member(
         is_primary,
         is_joining: control.joining.contains(&node),
         accepts_clients: valid.is_some_and(|report| report.accepts_clients),
-        failover_obstacles: explained.failover_obstacles,
-        waiting_for: explained.waiting_for,
+        failover_obstacles: facts.failover_obstacles(known, age),
+        waiting_for,
         problem: report.and_then(|report| report.problem.clone()).or_else(|| {
             let why = takeover.why_cannot_serve(node).filter(|_| is_primary)?;
             Some(format!("PostgreSQL runs, but cannot serve clients: {why}"))
@@ -452,16 +464,16 @@ fn member(
             .filter(|report| report.lacks_commit_fence())
             .map(|_| no_commit_fence(control.settings.mode)),
         report_age_ms: age.map(millis),
-        address: known.map(|m| m.address.clone()).unwrap_or_default(),
+        address: known.address.clone(),
         api: report.and_then(|report| report.api.clone()),
-        postgres: known.map(|m| m.postgres.clone()).unwrap_or_default(),
-        priority: known.map_or(0, |m| m.priority),
-        no_failover: known.is_some_and(|m| m.no_failover),
-        no_load_balance: known.is_some_and(|m| m.tags.no_load_balance),
-        no_sync: known.is_some_and(|m| m.tags.no_sync),
-        no_vote: control.has_no_vote(node),
-        delay_seconds: known.map_or(0, |m| m.tags.delay_seconds),
-        zone: known.and_then(|m| m.zone.clone()),
+        postgres: known.postgres.clone(),
+        priority: known.priority,
+        no_failover: known.no_failover,
+        no_load_balance: known.tags.no_load_balance,
+        no_sync: known.tags.no_sync,
+        no_vote: known.tags.no_vote,
+        delay_seconds: known.tags.delay_seconds,
+        zone: known.zone.clone(),
         relay: control.relay_of(node).map(|relay| relay.to_string()),
     }
 }
@@ -485,17 +497,14 @@ fn no_commit_fence(mode: Mode) -> String {
     )
 }
 
-fn role_text(control: &ControlState, node: NodeId, valid: Option<&Report>) -> &'static str {
-    let member = control.members.get(&node);
-    if member.is_some_and(|member| member.kind == MemberKind::Witness) {
-        return "witness";
-    }
-    match primary_state(control, node, valid) {
-        PrimaryState::Promoted => "primary",
-        PrimaryState::Elected if valid.is_some() => "preparing",
-        PrimaryState::Elected => "unknown",
-        PrimaryState::NotElected if is_synchronous(control, node) => "synchronous standby",
-        PrimaryState::NotElected => "standby",
+fn role(control: &ControlState, node: NodeId, valid: Option<&Report>) -> MemberRole {
+    match (control.elected.primary == Some(node), valid) {
+        _ if !control.keeps_data(node) => MemberRole::Witness,
+        (true, Some(report)) if is_promoted(control, report) => MemberRole::Primary,
+        (true, Some(_)) => MemberRole::Preparing,
+        (true, None) => MemberRole::Unknown,
+        (false, _) if is_synchronous(control, node) => MemberRole::SynchronousStandby,
+        (false, _) => MemberRole::Standby,
     }
 }
 
@@ -505,22 +514,18 @@ pub(super) fn is_synchronous(control: &ControlState, node: NodeId) -> bool {
     target.is_some_and(|sync| sync.confirmations > 0 && sync.standbys.contains(&node))
 }
 
-/// The state of a member's PostgreSQL, in Patroni's words where Patroni has one.
-fn postgres_state(snapshot: &Snapshot, node: NodeId, valid: Option<&Report>) -> &'static str {
-    let member = snapshot.control.members.get(&node);
-    if member.is_some_and(|member| member.kind == MemberKind::Witness) {
-        return if valid.is_some() { "running" } else { "unknown" };
-    }
+fn postgres_state(snapshot: &Snapshot, node: NodeId, valid: Option<&Report>) -> PostgresState {
     if node == snapshot.node && snapshot.role == Role::Rejoining {
-        return "creating replica";
+        return PostgresState::CreatingReplica;
     }
-    let Some(report) = valid else { return "unknown" };
+    let Some(report) = valid else { return PostgresState::Unknown };
     match report.process {
-        Process::Up if report.receiver.is_some() => "streaming",
-        Process::Up => "running",
-        Process::Starting => "starting",
-        Process::Stopping => "stopping",
-        Process::Down { .. } => "stopped",
-        Process::Hung => "unresponsive",
+        _ if !snapshot.control.keeps_data(node) => PostgresState::Running,
+        Process::Up if report.receiver.is_some() => PostgresState::Streaming,
+        Process::Up => PostgresState::Running,
+        Process::Starting => PostgresState::Starting,
+        Process::Stopping => PostgresState::Stopping,
+        Process::Down { .. } => PostgresState::Stopped,
+        Process::Hung => PostgresState::Unresponsive,
     }
 }

@@ -154,6 +154,12 @@ impl Report {
         self.system_id.is_some()
     }
 
+    /// Whether its PostgreSQL is up and not in recovery.
+    #[must_use]
+    pub fn runs_as_primary(&self) -> bool {
+        self.process == Process::Up && self.side == Side::Primary
+    }
+
     /// Whether its PostgreSQL runs without a commit fence.
     #[must_use]
     pub fn lacks_commit_fence(&self) -> bool {

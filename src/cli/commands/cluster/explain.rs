@@ -1,7 +1,7 @@
 //! `pg_replica explain`: whether a member can take over, and what it is waiting for.
 
 use clap::Args;
-use pg_replica_node::api::{MemberStatus, Status, bytes_text, duration_text};
+use pg_replica_node::api::{MemberRole, MemberStatus, Status, bytes_text, duration_text};
 use serde_json::json;
 
 use crate::client::{ApiArgs, ApiClient, ClientError};
@@ -41,7 +41,7 @@ pub(super) async fn run(args: &ExplainArgs, client: &ApiClient) -> Result<(), Cl
 
 pub(super) fn text(status: &Status, member: &MemberStatus) -> String {
     let MemberStatus { node, role, state, .. } = member;
-    let mut lines = vec![if role == "witness" {
+    let mut lines = vec![if *role == MemberRole::Witness {
         format!("{node} is a witness.")
     } else {
         format!("{node}: {role}, PostgreSQL {state}")

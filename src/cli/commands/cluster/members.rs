@@ -282,7 +282,7 @@ pub(super) fn text(status: &Status) -> String {
         rows.push(vec![
             member.node.clone(),
             member.number.0.to_string(),
-            member.role.clone(),
+            member.role.to_string(),
             member.address.clone(),
             if member.postgres.is_empty() { "-".into() } else { member.postgres.clone() },
             member.priority.to_string(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use pg_replica_host::OsClock;
-use pg_replica_node::api::{MemberStatus, RoutePage, Status};
+use pg_replica_node::api::{MemberRole, MemberStatus, RoutePage, Status};
 use pg_replica_node::env::Clock;
 use pg_replica_node::http::HttpRequest;
 use pg_replica_protocol::ids::NodeId;
@@ -99,7 +99,8 @@ async fn plan(args: &ReplaceArgs, status: &Status) -> Result<(String, Replacemen
     let successor = status.member(&name).filter(|it| it.number != old.number);
     let host = args.host.clone().unwrap_or_else(|| host_before(successor.unwrap_or(old)));
     let address = at_host(&host, &old.address)?;
-    let postgres = (old.role != "witness").then(|| at_host(&host, &old.postgres)).transpose()?;
+    let postgres =
+        (old.role != MemberRole::Witness).then(|| at_host(&host, &old.postgres)).transpose()?;
     let new = number_of_node(&address.to_string(), args.number).await?;
     let refusal = if status.primary.as_ref() == Some(&old.node) {
         format!("{name} is the primary; switch over to another member first")

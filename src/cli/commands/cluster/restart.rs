@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use pg_replica_host::OsClock;
 use pg_replica_node::api::requests::MemberRequest;
-use pg_replica_node::api::{MemberStatus, Status};
+use pg_replica_node::api::{MemberStatus, PostgresState, Status};
 use pg_replica_node::env::Clock;
 use pg_replica_protocol::ha::OperatorRequest;
 
@@ -116,7 +116,7 @@ async fn wait_until_running(client: &ApiClient, node: &str) -> Result<(), Client
             return Err(ClientError::Refused(format!("{node}: {problem}")));
         }
         let runs = status.member(node).is_some_and(|member| {
-            matches!(member.state.as_str(), "running" | "streaming")
+            matches!(member.state, PostgresState::Running | PostgresState::Streaming)
                 && member.in_progress.is_none()
                 && problem.is_none()
         });

@@ -10,7 +10,7 @@ use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
 use pg_replica_protocol::postgres::{Check, CheckFailure, Details, Observation, Process, Side};
 use serde_json::json;
 
-use crate::api::Status;
+use crate::api::{MemberRole, PostgresState, Status};
 use crate::runtime::wire::MemberReport;
 
 use crate::api::fixtures::{TestApi, TestNode, apply, cluster, primary, report, standby};
@@ -267,6 +267,8 @@ async fn status_says_why_a_member_cannot_take_over_and_what_it_is_waiting_for() 
     node.leads(1_100, vec![report(1, &primary(1_000)), third, report(2, &standby(900))]);
     let api = TestApi::new(&node, 1_101);
     let (_, body) = api.get("/status").await;
+    assert_eq!(body["members"][1]["role"], "synchronous standby");
+    assert_eq!(body["members"][1]["cancelled_waits"], 0);
     let status: Status = serde_json::from_value(body).unwrap();
     assert_eq!((status.primary.as_deref(), status.epoch), (Some("n1"), 1));
     assert_eq!(status.synchronous_standbys, "ANY 1 (n2, n3)");
@@ -276,16 +278,16 @@ async fn status_says_why_a_member_cannot_take_over_and_what_it_is_waiting_for() 
     );
     let [first, second, third] = &status.members[..] else { panic!("three members") };
     assert!(first.is_primary && first.has_lease && first.accepts_clients);
-    assert_eq!((second.role.as_str(), second.flush_lag_bytes), ("synchronous standby", Some(100)));
+    assert_eq!((second.role, second.flush_lag_bytes), (MemberRole::SynchronousStandby, Some(100)));
     assert_eq!(second.failover_obstacles, Vec::<String>::new());
-    assert_eq!(third.state, "running");
+    assert_eq!(third.state, PostgresState::Running);
     assert_eq!(third.waiting_for, ["its WAL stream from n1 to start"]);
     assert_eq!(third.problem.as_deref(), Some("follow n1 in e1 failed: no route"));
     // Ten seconds later there are no newer reports.
     api.backend.set_time(11_000);
     let status: Status = serde_json::from_value(api.get("/status").await.1).unwrap();
     assert!(status.members[0].failover_obstacles[0].contains("no report received for 9.9 s"));
-    assert_eq!(status.members[0].role, "unknown");
+    assert_eq!(status.members[0].role, MemberRole::Unknown);
 }
 
 #[tokio::test]
