@@ -47,7 +47,7 @@ impl fmt::Display for Applied {
 pub(super) type Refusal = String;
 
 /// The content of [`Command::Elect`].
-struct Election<'a> {
+struct ProposedElection<'a> {
     after: Epoch,
     primary: NodeId,
     sync: &'a SyncStandbys,
@@ -87,8 +87,15 @@ impl ControlState {
             | Command::StepDown { epoch, why, down_ms } => self.end_epoch(*epoch, why, *down_ms),
             Command::Elect { after, primary, sync, sync_version, reports, proof, not_gathered } => {
                 let (after, primary, sync_version) = (*after, *primary, *sync_version);
-                let election =
-                    Election { after, primary, sync, sync_version, reports, proof, not_gathered };
+                let election = ProposedElection {
+                    after,
+                    primary,
+                    sync,
+                    sync_version,
+                    reports,
+                    proof,
+                    not_gathered,
+                };
                 self.elect(&election, rules)
             }
             Command::Promoted { epoch, system_id, history } => {
@@ -190,8 +197,8 @@ impl ControlState {
 
     /// I2: the only place where an epoch begins. Epochs grow by one, a new one begins only after
     /// the last one has ended, and each has exactly one elected primary.
-    fn elect(&mut self, election: &Election<'_>, rules: Rules) -> Result<(), Refusal> {
-        let &Election { after, primary, sync, sync_version, reports, proof, not_gathered } =
+    fn elect(&mut self, election: &ProposedElection<'_>, rules: Rules) -> Result<(), Refusal> {
+        let &ProposedElection { after, primary, sync, sync_version, reports, proof, not_gathered } =
             election;
         if after != self.elected.epoch {
             return Err(not_current(after, self.elected.epoch));
@@ -245,7 +252,7 @@ impl ControlState {
 
     /// Whether the former primary may have acknowledged a commit that the elected member lacks. Its
     /// own report counts only in a switchover: after a crash, its disk may have lost writes.
-    fn may_lose_commits(&self, election: &Election<'_>) -> bool {
+    fn may_lose_commits(&self, election: &ProposedElection<'_>) -> bool {
         let end_of = |node| election.reports.get(&node).copied().flatten();
         let switchover = self.handover.as_ref().filter(|it| it.kind == HandoverKind::Switchover);
         let former = switchover.filter(|it| it.from == election.after).and_then(|it| it.former);
@@ -260,8 +267,8 @@ impl ControlState {
     /// The Raft leader checked this before it proposed the election, but the synchronous standbys
     /// and the members may have changed since. It alone can check the lease (L4) and the lag, for
     /// which a clock and earlier reports are needed.
-    fn check_evidence(&self, election: &Election<'_>, rules: Rules) -> Result<(), Refusal> {
-        let &Election { primary, reports, proof, .. } = election;
+    fn check_evidence(&self, election: &ProposedElection<'_>, rules: Rules) -> Result<(), Refusal> {
+        let &ProposedElection { primary, reports, proof, .. } = election;
         if !self.has_had_primary() {
             // Clients cannot connect before the first promotion is recorded, so the cluster has not
             // acknowledged any commit yet.

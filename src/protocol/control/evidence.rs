@@ -2,8 +2,8 @@
 //! and does the new one have every commit that was acknowledged?
 //!
 //! [`missing_evidence`] runs twice for each election: on the Raft leader, which proposes it
-//! (`ha::election`), and on every member that applies it (`apply`). The second run refuses an
-//! election for which the synchronous standbys have changed since the first one.
+//! (`ha::coordinator::election`), and on every member that applies it (`apply`). The second run
+//! refuses an election for which the synchronous standbys have changed since the first one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -71,7 +71,8 @@ impl fmt::Display for MissingEvidence {
     }
 }
 
-type Reports = BTreeMap<NodeId, Option<WalPosition>>;
+/// Each member that has stopped receiving WAL, and the end of its WAL. `None`: it has no database.
+pub type Positions = BTreeMap<NodeId, Option<WalPosition>>;
 
 /// What is missing for the election of `chosen` after the last epoch; `None` if nothing is.
 ///
@@ -83,27 +84,30 @@ type Reports = BTreeMap<NodeId, Option<WalPosition>>;
 ///    its own node has reported that it stopped, or so many members of its synchronous set have
 ///    reported that fewer than the `k` confirmations which a commit needs can still arrive.
 /// 2. **`chosen` has every commit that standbys had to confirm** (I3). This is shown for each
-///    recorded synchronous set, `ANY k` of `S`, in one of three ways:
-///    * `chosen` has WAL of a later epoch. The primary that wrote it was elected with every commit
-///      of the earlier epochs.
-///    * The member that was primary with this set has reported, and `chosen` has all of its WAL.
-///      That includes every commit that this member acknowledged. (If it was rewound since, it has
-///      the WAL of its successor, which was elected with all of these commits.)
-///    * `|S| - k + 1` members of `S` have reported, and `chosen` has all of their WAL. Any `k`
-///      members that confirmed a commit include one of them.
-///
-/// A report counts only if `chosen` has all of the reported WAL. A member that must not become
-/// primary can have more; its commits would be lost. Nor does a report count that is below what its
-/// member is known to have had (L6): the commits that this member confirmed may be gone.
+///    recorded synchronous set, in one of the three ways of `Evidence::is_covered`.
 #[must_use]
 pub fn missing_evidence(
     control: &ControlState,
     chosen: NodeId,
-    reports: &Reports,
+    reports: &Positions,
     proof: &FencingProof,
     rules: Rules,
 ) -> Option<MissingEvidence> {
-    missing_without(None, control, chosen, reports, proof, rules)
+    let evidence = Evidence::new(control, chosen, reports, None, rules);
+    for set in &control.sync.configs {
+        // Only the reports of this set show that the former primary cannot acknowledge any more.
+        let must_fence =
+            set.epoch == control.elected.epoch && *proof == FencingProof::StandbysDetached;
+        if must_fence && set.confirmations == 0 {
+            return Some(MissingEvidence::LeaseOrStop);
+        }
+        if !evidence.is_covered(set, must_fence) {
+            return Some(evidence.advice(set));
+        }
+    }
+    let has_stopped = |node| reports.get(&node).is_some_and(Option::is_some);
+    let has_stopped = control.elected.last_primary.is_some_and(has_stopped);
+    (*proof == FencingProof::PrimaryStopped && !has_stopped).then_some(MissingEvidence::LeaseOrStop)
 }
 
 /// L6: whether `chosen` has every confirmed commit even if `doubted` has lost WAL unnoticed.
@@ -112,92 +116,115 @@ pub fn holds_without(
     doubted: NodeId,
     control: &ControlState,
     chosen: NodeId,
-    reports: &Reports,
+    reports: &Positions,
     rules: Rules,
 ) -> bool {
+    let evidence = Evidence::new(control, chosen, reports, Some(doubted), rules);
     // Whether the former primary is fenced is another question.
-    let proof = FencingProof::LeaseExpired;
-    missing_without(Some(doubted), control, chosen, reports, &proof, rules).is_none()
+    control.sync.configs.iter().all(|set| evidence.is_covered(set, false))
 }
 
-fn missing_without(
+/// The reports, seen from the member that is to be elected.
+struct Evidence<'a> {
+    control: &'a ControlState,
+    reports: &'a Positions,
+    /// The end of the WAL of the chosen member.
+    chosen: WalPosition,
+    /// A member whose report is not to count.
     doubted: Option<NodeId>,
-    control: &ControlState,
-    chosen: NodeId,
-    reports: &Reports,
-    proof: &FencingProof,
     rules: Rules,
-) -> Option<MissingEvidence> {
-    let went_back = |node: &NodeId| {
-        let end = reports.get(node).copied().flatten();
-        end.is_some_and(|end| control.went_back_from(*node, end).is_some())
-            && rules.discount_member_that_went_back()
-    };
-    let last_epoch = control.elected.epoch;
-    let chosen_position = position_of_chosen(chosen, reports, rules);
-    for config in &control.sync.configs {
-        // Only the reports of this set show that the former primary cannot acknowledge any more.
-        let is_fencing_proof =
-            config.epoch == last_epoch && *proof == FencingProof::StandbysDetached;
-        if config.confirmations == 0 {
-            if is_fencing_proof {
-                return Some(MissingEvidence::LeaseOrStop);
-            }
-            // No standby had to confirm these commits. I4 limits their loss (`ha::election`).
-            continue;
-        }
-        let same_epoch_suffices =
-            !rules.require_later_epoch_as_proof() && config.epoch == chosen_position.epoch;
-        if config.epoch < chosen_position.epoch || same_epoch_suffices {
-            continue;
-        }
-        // `None` is a member without data: whatever it confirmed is gone.
-        let is_covered = |node: NodeId| {
-            reports.get(&node).is_some_and(|end| end.is_some_and(|end| end <= chosen_position))
-                && !went_back(&node)
-                && doubted != Some(node)
-        };
-        if !is_fencing_proof && primary_of(control, config.epoch).is_some_and(is_covered) {
-            continue;
-        }
-        let have = config.standbys.iter().filter(|node| is_covered(**node)).count();
-        let needed = reports_needed(config, rules);
-        if have < needed {
-            let (config, went_back) =
-                (config.clone(), reports.keys().copied().filter(went_back).collect());
-            let is_barred = |node: &NodeId| {
-                control
-                    .members
-                    .get(node)
-                    .is_some_and(|member| member.no_failover && !member.tags.no_vote)
-                    && reports[node] > Some(chosen_position)
-            };
-            let barred = reports.keys().copied().filter(is_barred).collect();
-            let without_vote = config.standbys.iter().copied().find(|node| {
-                control.has_no_vote(*node) && reports.get(node) > Some(&Some(chosen_position))
-            });
-            return Some(MissingEvidence::Reports {
-                config,
-                needed,
-                have,
-                went_back,
-                barred,
-                without_vote,
-            });
+}
+
+impl<'a> Evidence<'a> {
+    fn new(
+        control: &'a ControlState,
+        chosen: NodeId,
+        reports: &'a Positions,
+        doubted: Option<NodeId>,
+        rules: Rules,
+    ) -> Self {
+        Self {
+            control,
+            reports,
+            chosen: position_of_chosen(chosen, reports, rules),
+            doubted,
+            rules,
         }
     }
-    let has_stopped = control
-        .elected
-        .last_primary
-        .is_some_and(|node| reports.get(&node).is_some_and(Option::is_some));
-    (*proof == FencingProof::PrimaryStopped && !has_stopped).then_some(MissingEvidence::LeaseOrStop)
+
+    /// I3: whether the chosen member has every commit that was confirmed under `set`, which is
+    /// `ANY k` of `S`. With `must_fence`, the standbys also have to show that they confirm no more.
+    fn is_covered(&self, set: &SyncStandbys, must_fence: bool) -> bool {
+        if set.confirmations == 0 {
+            // No standby had to confirm these commits. I4 limits their loss.
+            return true;
+        }
+        // 1. It has WAL of a later epoch. The primary that wrote it was elected with every commit
+        //    of the earlier epochs.
+        let has_later_wal = set.epoch < self.chosen.epoch
+            || (set.epoch == self.chosen.epoch && !self.rules.require_later_epoch_as_proof());
+        // 2. It has all WAL of the member that was primary with this set, and so every commit that
+        //    this member acknowledged. (If that member was rewound since, it has the WAL of its
+        //    successor, which was elected with all of these commits.)
+        let primary = primary_of(self.control, set.epoch).filter(|_| !must_fence);
+        let has_wal_of_primary = primary.is_some_and(|primary| self.counts(primary));
+        // 3. It has all WAL of `|S| - k + 1` members of `S`. Any `k` members that confirmed a
+        //    commit include one of them.
+        let has_wal_of_standbys = self.counted_in(set) >= reports_needed(set, self.rules);
+        has_later_wal || has_wal_of_primary || has_wal_of_standbys
+    }
+
+    fn counted_in(&self, set: &SyncStandbys) -> usize {
+        set.standbys.iter().filter(|node| self.counts(**node)).count()
+    }
+
+    /// A report counts only if the chosen member has all of the reported WAL. A member that must
+    /// not become primary can have more; its commits would be lost. And if a member has no data,
+    /// or less than it is known to have had (L6), the commits that it confirmed may be gone.
+    fn counts(&self, node: NodeId) -> bool {
+        self.end_of(node).is_some_and(|end| end <= self.chosen)
+            && !self.went_back(node)
+            && self.doubted != Some(node)
+    }
+
+    fn end_of(&self, node: NodeId) -> Option<WalPosition> {
+        *self.reports.get(&node)?
+    }
+
+    fn went_back(&self, node: NodeId) -> bool {
+        self.end_of(node).is_some_and(|end| self.control.went_back_from(node, end).is_some())
+            && self.rules.discount_member_that_went_back()
+    }
+
+    /// What an operator has to know about a set that is not covered. It decides nothing.
+    fn advice(&self, set: &SyncStandbys) -> MissingEvidence {
+        let reported = || self.reports.keys().copied();
+        let has_more = |node: &NodeId| self.end_of(*node) > Some(self.chosen);
+        let mut ahead = set.standbys.iter().copied().filter(has_more);
+        MissingEvidence::Reports {
+            config: set.clone(),
+            needed: reports_needed(set, self.rules),
+            have: self.counted_in(set),
+            went_back: reported().filter(|it| self.went_back(*it)).collect(),
+            barred: reported().filter(|it| has_more(it) && self.control.is_barred(*it)).collect(),
+            without_vote: ahead.find(|it| self.control.has_no_vote(*it)),
+        }
+    }
+}
+
+impl ControlState {
+    /// Whether only the tag `no_failover` keeps this member from being elected.
+    #[must_use]
+    pub fn is_barred(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.no_failover && !member.tags.no_vote)
+    }
 }
 
 /// The end of the WAL of the elected member.
 ///
 /// A mutant that elects another member than the most advanced one breaks only the ranking: the
 /// evidence is checked as if the most advanced member had been elected.
-fn position_of_chosen(chosen: NodeId, reports: &Reports, rules: Rules) -> WalPosition {
+fn position_of_chosen(chosen: NodeId, reports: &Positions, rules: Rules) -> WalPosition {
     let ranks_correctly = rules.elect_most_advanced() && rules.rank_by_flush_lsn();
     if !ranks_correctly {
         return reports.values().flatten().max().copied().unwrap_or_default();

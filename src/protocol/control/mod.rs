@@ -33,7 +33,7 @@ pub use apply::Applied;
 pub use command::{
     Command, EndReason, FencingProof, LogEntry, MemberChange, OperatorRequest, Order,
 };
-pub use evidence::{MissingEvidence, holds_without, missing_evidence};
+pub use evidence::{MissingEvidence, Positions, holds_without, missing_evidence};
 pub use history::{ClusterEvent, HistoryEntry};
 pub use lost_majority::Recovery;
 pub use members::{NO_CANDIDATE_LEFT, TOO_FEW_FOR_QUORUM_SYNC};

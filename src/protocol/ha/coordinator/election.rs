@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::control::{
-    Command, ControlState, EndReason, FencingProof, HandoverKind, MissingEvidence, holds_without,
-    missing_evidence,
+    Command, ControlState, EndReason, FencingProof, HandoverKind, MissingEvidence, Positions,
+    holds_without, missing_evidence,
 };
 use crate::ids::{Epoch, Moment, NodeId, WalPosition};
 use crate::postgres::SyncStandbys;
@@ -28,9 +28,6 @@ const SUCCESSOR_GRACE: Duration = Duration::from_secs(2);
 
 /// So many bytes of WAL delay a promotion noticeably.
 const MUCH_WAL: u64 = 64 << 20;
-
-/// Each detached member and the end of its WAL. `None` if it has no database.
-pub(super) type Positions = BTreeMap<NodeId, Option<WalPosition>>;
 
 /// A primary whose epoch ended because it failed itself.
 #[derive(Clone, Copy, Debug)]

@@ -4,10 +4,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use crate::control::FencingProof;
+use crate::control::{FencingProof, Positions};
 use crate::ids::{Epoch, NodeId, SystemId};
 
-use super::election::{Election, Positions};
+use super::election::Election;
 use super::{Decision, Obstacle};
 use crate::ha::report::Report;
 
