@@ -1,6 +1,6 @@
 //! Orders after which a member's host may be switched off: its removal, and the tag `no_vote`. Both
 //! are called a removal here. It stays pending while an election would need the member's report,
-//! and the Raft leader ends it (`ha::coordinator::removal`).
+//! and the Raft leader ends it (`ha::coordinator::orders`).
 
 use crate::ids::{CommandId, NodeId};
 use crate::rules::Rules;

@@ -55,11 +55,7 @@ pub struct Core {
     /// The term in which this member is the Raft leader, and since when.
     pub(super) leads_since: Option<(Term, Moment)>,
     pub(super) timers: Timers,
-    last_id: u64,
-    /// The coordinator's proposal that awaits an answer.
-    pub(super) proposal: Option<PendingProposal>,
-    /// The earliest time for the coordinator's next proposal: the last one was refused or lost.
-    pub(super) propose_after: Moment,
+    pub(super) last_id: u64,
 }
 
 impl Core {
@@ -77,8 +73,6 @@ impl Core {
             leads_since: None,
             timers: Timers::default(),
             last_id: 0,
-            proposal: None,
-            propose_after: Moment::default(),
         }
     }
 
@@ -141,7 +135,7 @@ impl Core {
     /// nothing prevents it.
     #[must_use]
     pub fn election_obstacle(&self) -> Option<&Obstacle> {
-        self.coordinator.as_ref()?.obstacle()
+        self.coordinator.as_ref()?.obstacle.as_ref()
     }
 
     /// The same as a sentence.
@@ -172,7 +166,7 @@ impl Core {
             });
         };
         let voters = &self.raft.voters;
-        let hears = |node| node == self.me || coordinator.hears(node, self.now, &self.control);
+        let hears = |node| node == self.me || coordinator.recent_report(node, self.now).is_some();
         let heard = voters.iter().filter(|node| hears(**node)).count();
         let leads_for = self.leads_since.map_or(Duration::ZERO, |(_, at)| self.now.since(at));
         (heard * 2 <= voters.len() && leads_for >= NO_CONTACT_LIMIT).then(|| {

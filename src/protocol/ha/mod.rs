@@ -31,7 +31,7 @@
 //!    ends.
 //! 3. If the primary is silent and no standby receives anything from it either, the coordinator
 //!    ends its epoch. Nobody renews its lease from then on (`coordinator::failure_detection`).
-//!    It does the same if the primary runs and cannot serve clients (`coordinator::service`).
+//!    It does the same if the primary runs and cannot serve clients (`coordinator::cannot_serve`).
 //! 4. Each standby first stops receiving WAL and then reports where its WAL ends (L3). So these
 //!    positions cannot change during the election (`agent::observe`).
 //! 5. The next primary is elected when the former one certainly cannot acknowledge commits any

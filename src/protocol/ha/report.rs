@@ -160,6 +160,12 @@ impl Report {
         self.process == Process::Up && self.side == Side::Primary
     }
 
+    /// Its WAL receiver, if that streams from `upstream` under the name of `epoch`.
+    #[must_use]
+    pub fn receiver_from(&self, upstream: NodeId, epoch: Epoch) -> Option<ReceiverReport> {
+        self.receiver.filter(|it| (it.upstream, it.epoch) == (upstream, epoch))
+    }
+
     /// Whether its PostgreSQL runs without a commit fence.
     #[must_use]
     pub fn lacks_commit_fence(&self) -> bool {

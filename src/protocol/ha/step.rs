@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use crate::control::{Applied, ControlState};
 use crate::ha::GuardDeadline;
-use crate::ids::{ActionId, Epoch, Moment, Term, millis};
+use crate::ids::{ActionId, Moment, Term};
 
 use super::action::Action;
 use super::coordinator::Coordinator;
-use super::core::{Core, PendingProposal, RETRY_MIN};
+use super::core::{Core, RETRY_MIN};
 use super::event::{Ask, Event, HeartbeatReply, OperatorRequest, RaftView, RequestId};
 use super::lease::Lease;
 use super::report::Report;
@@ -104,7 +104,7 @@ impl Core {
         }
         self.control = control;
         if let Some(coordinator) = &mut self.coordinator {
-            coordinator.on_control(&self.control, self.now);
+            coordinator.on_control(self.control.clone(), self.now);
         }
         if is_other_primary {
             self.on_other_primary(actions);
@@ -142,10 +142,9 @@ impl Core {
             self.leads_since = None;
         }
         let has_lost_leadership =
-            self.coordinator.as_ref().is_some_and(|c| !view.leads || c.term() != view.term);
+            self.coordinator.as_ref().is_some_and(|c| !view.leads || c.term != view.term);
         if has_lost_leadership {
             self.coordinator = None;
-            self.proposal = None;
             self.timers.clear(Timer::CoordinatorReview);
         }
         if self.is_elected() && view.leader.is_some() && view.leader != self.raft.leader {
@@ -158,11 +157,11 @@ impl Core {
     fn on_leadership(&mut self, term: Term) {
         let leads_since = self.leads_since.filter(|(leads, _)| *leads == term);
         let Some((_, since)) = leads_since.filter(|_| self.coordinator.is_none()) else { return };
-        let mut coordinator = Coordinator::new(term, since, &self.control);
+        let mut coordinator = Coordinator::new(term, since, self.control.clone(), self.rules);
         if let Some(since) = self.agent.leader.unheard_since {
             coordinator.after_time_without_leader(since);
         }
-        coordinator.on_control(&self.control, self.now);
+        coordinator.on_control(self.control.clone(), self.now);
         self.coordinator = Some(coordinator);
         self.timers.set(Timer::CoordinatorReview, self.now);
     }
@@ -174,57 +173,22 @@ impl Core {
         ask: Ask,
         actions: &mut Vec<Action>,
     ) {
+        let nothing = HeartbeatReply::nothing(self.raft.leader);
         let Some(coordinator) = &mut self.coordinator else {
             if self.control.elected.primary == Some(report.node) {
                 let known = &mut self.agent.leader.primary_position;
                 *known = report.position.max(*known);
             }
-            actions.push(Action::AnswerHeartbeat { request, answer: self.empty_answer() });
+            actions.push(Action::AnswerHeartbeat { request, answer: nothing });
             return;
         };
-        let node = report.node;
-        coordinator.on_report(report, &self.control, self.now, self.rules);
-        if ask == Ask::Nothing {
-            let answer = HeartbeatReply { heard: true, ..self.empty_answer() };
-            actions.push(Action::AnswerHeartbeat { request, answer });
-        } else {
-            coordinator.unconfirmed.insert(request, (node, ask));
-            actions.push(Action::ConfirmLeadership { request });
-        }
+        actions.push(coordinator.on_heartbeat((request, ask), report, nothing, self.now));
     }
 
-    fn empty_answer(&self) -> HeartbeatReply {
-        let closed = self.coordinator.as_ref().map(|it| it.closed_for(self.now, &self.control));
-        HeartbeatReply {
-            down_ms: closed.map_or(0, millis),
-            ..HeartbeatReply::nothing(self.raft.leader)
-        }
-    }
-
-    /// L2: a lease is renewed only after a Raft quorum has confirmed this leader since the request
-    /// arrived, and only for the elected primary of the current epoch.
     fn on_confirmed(&mut self, request: RequestId, term: Option<Term>, actions: &mut Vec<Action>) {
-        let mut answer = self.empty_answer();
-        if let Some(coordinator) = &mut self.coordinator
-            && let Some((node, ask)) = coordinator.unconfirmed.remove(&request)
-            && term == Some(coordinator.term())
-        {
-            answer.heard = true;
-            answer.current_version = Some(self.control.version);
-            let elected = &self.control.elected;
-            let is_current = |epoch: Epoch| {
-                (elected.primary == Some(node) && elected.epoch == epoch)
-                    || !self.rules.renew_only_current_primary()
-            };
-            if let Ask::Renewal(epoch) = ask
-                && is_current(epoch)
-            {
-                let lease_ms = self.control.lease_ms();
-                let wait = self.control.settings.timing.lease_wait(lease_ms);
-                coordinator.leases.note_renewal(self.now + wait);
-                answer.renewed = Some(epoch);
-                answer.lease_ms = lease_ms;
-            }
+        let mut answer = HeartbeatReply::nothing(self.raft.leader);
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.on_confirmed(request, term, &mut answer, self.now);
         }
         actions.push(Action::AnswerHeartbeat { request, answer });
     }
@@ -234,36 +198,21 @@ impl Core {
         // An applied proposal changes the control state, which is here already or about to come.
         let wait = if is_applied { APPLY_DELAY } else { RETRY_MIN };
         self.on_agent_proposal(id, self.now + wait);
-        if self.proposal.take_if(|proposal| proposal.id == id).is_some() {
-            self.propose_after = if is_applied { self.now } else { self.now + RETRY_MIN };
+        if let Some(coordinator) = &mut self.coordinator {
+            coordinator.on_proposed(id, is_applied, self.now);
         }
     }
 
     fn review_coordinator(&mut self, actions: &mut Vec<Action>) {
         let Some(coordinator) = &mut self.coordinator else { return };
-        if coordinator.note_refusal(self.now, &self.control, &self.raft) {
+        if coordinator.note_refusal(self.now, &self.raft) {
             // Is the primary's PostgreSQL gone as well? The stream from it tells.
             self.agent.postgres.outdated_before = self.now;
             self.observe(actions);
         }
         let Some(coordinator) = &mut self.coordinator else { return };
-        coordinator.voters.clone_from(&self.raft.voters);
-        let next = coordinator.next_review(self.now, &self.control);
-        self.timers.set_no_later(Timer::CoordinatorReview, next);
-        let is_waiting = self.proposal.is_some_and(|proposal| proposal.is_pending(self.now))
-            || self.now < self.propose_after;
-        if !is_waiting
-            && let Some(decision) = coordinator.decide(self.now, &self.control, self.rules)
-        {
-            actions.extend(decision.reason.map(Action::Log));
-            let id = self.next_action_id();
-            self.proposal = Some(PendingProposal { id, at: self.now });
-            let command = Box::new(decision.command);
-            actions.push(Action::Propose { id, through_leader: false, command });
-        }
-        let Some(coordinator) = &mut self.coordinator else { return };
-        let change =
-            coordinator.next_raft_change(self.me, self.now, &self.control, &self.raft, self.rules);
-        actions.extend(change);
+        self.timers.set_no_later(Timer::CoordinatorReview, coordinator.next_review(self.now));
+        let next_id = || ActionId::next_after(&mut self.last_id);
+        coordinator.review(self.me, self.now, &self.raft, next_id, actions);
     }
 }

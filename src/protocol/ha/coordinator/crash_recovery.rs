@@ -6,7 +6,6 @@
 
 use crate::ha::report::Report;
 use crate::ids::{Moment, WalPosition};
-use crate::postgres::{Process, Side};
 
 /// So many bytes, read or written, count as progress: one WAL file.
 const STEP_BYTES: u64 = 16 << 20;
@@ -27,8 +26,7 @@ impl CrashRecovery {
     pub(super) fn after(self, report: &Report, now: Moment) -> Self {
         // Not as soon as it has a position: the others' logins to it have failed until just now, so
         // the election would leave it out as unfit.
-        let is_primary = report.process == Process::Up && report.side == Side::Primary;
-        if is_primary || report.receiver.is_some() {
+        if report.runs_as_primary() || report.receiver.is_some() {
             return Self::default();
         }
         let progress = report.activity.as_ref().and_then(|activity| activity.progress);

@@ -16,7 +16,7 @@ use crate::ids::{Epoch, Moment, NodeId, WalPosition};
 use crate::postgres::SyncStandbys;
 use crate::rules::Rules;
 
-use super::{Decision, Obstacle, Takeover};
+use super::{Coordinator, Decision, Obstacle, Takeover};
 use crate::ha::report::Report;
 
 /// How long an election waits for members that are alive and have not detached yet. One of them may
@@ -36,6 +36,76 @@ pub(in crate::ha) struct LostEpoch {
     pub(in crate::ha) at: Moment,
     /// Whether it would probably fail again: it was not promoted, or ran and could not serve.
     pub(in crate::ha) is_unfit: bool,
+}
+
+impl LostEpoch {
+    /// `None` unless the last primary failed although the rest of the cluster was well. Among equal
+    /// candidates another one is elected then.
+    pub(super) fn of(control: &ControlState, at: Moment) -> Option<Self> {
+        let is_unfit = match control.elected.end_reason.as_ref()? {
+            EndReason::CannotServe { .. } => true,
+            EndReason::NotPromoted | EndReason::CannotRenew | EndReason::PostgresFailed(_) => {
+                control.current_timeline().is_none()
+            }
+            EndReason::Silent
+            | EndReason::PostgresStopped
+            | EndReason::MajorityLost
+            | EndReason::Operator => return None,
+        };
+        Some(Self { at, is_unfit })
+    }
+}
+
+impl Coordinator {
+    /// The election of the next primary. If something prevents it, that is kept as the obstacle.
+    pub(super) fn elect(&mut self, now: Moment) -> Option<Decision> {
+        let (control, rules) = (&self.control, self.rules);
+        if !rules.elect_successor() && control.has_had_primary() {
+            return None;
+        }
+        let (electing_since, version) = self.electing_since.unzip();
+        // A primary whose silence has ended its epoch counts only after it was heard again.
+        let is_given_up = |node: NodeId| {
+            control.elected.end_reason == Some(EndReason::Silent)
+                && control.elected.last_primary == Some(node)
+                && self.last_reports.get(&node).map(|last| last.at) <= electing_since
+        };
+        let alive = self.recent_reports(now).filter(|report| !is_given_up(report.node));
+        let alive = alive.map(|report| (report.node, report.clone())).collect();
+        let reports = self.last_reports.iter();
+        let recovering = reports.filter_map(|(node, it)| Some((*node, it.recovery.progressed_at?)));
+        let longest = control.longest_lease_wait();
+        let election = Election {
+            now,
+            control,
+            alive: &alive,
+            electing_since: electing_since.unwrap_or(self.leads_since),
+            unpromoted_since: self.unpromoted_since.unwrap_or(self.leads_since),
+            recovering: &recovering.collect(),
+            leases_end: self.leases.expired_at(control.elected.epoch, longest, rules),
+            primary_position: self.current.primary_position,
+            unheard_majority: self.unheard_majority(version),
+            failed: &self.failed,
+            user_slots: &self.current.user_slots,
+            rules,
+        };
+        let elected = election.decide();
+        if matches!(elected, Err(Obstacle::RecoveryAwaits(_))) {
+            // L4: such a member may still renew leases together with the lost ones.
+            self.leases.note_renewal(now + longest);
+        }
+        self.obstacle = elected.as_ref().err().cloned();
+        elected.ok()
+    }
+
+    /// I4: a voter promises no lease after the end of the epoch. So a report from that `version` of
+    /// the control state on has the last WAL position that the primary has sent to this voter.
+    fn unheard_majority(&self, version: Option<u64>) -> Option<BTreeSet<NodeId>> {
+        let version_of = |node: &NodeId| self.last_reports.get(node).map(|it| it.report.version);
+        let unheard = self.voters.iter().filter(|node| version_of(node) < version);
+        Some(unheard.copied().collect::<BTreeSet<_>>())
+            .filter(|unheard| unheard.len() > self.voters.len() / 2)
+    }
 }
 
 /// The order in which candidates are preferred: the first field that differs decides.

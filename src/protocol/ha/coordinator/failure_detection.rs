@@ -10,31 +10,29 @@
 
 use std::time::Duration;
 
-use crate::control::{ControlState, EndReason, HandoverKind};
-use crate::ids::{Epoch, Moment, NodeId};
-use crate::rules::Rules;
+use crate::control::{Command, EndReason, HandoverKind};
+use crate::ids::{Moment, NodeId, millis};
 
-use super::{Coordinator, LastReport};
-use crate::ha::report::Report;
+use super::reports::LastReport;
+use super::{Coordinator, note_since};
+use crate::ha::event::RaftView;
 
 /// The first primary has at least this long to begin `initdb`, and again to start the database.
 const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(20);
 
-/// Whether the elected primary runs `initdb`, which has not failed yet. That may take any time:
-/// its own node watches the progress, and steps down if there is none.
-pub(super) fn is_creating_database(report: &Report) -> bool {
-    !report.has_data() && report.activity.is_some() && report.problem.is_none()
-}
-
 impl Coordinator {
-    /// Why the current epoch must end, if it must.
-    pub(super) fn why_end_epoch(
-        &self,
-        now: Moment,
-        control: &ControlState,
-        primary: NodeId,
-        rules: Rules,
-    ) -> Option<EndReason> {
+    /// The end of the current epoch, if its primary has failed.
+    pub(super) fn end_failed_epoch(&self, now: Moment, primary: NodeId) -> Option<Command> {
+        let why = self.why_end_epoch(now, primary)?;
+        let (control, outages) = (&self.control, &self.current.outages);
+        let no_lease = self.current.no_lease_since.filter(|_| why == EndReason::CannotRenew);
+        let served = no_lease.unwrap_or(outages.served_until(control));
+        let down_ms = millis(outages.down_since(served, now, control));
+        Some(Command::EndEpoch { epoch: control.elected.epoch, why, down_ms })
+    }
+
+    fn why_end_epoch(&self, now: Moment, primary: NodeId) -> Option<EndReason> {
+        let control = &self.control;
         let epoch = control.elected.epoch;
         let is_forced = control.handover.as_ref().is_some_and(|handover| {
             handover.from == epoch && matches!(handover.kind, HandoverKind::Failover { .. })
@@ -42,7 +40,7 @@ impl Coordinator {
         if is_forced {
             return Some(EndReason::Operator);
         }
-        if control.settings.paused || !self.has_successor(now, control, primary) {
+        if control.settings.paused || !self.has_successor(now, primary) {
             return None;
         }
         let timing = &control.settings.timing;
@@ -50,7 +48,7 @@ impl Coordinator {
         let is_bootstrap = !control.has_had_primary();
         let promotion_limit = if is_bootstrap { promotion.max(BOOTSTRAP_LIMIT) } else { promotion };
         let is_promoted = control.timelines.contains_key(&epoch);
-        if !is_promoted && now.since(self.current.replayed.1) > promotion_limit {
+        if !is_promoted && now.since(self.current.progressed_at) > promotion_limit {
             return Some(EndReason::NotPromoted);
         }
         let suspect = Duration::from_millis(timing.suspect_ms);
@@ -61,7 +59,7 @@ impl Coordinator {
         let silence = now.since(self.last_heard(primary));
         // Without standbys that confirm every commit, the election waits for the lease in any case.
         let can_be_quick = is_promoted && control.sync.relies_on_standbys();
-        if can_be_quick && self.has_died(epoch, primary, rules) {
+        if can_be_quick && self.has_died(primary) {
             return Some(EndReason::Silent);
         }
         if silence <= silence_limit {
@@ -73,9 +71,10 @@ impl Coordinator {
         let lease_wait = control.longest_lease_wait();
         // If the node is silent for this long, the epoch ends even if a standby hears PostgreSQL.
         let is_overdue = silence > lease_wait + suspect;
-        let is_received = self.is_received_by_standby(now, epoch, primary, suspect);
+        let is_received = self.last_received(primary).is_some_and(|at| now.since(at) <= suspect);
         let has_second_signal = !is_received || is_overdue;
-        (has_second_signal || !rules.require_second_failure_signal()).then_some(EndReason::Silent)
+        (has_second_signal || !self.rules.require_second_failure_signal())
+            .then_some(EndReason::Silent)
     }
 
     /// When the elected primary was last heard. A new leader or a new epoch begins with a full
@@ -85,46 +84,50 @@ impl Coordinator {
         reported.max(self.current.since).max(self.leads_since)
     }
 
-    fn has_successor(&self, now: Moment, control: &ControlState, primary: NodeId) -> bool {
-        self.last_reports.iter().any(|(node, last)| {
-            *node != primary
-                && last.is_recent(now, control)
-                && control.is_candidate(*node)
-                && (last.report.has_data() || control.system_id.is_none())
+    pub(super) fn is_silent_beyond_lease(&self, now: Moment, primary: NodeId) -> bool {
+        millis(now.since(self.last_heard(primary))) > self.control.lease_ms()
+    }
+
+    /// When a standby that still streams from this epoch's primary last received something.
+    fn last_received(&self, primary: NodeId) -> Option<Moment> {
+        let streams =
+            |it: &&LastReport| it.report.receiver_from(primary, self.current.epoch).is_some();
+        self.last_reports.values().filter(streams).filter_map(LastReport::stream_heard_at).max()
+    }
+
+    fn has_successor(&self, now: Moment, primary: NodeId) -> bool {
+        self.recent_reports(now).any(|report| {
+            report.node != primary
+                && self.control.is_candidate(report.node)
+                && (report.has_data() || self.control.system_id.is_none())
         })
     }
 
     /// Whether nothing listens on the primary's host any more: Raft cannot connect to its node, and
     /// since then a standby has lost its replication stream, and none has received anything.
-    fn has_died(&self, epoch: Epoch, primary: NodeId, rules: Rules) -> bool {
+    fn has_died(&self, primary: NodeId) -> bool {
         let Some(since) = self.current.refuses_since else { return false };
         if self.last_reports.get(&primary).is_some_and(|last| last.at > since) {
             return false;
         }
-        let receives = |last: &LastReport| {
-            last.report.receiver.is_some_and(|it| (it.upstream, it.epoch) == (primary, epoch))
-                && last.stream_heard_at() > Some(since)
-        };
-        let has_lost = |last: &LastReport| last.at >= since && last.lost_stream == Some(epoch);
+        let has_lost =
+            |it: &LastReport| it.at >= since && it.lost_stream == Some(self.current.epoch);
         let has_second_signal =
-            self.last_reports.values().any(has_lost) && !self.last_reports.values().any(receives);
-        has_second_signal || !rules.require_second_failure_signal()
+            self.last_reports.values().any(has_lost) && self.last_received(primary) <= Some(since);
+        has_second_signal || !self.rules.require_second_failure_signal()
     }
 
-    /// Whether a standby has received something from this epoch's primary a moment ago.
-    fn is_received_by_standby(
-        &self,
-        now: Moment,
-        epoch: Epoch,
-        primary: NodeId,
-        limit: Duration,
-    ) -> bool {
-        self.last_reports.values().any(|last| {
-            last.stream_heard_at().is_some_and(|heard| now.since(heard) <= limit)
-                && last
-                    .report
-                    .receiver
-                    .is_some_and(|receiver| receiver.upstream == primary && receiver.epoch == epoch)
-        })
+    /// Notes whether Raft can connect to the primary's node. Returns whether it cannot since just
+    /// now.
+    pub(in crate::ha) fn note_refusal(&mut self, now: Moment, raft: &RaftView) -> bool {
+        let was_refused = self.is_refused();
+        let refuses = self.control.elected.primary.is_some_and(|it| raft.refusing.contains(&it));
+        note_since(&mut self.current.refuses_since, refuses, now);
+        refuses && !was_refused
+    }
+
+    /// Whether Raft cannot connect to the primary's node.
+    pub(in crate::ha) fn is_refused(&self) -> bool {
+        self.current.refuses_since.is_some()
     }
 }

@@ -5,9 +5,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::control::{ControlState, MemberKind};
+use crate::control::ControlState;
 use crate::ids::{Moment, NodeId};
-use crate::rules::Rules;
 
 use super::Coordinator;
 use crate::ha::action::Action;
@@ -30,32 +29,32 @@ impl Coordinator {
         &mut self,
         me: NodeId,
         now: Moment,
-        control: &ControlState,
         raft: &RaftView,
-        rules: Rules,
     ) -> Option<Action> {
-        self.note_answers(me, now, control, raft);
+        self.note_answers(me, now, raft);
+        let control = &self.control;
         let pause = self.raft_changed_at.map_or(Duration::MAX, |at| now.since(at));
         let is_removed = !control.members.contains_key(&me);
         let least = if is_removed { REMOVED_LEADER_INTERVAL } else { CHANGE_INTERVAL };
         if pause < least || raft.changing || control.cluster.is_empty() {
             return None;
         }
-        let change = (self.next_voters(me, now, control, raft, rules))
+        let change = (self.next_voters(me, now, raft))
             .or_else(|| learners_differ(control, raft).then(|| raft.voters.clone()))
             .filter(|_| pause >= CHANGE_INTERVAL)
             .map(|voters| Action::ChangeVoters { voters })
-            .or_else(|| self.next_leader(me, now, control, raft, rules))?;
+            .or_else(|| self.next_leader(me, now, raft))?;
         self.raft_changed_at = Some(now);
         Some(change)
     }
 
     /// A removed member's reports are ignored, and a removed leader gets no reports. The sign of
     /// life is then that a node has the whole Raft log.
-    fn note_answers(&mut self, me: NodeId, now: Moment, control: &ControlState, raft: &RaftView) {
+    fn note_answers(&mut self, me: NodeId, now: Moment, raft: &RaftView) {
+        let members = &self.control.members;
         self.answered_at.retain(|node, _| raft.behind.contains_key(node));
         for (node, missing) in &raft.behind {
-            let at = if control.members.contains_key(node) && control.members.contains_key(&me) {
+            let at = if members.contains_key(node) && members.contains_key(&me) {
                 self.last_reports.get(node).map(|last| last.at)
             } else {
                 (*missing == 0).then_some(now)
@@ -66,15 +65,8 @@ impl Coordinator {
 
     /// The voters after the next change of a single one. A silent voter goes before its successor
     /// comes, because it only raises the majority. A voter that answers goes last.
-    fn next_voters(
-        &self,
-        me: NodeId,
-        now: Moment,
-        control: &ControlState,
-        raft: &RaftView,
-        rules: Rules,
-    ) -> Option<BTreeSet<NodeId>> {
-        let (wanted, limit) = (control.voters(), report_limit(&control.settings.timing));
+    fn next_voters(&self, me: NodeId, now: Moment, raft: &RaftView) -> Option<BTreeSet<NodeId>> {
+        let (wanted, limit) = (self.control.voters(), report_limit(&self.control.settings.timing));
         // A new leader has yet to hear who answers.
         if wanted == raft.voters || now.since(self.leads_since) <= limit {
             return None;
@@ -82,7 +74,7 @@ impl Coordinator {
         let answers = |node: &NodeId| {
             *node == me
                 || self.answered_at.get(node).is_some_and(|at| now.since(*at) <= limit)
-                || !rules.keep_majority_when_voters_change()
+                || !self.rules.keep_majority_when_voters_change()
         };
         let new = wanted.difference(&raft.voters).find(|it| answers(it) && is_near(raft, it));
         if new.is_none() && !wanted.is_subset(&raft.voters) {
@@ -96,25 +88,18 @@ impl Coordinator {
         (answering * 2 > voters.len()).then_some(voters)
     }
 
-    fn next_leader(
-        &self,
-        me: NodeId,
-        now: Moment,
-        control: &ControlState,
-        raft: &RaftView,
-        rules: Rules,
-    ) -> Option<Action> {
-        let voters = control.voters();
+    fn next_leader(&self, me: NodeId, now: Moment, raft: &RaftView) -> Option<Action> {
+        let (control, voters) = (&self.control, self.control.voters());
         // The other members send no reports to a leader that was removed, so it cannot decide
         // anything any more.
         let is_removed = !control.members.contains_key(&me);
         let should_move = control.elected.primary == Some(me) || !voters.contains(&me);
         // Moving the leader costs a Raft election if the next one has just died. So a promotion is
         // finished first.
-        let is_settled = control.timelines.contains_key(&control.elected.epoch)
-            && self.serves_for(now, control) >= SETTLED_FOR;
+        let is_settled = control.primary_is_promoted()
+            && (self.current.outages.accepts_since).is_some_and(|at| now.since(at) >= SETTLED_FOR);
         let may_move = should_move && is_settled && control.handover.is_none();
-        if !(may_move || is_removed) || !rules.move_raft_leader_off_primary() {
+        if !(may_move || is_removed) || !self.rules.move_raft_leader_off_primary() {
             return None;
         }
         let heartbeat = Duration::from_millis(control.settings.timing.heartbeat_ms);
@@ -129,9 +114,7 @@ impl Coordinator {
             .filter(|node| **node != me && voters.contains(node) && is_near(raft, node))
             .filter(|node| is_removed || is_heard(node))
             .min_by_key(|node| {
-                let member = control.members.get(node);
-                let is_witness = member.is_some_and(|m| m.kind == MemberKind::Witness);
-                (control.elected.primary == Some(**node), !is_witness, **node)
+                (control.elected.primary == Some(**node), control.keeps_data(**node))
             })
             .map(|to| Action::TransferLeadership { to: *to })
     }

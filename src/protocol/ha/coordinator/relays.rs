@@ -11,7 +11,7 @@ use crate::control::{Command, ControlState, check_zone};
 use crate::ids::{Moment, NodeId};
 
 use super::Coordinator;
-use crate::ha::report::Report;
+use crate::ha::report::{Report, report_limit};
 
 /// How long a member may get nothing through its relay before it returns to the primary. Shorter
 /// than the time after which an upstream's refusal causes a base backup.
@@ -33,14 +33,11 @@ pub(super) struct Relays {
 
 impl Coordinator {
     /// The next change of a member's zone or of the relays, if one is due.
-    pub(super) fn next_zone_change(
-        &mut self,
-        now: Moment,
-        control: &ControlState,
-        primary: NodeId,
-    ) -> Option<Command> {
-        let alive = self.last_reports.values().filter(|last| last.is_recent(now, control));
-        let alive = alive.map(|last| (last.report.node, &last.report)).collect::<BTreeMap<_, _>>();
+    pub(super) fn next_zone_change(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
+        let control = &self.control;
+        let limit = report_limit(&control.settings.timing);
+        let alive = self.last_reports.iter().filter(|(_, last)| now.since(last.at) <= limit);
+        let alive: BTreeMap<_, _> = alive.map(|(node, last)| (*node, &last.report)).collect();
         let moved = alive.values().find(|report| {
             let zone = report.zone.as_deref();
             zone != control.zone_of(report.node) && zone.is_none_or(|it| check_zone(it).is_ok())
@@ -65,7 +62,7 @@ impl Relays {
         let epoch = control.elected.epoch;
         let streams = |node: NodeId, from: NodeId| {
             let report = alive.get(&node)?;
-            report.receiver.filter(|it| (it.upstream, it.epoch) == (from, epoch))?;
+            report.receiver_from(from, epoch)?;
             report.position.filter(|position| position.epoch == epoch).map(|it| it.flush_lsn)
         };
         let mut relays = BTreeMap::new();

@@ -15,7 +15,8 @@ use crate::ids::{Lsn, Moment, NodeId};
 use crate::postgres::SyncStandbys;
 use crate::rules::Rules;
 
-use crate::ha::report::Report;
+use super::Coordinator;
+use crate::ha::report::{Report, report_limit};
 
 /// How long a synchronous standby may be disconnected before it is replaced. Longer than a restart
 /// takes, so that maintenance does not change the set twice.
@@ -33,6 +34,19 @@ pub(in crate::ha) struct SyncProgress {
     /// first reported to be in force. The change is settled once the new standbys have the WAL up
     /// to there.
     pending: Option<(u64, Lsn)>,
+}
+
+impl Coordinator {
+    /// The next step of a change, if one is due.
+    pub(super) fn change_sync_standbys(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
+        let control = &self.control;
+        // A new leader has yet to hear from all members.
+        let has_listened = now.since(self.leads_since) > report_limit(&control.settings.timing);
+        let is_silent = |node: &NodeId| has_listened && self.recent_report(*node, now).is_none();
+        let silent = control.data_members().filter(is_silent).collect();
+        let report = &self.last_reports.get(&primary)?.report;
+        self.current.sync.next_step(now, control, report, &silent, self.rules)
+    }
 }
 
 impl SyncProgress {
@@ -54,7 +68,10 @@ impl SyncProgress {
         if let Some(node) = member_to_join(control, report) {
             return Some(Command::Join { epoch, node });
         }
-        self.note_missing(now, control, current, report);
+        let streaming = streaming(control, report);
+        let missing = current.standbys.iter().filter(|node| !streaming.contains_key(node));
+        let since = |node: &NodeId| self.missing_since.get(node).copied().unwrap_or(now);
+        self.missing_since = missing.map(|node| (*node, since(node))).collect();
         let version = control.sync.version;
         if control.sync.is_joint() && self.is_settled(control, current, report, rules) {
             return Some(Command::SettleSync { epoch, version });
@@ -62,24 +79,6 @@ impl SyncProgress {
         let target = self.best_set(now, control, current, report, silent, rules);
         // A pending change is replaced, too: it may wait for a standby that confirms nothing.
         (target != *current).then_some(Command::ProposeSync { epoch, version, target })
-    }
-
-    fn note_missing(
-        &mut self,
-        now: Moment,
-        control: &ControlState,
-        current: &SyncStandbys,
-        report: &Report,
-    ) {
-        let streaming = streaming(control, report);
-        self.missing_since.retain(|node, _| current.standbys.contains(node));
-        for node in &current.standbys {
-            if streaming.contains_key(node) {
-                self.missing_since.remove(node);
-            } else {
-                self.missing_since.entry(*node).or_insert(now);
-            }
-        }
     }
 
     /// I3: whether the new standbys have every commit that was acknowledged under the old set. That

@@ -5,7 +5,7 @@ use crate::control::{Command, ControlState, EndReason, Mode};
 use crate::ha::coordinator::Coordinator;
 use crate::ha::lease::GrantedLeases;
 use crate::ha::{RaftView, ReceiverReport, Report};
-use crate::ids::{Epoch, NodeId, Term};
+use crate::ids::{Epoch, NodeId};
 use crate::rules::Rules;
 use std::time::Duration;
 
@@ -15,21 +15,16 @@ fn standby_of_first(node: u64, silent_ms: u64) -> Report {
 }
 
 fn decide_after(control: &ControlState, holder_heard_ms: u64, silent_ms: u64) -> Option<Command> {
-    let mut coordinator = Coordinator::new(Term(1), at(0), control);
+    let mut coordinator = leading(control);
     let mut primary = detached(1, 100);
     primary.detached = None;
     primary.leased = true;
     primary.sync = control.sync.target().cloned().expect("a target");
-    coordinator.on_report(primary, control, at(holder_heard_ms), Rules::ALL_KEPT);
+    coordinator.on_report(primary, at(holder_heard_ms));
     for node in [2, 3] {
-        coordinator.on_report(
-            standby_of_first(node, silent_ms),
-            control,
-            at(5_000),
-            Rules::ALL_KEPT,
-        );
+        coordinator.on_report(standby_of_first(node, silent_ms), at(5_000));
     }
-    coordinator.decide(at(5_000), control, Rules::ALL_KEPT).map(|d| d.command)
+    next_command(&mut coordinator, 5_000)
 }
 
 fn ends_epoch(command: Option<&Command>) -> bool {
@@ -53,19 +48,19 @@ fn a_failover_needs_two_signals() {
 fn a_primary_whose_host_refuses_connections_is_replaced_at_once() {
     let decide_after = |mode: Mode, stream_ended: bool, heard_since: bool| {
         let control = with_primary(3, mode);
-        let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+        let mut coordinator = leading(&control);
         let mut primary = detached(1, 100);
         (primary.detached, primary.leased) = (None, true);
         primary.sync = control.sync.target().cloned().expect("a target");
         let mut reports = |at_ms, report| {
-            coordinator.on_report(report, &control, at(at_ms), Rules::ALL_KEPT);
+            coordinator.on_report(report, at(at_ms));
         };
         reports(4_900, primary.clone());
         reports(4_950, standby_of_first(2, 10));
         let raft = RaftView { refusing: [NodeId(1)].into(), ..RaftView::default() };
-        assert!(coordinator.note_refusal(at(5_000), &control, &raft));
+        assert!(coordinator.note_refusal(at(5_000), &raft));
         let mut reports = |at_ms, report| {
-            coordinator.on_report(report, &control, at(at_ms), Rules::ALL_KEPT);
+            coordinator.on_report(report, at(at_ms));
         };
         if heard_since {
             reports(5_010, primary);
@@ -73,7 +68,7 @@ fn a_primary_whose_host_refuses_connections_is_replaced_at_once() {
         let streaming = standby_of_first(2, 1);
         let lost = Report { receiver: None, ..streaming.clone() };
         reports(5_020, if stream_ended { lost } else { streaming });
-        let decision = coordinator.decide(at(5_020), &control, Rules::ALL_KEPT);
+        let decision = coordinator.decide(at(5_020));
         ends_epoch(decision.map(|decision| decision.command).as_ref())
     };
     assert!(decide_after(Mode::QuorumSync, true, false), "node and PostgreSQL are gone");
@@ -87,22 +82,20 @@ fn a_primary_whose_host_refuses_connections_is_replaced_at_once() {
 fn a_new_primary_without_standbys_may_be_silent_for_longer() {
     let decide_after = |heard_once: bool, silent_ms: u64| {
         let control = with_primary(3, Mode::QuorumSync);
-        let mut coordinator = Coordinator::new(Term(1), at(0), &ControlState::default());
-        coordinator.on_control(&control, at(2_000));
+        let mut coordinator = leading(&ControlState::default());
+        coordinator.on_control(control.clone().into(), at(2_000));
         if heard_once {
-            coordinator.on_report(standby_of_first(2, 10), &control, at(2_500), Rules::ALL_KEPT);
+            coordinator.on_report(standby_of_first(2, 10), at(2_500));
         }
         let mut primary = detached(1, 100);
         primary.detached = None;
         primary.leased = true;
         let last = 5_000 - silent_ms;
-        coordinator.on_report(primary, &control, at(last), Rules::ALL_KEPT);
+        coordinator.on_report(primary, at(last));
         for node in [2, 3] {
-            coordinator.on_report(detached(node, 100), &control, at(4_990), Rules::ALL_KEPT);
+            coordinator.on_report(detached(node, 100), at(4_990));
         }
-        ends_epoch(
-            coordinator.decide(at(5_000), &control, Rules::ALL_KEPT).map(|d| d.command).as_ref(),
-        )
+        ends_epoch(next_command(&mut coordinator, 5_000).as_ref())
     };
     assert!(decide_after(true, 700), "a standby was connected before");
     assert!(!decide_after(false, 700), "no standby was connected yet");
@@ -152,12 +145,12 @@ fn an_epoch_without_any_renewal_needs_no_wait() {
 #[test]
 fn a_primary_that_cannot_renew_its_lease_is_replaced() {
     let control = with_primary(3, Mode::Async);
-    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    let mut coordinator = leading(&control);
     let heard = |coordinator: &mut Coordinator, ms: u64, leased: bool| {
         let primary = Report { detached: None, leased, ..detached(1, 100) };
-        coordinator.on_report(primary, &control, at(ms), Rules::ALL_KEPT);
-        coordinator.on_report(standby_of_first(2, 10), &control, at(ms), Rules::ALL_KEPT);
-        coordinator.decide(at(ms), &control, Rules::ALL_KEPT).map(|d| d.command)
+        coordinator.on_report(primary, at(ms));
+        coordinator.on_report(standby_of_first(2, 10), at(ms));
+        next_command(coordinator, ms)
     };
     assert!(!matches!(heard(&mut coordinator, 1_000, true), Some(Command::EndEpoch { .. })));
     for ms in [1_200, 1_400, 2_000, 2_800] {
@@ -173,11 +166,11 @@ fn a_primary_that_cannot_renew_its_lease_is_replaced() {
 fn a_member_counts_as_alive_until_several_heartbeats_are_lost() {
     let mut control = with_primary(3, Mode::Async);
     let coordinator = |control: &ControlState| {
-        let mut coordinator = Coordinator::new(Term(1), at(0), control);
-        coordinator.on_report(standby_of_first(2, 10), control, at(1_000), Rules::ALL_KEPT);
+        let mut coordinator = leading(control);
+        coordinator.on_report(standby_of_first(2, 10), at(1_000));
         coordinator
     };
-    let alive = |control: &ControlState, ms| coordinator(control).alive(at(ms), control).len();
+    let alive = |control: &ControlState, ms| coordinator(control).recent_reports(at(ms)).count();
     assert_eq!((alive(&control, 2_000), alive(&control, 2_001)), (1, 0));
     control.settings.timing.heartbeat_ms = 2_000;
     assert_eq!((alive(&control, 11_000), alive(&control, 11_001)), (1, 0));
@@ -196,7 +189,7 @@ fn a_first_primary_that_creates_no_database_is_replaced() {
         not_gathered: [].into(),
     };
     do_it(&mut control, &elect);
-    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    let mut coordinator = leading(&control);
     let empty = |node: u64| Report {
         system_id: None,
         origin: None,
@@ -207,10 +200,10 @@ fn a_first_primary_that_creates_no_database_is_replaced() {
     };
     let mut next = |control: &ControlState, ms: u64| {
         for node in 1..=3 {
-            coordinator.on_report(empty(node), control, at(ms), Rules::ALL_KEPT);
+            coordinator.on_report(empty(node), at(ms));
         }
-        coordinator.on_control(control, at(ms));
-        coordinator.decide(at(ms), control, Rules::ALL_KEPT).map(|d| d.command)
+        coordinator.on_control(control.clone().into(), at(ms));
+        next_command(&mut coordinator, ms)
     };
     assert_eq!(next(&control, 19_000), None, "initdb may take long");
     let end_epoch = Command::EndEpoch { epoch: Epoch(1), why: EndReason::NotPromoted, down_ms: 0 };
@@ -223,11 +216,11 @@ fn a_first_primary_that_creates_no_database_is_replaced() {
 #[test]
 fn an_outdated_report_is_dropped() {
     let control = with_primary(3, Mode::Async);
-    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    let mut coordinator = leading(&control);
     let mut say = |ms: u64, version: u64, flush_lsn: u64| {
         let report = Report { version, ..detached(2, flush_lsn) };
-        coordinator.on_report(report, &control, at(ms), Rules::ALL_KEPT);
-        coordinator.alive(at(ms), &control)[&NodeId(2)].position
+        coordinator.on_report(report, at(ms));
+        coordinator.recent_report(NodeId(2), at(ms)).unwrap().position
     };
     assert_eq!(say(100, 8, 500), Some(position(1, 500)));
     assert_eq!(say(150, 7, 400), Some(position(1, 500)), "the older report arrived later");
@@ -242,12 +235,12 @@ fn the_primary_position_is_noted_until_quorum_sync_is_settled() {
     let version = control.sync.version;
     do_it(&mut control, &Command::ProposeSync { epoch: Epoch(1), version, target });
     let noted = |control: &ControlState| {
-        let mut coordinator = Coordinator::new(Term(1), at(0), control);
+        let mut coordinator = leading(control);
         let mut primary = detached(1, 100);
         primary.detached = None;
         primary.version = control.version;
-        coordinator.on_report(primary, control, at(100), Rules::ALL_KEPT);
-        coordinator.decide(at(100), control, Rules::ALL_KEPT).map(|d| d.command)
+        coordinator.on_report(primary, at(100));
+        next_command(&mut coordinator, 100)
     };
     let progress = Command::NotePrimaryPosition { epoch: Epoch(1), position: position(1, 100) };
     assert_eq!(
@@ -263,30 +256,30 @@ fn the_primary_position_is_noted_until_quorum_sync_is_settled() {
 #[test]
 fn a_new_raft_leader_hears_from_the_voters_how_much_the_primary_has_written() {
     let control = with_primary(3, Mode::Async);
-    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    let mut coordinator = leading(&control);
     let mut primary = detached(1, 100);
     (primary.detached, primary.leased) = (None, true);
     primary.sync = control.sync.target().cloned().expect("a target");
     let position = position(1, 9_000_000);
     let told = Report { primary_position: Some(position), ..standby_of_first(2, 10) };
     for report in [told, primary] {
-        coordinator.on_report(report, &control, at(10), Rules::ALL_KEPT);
+        coordinator.on_report(report, at(10));
     }
-    let command = coordinator.decide(at(20), &control, Rules::ALL_KEPT).map(|it| it.command);
+    let command = next_command(&mut coordinator, 20);
     assert_eq!(command, Some(Command::NotePrimaryPosition { epoch: Epoch(1), position }));
 }
 
 #[test]
 fn an_async_election_waits_for_a_voter_that_may_have_promised_leases() {
     let control = epoch_ended(3, Mode::Async);
-    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
-    coordinator.on_control(&control, at(0));
+    let mut coordinator = leading(&control);
+    coordinator.on_control(control.clone().into(), at(0));
     coordinator.voters = control.voters();
     let mut elects_after = |node, version, detached_after| {
         let mut report = detached(node, 100);
         (report.version, report.detached) = (version, detached_after);
-        coordinator.on_report(report, &control, at(5_000), Rules::ALL_KEPT);
-        coordinator.decide(at(5_000), &control, Rules::ALL_KEPT).is_some()
+        coordinator.on_report(report, at(5_000));
+        coordinator.decide(at(5_000)).is_some()
     };
     assert!(!elects_after(2, control.version, Some(Epoch(1))), "one of three");
     assert!(!elects_after(3, control.version - 1, None), "it may have promised a lease since");

@@ -8,9 +8,10 @@ use crate::control::{
     Applied, Command, ControlState, EndReason, FencingProof, Member, MemberKind, MemberTags, Mode,
     Settings, Timing,
 };
+use crate::ha::coordinator::Coordinator;
 use crate::ha::{Action, Core, Event, HeartbeatReply, Operation, Report};
 use crate::ids::{
-    ActionId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Timeline, UnixTime, WalPosition,
+    ActionId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Term, Timeline, UnixTime, WalPosition,
 };
 use crate::postgres::{
     Observation, Outcome, Process, Side, SyncStandbys, TimelineOrigin, WalReceiver,
@@ -190,6 +191,16 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         awaited_voters: [].into(),
         written_history: Default::default(),
     }
+}
+
+/// The coordinator of a member that has led Raft from the beginning.
+pub(super) fn leading(control: &ControlState) -> Coordinator {
+    Coordinator::new(Term(1), at(0), Arc::new(control.clone()), Rules::ALL_KEPT)
+}
+
+/// The coordinator's next command.
+pub(super) fn next_command(coordinator: &mut Coordinator, ms: u64) -> Option<Command> {
+    coordinator.decide(at(ms)).map(|decision| decision.command)
 }
 
 /// A core, and the actions that it has asked for.

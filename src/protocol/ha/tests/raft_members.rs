@@ -6,8 +6,7 @@ use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, Member, Mode, Order};
 use crate::ha::coordinator::Coordinator;
 use crate::ha::{Action, RaftView, Report};
-use crate::ids::{CommandId, Moment, NodeId, StoreId, Term};
-use crate::rules::Rules;
+use crate::ids::{CommandId, NodeId, StoreId, Term};
 
 fn nodes(numbers: &[u64]) -> BTreeSet<NodeId> {
     numbers.iter().map(|n| NodeId(*n)).collect()
@@ -26,7 +25,7 @@ fn view(voters: &[u64], learners: &[u64]) -> RaftView {
 
 /// A coordinator that has received regular reports of every member until `ms`.
 fn hearing(control: &ControlState, admits_from: u64, ms: u64) -> Coordinator {
-    let mut coordinator = Coordinator::new(Term(1), at(0), control);
+    let mut coordinator = leading(control);
     for now in (0..=ms).step_by(200) {
         for node in control.members.keys() {
             let mut report = Report { detached: None, ..detached(node.0, 100) };
@@ -34,20 +33,10 @@ fn hearing(control: &ControlState, admits_from: u64, ms: u64) -> Coordinator {
                 report.side = crate::postgres::Side::Primary;
                 report.accepts_clients = now >= admits_from;
             }
-            coordinator.on_report(report, control, at(now), Rules::ALL_KEPT);
+            coordinator.on_report(report, at(now));
         }
     }
     coordinator
-}
-
-fn next_change(
-    control: &ControlState,
-    me: u64,
-    coordinator: &mut Coordinator,
-    now: Moment,
-    raft: &RaftView,
-) -> Option<Action> {
-    coordinator.next_raft_change(NodeId(me), now, control, raft, Rules::ALL_KEPT)
 }
 
 #[test]
@@ -56,14 +45,14 @@ fn the_raft_leader_moves_once_the_primary_has_served_for_a_second() {
     let raft = view(&[1, 2, 3], &[]);
     let mut early = hearing(&control, 5_000, 5_800);
     assert_eq!(
-        next_change(&control, 1, &mut early, at(5_800), &raft),
+        early.next_raft_change(NodeId(1), at(5_800), &raft),
         None,
         "it has served for 800 ms"
     );
     let mut later = hearing(&control, 5_000, 6_000);
     let to = NodeId(2);
     let expected = Some(Action::TransferLeadership { to });
-    assert_eq!(next_change(&control, 1, &mut later, at(6_000), &raft), expected);
+    assert_eq!(later.next_raft_change(NodeId(1), at(6_000), &raft), expected);
 }
 
 #[test]
@@ -84,9 +73,9 @@ fn a_leader_that_will_lose_its_vote_is_replaced_first() {
     let coordinator = || hearing(&control, 0, 2_000);
     // Another leader would remove the vote of node 5. Node 5 itself hands the leadership over
     // first.
-    let by_another = next_change(&control, 3, &mut coordinator(), at(2_000), &raft);
+    let by_another = coordinator().next_raft_change(NodeId(3), at(2_000), &raft);
     assert_eq!(by_another, Some(Action::ChangeVoters { voters: nodes(&[1, 3, 4]) }));
-    let by_itself = next_change(&control, 5, &mut coordinator(), at(2_000), &raft);
+    let by_itself = coordinator().next_raft_change(NodeId(5), at(2_000), &raft);
     assert_eq!(by_itself, Some(Action::TransferLeadership { to: NodeId(3) }));
 }
 
@@ -107,12 +96,12 @@ fn a_removed_leader_is_replaced_at_once() {
     }
     let epoch = control.elected.epoch;
     do_it(&mut control, &Command::EndEpoch { epoch, why: EndReason::Silent, down_ms: 0 });
-    let without_reports = || Coordinator::new(Term(1), at(0), &control);
+    let without_reports = || leading(&control);
     let raft = view(&[1, 2, 4, 5], &[]);
     let expected = Some(Action::TransferLeadership { to: NodeId(1) });
-    assert_eq!(next_change(&control, 5, &mut without_reports(), at(9_000), &raft), expected);
+    assert_eq!(without_reports().next_raft_change(NodeId(5), at(9_000), &raft), expected);
     assert_eq!(
-        next_change(&control, 2, &mut without_reports(), at(9_000), &view(&[1, 2, 4], &[])),
+        without_reports().next_raft_change(NodeId(2), at(9_000), &view(&[1, 2, 4], &[])),
         None
     );
 }
@@ -122,8 +111,8 @@ fn a_removed_leader_moves_as_soon_as_there_is_another_voter() {
     let mut control = with_primary(3, Mode::Async);
     control.members.retain(|node, _| *node == NodeId(1));
     control.join_order.truncate(1);
-    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
-    let mut next = |ms, raft| next_change(&control, 2, &mut coordinator, at(ms), &raft);
+    let mut coordinator = leading(&control);
+    let mut next = |ms, raft| coordinator.next_raft_change(NodeId(2), at(ms), &raft);
     let both = Action::ChangeVoters { voters: nodes(&[1, 2]) };
     assert_eq!(next(9_000, view(&[2], &[1])), Some(both));
     assert_eq!(next(9_100, view(&[2], &[1])), None);
@@ -143,23 +132,23 @@ fn voters_after_removal(members: u64, voters: u64, silent: &[u64]) -> Vec<Vec<u6
     }
     let (voters, learners): (Vec<u64>, Vec<u64>) = (1..=members).partition(|n| *n <= voters);
     let mut raft = view(&voters, &learners);
-    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    let mut coordinator = leading(&control);
     let mut steps = Vec::new();
     for ms in (0..20_000).step_by(200) {
         let is_removal = ms == 5_000;
         if is_removal {
             let order = Order::RemoveMember { node: NodeId(3) };
             do_it(&mut control, &Command::Operate { id: CommandId(9), order, by: None });
-            coordinator.on_control(&control, at(ms));
+            coordinator.on_control(control.clone().into(), at(ms));
         }
         for n in 1..=members {
             // Even a running n3 may lack the entry that has just removed it.
             raft.behind.insert(NodeId(n), u64::from(silent.contains(&n) || is_removal));
             if !silent.contains(&n) {
-                coordinator.on_report(detached(n, 100), &control, at(ms), Rules::ALL_KEPT);
+                coordinator.on_report(detached(n, 100), at(ms));
             }
         }
-        let change = next_change(&control, 2, &mut coordinator, at(ms), &raft);
+        let change = coordinator.next_raft_change(NodeId(2), at(ms), &raft);
         if let Some(Action::ChangeVoters { voters }) = change {
             steps.push(voters.iter().map(|node| node.0).collect());
             raft.learners = &control.members.keys().copied().collect() - &voters;
@@ -194,10 +183,10 @@ fn a_removed_member_keeps_its_vote_while_the_majority_needs_it() {
 #[test]
 fn reports_of_strangers_are_ignored() {
     let control = with_primary(3, Mode::Async);
-    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    let mut coordinator = leading(&control);
     for node in [2, 9] {
-        coordinator.on_report(detached(node, 100), &control, at(0), Rules::ALL_KEPT);
+        coordinator.on_report(detached(node, 100), at(0));
     }
-    let alive = coordinator.alive(at(0), &control);
-    assert_eq!(alive.into_keys().collect::<BTreeSet<_>>(), nodes(&[2]));
+    let alive = coordinator.recent_reports(at(0)).map(|report| report.node);
+    assert_eq!(alive.collect::<BTreeSet<_>>(), nodes(&[2]));
 }

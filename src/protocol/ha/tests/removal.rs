@@ -3,10 +3,8 @@
 use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, MemberChange, Mode, Order, OrderOutcome};
 use crate::ha::Report;
-use crate::ha::coordinator::Coordinator;
-use crate::ids::{CommandId, Epoch, Lsn, NodeId, Term};
+use crate::ids::{CommandId, Epoch, Lsn, NodeId};
 use crate::postgres::{AttachedStandby, Side};
-use crate::rules::Rules;
 
 /// Five members, and orders to remove these. Each order has the number of its member.
 fn removing(nodes: &[u64]) -> ControlState {
@@ -21,7 +19,7 @@ fn removing(nodes: &[u64]) -> ControlState {
 /// Lets the coordinator work for `ms`. The primary's WAL ends at 100, and `streams` are the
 /// connected standbys with their LSNs.
 fn run(control: &mut ControlState, ms: u64, streams: &[(u64, u64)]) {
-    let mut coordinator = Coordinator::new(Term(1), at(0), control);
+    let mut coordinator = leading(control);
     let attached = |&(node, lsn): &(u64, u64)| AttachedStandby {
         node: NodeId(node),
         epoch: Epoch(1),
@@ -38,10 +36,11 @@ fn run(control: &mut ControlState, ms: u64, streams: &[(u64, u64)]) {
             ..detached(1, 100)
         };
         for report in streams.iter().map(|(node, lsn)| detached(*node, *lsn)).chain([primary]) {
-            coordinator.on_report(report, control, now, Rules::ALL_KEPT);
+            coordinator.on_report(report, now);
         }
-        if let Some(decision) = coordinator.decide(now, control, Rules::ALL_KEPT) {
+        if let Some(decision) = coordinator.decide(now) {
             do_it(control, &decision.command);
+            coordinator.on_control(control.clone().into(), now);
         }
     }
 }

@@ -37,18 +37,19 @@ fn refused(check: Check) -> FailedCheck {
 /// Returns the commands with their times.
 fn run(mut control: ControlState, change: impl Fn(u64, &mut [Report])) -> Vec<(u64, Command)> {
     do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
-    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    let mut coordinator = leading(&control);
     let mut commands = Vec::new();
     for ms in (0..70_000).step_by(200) {
         let mut reports = healthy(3);
         change(ms, &mut reports);
         for report in reports {
-            coordinator.on_report(report, &control, at(ms), Rules::ALL_KEPT);
+            coordinator.on_report(report, at(ms));
         }
         while !control.has_no_primary()
-            && let Some(decision) = coordinator.decide(at(ms), &control, Rules::ALL_KEPT)
+            && let Some(decision) = coordinator.decide(at(ms))
         {
             do_it(&mut control, &decision.command);
+            coordinator.on_control(control.clone().into(), at(ms));
             commands.push((ms, decision.command));
         }
     }
@@ -196,13 +197,14 @@ fn the_time_without_a_raft_leader_is_an_outage_unless_the_primary_serves() {
     let recorded = |report: Option<Report>| {
         let mut control = with_primary(3, Mode::QuorumSync);
         do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
-        let mut coordinator = Coordinator::new(Term(2), at(60_000), &control);
+        let mut coordinator =
+            Coordinator::new(Term(2), at(60_000), control.into(), Rules::ALL_KEPT);
         coordinator.after_time_without_leader(at(10_000));
         (60_000..65_000).step_by(200).find_map(|ms| {
             for report in report.iter().cloned().chain(healthy(3).split_off(1)) {
-                coordinator.on_report(report, &control, at(ms), Rules::ALL_KEPT);
+                coordinator.on_report(report, at(ms));
             }
-            match coordinator.decide(at(ms), &control, Rules::ALL_KEPT)?.command {
+            match coordinator.decide(at(ms))?.command {
                 Command::EndEpoch { down_ms, .. } | Command::WritesStopped { down_ms, .. } => {
                     Some(ms - down_ms)
                 }
@@ -223,10 +225,10 @@ fn commits_wait_for_the_new_synchronous_standbys_once_the_primary_has_them() {
     let absent = sync_standbys(&control, 1, &[4, 5]);
     control.sync.configs.push(absent.clone());
     let closed_for = |in_force| {
-        let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+        let mut coordinator = leading(&control);
         let report = Report { sync: in_force, ..healthy(3).remove(0) };
-        coordinator.on_report(report, &control, at(0), Rules::ALL_KEPT);
-        coordinator.closed_for(at(3_000), &control).as_secs()
+        coordinator.on_report(report, at(0));
+        coordinator.down_ms(at(3_000)) / 1_000
     };
     assert_eq!([closed_for(Default::default()), closed_for(absent)], [0, 3]);
 }
@@ -282,15 +284,15 @@ fn the_forecast_names_what_a_rehearsal_has_found() {
 fn an_outage_begins_when_postgres_stops_serving_and_not_when_its_node_falls_silent() {
     let mut control = with_primary(3, Mode::QuorumSync);
     do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
-    let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+    let mut coordinator = leading(&control);
     let mut reports = healthy(3);
-    coordinator.on_report(reports.remove(0), &control, at(1_000), Rules::ALL_KEPT);
+    coordinator.on_report(reports.remove(0), at(1_000));
     for mut report in reports {
         report.receiver =
             Some(ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms: 700 });
-        coordinator.on_report(report, &control, at(3_500), Rules::ALL_KEPT);
+        coordinator.on_report(report, at(3_500));
     }
-    let decision = coordinator.decide(at(3_500), &control, Rules::ALL_KEPT).expect("a decision");
+    let decision = coordinator.decide(at(3_500)).expect("a decision");
     let ended = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 700 };
     assert_eq!(decision.command, ended);
 }

@@ -3,11 +3,9 @@
 use super::agent::{finish, finish_as};
 use super::fixtures::*;
 use crate::control::{Command, EndReason, FencingProof, Mode};
-use crate::ha::coordinator::Coordinator;
 use crate::ha::{Activity, Event, Operation, OperatorRequest, Report, RequestId};
-use crate::ids::{Epoch, NodeId, Term};
+use crate::ids::{Epoch, NodeId};
 use crate::postgres::{Observation, Outcome, PostgresError, Process, StartMode, StopMode};
-use crate::rules::Rules;
 
 const KILL: Operation = Operation::Stop(StopMode::Immediate);
 
@@ -203,15 +201,14 @@ fn the_first_primary_is_not_given_up_while_initdb_runs() {
         },
     );
     let decide = |problem: Option<&str>| {
-        let mut coordinator = Coordinator::new(Term(1), at(0), &control);
+        let mut coordinator = leading(&control);
         let activity = Some(Activity { what: "initdb".into(), for_ms: 90_000, progress: None });
         let problem = problem.map(str::to_owned);
         let empty = |node| Report { system_id: None, replay_lsn: None, ..detached(node, 0) };
         for report in [Report { activity, problem, leased: true, ..empty(1) }, empty(2)] {
-            coordinator.on_report(report, &control, at(90_000), Rules::ALL_KEPT);
+            coordinator.on_report(report, at(90_000));
         }
-        let command =
-            coordinator.decide(at(90_000), &control, Rules::ALL_KEPT).map(|it| it.command);
+        let command = next_command(&mut coordinator, 90_000);
         matches!(command, Some(Command::EndEpoch { why: EndReason::NotPromoted, .. }))
     };
     assert!(!decide(None));

@@ -1,0 +1,81 @@
+//! The end of the orders that stay pending: a handover that takes too long, and a removal.
+//!
+//! A removed member reports to no election and cannot come back. So the removal of a synchronous
+//! standby, or its tag `no_vote`, stays pending until a change of the synchronous standbys has
+//! shown that the others have every commit (I9).
+
+use std::time::Duration;
+
+use crate::control::{Command, HandoverKind, OrderOutcome, OrderRecord};
+use crate::ids::{Moment, NodeId};
+use crate::postgres::Process;
+
+use super::Coordinator;
+use crate::ha::report::report_limit;
+
+/// How long a switchover may take without progress of the primary before its order is refused, in
+/// addition to the planned stop.
+const SWITCHOVER_LIMIT: Duration = Duration::from_secs(8);
+/// How long a failover that an operator ordered may wait for evidence before it is refused.
+const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
+/// How long the other standbys have to catch up, beyond the time for their reports. It is short,
+/// because commits wait for them meanwhile.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(4);
+
+impl Coordinator {
+    /// A handover that takes too long is refused with its reason.
+    pub(super) fn refuse_overdue_handover(&self, now: Moment) -> Option<Command> {
+        let handover = self.control.handover.as_ref()?;
+        let stop = Duration::from_millis(self.control.settings.timing.stop_ms);
+        let limit = match handover.kind {
+            HandoverKind::Switchover => stop + SWITCHOVER_LIMIT,
+            HandoverKind::Failover { .. } => FAILOVER_LIMIT,
+        };
+        (now.since(self.handover_since?) > limit).then(|| Command::EndHandover {
+            id: handover.id,
+            outcome: OrderOutcome::Refused(self.why_not_handed_over(now, handover.to)),
+        })
+    }
+
+    fn why_not_handed_over(&self, now: Moment, to: Option<NodeId>) -> String {
+        if let Some(obstacle) = &self.obstacle {
+            return obstacle.to_string();
+        }
+        let Some(to) = to else {
+            return "no standby was close enough behind the primary in time".into();
+        };
+        let Some(report) = self.recent_report(to, now) else {
+            return format!("{to} does not answer");
+        };
+        if let Some(problem) = &report.problem {
+            return format!("{to} cannot take over: {problem}");
+        }
+        match (self.current.primary_position, report.position) {
+            (Some(primary), Some(own)) => format!(
+                "{to} is {} bytes behind the primary, and max_lag_bytes is {}",
+                primary.flush_lsn.ahead_of(own.flush_lsn),
+                self.control.settings.max_lag_bytes
+            ),
+            _ => format!("{to} was not ready in time"),
+        }
+    }
+
+    /// The end of the pending removal, if it is due.
+    pub(super) fn end_removal(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
+        let control = &self.control;
+        let (&OrderRecord { id, .. }, node) = control.pending_removal()?;
+        if !control.is_in_sync_sets(node) {
+            return Some(Command::EndRemoval { id, is_needed: false });
+        }
+        self.current.removal_since.take_if(|(earlier, _)| *earlier != id);
+        let (_, since) = *self.current.removal_since.get_or_insert((id, now));
+        if now.since(since) <= CATCH_UP_LIMIT + report_limit(&control.settings.timing) {
+            return None;
+        }
+        // A member that is gone must be removable, because commits may wait for it until then.
+        let is_gone = self.recent_report(primary, now).is_some_and(|it| {
+            it.process == Process::Up && it.attached_standbys.iter().all(|it| it.node != node)
+        });
+        Some(Command::EndRemoval { id, is_needed: !is_gone })
+    }
+}

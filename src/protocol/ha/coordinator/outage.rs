@@ -1,0 +1,236 @@
+//! Measures outages: from when to when no client could connect and commit.
+//!
+//! Every `down_ms` and `up_ms` that the Raft leader proposes for the history comes from here. This
+//! module ends no epoch; `cannot_serve` uses its measurements for that.
+
+use std::time::Duration;
+
+use derive_more::Display;
+use itertools::Itertools;
+
+use crate::control::{Command, ControlState, Writes};
+use crate::ids::{Lsn, Moment, millis};
+use crate::postgres::{Process, Side};
+
+use super::{Coordinator, note_since};
+use crate::ha::agent::CheckPace;
+use crate::ha::report::Report;
+
+/// Commits that wait for this long without any progress count as an outage.
+const STALL_MIN: Duration = Duration::from_secs(1);
+/// An outage that goes on is recorded after this time. Most failovers are over by then, and the
+/// end of the epoch has recorded their outage with a better reason.
+const RECORD_AFTER: Duration = Duration::from_secs(2);
+/// An outage that ends by itself is recorded if it lasted this long. Reports are too rare to
+/// measure a shorter one.
+const OUTAGE_MIN: Duration = Duration::from_millis(250);
+
+/// What the reports say about the service of the current epoch's primary.
+#[derive(Debug, Default)]
+pub(super) struct OutageMeter {
+    /// When a Raft leader last heard the primary's node.
+    heard_at: Moment,
+    /// When a standby last heard the primary's PostgreSQL.
+    received_at: Moment,
+    /// Since when PostgreSQL is up as the primary; `None` if it is not.
+    pub(super) runs_since: Option<Moment>,
+    /// Since when it accepts clients; `None` if it does not.
+    pub(super) accepts_since: Option<Moment>,
+    /// Up to where commits are complete: flushed, and confirmed by enough standbys.
+    committed: Lsn,
+    /// When `committed` last changed.
+    pub(super) advanced_at: Moment,
+    /// When no commit had to wait, or `committed` last changed.
+    pub(super) unblocked_at: Moment,
+    /// Since when clients can commit; `None` if they cannot, or before the first report.
+    open_since: Option<Moment>,
+    /// The outage that lasts, or the last one if the history lacks it.
+    outage: Option<Outage>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Outage {
+    since: Moment,
+    pub(super) why: OutageCause,
+}
+
+/// Why clients cannot commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
+pub(super) enum OutageCause {
+    #[display("{}", _0.why_not_up().unwrap_or_default())]
+    NotUp(Process),
+    #[display("PostgreSQL is not promoted yet")]
+    NotPromoted,
+    #[display("the primary has no lease")]
+    NoLease,
+    #[display("too few synchronous standbys are connected")]
+    TooFewStandbys,
+    #[display("PostgreSQL does not accept clients yet")]
+    NoClients,
+    #[display("commits wait for synchronous standbys that do not confirm them")]
+    WaitsForStandbys,
+    #[display("commits wait for the disk with the WAL")]
+    WaitsForDisk,
+    #[display("its node does not answer, and automatic failover is paused")]
+    SilentInPause,
+}
+
+impl Coordinator {
+    /// This member has had no contact with a Raft leader after `since`. The history assumes the
+    /// same of the primary, if that turns out to have no lease.
+    pub(in crate::ha) fn after_time_without_leader(&mut self, since: Moment) {
+        (self.current.outages.heard_at, self.current.outages.received_at) = (since, since);
+    }
+}
+
+impl OutageMeter {
+    pub(super) fn new(now: Moment) -> Self {
+        let (heard_at, received_at) = (now, now);
+        Self { heard_at, received_at, advanced_at: now, unblocked_at: now, ..Self::default() }
+    }
+
+    /// A standby has heard the primary's PostgreSQL at this time.
+    pub(super) fn on_stream_heard(&mut self, at: Moment) {
+        self.received_at = self.received_at.max(at);
+    }
+
+    /// Takes a report of the primary.
+    pub(super) fn on_report(&mut self, report: &Report, control: &ControlState, now: Moment) {
+        if !report.leased && now > self.lease_end(control) {
+            // It has been silent, and has not served meanwhile.
+            let since = self.served_until(control);
+            self.outage.get_or_insert(Outage { since, why: OutageCause::NoLease });
+        }
+        self.heard_at = now;
+        let runs = report.runs_as_primary();
+        note_since(&mut self.runs_since, runs, now);
+        note_since(&mut self.accepts_since, runs && report.accepts_clients, now);
+        let committed = committed_lsn(report, control);
+        if let Some(committed) = committed.filter(|committed| *committed != self.committed) {
+            (self.committed, self.advanced_at, self.unblocked_at) = (committed, now, now);
+        }
+        let closed = why_closed(report, committed);
+        let is_unconfirmed = committed < report.position.map(|position| position.flush_lsn);
+        let waits = (report.waits_for_wal_disk.then_some(OutageCause::WaitsForDisk))
+            .or(is_unconfirmed.then_some(OutageCause::WaitsForStandbys));
+        if !runs || closed.or(waits).is_none() {
+            self.unblocked_at = now;
+        }
+        let stalled = waits.filter(|_| now.since(self.unblocked_at) >= STALL_MIN);
+        if let Some(why) = closed.or(stalled) {
+            // A server that hangs is noticed only a second later.
+            let stopped =
+                if runs { now } else { now.before(Duration::from_millis(report.down_ms)) };
+            let since = if stalled.is_some() { self.unblocked_at } else { stopped };
+            self.open_since = None;
+            self.outage.get_or_insert(Outage { since, why }).why = why;
+        } else if self.open_since.is_none() {
+            self.open_since = Some(now);
+            self.outage.take_if(|outage| now.since(outage.since) < OUTAGE_MIN);
+        }
+    }
+
+    /// The command that brings the history up to date, if one is due.
+    pub(super) fn next_record(&mut self, now: Moment, control: &ControlState) -> Option<Command> {
+        if control.writes == Writes::Possible {
+            let Outage { since, why } = self.outage?;
+            let is_due = self.open_since.is_some() || now.since(since) >= RECORD_AFTER;
+            return is_due.then(|| writes_stopped(control, why, now.since(since)));
+        }
+        let open_since = self.open_since.filter(|_| control.primary_is_promoted())?;
+        self.outage = None;
+        let up_ms = millis(now.since(open_since));
+        Some(Command::WritesResumed { epoch: control.elected.epoch, up_ms })
+    }
+
+    /// The primary has been silent for longer than its lease, and a pause keeps its epoch from
+    /// ending. Returns the command that begins the outage, unless the history has it.
+    pub(super) fn record_silence(
+        &mut self,
+        now: Moment,
+        control: &ControlState,
+    ) -> Option<Command> {
+        let down = self.down_since(self.served_until(control), now, control);
+        (self.open_since, self.outage) = (None, None);
+        (control.writes == Writes::Possible)
+            .then(|| writes_stopped(control, OutageCause::SilentInPause, down))
+    }
+
+    /// The outage that lasts.
+    pub(super) fn ongoing(&self) -> Option<Outage> {
+        self.outage.filter(|_| self.open_since.is_none())
+    }
+
+    /// For how long clients have not been able to commit, if the history does not have that yet.
+    pub(super) fn unrecorded_for(&self, now: Moment, control: &ControlState) -> Duration {
+        let unrecorded = self.ongoing().filter(|_| control.writes == Writes::Possible);
+        unrecorded.map_or(Duration::ZERO, |outage| now.since(outage.since))
+    }
+
+    /// How long the outage has lasted, if the primary has not served after `since`.
+    pub(super) fn down_since(
+        &self,
+        since: Moment,
+        now: Moment,
+        control: &ControlState,
+    ) -> Duration {
+        now.since(since).max(self.unrecorded_for(now, control))
+    }
+
+    /// How long the outage has lasted, if the evidence against a running primary has `lasted`.
+    pub(super) fn down_for(
+        &self,
+        lasted: Duration,
+        now: Moment,
+        control: &ControlState,
+    ) -> Duration {
+        // Commits through a Unix socket do not show that clients reach the server.
+        let served = self.advanced_at.min(self.received_at);
+        let least = CheckPace::of(&control.settings.timing).failing_for(lasted);
+        now.since(served).clamp(least, lasted).max(self.unrecorded_for(now, control))
+    }
+
+    /// Until when a silent primary has served: without its node, PostgreSQL goes on until the lease
+    /// ends.
+    pub(super) fn served_until(&self, control: &ControlState) -> Moment {
+        self.received_at.clamp(self.heard_at, self.lease_end(control))
+    }
+
+    fn lease_end(&self, control: &ControlState) -> Moment {
+        self.heard_at + Duration::from_millis(control.lease_ms())
+    }
+}
+
+fn writes_stopped(control: &ControlState, why: OutageCause, down: Duration) -> Command {
+    let epoch = control.elected.epoch;
+    Command::WritesStopped { epoch, why: why.to_string(), down_ms: millis(down) }
+}
+
+/// Why no commit could be acknowledged at once, even with a fast disk and network.
+fn why_closed(report: &Report, committed: Option<Lsn>) -> Option<OutageCause> {
+    match report.side {
+        _ if report.process != Process::Up => Some(OutageCause::NotUp(report.process)),
+        Side::Standby => Some(OutageCause::NotPromoted),
+        Side::Primary if !report.leased => Some(OutageCause::NoLease),
+        Side::Primary if committed.is_none() => Some(OutageCause::TooFewStandbys),
+        Side::Primary if !report.accepts_clients => Some(OutageCause::NoClients),
+        Side::Primary => None,
+    }
+}
+
+/// Up to where the primary's WAL is flushed and confirmed by enough standbys; `None` if too few are
+/// connected. During a change of the synchronous standbys, either set may be in force until the
+/// primary reports which one is.
+fn committed_lsn(report: &Report, control: &ControlState) -> Option<Lsn> {
+    let flushed = report.position?.flush_lsn;
+    let sets = control.sync.configs.iter().filter(|set| set.epoch == control.elected.epoch);
+    let is_known = sets.clone().any(|set| *set == report.sync);
+    let confirmed = sets.filter(|set| !is_known || **set == report.sync).filter_map(|set| {
+        let Some(others) = set.confirmations.checked_sub(1) else { return Some(flushed) };
+        let standbys = report.attached_standbys.iter();
+        let standbys =
+            standbys.filter(|it| it.epoch == set.epoch && set.standbys.contains(&it.node));
+        standbys.map(|it| it.flush_lsn.min(flushed)).sorted().nth_back(others as usize)
+    });
+    confirmed.max()
+}
