@@ -10,7 +10,7 @@ use pg_replica_host::postgres::OsPostgres;
 use pg_replica_node::api::{Backend, OrderEnd, StatusBoard};
 use pg_replica_node::env::{Clock, Postgres};
 use pg_replica_protocol::control::{Credential, Order};
-use pg_replica_protocol::ha::{Report, Role, Takeover};
+use pg_replica_protocol::ha::{Forecaster, Report, Role};
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::{Process, Progress, StopMode};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -94,7 +94,7 @@ pub(super) async fn prepare(
     let (control, reports) = (board.snapshot().control.clone(), reports(board, backend).await);
     let stays = |it: &Report| !it.leaving && it.receiver.is_some() && control.is_candidate(it.node);
     if reports.iter().any(stays) {
-        let preferred = Takeover::new(&control, &reports, None).successor_for_shutdown();
+        let preferred = Forecaster::new(&control, &reports, None).successor_for_shutdown();
         // If the preferred standby is refused, the election may choose any.
         for to in preferred.map(Some).into_iter().chain([None]) {
             match switch_over(board, backend, to).await {

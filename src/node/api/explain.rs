@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use pg_replica_protocol::control::{ControlState, Member, MemberKind, Mode};
-use pg_replica_protocol::ha::{Report, Takeover};
+use pg_replica_protocol::ha::{Forecaster, Report};
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::Process;
 
@@ -17,7 +17,7 @@ pub(super) struct MemberFacts<'a> {
     pub(super) node: NodeId,
     pub(super) control: &'a ControlState,
     pub(super) reports: &'a ClusterReports,
-    pub(super) takeover: &'a Takeover<'a>,
+    pub(super) forecaster: &'a Forecaster<'a>,
     /// The member's last report. `None`: the member has not reported yet.
     pub(super) report: Option<&'a Report>,
 }
@@ -37,7 +37,7 @@ impl MemberFacts<'_> {
         }
         match self.report {
             None => all.push("no report received yet".into()),
-            Some(report) if !self.is_elected() => all.extend(self.takeover.obstacles_of(report)),
+            Some(report) if !self.is_elected() => all.extend(self.forecaster.obstacles_of(report)),
             Some(report) if is_promoted(self.control, report) => {}
             Some(_) => {
                 let epoch = self.control.elected.epoch.0;
@@ -99,7 +99,7 @@ impl MemberFacts<'_> {
             return (!report.accepts_clients).then(|| what.into());
         }
         // A standby whose node runs returns by itself, or has a problem of its own.
-        let advice = if self.takeover.standbys_alive() < needed {
+        let advice = if self.forecaster.standbys_alive() < needed {
             ". Start another member. If you cannot, `pg_replica config set mode=async` lets \
              clients write, at the risk of losing commits"
         } else {
@@ -132,7 +132,7 @@ impl MemberFacts<'_> {
         if is_quorum_sync && !is_synchronous(self.control, self.node) {
             all.push("enough WAL to become a synchronous standby".into());
         }
-        let slots = self.takeover.missing_slots(report).filter(|_| report.process == Process::Up);
+        let slots = self.forecaster.missing_slots(report).filter(|_| report.process == Process::Up);
         all.extend(slots.map(|slot| format!("a copy of the slot {slot}")));
         all
     }

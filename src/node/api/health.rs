@@ -317,7 +317,7 @@ fn ready(
     if !own.is_some_and(|own| own.is_vouched_for) || control.joining.contains(node) {
         return Err(format!("{node} has not caught up with the primary yet"));
     }
-    let failed = reports.takeover(control, now).failed_logins_to(*node).pop();
+    let failed = reports.forecaster(control, now).failed_logins_to(*node).pop();
     failed.map_or(Ok(()), |why| Err(format!("{node}: {why}")))
 }
 

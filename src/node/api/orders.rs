@@ -13,7 +13,7 @@ use pg_replica_protocol::control::{
     Author, ControlState, Credential, Member, MemberChange, MemberKind, MemberTags,
     NO_SWITCHOVER_SCHEDULED, Order, OrderOutcome, default_name,
 };
-use pg_replica_protocol::ha::{OperatorRequest, Report, Takeover};
+use pg_replica_protocol::ha::{Forecaster, OperatorRequest, Report};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 use serde_json::{Map, Value, json};
 
@@ -287,11 +287,11 @@ pub(super) fn slot_lost_by_switchover<'a>(
     reports: impl Iterator<Item = &'a Report> + Clone,
     to: Option<NodeId>,
 ) -> Option<(NodeId, &'a String)> {
-    let takeover = Takeover::new(control, reports.clone(), None);
+    let forecaster = Forecaster::new(control, reports.clone(), None);
     let lacks = reports
         .filter(|it| control.elected.primary != Some(it.node) && control.is_candidate(it.node))
         .filter(|it| to.is_none_or(|to| to == it.node))
-        .map(|it| Some((it.node, takeover.missing_slots(it).next()?)));
+        .map(|it| Some((it.node, forecaster.missing_slots(it).next()?)));
     lacks.collect::<Option<Vec<_>>>()?.into_iter().next()
 }
 

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pg_replica_protocol::control::ControlState;
-use pg_replica_protocol::ha::{Report, Takeover};
-use pg_replica_protocol::ids::{Epoch, Lsn, Moment, NodeId};
+use pg_replica_protocol::ha::{Forecaster, Report};
+use pg_replica_protocol::ids::{Lsn, Moment, NodeId, WalPosition};
 use pg_replica_protocol::postgres::Side;
 use tokio::sync::Mutex;
 
@@ -30,9 +30,9 @@ pub(super) struct ClusterReports {
     pub(super) latest: BTreeMap<NodeId, (Report, Moment)>,
     /// Why no primary can be elected, if the cluster needs one.
     pub(super) election_obstacle: Option<String>,
-    /// The highest flush LSN that a primary has reported. While no Raft leader answers, the primary
+    /// The newest WAL position that a primary has reported. While no Raft leader answers, the primary
     /// sends it to this member, too.
-    pub(super) primary_flush_lsn: Option<(Epoch, Lsn)>,
+    pub(super) primary_position: Option<WalPosition>,
     /// Why the Raft leader could not be asked. `None`: the reports are up to date.
     pub(super) leader_unreachable: Option<String>,
 }
@@ -107,13 +107,8 @@ impl ClusterReports {
         let Some(primary) = snapshot.control.elected.primary else { return };
         let report = self.latest.get(&primary).filter(|(report, _)| report.side == Side::Primary);
         let told = snapshot.own_report.as_ref().and_then(|(own, _)| own.primary_position);
-        let Some(position) = report.and_then(|(report, _)| report.position).max(told) else {
-            return;
-        };
-        let reported = (position.epoch, position.flush_lsn);
-        if self.primary_flush_lsn.is_none_or(|known| known <= reported) {
-            self.primary_flush_lsn = Some(reported);
-        }
+        let reported = report.and_then(|(report, _)| report.position);
+        self.primary_position = self.primary_position.max(reported).max(told);
     }
 
     /// The reports that are recent enough.
@@ -123,8 +118,12 @@ impl ClusterReports {
     }
 
     /// What follows from these reports.
-    pub(super) fn takeover<'a>(&'a self, control: &'a ControlState, now: Moment) -> Takeover<'a> {
-        Takeover::new(control, self.valid(now), self.primary_flush_lsn.map(|(_, lsn)| lsn))
+    pub(super) fn forecaster<'a>(
+        &'a self,
+        control: &'a ControlState,
+        now: Moment,
+    ) -> Forecaster<'a> {
+        Forecaster::new(control, self.valid(now), self.primary_position)
     }
 
     /// What the members that are alive have noticed about `node`. Several may say the same.
@@ -136,7 +135,6 @@ impl ClusterReports {
 
     /// How many bytes `lsn` is behind the primary's flush LSN; `None` if either is unknown.
     pub(super) fn lag(&self, lsn: Option<Lsn>) -> Option<u64> {
-        let (_, primary) = self.primary_flush_lsn?;
-        Some(primary.ahead_of(lsn?))
+        Some(self.primary_position?.flush_lsn.ahead_of(lsn?))
     }
 }

@@ -330,15 +330,7 @@ pub(super) fn forecast(
 ) -> Option<FailoverForecast> {
     let (control, voters) = (&snapshot.control, &snapshot.raft.voters);
     let primary = control.elected.primary.filter(|_| control.primary_is_promoted())?;
-    let takeover = reports.takeover(control, now);
-    // Raft changes its voters some seconds after a member was added or removed.
-    let forecast = match (takeover.forecast(), takeover.too_few_of(voters)) {
-        (Forecast::WritesGoOn(_), Some(why)) if !voters.is_empty() => {
-            Forecast::Obstacles(vec![format!("{why}; the change of the members is not complete")])
-        }
-        (forecast, _) => forecast,
-    };
-    Some(match forecast {
+    Some(match reports.forecaster(control, now).forecast(voters) {
         Forecast::WritesGoOn(after) => FailoverForecast {
             writes_go_on: true,
             expected_ms: Some(millis(after)),
@@ -362,10 +354,10 @@ pub(super) fn forecast(
 
 fn zones(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> Vec<ZoneStatus> {
     let (control, voters) = (&snapshot.control, &snapshot.raft.voters);
-    let takeover = reports.takeover(control, now);
+    let forecaster = reports.forecaster(control, now);
     let zones = control.zones().into_iter().filter(|_| control.primary_is_promoted());
     let status = |(zone, members): (&str, BTreeSet<NodeId>)| {
-        let (writes_go_on, what) = match takeover.loss_of(&members, voters) {
+        let (writes_go_on, what) = match forecaster.loss_of(&members, voters) {
             ZoneLoss::NothingLost => (true, "nothing would be lost, and writes would go on"),
             ZoneLoss::LastCommitsLost => (true, "writes would go on without the last commits"),
             ZoneLoss::WritesWait => (false, "writes would wait for it, or for an operator"),
@@ -418,8 +410,8 @@ fn member(
     let control = &snapshot.control;
     let (report, age) = reports.latest.get(&node).map(|(it, at)| (it, now.since(*at))).unzip();
     let valid = report.filter(|_| age <= Some(REPORT_VALID));
-    let takeover = &reports.takeover(control, now);
-    let facts = MemberFacts { node, control, reports, takeover, report };
+    let forecaster = &reports.forecaster(control, now);
+    let facts = MemberFacts { node, control, reports, forecaster, report };
     let mut waiting_for = facts.waiting_for();
     let own = snapshot.observed.as_ref().filter(|_| node == snapshot.node);
     if let Some(why) = own.and_then(|(observed, _)| observed.stream_refusal.as_ref()) {
@@ -454,7 +446,7 @@ fn member(
         failover_obstacles: facts.failover_obstacles(known, age),
         waiting_for,
         problem: report.and_then(|report| report.problem.clone()).or_else(|| {
-            let why = takeover.why_cannot_serve(node).filter(|_| is_primary)?;
+            let why = forecaster.why_cannot_serve(node).filter(|_| is_primary)?;
             Some(format!("PostgreSQL runs, but cannot serve clients: {why}"))
         }),
         notices: reports.notices_about(node, now),

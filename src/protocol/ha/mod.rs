@@ -86,7 +86,7 @@ mod tests;
 mod timers;
 
 pub use action::{Action, Divergence, Operation};
-pub use coordinator::{Forecast, Obstacle, Takeover, ZoneLoss};
+pub use coordinator::{Forecast, Forecaster, Obstacle, ZoneLoss};
 pub use core::Core;
 pub use event::{
     Ask, Event, HeartbeatReply, NEAR_ENTRIES_MAX, OperationResult, OperatorRequest, RaftView,

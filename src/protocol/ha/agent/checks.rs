@@ -2,7 +2,7 @@
 //! would ask of it. It syncs a file, and logs in to its own server and to those of the others.
 //!
 //! The agent only reports what fails. The coordinator draws the conclusions
-//! (`coordinator::takeover`), because only all reports together tell a dead server from a broken
+//! (`coordinator::alive`), because only all reports together tell a dead server from a broken
 //! link.
 
 use std::collections::BTreeMap;

@@ -3,13 +3,16 @@
 
 use std::time::Duration;
 
-use crate::control::{Command, EndReason};
-use crate::ids::{Moment, NodeId, millis};
+use crate::control::{Command, EndReason, FencingProof, Mode, missing_evidence};
+use crate::ids::{Lsn, Moment, NodeId, WalPosition, millis};
+use crate::rules::Rules;
 
+use super::alive::{Alive, Trouble, too_much_to_replay};
+use super::election::excess_lag;
 use super::outage::OutageCause;
-use super::takeover::{Takeover, Trouble};
 use super::{Coordinator, note_since};
 use crate::ha::agent::CheckPace;
+use crate::ha::report::Report;
 
 /// A primary that has served for this long does not have the trouble of its predecessor.
 const PROVEN_AFTER: Duration = Duration::from_mins(10);
@@ -49,21 +52,39 @@ impl Coordinator {
     fn trouble_of_primary(&self, now: Moment, primary: NodeId) -> Option<Trouble> {
         let outages = &self.current.outages;
         let mut longest = now.since(outages.runs_since?);
-        let primary_end = self.current.primary_position.map(|position| position.flush_lsn);
-        let alive = Takeover::new(&self.control, self.recent_reports(now), primary_end);
+        let alive = Alive::new(&self.control, self.recent_reports(now));
         if alive.is_cut_off(primary) {
             // Only the links between the members may be broken. While commits go on, clients reach
             // the primary, and a failover would lose their commits.
             longest = longest.min(now.since(outages.advanced_at));
         }
+        let successors = || alive.reporting_standbys().filter(|it| self.could_succeed(it, &alive));
         let stalled = outages.ongoing().filter(|outage| {
             // If standbys are missing, the next primary would wait for them, too.
-            outage.why == OutageCause::WaitsForDisk || alive.could_confirm()
+            let well = successors().filter(|report| too_much_to_replay(report).is_none());
+            outage.why == OutageCause::WaitsForDisk
+                || well.count() >= self.control.confirmations() as usize
         });
         let lasts = now.since(outages.unblocked_at);
         let stalled = stalled.map(|outage| Trouble { why: outage.why.to_string(), lasts });
         // A failed check names the cause, and a stalled commit only the effect.
         let Trouble { why, lasts } = alive.trouble(primary).or(stalled)?;
-        alive.has_successor().then(|| Trouble { why, lasts: lasts.min(longest) })
+        successors().next().map(|_| Trouble { why, lasts: lasts.min(longest) })
+    }
+
+    /// Whether this standby passes the checks that the primary fails, and could be elected without
+    /// the primary's report.
+    fn could_succeed(&self, standby: &Report, alive: &Alive<'_>) -> bool {
+        let (control, rules) = (&self.control, Rules::ALL_KEPT);
+        // During a change to quorum-sync, commits wait for the standbys that lag. The end of the
+        // epoch then makes nothing worse, and it restarts a primary that is the cause.
+        let lags = control.settings.mode == Mode::Async
+            && excess_lag(control, self.current.primary_position, standby, rules).is_some();
+        // Where the standbys' WAL will end is not known yet, so all count as equal and complete.
+        let end = standby.position.map(|own| WalPosition { flush_lsn: Lsn(u64::MAX), ..own });
+        let positions = alive.reporting_standbys().map(|it| (it.node, end)).collect();
+        let proof = FencingProof::LeaseExpired;
+        let missing = missing_evidence(control, standby.node, &positions, &proof, rules);
+        alive.passes_checks(standby) && !lags && missing.is_none()
     }
 }

@@ -9,20 +9,17 @@
 //! The coordinator forgets everything when this member stops being the Raft leader. What must
 //! survive is in the control state.
 
+mod alive;
 mod cannot_serve;
-mod crash_recovery;
 mod election;
 mod failure_detection;
-mod first_election;
-mod known_wal;
-mod obstacle;
+mod forecast;
 mod orders;
 mod outage;
 mod raft_members;
 mod relays;
 mod reports;
 mod sync_standbys;
-mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,10 +37,13 @@ use super::core::{PROPOSAL_LIMIT, RETRY_MIN};
 use super::event::{Ask, RaftView, RequestId};
 use super::lease::GrantedLeases;
 
-pub(in crate::ha) use election::{Election, LostEpoch};
-pub use obstacle::Obstacle;
+pub(in crate::ha) use alive::Alive;
+#[cfg(test)]
+pub(in crate::ha) use election::Election;
+pub(in crate::ha) use election::LostEpoch;
+pub use election::Obstacle;
+pub use forecast::{Forecast, Forecaster, ZoneLoss};
 pub(in crate::ha) use sync_standbys::SyncProgress;
-pub use takeover::{Forecast, Takeover, ZoneLoss};
 
 /// How long a primary that lost its epoch by a failure of its own ranks last among equal
 /// candidates. Longer than most failures that a member recovers from by itself.
@@ -191,7 +191,7 @@ impl Coordinator {
             .or_else(|| self.change_sync_standbys(now, primary))
             // An outage has begun or ended (`outage`).
             .or_else(|| self.current.outages.next_record(now, &self.control))
-            // The next election has to know how much WAL there was (`known_wal`).
+            // The next election has to know how much WAL there was (`election::known_wal`).
             .or_else(|| self.note_primary_position())
             .or_else(|| self.note_known_wal(now, primary))
             // A member has moved to another zone, or needs another relay (`relays`).

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::ids::{Epoch, Moment, NodeId, Term, millis};
 use crate::postgres::Process;
 
-use super::crash_recovery::CrashRecovery;
+use super::election::CrashRecovery;
 use super::{Coordinator, note_since};
 use crate::ha::action::Action;
 use crate::ha::event::{Ask, HeartbeatReply, RequestId};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, FencingProof, Mode, Order};
 use crate::ha::Report;
-use crate::ha::coordinator::{Decision, Election, LostEpoch, Obstacle};
+use crate::ha::coordinator::{Alive, Decision, Election, LostEpoch, Obstacle};
 use crate::ids::{ClusterId, CommandId, Epoch, NodeId, SystemId, WalPosition};
 use crate::rules::Rules;
 
@@ -38,12 +38,12 @@ impl Given {
     }
 
     fn decision(&self) -> Result<Decision, Obstacle> {
-        let alive: BTreeMap<NodeId, Report> =
-            self.reports.iter().map(|report| (report.node, report.clone())).collect();
+        let alive = Alive::new(&self.control, &self.reports);
         let election = Election {
             now: at(self.now_ms),
             control: &self.control,
             alive: &alive,
+            positions: alive.detached(),
             electing_since: at(1_000),
             unpromoted_since: at(1_000),
             recovering: &BTreeMap::new(),

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, Mode};
 use crate::ha::coordinator::Coordinator;
-use crate::ha::{FailedCheck, Forecast, ReceiverReport, Report, Takeover, ZoneLoss};
-use crate::ids::{Epoch, Lsn, NodeId, Term, UnixTime};
+use crate::ha::{FailedCheck, Forecast, Forecaster, ReceiverReport, Report, ZoneLoss};
+use crate::ids::{Epoch, Lsn, NodeId, Term, UnixTime, WalPosition};
 use crate::postgres::{AttachedStandby, Check, CheckFailure, Process, Side};
 use crate::rules::Rules;
 
@@ -236,7 +236,8 @@ fn commits_wait_for_the_new_synchronous_standbys_once_the_primary_has_them() {
 fn forecast(nodes: u64, mode: Mode, change: impl FnOnce(&mut Vec<Report>)) -> Forecast {
     let mut reports = healthy(nodes);
     change(&mut reports);
-    Takeover::new(&with_primary(nodes, mode), &reports, Some(Lsn(100))).forecast()
+    let control = with_primary(nodes, mode);
+    Forecaster::new(&control, &reports, Some(position(1, 100))).forecast(&control.voters())
 }
 
 fn obstacles(nodes: u64, mode: Mode, change: impl FnOnce(&mut Vec<Report>)) -> String {
@@ -259,13 +260,57 @@ fn the_forecast_counts_the_standby_that_has_to_confirm() {
     assert!(why.starts_with("n3: it does not answer; only 1 of 3 voters"), "{why}");
 }
 
+/// Whether the standbys of a healthy cluster, whose WAL ends at 100, could follow a primary whose
+/// WAL ends at `primary`.
+fn goes_on(control: &ControlState, primary: WalPosition, reports: &[Report]) -> bool {
+    let forecaster = Forecaster::new(control, reports, Some(primary));
+    let writes_go_on = matches!(forecaster.forecast(&control.voters()), Forecast::WritesGoOn(_));
+    let loss = forecaster.loss_of(&[NodeId(1)].into(), &control.voters());
+    assert_eq!(loss != ZoneLoss::WritesWait, writes_go_on, "{loss:?}");
+    writes_go_on
+}
+
+#[test]
+fn the_forecast_limits_the_lag_until_a_change_to_quorum_sync_is_settled() {
+    let mut control = with_primary(3, Mode::Async);
+    let (near, far) = (position(1, 200), position(1, 2 << 20));
+    control.settings.mode = Mode::QuorumSync;
+    let (epoch, version) = (Epoch(1), control.sync.version);
+    let target = sync_standbys(&control, 1, &[2, 3]);
+    do_it(&mut control, &Command::ProposeSync { epoch, version, target });
+    assert!(goes_on(&control, near, &healthy(3)));
+    assert!(!goes_on(&control, far, &healthy(3)), "the primary has acknowledged commits alone");
+    do_it(&mut control, &Command::SettleSync { epoch, version: version + 1 });
+    assert!(goes_on(&control, far, &healthy(3)), "no commit beyond 100 was acknowledged");
+}
+
+#[test]
+fn the_forecast_knows_what_the_election_would_wait_for() {
+    let why = obstacles(3, Mode::QuorumSync, |all| all[2].is_vouched_for = false);
+    assert!(why.starts_with("n3 has restarted and not caught up yet"), "{why}");
+    let (mut control, mut reports) = (with_primary(5, Mode::Async), healthy(3));
+    for far in control.members.values_mut().skip(3) {
+        (far.zone, far.tags.no_vote) = (Some("far".into()), true);
+    }
+    assert!(goes_on(&control, position(1, 100), &reports));
+    reports.iter_mut().for_each(|report| report.is_vouched_for = false);
+    assert!(!goes_on(&control, position(1, 100), &reports), "the far zone may have gone on");
+}
+
+#[test]
+fn reports_that_are_older_than_the_control_state_do_not_change_the_forecast() {
+    let mut control = with_primary(3, Mode::QuorumSync);
+    control.known_wal = [2, 3].map(|node| (NodeId(node), position(1, 900))).into();
+    assert!(goes_on(&control, position(1, 100), &healthy(3)));
+}
+
 #[test]
 fn the_loss_of_a_zone_counts_the_voters_that_raft_has_now() {
     let (control, reports) = (with_primary(5, Mode::Async), healthy(5));
-    let takeover = Takeover::new(&control, &reports, Some(Lsn(100)));
+    let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));
     let zone = [2, 3].map(NodeId).into();
-    assert_eq!(takeover.loss_of(&zone, &control.voters()), ZoneLoss::NothingLost);
-    assert_eq!(takeover.loss_of(&zone, &[1, 2, 3, 4].map(NodeId).into()), ZoneLoss::NeedsRecover);
+    assert_eq!(forecaster.loss_of(&zone, &control.voters()), ZoneLoss::NothingLost);
+    assert_eq!(forecaster.loss_of(&zone, &[1, 2, 3, 4].map(NodeId).into()), ZoneLoss::NeedsRecover);
 }
 
 #[test]
@@ -307,7 +352,7 @@ fn a_primary_that_shuts_down_prefers_the_ready_standby_that_was_started_last() {
             (report.receiver, report.started_at) = (Some(receiver), UnixTime(started_at));
         }
         change(&mut reports);
-        Takeover::new(&control, &reports, None).successor_for_shutdown().map(|node| node.0)
+        Forecaster::new(&control, &reports, None).successor_for_shutdown().map(|node| node.0)
     };
     assert_eq!(successor(0, |_| {}), Some(2));
     assert_eq!(successor(1, |_| {}), Some(3));

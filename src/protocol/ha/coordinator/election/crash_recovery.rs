@@ -12,18 +12,18 @@ const STEP_BYTES: u64 = 16 << 20;
 
 /// The furthest that a member's recovery has got.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct CrashRecovery {
+pub(in crate::ha) struct CrashRecovery {
     /// Known once the server accepts sessions.
     replayed: Option<WalPosition>,
     /// Before that, only the kernel can tell.
     bytes: u64,
     /// When one of the two last grew.
-    pub(super) progressed_at: Option<Moment>,
+    pub(in crate::ha) progressed_at: Option<Moment>,
 }
 
 impl CrashRecovery {
     /// The state after this report.
-    pub(super) fn after(self, report: &Report, now: Moment) -> Self {
+    pub(in crate::ha) fn after(self, report: &Report, now: Moment) -> Self {
         // Not as soon as it has a position: the others' logins to it have failed until just now, so
         // the election would leave it out as unfit.
         if report.runs_as_primary() || report.receiver.is_some() {

@@ -15,7 +15,7 @@ const NOTE_WAL_INTERVAL: Duration = Duration::from_secs(3);
 impl Coordinator {
     /// I4: in async mode the control state knows how far the primary has written, so that the next
     /// Raft leader can tell how much a failover would lose.
-    pub(super) fn note_primary_position(&self) -> Option<Command> {
+    pub(in crate::ha) fn note_primary_position(&self) -> Option<Command> {
         let (control, position) = (&self.control, self.current.primary_position?);
         let is_due = control.must_record_position(position, control.recorded_position);
         is_due.then_some(Command::NotePrimaryPosition { epoch: control.elected.epoch, position })
@@ -26,7 +26,11 @@ impl Coordinator {
     ///
     /// It takes the standbys' replay LSNs, because a flush LSN can be in the middle of a record,
     /// and after a crash the WAL ends before that record. The primary has what any standby has.
-    pub(super) fn note_known_wal(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
+    pub(in crate::ha) fn note_known_wal(
+        &mut self,
+        now: Moment,
+        primary: NodeId,
+    ) -> Option<Command> {
         if now.since(self.current.noted_wal_at) < NOTE_WAL_INTERVAL {
             return None;
         }

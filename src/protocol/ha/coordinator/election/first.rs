@@ -7,8 +7,7 @@ use std::collections::BTreeSet;
 use crate::control::{FencingProof, Positions};
 use crate::ids::{Epoch, NodeId, SystemId};
 
-use super::election::Election;
-use super::{Decision, Obstacle};
+use super::{Decision, Election, Obstacle};
 use crate::ha::report::Report;
 
 impl Election<'_> {
@@ -19,14 +18,14 @@ impl Election<'_> {
         let epoch = self.control.elected.epoch;
         let checks_data = self.rules.bootstrap_only_without_data();
         let has_observed =
-            |node: &NodeId| self.alive.get(node).is_some_and(|report| report.observed);
+            |node: &NodeId| self.alive.get(*node).is_some_and(|report| report.observed);
         let missing: BTreeSet<NodeId> =
             self.control.data_members().filter(|node| !has_observed(node)).collect();
         if epoch == Epoch::default() && !missing.is_empty() && checks_data {
             return Err(Obstacle::BootstrapAwaits(missing));
         }
         // A failed first start of this cluster may have left a database behind.
-        let other = self.alive.values().find(|report| {
+        let other = self.alive.reports().find(|report| {
             let is_own = self.control.has_created(report.created_by);
             report.has_data() && !is_own && report.system_id != self.control.system_id
         });
@@ -38,28 +37,29 @@ impl Election<'_> {
         if let Some(system_id) = self.control.system_id {
             return self.adopt(system_id);
         }
-        let primary = self
-            .control
-            .candidates()
-            .filter(|node| self.alive.contains_key(node))
-            .max_by_key(|node| {
-                let has_data = self.alive.get(node).is_some_and(Report::has_data);
-                (!self.failed.contains_key(node), has_data, self.priority(*node), Reverse(*node))
-            })
-            .ok_or(Obstacle::NoCandidate)?;
-        let has_data = self.alive.get(&primary).is_some_and(Report::has_data);
-        let why = if has_data {
+        let rank = |report: &&Report| {
+            let node = report.node;
+            (
+                !self.failed.contains_key(&node),
+                report.has_data(),
+                self.priority(node),
+                Reverse(node),
+            )
+        };
+        let candidates = self.alive.reports().filter(|it| self.control.is_candidate(it.node));
+        let best = candidates.max_by_key(rank).ok_or(Obstacle::NoCandidate)?;
+        let why = if best.has_data() {
             "it has the database of the first start, which failed"
         } else {
             "it creates the database"
         };
-        Ok(self.elect_first(primary, Positions::new(), why))
+        Ok(self.elect_first(best.node, Positions::new(), why))
     }
 
     /// The cluster takes over an existing database: the copy with the most WAL becomes primary, and
     /// the others follow it like any standby.
     fn adopt(&self, system_id: SystemId) -> Result<Decision, Obstacle> {
-        let copies = self.alive.values().filter(|report| report.system_id == Some(system_id));
+        let copies = self.alive.reports().filter(|report| report.system_id == Some(system_id));
         let copies = copies.filter(|report| report.may_be_first);
         let positions: Positions = copies.map(|report| (report.node, report.position)).collect();
         let unknown = positions.iter().filter(|(_, end)| end.is_none()).map(|(node, _)| *node);

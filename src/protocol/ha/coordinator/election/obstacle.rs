@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use itertools::Itertools;
+
 use crate::control::MissingEvidence;
 use crate::ids::{Moment, NodeId, SystemId};
 
@@ -130,5 +132,5 @@ impl fmt::Display for Obstacle {
 }
 
 fn list(nodes: &BTreeSet<NodeId>) -> String {
-    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    nodes.iter().join(", ")
 }

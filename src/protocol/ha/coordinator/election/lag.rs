@@ -1,0 +1,79 @@
+//! I4: until standbys confirm every commit, the new primary may lack at most `max_lag_bytes`.
+
+use crate::control::ControlState;
+use crate::ids::{Epoch, NodeId, WalPosition};
+use crate::postgres::TimelineOrigin;
+use crate::rules::Rules;
+
+use super::{Election, Obstacle};
+use crate::ha::report::Report;
+
+impl Election<'_> {
+    /// Refuses a candidate that would lose too much, unless an operator accepts the loss.
+    pub(super) fn check_lag(&self, best: NodeId) -> Result<(), Obstacle> {
+        let (control, rules) = (self.control, self.rules);
+        if control.sync.relies_on_standbys() || self.is_forced() || !rules.enforce_max_lag() {
+            return Ok(());
+        }
+        // These voters may have renewed the lease without this leader, and know a later position.
+        if let Some(voters) = &self.unheard_majority
+            && rules.hear_voters_before_election()
+        {
+            return Err(Obstacle::UnheardVoters(voters.clone()));
+        }
+        let last_known = self.primary_position.max(control.recorded_position);
+        let max_lag_bytes = control.settings.max_lag_bytes;
+        match self.alive.get(best).and_then(|it| excess_lag(control, last_known, it, rules)) {
+            Some(behind_bytes) => Err(Obstacle::TooFarBehind { best, behind_bytes, max_lag_bytes }),
+            None => Ok(()),
+        }
+    }
+}
+
+/// How many bytes of the primary's WAL up to `last_known` this member lacks, if that is too much
+/// for an election.
+pub(in crate::ha) fn excess_lag(
+    control: &ControlState,
+    last_known: Option<WalPosition>,
+    report: &Report,
+    rules: Rules,
+) -> Option<u64> {
+    let (last_known, own) = last_known.zip(report.position)?;
+    let behind = match rules.measure_lag_on_common_history() {
+        true => bytes_behind(control, last_known, own, report.origin),
+        false => last_known.flush_lsn.ahead_of(own.flush_lsn),
+    };
+    (behind > control.settings.max_lag_bytes && !control.sync.relies_on_standbys())
+        .then_some(behind)
+}
+
+/// How many bytes of the cluster's history, up to `last_known`, a member lacks whose WAL ends at
+/// `own`, on its `newest` timeline.
+///
+/// LSNs are comparable on common history only. So each of the two positions counts up to the point
+/// where its timeline left that history: WAL beyond it counts neither as loss nor as lead.
+fn bytes_behind(
+    control: &ControlState,
+    last_known: WalPosition,
+    own: WalPosition,
+    newest: Option<TimelineOrigin>,
+) -> u64 {
+    let history = &control.timeline_history;
+    let is_in_history = |epoch: Epoch| history.iter().any(|origin| origin.epoch == epoch);
+    let end_of = |epoch: Epoch| history.iter().find(|o| o.epoch > epoch).map(|o| o.start_lsn);
+    let on_history = |position: WalPosition| {
+        end_of(position.epoch).map_or(position.flush_lsn, |end| position.flush_lsn.min(end))
+    };
+    let own_end = if own.epoch == last_known.epoch || is_in_history(own.epoch) {
+        on_history(own)
+    } else {
+        // Its timeline is not part of the history, and its ancestors are not known. So the
+        // earliest start among all timelines that it may descend from is the end of the common
+        // history.
+        let others = control.timelines.values().map(|record| record.origin);
+        let others = others.filter(|o| o.epoch <= own.epoch && !is_in_history(o.epoch));
+        let first = others.chain(newest).map(|origin| origin.start_lsn).min();
+        first.map_or(on_history(own), |start| on_history(own).min(start))
+    };
+    on_history(last_known).ahead_of(own_end)
+}

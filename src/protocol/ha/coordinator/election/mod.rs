@@ -1,0 +1,299 @@
+//! The election of the next primary, after the last epoch has ended. [`Election::decide`] has its
+//! steps. The very first election is in `first`.
+//!
+//! # When is a member not elected?
+//!
+//! 1. Nobody is elected while the election waits for other members (`waits`).
+//! 2. A member takes no part if it is silent, or has not detached yet. Only then is its WAL
+//!    position final (`Alive::detached`).
+//! 3. It is left out if it would probably fail as primary, and the others can do without its WAL
+//!    (`Election::is_unfit`).
+//! 4. It is no candidate without a database, or with the tag `no_failover` or `no_vote`. And of the
+//!    candidates, only the one with the highest `Rank` is considered: the most WAL first (`rank`).
+//! 5. That one is refused, and so is everybody else, if (`Election::choose`)
+//!    * the last primary may still acknowledge commits, or the reports do not show that the
+//!      candidate has all confirmed ones (`control::evidence`);
+//!    * failover is paused;
+//!    * it would lose more than `max_lag_bytes` (`lag`);
+//!    * the proof relies on a member that has restarted, while others may still come (`waits`).
+//!
+//! Every wait and refusal is an [`Obstacle`], which `status` shows.
+
+mod crash_recovery;
+mod first;
+mod known_wal;
+mod lag;
+mod obstacle;
+mod rank;
+mod waits;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::control::{
+    Command, ControlState, EndReason, FencingProof, HandoverKind, MissingEvidence, Positions,
+    missing_evidence,
+};
+use crate::ids::{Epoch, Moment, NodeId, WalPosition};
+use crate::postgres::SyncStandbys;
+use crate::rules::Rules;
+
+use super::{Alive, Coordinator, Decision};
+
+pub(super) use crash_recovery::CrashRecovery;
+pub(super) use lag::excess_lag;
+pub use obstacle::Obstacle;
+
+/// What an election is decided from.
+#[derive(Debug)]
+pub(in crate::ha) struct Election<'a> {
+    pub(in crate::ha) now: Moment,
+    /// The control state. It has no elected primary.
+    pub(in crate::ha) control: &'a ControlState,
+    /// The members that are alive.
+    pub(in crate::ha) alive: &'a Alive<'a>,
+    /// Those of them that have detached, and where their WAL ends.
+    pub(in crate::ha) positions: Positions,
+    /// Since when there is no elected primary.
+    pub(in crate::ha) electing_since: Moment,
+    /// Since when no primary has been promoted.
+    pub(in crate::ha) unpromoted_since: Moment,
+    /// When each member that is in crash recovery last made progress with it.
+    pub(in crate::ha) recovering: &'a BTreeMap<NodeId, Moment>,
+    /// L4: when the leases of the last epoch that Raft leaders have renewed are over.
+    pub(in crate::ha) leases_end: Moment,
+    /// The newest WAL position that the last primary has reported to this leader.
+    pub(in crate::ha) primary_position: Option<WalPosition>,
+    /// The voters that have not reported since the last epoch ended, if they are a majority.
+    pub(in crate::ha) unheard_majority: Option<BTreeSet<NodeId>>,
+    /// Who lost an epoch lately by a failure of its own.
+    pub(in crate::ha) failed: &'a BTreeMap<NodeId, LostEpoch>,
+    /// The users' replication slots on the last primary.
+    pub(in crate::ha) user_slots: &'a BTreeSet<String>,
+    pub(in crate::ha) rules: Rules,
+}
+
+/// A primary whose epoch ended because it failed itself.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::ha) struct LostEpoch {
+    /// When that was noticed.
+    pub(in crate::ha) at: Moment,
+    /// Whether it would probably fail again: it was not promoted, or ran and could not serve.
+    pub(in crate::ha) is_unfit: bool,
+}
+
+impl Election<'_> {
+    /// The election of the next primary, or what prevents it.
+    pub(in crate::ha) fn decide(&self) -> Result<Decision, Obstacle> {
+        if !self.control.has_had_primary() {
+            return self.bootstrap();
+        }
+        self.await_all_after_recovery()?;
+        self.await_far_zones()?;
+        self.await_other_reports()?;
+        let mut fit = self.positions.clone();
+        fit.retain(|node, _| !self.is_unfit(*node));
+        if fit.len() < self.positions.len() {
+            // If the others only have to wait for the end of the lease, the election waits.
+            let elected = self.choose(fit);
+            if matches!(elected, Ok(_) | Err(Obstacle::LeaseUntil(_))) {
+                return elected;
+            }
+        }
+        self.choose(self.positions.clone())
+    }
+
+    /// The best of these members, unless it has to be refused.
+    fn choose(&self, positions: Positions) -> Result<Decision, Obstacle> {
+        let primary = self.best(&positions)?;
+        let proof = self.fencing_proof(primary, &positions)?;
+        self.check_pause(primary)?;
+        self.check_lag(primary)?;
+        let not_gathered = self.gather(primary)?;
+        let reason = Some(self.explain(primary, &positions, &proof));
+        Ok(Decision { command: self.elect(primary, positions, proof, not_gathered), reason })
+    }
+
+    /// Whether this member could not be promoted a moment ago, or cannot serve clients.
+    fn is_unfit(&self, node: NodeId) -> bool {
+        // A recovery accepts data loss, so nothing would protect the WAL of a member left out.
+        let ranks_all = self.control.is_recovering() && self.rules.rank_all_after_recovery();
+        let has_failed = self.failed.get(&node).is_some_and(|lost| lost.is_unfit);
+        let would_fail = has_failed || self.alive.is_unresponsive(node);
+        would_fail && !ranks_all && self.requested() != Some(node)
+    }
+
+    /// L4, L5: why the last primary cannot acknowledge commits any more. One proof is enough.
+    fn fencing_proof(
+        &self,
+        primary: NodeId,
+        positions: &Positions,
+    ) -> Result<FencingProof, Obstacle> {
+        let missing = |proof| missing_evidence(self.control, primary, positions, proof, self.rules);
+        // A detached member runs no primary.
+        let has_stopped = |last| positions.get(&last).is_some_and(Option::is_some);
+        let lease_runs = self.now < self.leases_end;
+        let proof = if self.control.elected.last_primary.is_some_and(has_stopped) {
+            FencingProof::PrimaryStopped
+        } else if !self.is_forced()
+            && (lease_runs || missing(&FencingProof::StandbysDetached).is_none())
+        {
+            FencingProof::StandbysDetached
+        } else if lease_runs {
+            return Err(Obstacle::LeaseUntil(self.leases_end));
+        } else {
+            FencingProof::LeaseExpired
+        };
+        match missing(&proof).filter(|_| !self.is_forced()) {
+            None => Ok(proof),
+            Some(MissingEvidence::LeaseOrStop) => Err(Obstacle::LeaseUntil(self.leases_end)),
+            Some(missing) => Err(Obstacle::Evidence(missing)),
+        }
+    }
+
+    /// While failover is paused, an election ends only by an operator's order or with the return of
+    /// the last primary.
+    fn check_pause(&self, primary: NodeId) -> Result<(), Obstacle> {
+        let is_allowed = self.control.handover.is_some()
+            || self.control.elected.end_reason == Some(EndReason::Operator)
+            || self.control.is_recovering()
+            || self.control.elected.last_primary == Some(primary);
+        if self.control.settings.paused && !is_allowed { Err(Obstacle::Paused) } else { Ok(()) }
+    }
+
+    fn elect(
+        &self,
+        primary: NodeId,
+        positions: Positions,
+        proof: FencingProof,
+        not_gathered: BTreeSet<NodeId>,
+    ) -> Command {
+        let after = self.control.elected.epoch;
+        let reuses_epoch = !self.rules.new_epoch_per_election() && self.control.has_had_primary();
+        let epoch = if reuses_epoch { after } else { after.next() };
+        Command::Elect {
+            after,
+            primary,
+            sync: self.first_sync_standbys(primary, epoch),
+            sync_version: self.control.sync.version,
+            reports: positions,
+            proof,
+            not_gathered,
+        }
+    }
+
+    /// The synchronous standbys of a new epoch: the members that are alive, and others only if
+    /// those are too few.
+    fn first_sync_standbys(&self, primary: NodeId, epoch: Epoch) -> SyncStandbys {
+        let control = self.control;
+        if control.confirmations() == 0 {
+            return SyncStandbys { epoch, confirmations: 0, standbys: BTreeSet::new() };
+        }
+        let eligible = || control.joined_candidates().filter(move |node| *node != primary);
+        let alive = || eligible().filter(|node| self.alive.contains(*node));
+        let confirmations = control.confirmations_with(alive().count(), self.rules);
+        let mut standbys: BTreeSet<NodeId> =
+            alive().filter(|node| control.is_sync_candidate(*node)).collect();
+        // A member that is still joining cannot confirm anything yet, so it comes last.
+        let joining = control.candidates().filter(|node| *node != primary);
+        for node in alive().chain(eligible()).chain(joining) {
+            if standbys.len() >= confirmations as usize {
+                break;
+            }
+            standbys.insert(node);
+        }
+        SyncStandbys { epoch, confirmations, standbys }
+    }
+
+    /// Whether an operator has accepted that this election loses commits.
+    fn is_forced(&self) -> bool {
+        self.control.accepts_data_loss(self.control.elected.epoch)
+    }
+
+    /// The member that an operator wants as the next primary.
+    fn requested(&self) -> Option<NodeId> {
+        self.control.handover.as_ref().and_then(|handover| handover.to)
+    }
+
+    /// The last primary, if its epoch has ended only because its PostgreSQL has to restart.
+    fn restarting(&self) -> Option<NodeId> {
+        let elected = &self.control.elected;
+        elected.last_primary.filter(|_| elected.end_reason == Some(EndReason::PostgresStopped))
+    }
+
+    /// The primary that a switchover replaces.
+    fn leaving(&self) -> Option<NodeId> {
+        let handover = self.control.handover.as_ref()?;
+        handover.former.filter(|_| handover.kind == HandoverKind::Switchover)
+    }
+}
+
+impl Coordinator {
+    /// The election of the next primary. If something prevents it, that is kept as the obstacle.
+    pub(super) fn elect(&mut self, now: Moment) -> Option<Decision> {
+        let (control, rules) = (&self.control, self.rules);
+        if !rules.elect_successor() && control.has_had_primary() {
+            return None;
+        }
+        let (electing_since, version) = self.electing_since.unzip();
+        // A primary whose silence has ended its epoch counts only after it was heard again.
+        let is_given_up = |node: NodeId| {
+            control.elected.end_reason == Some(EndReason::Silent)
+                && control.elected.last_primary == Some(node)
+                && self.last_reports.get(&node).map(|last| last.at) <= electing_since
+        };
+        let alive = self.recent_reports(now).filter(|report| !is_given_up(report.node));
+        let alive = Alive::new(control, alive);
+        let reports = self.last_reports.iter();
+        let recovering = reports.filter_map(|(node, it)| Some((*node, it.recovery.progressed_at?)));
+        let longest = control.longest_lease_wait();
+        let election = Election {
+            now,
+            control,
+            alive: &alive,
+            positions: alive.detached(),
+            electing_since: electing_since.unwrap_or(self.leads_since),
+            unpromoted_since: self.unpromoted_since.unwrap_or(self.leads_since),
+            recovering: &recovering.collect(),
+            leases_end: self.leases.expired_at(control.elected.epoch, longest, rules),
+            primary_position: self.current.primary_position,
+            unheard_majority: self.unheard_majority(version),
+            failed: &self.failed,
+            user_slots: &self.current.user_slots,
+            rules,
+        };
+        let elected = election.decide();
+        if matches!(elected, Err(Obstacle::RecoveryAwaits(_))) {
+            // L4: such a member may still renew leases together with the lost ones.
+            self.leases.note_renewal(now + longest);
+        }
+        self.obstacle = elected.as_ref().err().cloned();
+        elected.ok()
+    }
+
+    /// I4: a voter promises no lease after the end of the epoch. So a report from that `version` of
+    /// the control state on has the last WAL position that the primary has sent to this voter.
+    fn unheard_majority(&self, version: Option<u64>) -> Option<BTreeSet<NodeId>> {
+        let version_of = |node: &NodeId| self.last_reports.get(node).map(|it| it.report.version);
+        let unheard = self.voters.iter().filter(|node| version_of(node) < version);
+        Some(unheard.copied().collect::<BTreeSet<_>>())
+            .filter(|unheard| unheard.len() > self.voters.len() / 2)
+    }
+}
+
+impl LostEpoch {
+    /// `None` unless the last primary failed although the rest of the cluster was well. Among equal
+    /// candidates another one is elected then.
+    pub(super) fn of(control: &ControlState, at: Moment) -> Option<Self> {
+        let is_unfit = match control.elected.end_reason.as_ref()? {
+            EndReason::CannotServe { .. } => true,
+            EndReason::NotPromoted | EndReason::CannotRenew | EndReason::PostgresFailed(_) => {
+                control.current_timeline().is_none()
+            }
+            EndReason::Silent
+            | EndReason::PostgresStopped
+            | EndReason::MajorityLost
+            | EndReason::Operator => return None,
+        };
+        Some(Self { at, is_unfit })
+    }
+}

@@ -1,0 +1,155 @@
+//! The members for which an election waits, and for how long.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::control::holds_without;
+use crate::ids::NodeId;
+
+use super::{Election, Obstacle};
+
+/// How long an election waits for members that are alive and have not detached yet. One of them may
+/// be the best candidate.
+const REPORT_GRACE: Duration = Duration::from_millis(600);
+/// How long a switchover waits for the WAL position of a member that could take over. After that
+/// the former primary is elected again.
+const SUCCESSOR_GRACE: Duration = Duration::from_secs(2);
+
+/// Why a member may have commits that the best candidate lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Awaited {
+    /// It has not reported where its WAL ends.
+    NotReported,
+    /// It has more WAL, and is tagged `no_failover`.
+    Barred,
+    /// It has more WAL, and was left out because it is unfit. It is tried again meanwhile.
+    LeftOut,
+    /// It had WAL and is empty now. Its volume may not be mounted yet.
+    Emptied,
+}
+
+impl Election<'_> {
+    /// Any remaining member may have the most WAL. And until a member has heard of the recovery, it
+    /// may form a majority with lost members that have come back.
+    pub(super) fn await_all_after_recovery(&self) -> Result<(), Obstacle> {
+        if !self.control.is_recovering() || !self.rules.await_all_after_recovery() {
+            return Ok(());
+        }
+        let has_reported = |node: &NodeId| match self.control.keeps_data(*node) {
+            true => self.positions.contains_key(node),
+            false => self.alive.contains(*node),
+        };
+        let missing = self.control.members.keys().copied().filter(|node| !has_reported(node));
+        let missing: BTreeSet<NodeId> = missing.collect();
+        if missing.is_empty() { Ok(()) } else { Err(Obstacle::RecoveryAwaits(missing)) }
+    }
+
+    /// I1: a site may get its power back before its long link. If it was declared lost meanwhile,
+    /// only the far zone knows that.
+    pub(super) fn await_far_zones(&self) -> Result<(), Obstacle> {
+        let control = self.control;
+        let voters = control.voters();
+        let with_data: Vec<NodeId> =
+            control.data_members().filter(|it| voters.contains(it)).collect();
+        let reports = || with_data.iter().filter_map(|node| self.alive.get(*node));
+        let restarted = reports().filter(|report| !report.is_vouched_for).count();
+        let is_restart = restarted * 2 > with_data.len() || restarted == reports().count();
+        if !is_restart || control.handover.is_some() || !self.rules.await_far_zone_after_restart() {
+            return Ok(());
+        }
+        let is_silent = |node: &NodeId| !voters.contains(node) && !self.alive.contains(*node);
+        let has_copy = |node: &NodeId| control.keeps_data(*node) && !control.joining.contains(node);
+        let mut zones = control.zones().into_iter();
+        let far = zones.find(|(_, all)| all.iter().all(is_silent) && all.iter().any(has_copy));
+        far.map_or(Ok(()), |(zone, _)| Err(Obstacle::FarZoneIsSilent(zone.to_owned())))
+    }
+
+    pub(super) fn await_other_reports(&self) -> Result<(), Obstacle> {
+        let restarts =
+            |node: &NodeId| self.alive.contains(*node) && !self.positions.contains_key(node);
+        if let Some(last) = self.restarting().filter(restarts)
+            && self.now.since(self.electing_since) <= self.control.restart_limit()
+        {
+            // It probably has the most WAL: in async mode, commits that no standby has.
+            return Err(Obstacle::AwaitingReports([last].into()));
+        }
+        let has_successor = self.has_successor();
+        let grace = if has_successor { REPORT_GRACE } else { SUCCESSOR_GRACE };
+        let late: BTreeSet<NodeId> = self
+            .control
+            .candidates()
+            // While there is no successor, silent members count as late, too: a new Raft leader may
+            // not have heard from them yet.
+            .filter(|node| self.alive.contains(*node) || !has_successor)
+            .filter(|node| !self.positions.contains_key(node))
+            .collect();
+        if late.is_empty() || self.now.since(self.electing_since) > grace {
+            return Ok(());
+        }
+        Err(Obstacle::AwaitingReports(late))
+    }
+
+    /// `false` if a switchover has stopped the primary, and no member that could replace it has
+    /// reported its WAL position.
+    fn has_successor(&self) -> bool {
+        let Some(leaving) = self.leaving() else { return true };
+        if self.control.handover.as_ref().is_some_and(|o| o.from != self.control.elected.epoch) {
+            // A successor was elected and failed. The next election does not wait for it again.
+            return true;
+        }
+        let requested = self.requested();
+        self.positions.iter().any(|(node, position)| {
+            position.is_some()
+                && *node != leaving
+                && requested.is_none_or(|requested| requested == *node)
+                && self.control.is_candidate(*node)
+        })
+    }
+
+    /// L6: a disk that has lost only its last seconds looks like any other. So the election does
+    /// not rely on a member that has restarted and not caught up since, while other members may
+    /// still come. Returns those that did not come within `gather_ms`.
+    pub(super) fn gather(&self, primary: NodeId) -> Result<BTreeSet<NodeId>, Obstacle> {
+        let is_sound = |node: NodeId| {
+            self.alive.get(node).is_some_and(|report| report.is_vouched_for)
+                || holds_without(node, self.control, primary, &self.positions, self.rules)
+        };
+        let is_certain = self.positions.keys().copied().all(is_sound);
+        if is_certain || self.is_forced() || !self.rules.gather_after_restart() {
+            return Ok(BTreeSet::new());
+        }
+        let why = |node: &NodeId| self.why_awaited(*node, primary);
+        let awaited: BTreeSet<_> =
+            self.control.data_members().filter(|it| why(it).is_some()).collect();
+        if awaited.iter().all(|node| self.has_waited_enough_for(*node)) {
+            return Ok(awaited);
+        }
+        let barred = awaited.iter().copied().find(|node| why(node) == Some(Awaited::Barred));
+        Err(barred.map_or(Obstacle::Gathering(awaited), Obstacle::GatheringFromBarred))
+    }
+
+    fn why_awaited(&self, node: NodeId, primary: NodeId) -> Option<Awaited> {
+        let control = self.control;
+        if control.has_no_vote(node) && !control.is_in_sync_sets(node) {
+            // It has confirmed no commit.
+            return None;
+        }
+        let Some(end) = self.positions.get(&node) else { return Some(Awaited::NotReported) };
+        if Some(end) > self.positions.get(&primary) {
+            return Some(if control.is_barred(node) { Awaited::Barred } else { Awaited::LeftOut });
+        }
+        let is_empty = self.alive.get(node).is_some_and(|report| !report.has_data());
+        (is_empty && control.known_wal.contains_key(&node)).then_some(Awaited::Emptied)
+    }
+
+    fn has_waited_enough_for(&self, node: NodeId) -> bool {
+        // Raft may have waited for the same member, and the two waits must not add up.
+        let raft_has_waited = !self.alive.contains(node)
+            && self.alive.reports().any(|report| report.awaited_voters.contains(&node));
+        // A member whose crash recovery advances is on its way, however long that takes.
+        let progressed = self.recovering.get(&node).filter(|_| self.rules.await_recovery());
+        let since = progressed.copied().unwrap_or_default().max(self.unpromoted_since);
+        let limit = Duration::from_millis(self.control.settings.timing.gather_ms);
+        raft_has_waited || self.now.since(since) > limit
+    }
+}

@@ -1,0 +1,291 @@
+//! The forecast of `status`: would writes go on if the primary failed now?
+//!
+//! The election itself says whether it would find a successor. This file adds what an election does
+//! not know: whether Raft keeps its majority, whether the standbys can log in to each other, how
+//! long their replay takes, and whether enough of them are left to confirm commits.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::control::{Command, ControlState, EndReason};
+use crate::ids::{Moment, NodeId, UnixTime, WalPosition};
+use crate::rules::Rules;
+
+use super::alive::{Alive, cannot_report, own_failures, replay_time, too_much_to_replay};
+use super::election::{Election, Obstacle, excess_lag};
+use crate::ha::report::Report;
+
+/// How long an election, a promotion and the new connections of the standbys usually take.
+const ELECTION_TIME: Duration = Duration::from_millis(400);
+
+/// Tells what would happen if members failed now, and which standbys could take over.
+#[derive(Debug)]
+pub struct Forecaster<'a> {
+    control: &'a ControlState,
+    alive: Alive<'a>,
+    /// The newest known end of the primary's WAL.
+    primary_position: Option<WalPosition>,
+}
+
+/// What would happen if the primary's host failed now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Forecast {
+    /// Writes would go on after about this time.
+    WritesGoOn(Duration),
+    /// They might not, for these reasons.
+    Obstacles(Vec<String>),
+}
+
+/// What would happen if all members of a zone failed now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ZoneLoss {
+    /// Writes would go on, and no acknowledged commit would be lost.
+    NothingLost,
+    /// Writes would go on, without the last commits.
+    LastCommitsLost,
+    /// Raft would keep its majority, but too few standbys would be left to elect or to confirm.
+    WritesWait,
+    /// Raft would lose its majority.
+    NeedsRecover,
+    /// No copy of the database would be left.
+    EverythingLost,
+}
+
+impl<'a> Forecaster<'a> {
+    /// `alive` are the reports of the members that are alive.
+    pub fn new(
+        control: &'a ControlState,
+        alive: impl IntoIterator<Item = &'a Report>,
+        primary_position: Option<WalPosition>,
+    ) -> Self {
+        Self { control, alive: Alive::new(control, alive), primary_position }
+    }
+
+    /// What would happen if the primary's host failed now. `raft_voters` differ from the voters of
+    /// the control state until Raft has followed a change.
+    #[must_use]
+    pub fn forecast(&self, raft_voters: &BTreeSet<NodeId>) -> Forecast {
+        let mut obstacles = Vec::new();
+        if self.control.settings.paused {
+            obstacles.push("automatic failover is paused; run `pg_replica resume`".to_owned());
+        }
+        let (mut ready, mut excused) = (Vec::new(), Vec::new());
+        for node in self.standbys() {
+            let report = self.alive.get(node);
+            let own = report.map_or(vec!["it does not answer".into()], |it| self.obstacles_of(it));
+            let named = own.iter().map(|why| format!("{node}: {why}"));
+            match report {
+                Some(report) if own.is_empty() => ready.push(report),
+                // Healthy standbys do not help if the election may prefer this one.
+                Some(report) if self.may_have_most_wal(report) => obstacles.extend(named),
+                Some(_) | None => excused.extend(named),
+            }
+        }
+        if let Some(shortage) = self.shortage(ready.len()) {
+            obstacles.extend(excused);
+            obstacles.push(shortage);
+        }
+        if !obstacles.is_empty() {
+            return Forecast::Obstacles(obstacles);
+        }
+        if let Some(why) = self.too_few_of(raft_voters) {
+            let why = format!("{why}; the change of the members is not complete");
+            return Forecast::Obstacles(vec![why]);
+        }
+        let timing = &self.control.settings.timing;
+        let noticed = Duration::from_millis(timing.suspect_ms);
+        let is_quick = self.control.sync.relies_on_standbys();
+        let lease = if is_quick { Duration::ZERO } else { timing.lease_wait(timing.lease_ms) };
+        let replay = ready.iter().map(|report| replay_time(report)).max().unwrap_or_default();
+        Forecast::WritesGoOn(noticed.max(lease) + ELECTION_TIME + replay)
+    }
+
+    /// What would happen if these members failed now. Members that are down count as lost, too.
+    #[must_use]
+    pub fn loss_of(&self, zone: &BTreeSet<NodeId>, raft_voters: &BTreeSet<NodeId>) -> ZoneLoss {
+        let control = self.control;
+        let others = self.alive.reports().filter(|report| !zone.contains(&report.node));
+        let rest = Self::new(control, others, self.primary_position);
+        if control.data_members().all(|node| zone.contains(&node)) {
+            return ZoneLoss::EverythingLost;
+        }
+        let is_lost = |voters: &BTreeSet<NodeId>| {
+            let left = voters.iter().filter(|node| rest.alive.contains(**node)).count();
+            !voters.is_empty() && left * 2 <= voters.len()
+        };
+        if is_lost(&control.voters()) || is_lost(raft_voters) {
+            return ZoneLoss::NeedsRecover;
+        }
+        let needed = control.least_confirmations(Rules::ALL_KEPT) as usize;
+        let standbys = rest.alive.reporting_standbys().count();
+        if !control.elected.primary.is_some_and(|primary| zone.contains(&primary)) {
+            return if standbys >= needed { ZoneLoss::NothingLost } else { ZoneLoss::WritesWait };
+        }
+        if standbys <= needed || rest.election().is_err() {
+            return ZoneLoss::WritesWait;
+        }
+        match control.sync.relies_on_standbys() {
+            true => ZoneLoss::NothingLost,
+            false => ZoneLoss::LastCommitsLost,
+        }
+    }
+
+    /// What the election would decide if the epoch ended now, the standbys detached where they
+    /// are, and the lease ran out.
+    fn election(&self) -> Result<(), Obstacle> {
+        let (mut control, rules) = (self.control.clone(), Rules::ALL_KEPT);
+        let (epoch, primary) = (control.elected.epoch, control.elected.primary);
+        let end = Command::EndEpoch { epoch, why: EndReason::Silent, down_ms: 0 };
+        control.apply(&end, UnixTime::default(), rules);
+        // These may be newer than the reports, which would then look as if they lacked WAL.
+        (control.known_wal, control.recorded_position) = (BTreeMap::new(), None);
+        let others = self.alive.reports().filter(|report| Some(report.node) != primary);
+        // The short waits for reports are over, and that of `gather_ms` has just begun.
+        let (long_ago, now) = (Moment::default(), Moment::from_origin(Duration::from_mins(1)));
+        let election = Election {
+            now,
+            control: &control,
+            alive: &Alive::new(&control, others),
+            positions: self.alive.reporting_standbys().map(|it| (it.node, it.position)).collect(),
+            electing_since: long_ago,
+            unpromoted_since: now,
+            recovering: &BTreeMap::new(),
+            leases_end: long_ago,
+            primary_position: self.primary_position,
+            unheard_majority: None,
+            failed: &BTreeMap::new(),
+            user_slots: &BTreeSet::new(),
+            rules,
+        };
+        election.decide().map(drop)
+    }
+
+    /// Why so many `ready` standbys, and the other voters, are too few for a failover.
+    fn shortage(&self, ready: usize) -> Option<String> {
+        let confirmations = self.control.least_confirmations(Rules::ALL_KEPT) as usize;
+        if ready == 0 {
+            return Some("no standby is ready to become primary".into());
+        }
+        if ready <= confirmations {
+            // A standby that is not ready has its own cause, and that usually ends by itself.
+            let lacks_members = self.standbys().count() <= confirmations;
+            let advice = if lacks_members { "; add a member that holds data" } else { "" };
+            return Some(format!(
+                "quorum-sync mode needs {} standbys, one to promote and {confirmations} to confirm \
+                 its commits, and has {ready}{advice}",
+                confirmations + 1
+            ));
+        }
+        if let Some(why) = self.too_few_of(&self.control.voters()) {
+            return Some(format!("{why}; start or add another member"));
+        }
+        let obstacle = self.election().err().filter(|it| *it != Obstacle::Paused)?;
+        let restarted = self.alive.reporting_standbys().find(|report| !report.is_vouched_for);
+        Some(match (obstacle, restarted) {
+            (Obstacle::Evidence(missing), _) => missing.to_string(),
+            (Obstacle::Gathering(_), Some(Report { node, .. })) => format!(
+                "{node} has restarted and not caught up yet, so the election would wait gather_ms \
+                 for the primary's host"
+            ),
+            (other, _) => other.to_string(),
+        })
+    }
+
+    /// Why these voters would have no majority without the primary; `None` if they would have one.
+    fn too_few_of(&self, voters: &BTreeSet<NodeId>) -> Option<String> {
+        let is_left = |node: &&NodeId| self.alive.contains(**node) && !self.is_primary(**node);
+        let (left, all) = (voters.iter().filter(is_left).count(), voters.len());
+        (all > 0 && left * 2 <= all).then(|| {
+            format!("only {left} of {all} voters would be left, and an election needs a majority")
+        })
+    }
+
+    /// Why this standby could not be promoted, or could not confirm the commits of another one.
+    /// Empty if it could.
+    #[must_use]
+    pub fn obstacles_of(&self, report: &Report) -> Vec<String> {
+        if let Some(why) = cannot_report(report) {
+            return vec![why.into()];
+        }
+        let mut obstacles: Vec<String> =
+            own_failures(report).map(|it| format!("it {it}")).collect();
+        obstacles.extend(self.failed_logins_to(report.node));
+        obstacles.extend(self.other_timeline(report));
+        obstacles.extend(self.too_far_behind(report));
+        obstacles.extend(too_much_to_replay(report));
+        obstacles
+    }
+
+    /// Which other members cannot log in to the PostgreSQL of this one, and why.
+    #[must_use]
+    pub fn failed_logins_to(&self, node: NodeId) -> Vec<String> {
+        self.alive.failed_logins_to(node)
+    }
+
+    /// The standby to which a primary hands over before its node shuts down; `None` if none is
+    /// ready. Of those with the highest priority, it is the one whose node was started last: in a
+    /// rolling update, that one is not stopped again.
+    #[must_use]
+    pub fn successor_for_shutdown(&self) -> Option<NodeId> {
+        let ready =
+            self.alive.standbys().filter(|it| !it.leaving && it.receiver.is_some()).filter(|it| {
+                self.obstacles_of(it).is_empty() && self.missing_slots(it).next().is_none()
+            });
+        let priority = |node| self.control.members.get(&node).map(|member| member.priority);
+        ready
+            .max_by_key(|it| (priority(it.node), !it.details.serves_backup, it.started_at))
+            .map(|it| it.node)
+    }
+
+    /// The users' replication slots of which this standby has no copy yet. It could take over, but
+    /// these slots would be lost.
+    pub fn missing_slots(&self, report: &'a Report) -> impl Iterator<Item = &'a String> + use<'a> {
+        let primary = self.control.elected.primary.and_then(|node| self.alive.get(node));
+        primary.into_iter().flat_map(|primary| primary.user_slots.difference(&report.user_slots))
+    }
+
+    /// How many members that could confirm commits have a node that answers.
+    #[must_use]
+    pub fn standbys_alive(&self) -> usize {
+        self.alive.standbys().count()
+    }
+
+    /// Why this member's PostgreSQL runs and cannot serve clients, if that is so.
+    #[must_use]
+    pub fn why_cannot_serve(&self, node: NodeId) -> Option<String> {
+        self.alive.trouble(node).map(|trouble| trouble.why)
+    }
+
+    fn may_have_most_wal(&self, report: &Report) -> bool {
+        cannot_report(report).is_none()
+            && self.other_timeline(report).is_none()
+            && self.too_far_behind(report).is_none()
+            && !self.alive.is_unresponsive(report.node)
+    }
+
+    fn other_timeline(&self, report: &Report) -> Option<String> {
+        let (newest, own) = (self.control.last_timeline()?.origin, report.origin?);
+        (own != newest).then(|| {
+            format!(
+                "its data is on timeline {} of epoch {}, and the primary's on timeline {} of epoch \
+                 {}; it has to follow, rewind or take a base backup",
+                own.timeline.0, own.epoch.0, newest.timeline.0, newest.epoch.0
+            )
+        })
+    }
+
+    fn too_far_behind(&self, report: &Report) -> Option<String> {
+        let lag = excess_lag(self.control, self.primary_position, report, Rules::ALL_KEPT)?;
+        let limit = self.control.settings.max_lag_bytes;
+        Some(format!("{lag} bytes behind the primary; max_lag_bytes is {limit}"))
+    }
+
+    /// The standbys that may become primary, whether they are alive or not.
+    fn standbys(&self) -> impl Iterator<Item = NodeId> {
+        self.control.candidates().filter(|node| !self.is_primary(*node))
+    }
+
+    fn is_primary(&self, node: NodeId) -> bool {
+        self.control.elected.primary == Some(node)
+    }
+}
