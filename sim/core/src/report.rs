@@ -27,7 +27,7 @@ const OUTAGE_MIN: Duration = Duration::from_millis(300);
 pub struct Violation {
     /// `I1` to `I10` for an invariant, `expect` for an expectation of the plan, `client` for a
     /// wrong answer to a client, `health` for a wrong health check, `log` for an error in the log,
-    /// or `panic`.
+    /// `R1` for a wrong forecast, or `panic`.
     pub invariant: String,
     /// When it happened, in true time.
     pub at: PlanTime,

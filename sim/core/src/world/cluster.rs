@@ -32,6 +32,7 @@ use crate::workload::Workload;
 
 use super::event_log::EventLog;
 use super::faults::HostSnapshot;
+use super::forecast::ForecastCheck;
 use super::http_clients::HealthChecks;
 use super::node::{FullNodes, run_node};
 use super::observer::{Counters, MemberObserver};
@@ -86,6 +87,8 @@ pub(super) struct World {
     pub(super) began: Mutex<Duration>,
     pub(super) orders: Mutex<Orders>,
     pub(super) counters: Arc<Mutex<Counters>>,
+    /// The check of rule R1, if it applies to this run.
+    pub(super) forecast: Arc<Mutex<Option<ForecastCheck>>>,
     pub(super) clients: Workload,
     pub(super) state_tracker: Arc<Mutex<StateTracker>>,
     pub(super) violations: Mutex<Vec<Violation>>,
@@ -145,6 +148,7 @@ impl World {
             began: Mutex::default(),
             orders: Mutex::default(),
             counters: Arc::default(),
+            forecast: Arc::default(),
             clients: Workload::new(streams.clone()),
             state_tracker: Arc::new(Mutex::new(StateTracker::new(options.record))),
             violations: Mutex::default(),

@@ -17,6 +17,7 @@ mod cluster;
 mod copies;
 mod event_log;
 mod faults;
+mod forecast;
 mod hostile_clients;
 mod http_clients;
 mod logged_errors;
@@ -37,6 +38,7 @@ use std::time::Duration;
 use futures_util::future::select;
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::rules::Rules;
 
 use crate::env::clock::{sleep, sleep_until_true, true_now};
 use crate::env::endpoint::Endpoint;
@@ -61,6 +63,7 @@ use crate::workload::{
 use canary::process_entropy;
 pub use cluster::MemberHost;
 use cluster::World;
+use forecast::ForecastCheck;
 pub use node::{FullNodes, run_with_board, status_board};
 
 /// Limit for the bootstrap, until all standbys stream.
@@ -172,6 +175,10 @@ async fn run_phases(world: &Arc<World>, canary: bool) -> Measured {
         world.report_violation("I9", CLUSTER_NOT_READY.to_owned());
     }
     world.counters_begin();
+    if up && world.rules == Rules::ALL_KEPT {
+        // A mutant has to be noticed by the check that its file names.
+        *lock(&world.forecast) = ForecastCheck::of(&world.plan, began);
+    }
     let clients = world.clients.clone();
     if up {
         start_clients(world, &clients);
@@ -323,6 +330,11 @@ async fn watch(world: Arc<World>) {
         world.track_states(&view);
         world.note_rare_states(&view);
         world.oracle.tick(&view);
+        if let Some(check) = &mut *lock(&world.forecast)
+            && let Some(what) = check.check_servers(true_now(), &view)
+        {
+            world.report_violation("R1", what);
+        }
     }
 }
 

@@ -21,6 +21,7 @@ use crate::streams::lock;
 
 use super::cluster::{MemberHost, World};
 use super::event_log::EventLog;
+use super::forecast::ForecastCheck;
 use super::state_tracker::StateTracker;
 
 /// Numbers that a plan's expectations compare.
@@ -41,6 +42,7 @@ pub(super) struct MemberObserver {
     trace: Arc<Mutex<Trace>>,
     event_log: Arc<Mutex<EventLog>>,
     counters: Arc<Mutex<Counters>>,
+    forecast: Arc<Mutex<Option<ForecastCheck>>>,
     server: Server,
     state_tracker: Arc<Mutex<StateTracker>>,
     memory: Mutex<Memory>,
@@ -95,6 +97,7 @@ impl MemberObserver {
             trace: world.trace.clone(),
             event_log: world.event_log.clone(),
             counters: world.counters.clone(),
+            forecast: world.forecast.clone(),
             server: member.server.clone(),
             state_tracker: world.state_tracker.clone(),
             memory: Mutex::default(),
@@ -341,6 +344,9 @@ impl Observer for MemberObserver {
         lock(&self.event_log).stepped(self.node, event, actions);
         for action in actions {
             self.note_action(action);
+        }
+        if let Some(check) = &mut *lock(&self.forecast) {
+            check.stepped(at, now, core);
         }
         lock(&self.state_tracker).stepped(core, now, &self.oracle);
     }
