@@ -72,9 +72,13 @@ impl ControlState {
     /// Applies one command that was proposed at this time. A refused command changes nothing; only
     /// an operator's order is recorded together with the refusal (I10).
     pub fn apply(&mut self, command: &Command, at: UnixTime, rules: Rules) -> Applied {
+        #[cfg(feature = "sim")]
+        self.assert_consistent(rules);
         let last = self.history.back().map_or(0, |last| last.number);
         let applied = self.apply_command(command, at, rules);
         self.set_time_of_entries_after(last, at);
+        #[cfg(feature = "sim")]
+        self.assert_consistent(rules);
         applied
     }
 

@@ -12,6 +12,8 @@
 
 mod apply;
 mod command;
+#[cfg(feature = "sim")]
+mod consistency;
 mod evidence;
 mod history;
 mod lost_majority;

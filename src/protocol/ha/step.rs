@@ -24,6 +24,8 @@ impl Core {
     /// must start.
     pub fn step(&mut self, now: Moment, event: Event, actions: &mut Vec<Action>) {
         self.now = self.now.max(now);
+        #[cfg(feature = "sim")]
+        self.coordinator.iter().for_each(|it| it.assert_consistent(self.now));
         match event {
             Event::Started { armed } => self.on_started(armed, actions),
             Event::Wake => self.on_wake(actions),
@@ -56,6 +58,8 @@ impl Core {
         self.review_agent(actions);
         self.review_coordinator(actions);
         self.update_role(actions);
+        #[cfg(feature = "sim")]
+        self.coordinator.iter().for_each(|it| it.assert_consistent(self.now));
     }
 
     fn on_started(&mut self, armed: Option<GuardDeadline>, actions: &mut Vec<Action>) {

@@ -266,6 +266,26 @@ impl Coordinator {
             _ => next,
         }
     }
+
+    /// Panics if the coordinator's memory contradicts itself or the control state. A mutant may
+    /// cause that, and has to be noticed by the invariant that it violates.
+    #[cfg(feature = "sim")]
+    pub(super) fn assert_consistent(&self, now: Moment) {
+        if self.rules != Rules::ALL_KEPT {
+            return;
+        }
+        let (control, current) = (&self.control, &self.current);
+        assert_eq!(current.epoch, control.elected.epoch);
+        assert!(self.leads_since <= current.since && current.since <= now);
+        assert_eq!(self.electing_since.is_some(), control.elected.end_reason.is_some());
+        assert_eq!(self.unpromoted_since.is_none(), control.primary_is_promoted());
+        assert_eq!(self.handover_since.is_some(), control.handover.is_some());
+        assert!(self.obstacle.is_none() || control.has_no_primary());
+        for (node, last) in &self.last_reports {
+            assert!(control.members.contains_key(node) && last.report.node == *node);
+        }
+        current.outages.assert_consistent();
+    }
 }
 
 impl CurrentEpoch {

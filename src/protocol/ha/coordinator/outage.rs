@@ -199,6 +199,17 @@ impl OutageMeter {
     fn lease_end(&self, control: &ControlState) -> Moment {
         self.heard_at + Duration::from_millis(control.lease_ms())
     }
+
+    /// Clients can commit only while they can connect, and connect only while PostgreSQL runs.
+    #[cfg(feature = "sim")]
+    pub(super) fn assert_consistent(&self) {
+        let holds_within = |inner: Option<Moment>, outer: Option<Moment>| {
+            inner.is_none() || (outer.is_some() && outer <= inner)
+        };
+        assert!(holds_within(self.open_since, self.accepts_since));
+        assert!(holds_within(self.accepts_since, self.runs_since));
+        assert!(self.advanced_at <= self.unblocked_at);
+    }
 }
 
 fn writes_stopped(control: &ControlState, why: OutageCause, down: Duration) -> Command {

@@ -1,0 +1,45 @@
+//! What must hold between the fields of the control state, whatever commands were applied. Only
+//! builds with the feature `sim` have this: a seed then fails at the first wrong command, and not
+//! at its late effect.
+
+use crate::ids::Epoch;
+use crate::rules::Rules;
+
+use super::outage::Writes;
+use super::state::{ControlState, ElectedPrimary, OrderOutcome};
+
+impl ControlState {
+    /// Panics if the fields contradict each other. A mutant may cause that, and has to be noticed
+    /// by the invariant that it violates.
+    pub(super) fn assert_consistent(&self, rules: Rules) {
+        if rules != Rules::ALL_KEPT || self.cluster.is_empty() {
+            return;
+        }
+        let is_member = |node| self.members.contains_key(node);
+        assert_eq!(self.join_order.len(), self.members.len());
+        assert!(self.join_order.iter().chain(self.known_wal.keys()).all(is_member));
+        assert!(!self.removed_members.iter().any(is_member), "I6: a removed member is back");
+
+        let ElectedPrimary { epoch, primary, last_primary, ref end_reason, .. } = self.elected;
+        if let Some(primary) = primary {
+            assert!(last_primary == Some(primary) && end_reason.is_none());
+            assert!(self.keeps_data(primary), "the primary is no data member");
+            let target = self.sync.target().expect("an election sets the synchronous standbys");
+            assert!(target.epoch == epoch && !target.standbys.contains(&primary));
+        } else {
+            assert_eq!(end_reason.is_some(), epoch > Epoch::default());
+            assert!(self.relays.is_empty() && self.writes != Writes::Possible);
+        }
+
+        let newest = self.last_timeline().map(|record| record.origin);
+        assert_eq!(newest.as_ref(), self.timeline_history.last());
+        assert!(newest.is_none_or(|origin| origin.epoch <= epoch && self.system_id.is_some()));
+        assert!(self.sync.configs.is_sorted_by_key(|set| set.epoch));
+        assert!(self.sync.configs.iter().all(|it| it.standbys.len() >= it.confirmations as usize));
+        assert!(self.settings.longest_lease_ms >= self.lease_ms(), "L4: a lease is not waited for");
+        if let Some(handover) = &self.handover {
+            assert!(handover.from <= epoch);
+            assert_eq!(self.outcome_of(handover.id), Some(&OrderOutcome::Pending), "I10");
+        }
+    }
+}
