@@ -47,7 +47,8 @@ pub struct Activity {
 }
 
 /// A check whose last attempt has failed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+#[display("cannot {check}: {failure}")]
 pub struct FailedCheck {
     /// What was tried.
     pub check: Check,
@@ -55,12 +56,6 @@ pub struct FailedCheck {
     pub failure: CheckFailure,
     /// The time since its last sign of life, in milliseconds.
     pub silent_ms: u64,
-}
-
-impl fmt::Display for FailedCheck {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot {}: {}", self.check, self.failure)
-    }
 }
 
 /// A member's report about itself.
