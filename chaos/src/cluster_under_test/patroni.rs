@@ -263,7 +263,7 @@ impl ClusterUnderTest for PatroniCluster {
             Some(if status == 200 {
                 OrderOutcome::Done(reply)
             } else {
-                OrderOutcome::Refused(reply)
+                OrderOutcome::refused(reply)
             })
         })
     }

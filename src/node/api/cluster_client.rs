@@ -12,7 +12,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use openraft_rt::AsyncRuntime;
-use pg_replica_protocol::control::{Applied, Author, Command, Order, OrderOutcome, SettingsChange};
+use pg_replica_protocol::control::{
+    Applied, Author, Command, Order, OrderOutcome, Refusal, SettingsChange,
+};
 use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId, UnixTime};
 use serde_json::Value;
@@ -52,7 +54,7 @@ pub enum OrderEnd {
     /// The order was executed.
     Done(String),
     /// The order was not executed and will not be.
-    Refused(String),
+    Refused(Refusal),
     /// The order was not executed, for a reason that is not about the order itself. Another member
     /// or a later attempt may succeed.
     NotAccepted(String),
@@ -79,7 +81,8 @@ impl fmt::Display for OrderEnd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Done(what) => write!(f, "done: {what}"),
-            Self::Refused(why) | Self::NotAccepted(why) => write!(f, "refused: {why}"),
+            Self::Refused(why) => write!(f, "refused: {why}"),
+            Self::NotAccepted(why) => write!(f, "refused: {why}"),
             Self::Unknown(why) => write!(f, "outcome unknown: {why}"),
             Self::InProgress => f.write_str("in progress"),
         }
@@ -335,12 +338,12 @@ where
         let node = peer.node;
         match self.network.call(peer, request, limit).await {
             Ok(Response::Accepted(what)) => OrderEnd::Done(what),
-            Ok(Response::Refused(why)) => OrderEnd::Refused(why),
-            Ok(_) => OrderEnd::Refused(unexpected_response(node)),
+            Ok(Response::Refused(why)) => OrderEnd::Refused(why.into()),
+            Ok(_) => OrderEnd::Refused(unexpected_response(node).into()),
             Err(why) if why.outcome_unknown() => {
                 OrderEnd::Unknown(format!("{why}; whether {node} executes the request is unknown"))
             }
-            Err(why) => OrderEnd::Refused(why.to_string()),
+            Err(why) => OrderEnd::Refused(why.to_string().into()),
         }
     }
 
@@ -431,7 +434,7 @@ where
     ) -> BoxFuture<'_, OrderEnd> {
         async move {
             let Some(peer) = self.member(node) else {
-                return OrderEnd::Refused(format!("{node} is not a member"));
+                return OrderEnd::Refused(Refusal::NotAMember(node));
             };
             self.ask_member(&peer, Request::OperatorRequest(operator_request), REQUEST_DEADLINE)
                 .await

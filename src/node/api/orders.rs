@@ -10,8 +10,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::{
-    Author, ControlState, Credential, Member, MemberChange, MemberKind, MemberTags,
-    NO_SWITCHOVER_SCHEDULED, Order, OrderOutcome, default_name,
+    Author, ControlState, Credential, Member, MemberChange, MemberKind, MemberTags, Order,
+    OrderOutcome, Refusal, default_name,
 };
 use pg_replica_protocol::ha::{Forecaster, OperatorRequest, Report};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
@@ -239,12 +239,7 @@ pub(super) async fn cancel_switchover(
     fields.reject_unknown()?;
     // I10: the Raft leader decides. This member's control state may be outdated, or may already
     // show the effect of an order that the client now repeats.
-    let ended = execute(&api, delivery, Order::CancelSwitchover { scheduled: None }).await;
-    ended.map_err(|error| match error.message.as_str() {
-        // Patroni's status for this case.
-        NO_SWITCHOVER_SCHEDULED => ApiError { code: ErrorCode::NotFound, ..error },
-        _ => error,
-    })
+    execute(&api, delivery, Order::CancelSwitchover { scheduled: None }).await
 }
 
 /// A base backup ends with a restart or a promotion of the server that it is taken from, and a new
@@ -365,9 +360,8 @@ fn answer_of_member(end: OrderEnd) -> Result<Response, ApiError> {
     match end {
         OrderEnd::Done(what) => Ok(json_response(StatusCode::OK, &json!({ "message": what }))),
         OrderEnd::InProgress => Ok(json_response(StatusCode::ACCEPTED, &json!({}))),
-        OrderEnd::Refused(why) | OrderEnd::NotAccepted(why) => {
-            Err(ApiError::new(ErrorCode::Refused, why))
-        }
+        OrderEnd::Refused(why) => Err(ApiError::new(ErrorCode::Refused, why.to_string())),
+        OrderEnd::NotAccepted(why) => Err(ApiError::new(ErrorCode::Refused, why)),
         OrderEnd::Unknown(why) => Err(ApiError::new(ErrorCode::OutcomeUnknown, why)),
     }
 }
@@ -385,7 +379,8 @@ async fn record_request(
     let outcome = match end {
         OrderEnd::Done(what) => OrderOutcome::Done(what),
         OrderEnd::InProgress => OrderOutcome::Done(String::new()),
-        OrderEnd::Refused(why) | OrderEnd::NotAccepted(why) => OrderOutcome::Refused(why),
+        OrderEnd::Refused(why) => OrderOutcome::Refused(why),
+        OrderEnd::NotAccepted(why) => OrderOutcome::refused(why),
         OrderEnd::Unknown(why) => OrderOutcome::Unknown(why),
     };
     let answered_at = api.board.snapshot().leader_answered_at;
@@ -587,7 +582,11 @@ pub(super) async fn execute(
             let body = json!({ "id": id.0, "outcome": "in progress", "message": message });
             Ok(json_response(StatusCode::ACCEPTED, &body))
         }
-        OrderEnd::Refused(why) => Err(refused(ErrorCode::Refused, why)),
+        // Patroni's status for this case.
+        OrderEnd::Refused(why @ Refusal::NoSwitchoverScheduled) => {
+            Err(refused(ErrorCode::NotFound, why.to_string()))
+        }
+        OrderEnd::Refused(why) => Err(refused(ErrorCode::Refused, why.to_string())),
         OrderEnd::NotAccepted(why) => Err(refused(ErrorCode::NoRaftLeader, why)),
         OrderEnd::Unknown(why) => Err(refused(ErrorCode::OutcomeUnknown, why)),
     }

@@ -242,7 +242,7 @@ pub fn order_end(status: u16, body: &[u8]) -> OrderEnd {
         Ok(ErrorCode::NoRaftLeader | ErrorCode::MemberUnreachable) => OrderEnd::NotAccepted(why),
         // By the status, because a proxy that gives up waiting sends no code.
         _ if status == StatusCode::GATEWAY_TIMEOUT => OrderEnd::Unknown(why),
-        _ => OrderEnd::Refused(why),
+        _ => OrderEnd::Refused(why.into()),
     }
 }
 

@@ -17,6 +17,7 @@ use super::evidence::missing_evidence;
 use super::history::ClusterEvent;
 use super::members::check_bootstrap;
 use super::outage::Writes;
+use super::refusal::{Refusal, refuse};
 use super::settings::{Mode, Settings};
 use super::state::{
     ControlState, ElectedPrimary, HandoverKind, Member, OrderOutcome, TIMELINES_MAX, TimelineRecord,
@@ -27,8 +28,8 @@ use super::state::{
 pub enum Applied {
     /// The state has changed.
     Done,
-    /// The state has not changed. The text says why.
-    Refused(String),
+    /// The state has not changed.
+    Refused(Refusal),
     /// The order was applied before, with this outcome.
     Repeated(OrderOutcome),
 }
@@ -42,9 +43,6 @@ impl fmt::Display for Applied {
         }
     }
 }
-
-/// Why a command is refused, as a sentence.
-pub(super) type Refusal = String;
 
 /// The content of [`Command::Elect`].
 struct ProposedElection<'a> {
@@ -151,7 +149,7 @@ impl ControlState {
         waits_for_first_copy: bool,
     ) -> Result<(), Refusal> {
         if !self.cluster.is_empty() {
-            return Err(format!("cluster {} has been bootstrapped already", self.cluster));
+            return refuse(format!("cluster {} has been bootstrapped already", self.cluster));
         }
         check_bootstrap(members, settings)?;
         cluster.clone_into(&mut self.cluster);
@@ -205,16 +203,16 @@ impl ControlState {
         let &ProposedElection { after, primary, sync, sync_version, reports, proof, not_gathered } =
             election;
         if after != self.elected.epoch {
-            return Err(not_current(after, self.elected.epoch));
+            return refuse(not_current(after, self.elected.epoch));
         }
         if let Some(present) = self.elected.primary {
-            return Err(format!("{present} is the elected primary already"));
+            return refuse(format!("{present} is the elected primary already"));
         }
         if sync_version != self.sync.version {
-            return Err(SYNC_HAS_CHANGED.into());
+            return Err(Refusal::SyncHasChanged);
         }
         if !self.keeps_data(primary) {
-            return Err(format!("{primary} is not a data member"));
+            return refuse(format!("{primary} is not a data member"));
         }
         let reuses_epoch = !rules.new_epoch_per_election() && self.has_had_primary();
         let epoch = if reuses_epoch { after } else { after.next() };
@@ -224,7 +222,7 @@ impl ControlState {
             self.check_evidence(election, rules)?;
         } else if *proof == FencingProof::StandbysDetached {
             // This proof holds only together with the evidence that is not checked here.
-            return Err("a failover with data loss accepted has to wait for the lease".into());
+            return refuse("a failover with data loss accepted has to wait for the lease");
         }
         if forced || self.may_lose_commits(election) {
             self.last_lossy_epoch = epoch;
@@ -279,10 +277,10 @@ impl ControlState {
             return Ok(());
         }
         let Some(Some(position)) = reports.get(&primary) else {
-            return Err(format!("{primary} has not reported its WAL position"));
+            return refuse(format!("{primary} has not reported its WAL position"));
         };
         if let Some(missing) = missing_evidence(self, primary, reports, proof, rules) {
-            return Err(missing.to_string());
+            return refuse(missing.to_string());
         }
         let more_advanced = reports
             .iter()
@@ -291,7 +289,7 @@ impl ControlState {
         let ranks_correctly = rules.elect_most_advanced() && rules.rank_by_flush_lsn();
         match more_advanced {
             Some((node, _)) if ranks_correctly => {
-                Err(format!("{node} has more WAL than {primary}"))
+                refuse(format!("{node} has more WAL than {primary}"))
             }
             Some(_) | None => Ok(()),
         }
@@ -307,27 +305,27 @@ impl ControlState {
         rules: Rules,
     ) -> Result<(), Refusal> {
         if sync.epoch != epoch {
-            return Err(format!(
+            return refuse(format!(
                 "the synchronous standbys are those of epoch {}, not {}",
                 sync.epoch.0, epoch.0
             ));
         }
         let allowed = self.least_confirmations(rules)..=self.confirmations();
         if !allowed.contains(&sync.confirmations) {
-            return Err(format!(
+            return refuse(format!(
                 "commits have to wait for {} standbys, not {}",
                 self.confirmations(),
                 sync.confirmations
             ));
         }
         if sync.standbys.contains(&primary) {
-            return Err(format!("{primary} is the primary and cannot be its own standby"));
+            return refuse(format!("{primary} is the primary and cannot be its own standby"));
         }
         if let Some(node) = sync.standbys.iter().find(|node| !self.is_candidate(**node)) {
-            return Err(format!("{node} may not become primary, so no commit can rely on it"));
+            return refuse(format!("{node} may not become primary, so no commit can rely on it"));
         }
         if sync.standbys.len() < sync.confirmations as usize {
-            return Err("there are fewer synchronous standbys than required confirmations".into());
+            return refuse("there are fewer synchronous standbys than required confirmations");
         }
         Ok(())
     }
@@ -342,16 +340,16 @@ impl ControlState {
     ) -> Result<(), Refusal> {
         let primary = self.require_current_epoch(epoch)?;
         let Some(&origin) = history.last() else {
-            return Err("the timeline history is empty".into());
+            return refuse("the timeline history is empty");
         };
         if self.system_id.is_some_and(|known| known != system_id) {
-            return Err(format!(
+            return refuse(format!(
                 "its database has the system identifier {}, which is not that of this cluster",
                 system_id.0
             ));
         }
         if origin.epoch != epoch {
-            return Err(format!(
+            return refuse(format!(
                 "timeline {} was created in epoch {}, not in epoch {}",
                 origin.timeline.0, origin.epoch.0, epoch.0
             ));
@@ -359,13 +357,13 @@ impl ControlState {
         // The data directory of an earlier cluster has epochs that this cluster has not reached
         // yet.
         if let Some(later) = history.iter().find(|earlier| earlier.epoch > epoch) {
-            return Err(format!(
+            return refuse(format!(
                 "its history has timeline {} of epoch {}, which is later than epoch {}",
                 later.timeline.0, later.epoch.0, epoch.0
             ));
         }
         if self.timelines.contains_key(&epoch) {
-            return Err(format!("the promotion in epoch {} is recorded already", epoch.0));
+            return refuse(format!("the promotion in epoch {} is recorded already", epoch.0));
         }
         let is_adopted = self.system_id.is_some() && !self.has_had_primary();
         // In quorum-sync mode no client connects before the standbys have it, as after `initdb`.
@@ -403,14 +401,14 @@ impl ControlState {
     ) -> Result<(), Refusal> {
         let primary = self.require_current_epoch(epoch)?;
         if version != self.sync.version {
-            return Err(SYNC_HAS_CHANGED.into());
+            return Err(Refusal::SyncHasChanged);
         }
         let checked = self.check_sync(target, primary, epoch, rules);
         if rules.never_degrade_to_async() {
             checked?;
         }
         if self.sync.target() == Some(target) {
-            return Err("these are the synchronous standbys already".into());
+            return refuse("these are the synchronous standbys already");
         }
         if !rules.keep_old_sync_set_until_settled() {
             self.sync.configs.clear();
@@ -424,10 +422,10 @@ impl ControlState {
     fn settle_sync(&mut self, epoch: Epoch, version: u64) -> Result<(), Refusal> {
         self.require_current_epoch(epoch)?;
         if version != self.sync.version {
-            return Err(SYNC_HAS_CHANGED.into());
+            return Err(Refusal::SyncHasChanged);
         }
         if !self.sync.is_joint() {
-            return Err("no change of the synchronous standbys is pending".into());
+            return refuse("no change of the synchronous standbys is pending");
         }
         let target = self.sync.configs.pop();
         self.sync.configs = target.into_iter().collect();
@@ -471,7 +469,7 @@ impl ControlState {
         position: WalPosition,
     ) -> Result<(), Refusal> {
         if epoch != self.elected.epoch || self.recorded_position >= Some(position) {
-            return Err("a newer WAL position is recorded already".into());
+            return refuse("a newer WAL position is recorded already");
         }
         self.recorded_position = Some(position);
         Ok(())
@@ -496,9 +494,9 @@ impl ControlState {
     /// made for an earlier epoch are refused here.
     pub(super) fn require_current_epoch(&self, epoch: Epoch) -> Result<NodeId, Refusal> {
         if epoch != self.elected.epoch {
-            return Err(not_current(epoch, self.elected.epoch));
+            return refuse(not_current(epoch, self.elected.epoch));
         }
-        self.elected.primary.ok_or_else(|| format!("epoch {} has ended", epoch.0))
+        self.elected.primary.ok_or_else(|| format!("epoch {} has ended", epoch.0).into())
     }
 
     /// Whether an operator accepted that the election after `epoch` may lose commits.
@@ -511,8 +509,6 @@ impl ControlState {
             })
     }
 }
-
-const SYNC_HAS_CHANGED: &str = "the synchronous standbys have changed in the meantime";
 
 fn not_current(epoch: Epoch, current: Epoch) -> String {
     format!("the current epoch is {}, not {}", current.0, epoch.0)

@@ -153,12 +153,12 @@ impl ControlState {
 impl OrderOutcome {
     /// The outcome in one word, and the text that comes with it.
     #[must_use]
-    pub fn parts(&self) -> (&'static str, &str) {
+    pub fn parts(&self) -> (&'static str, String) {
         match self {
-            Self::Pending => ("in progress", ""),
-            Self::Done(what) => ("done", what),
-            Self::Refused(why) => ("refused", why),
-            Self::Unknown(why) => ("unknown", why),
+            Self::Pending => ("in progress", String::new()),
+            Self::Done(what) => ("done", what.clone()),
+            Self::Refused(why) => ("refused", why.to_string()),
+            Self::Unknown(why) => ("unknown", why.clone()),
         }
     }
 }

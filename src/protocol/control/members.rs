@@ -7,19 +7,12 @@ use crate::address::Address;
 use crate::ids::{Epoch, NodeId, StoreId};
 use crate::rules::Rules;
 
-use super::apply::Refusal;
 use super::command::MemberChange;
 use super::history::ClusterEvent;
 use super::names::check_names;
+use super::refusal::{Refusal, refuse};
 use super::settings::{Mode, Settings};
 use super::state::{ControlState, Member, MemberKind, MemberTags, OrderOutcome};
-
-/// Why `quorum-sync` is refused, and a removal that would leave too few members for it.
-pub const TOO_FEW_FOR_QUORUM_SYNC: &str =
-    "quorum-sync needs two members that have the data and may become primary";
-/// Why the removal of the last possible primary is refused.
-pub const NO_CANDIDATE_LEFT: &str =
-    "no member that has the data and may become primary would be left";
 
 /// PostgreSQL's limit for `recovery_min_apply_delay` is a little above this.
 const DELAY_SECONDS_MAX: u32 = 24 * 86_400;
@@ -141,12 +134,12 @@ impl ControlState {
         member: &Member,
     ) -> Result<OrderOutcome, Refusal> {
         if self.removed_members.contains(&node) {
-            return Err(format!(
+            return refuse(format!(
                 "{node} was a member before and was removed; choose a number that was never used"
             ));
         }
         if self.members.contains_key(&node) {
-            return Err(format!("{node} is a member already"));
+            return refuse(format!("{node} is a member already"));
         }
         if member.kind == MemberKind::Data {
             check_postgres_address(node, member)?;
@@ -171,7 +164,7 @@ impl ControlState {
     pub(super) fn join(&mut self, epoch: Epoch, node: NodeId) -> Result<(), Refusal> {
         self.require_current_epoch(epoch)?;
         if !self.joining.remove(&node) {
-            return Err(format!("{node} is not a new member that still has to catch up"));
+            return refuse(format!("{node} is not a new member that still has to catch up"));
         }
         let what = format!("{node} has caught up with the primary");
         self.note(ClusterEvent::MemberCaughtUp { node: node.to_string() }, what);
@@ -201,36 +194,32 @@ impl ControlState {
         node: NodeId,
         rules: Rules,
     ) -> Result<OrderOutcome, Refusal> {
-        let Some(member) = self.members.get(&node) else {
-            return Err(format!("{node} is not a member"));
-        };
+        let member = self.members.get(&node).ok_or(Refusal::NotAMember(node))?;
         let has_data = member.kind == MemberKind::Data && !self.joining.contains(&node);
         let may_be_needed = self.has_no_primary() && self.system_id.is_some() && has_data;
         if may_be_needed && rules.refuse_to_remove_last_primary() {
-            return Err(format!(
+            return refuse(format!(
                 "the cluster has no primary, and the next one may need the WAL of {node}; try \
                  again after the failover, or run `pg_replica failover --accept-data-loss`"
             ));
         }
         if self.elected.primary == Some(node) && rules.refuse_to_remove_primary() {
-            return Err(format!("{node} is the primary; switch over to another member first"));
+            return Err(Refusal::IsPrimary(node));
         }
-        if let Some(handover) = self.handover.as_ref().filter(|h| h.to == Some(node)) {
-            return Err(format!("{node} is to become primary: {handover} is in progress"));
-        }
+        self.require_no_handover_to(node)?;
         let left = self.may_vote().iter().filter(|other| **other != node).count();
         if left < 3 && left.is_multiple_of(2) && !member.tags.no_vote {
-            return Err(format!(
+            return refuse(format!(
                 "without {node} the cluster would have {left} voters and tolerate no failure; add \
                  a replacement first"
             ));
         }
         let others = self.joined_candidates().filter(|other| *other != node).count();
         if self.settings.mode == Mode::QuorumSync && others < 2 {
-            return Err(TOO_FEW_FOR_QUORUM_SYNC.into());
+            return Err(Refusal::TooFewForQuorumSync);
         }
         if others == 0 {
-            return Err(NO_CANDIDATE_LEFT.into());
+            return Err(Refusal::NoCandidateLeft);
         }
         self.forget_member(node, format!("{node} was removed"));
         Ok(OrderOutcome::Done(format!("{node} was removed")))
@@ -256,7 +245,7 @@ impl ControlState {
         postgres: &str,
     ) -> Result<(), Refusal> {
         let Some(present) = self.members.get(&node).filter(|member| member.address == from) else {
-            return Err(format!("the recorded address of {node} is not {from} any more"));
+            return refuse(format!("the recorded address of {node} is not {from} any more"));
         };
         let mut what = format!("{node} has moved from {from} to {}", reachable_address(address)?);
         let mut next = Member { address: address.to_owned(), ..present.clone() };
@@ -276,14 +265,14 @@ impl ControlState {
         node: NodeId,
         change: &MemberChange,
     ) -> Result<OrderOutcome, Refusal> {
-        let Some(present) = self.members.get(&node) else {
-            return Err(format!("{node} is not a member"));
-        };
+        let present = self.members.get(&node).ok_or(Refusal::NotAMember(node))?;
         if present.kind == MemberKind::Witness && change.postgres.is_some() {
-            return Err(format!("{node} is a witness and has no PostgreSQL"));
+            return refuse(format!("{node} is a witness and has no PostgreSQL"));
         }
         if *change == MemberChange::default() {
-            return Err(format!("the order changes nothing; name an address or a tag of {node}"));
+            return refuse(format!(
+                "the order changes nothing; name an address or a tag of {node}"
+            ));
         }
         let mut next = present.clone();
         next.name = change.name.clone().or(next.name);
@@ -314,7 +303,7 @@ impl ControlState {
         let needed = if mode == Mode::QuorumSync { 2 } else { 1 };
         let tags = [("no_failover", change.no_failover), ("no_vote", change.no_vote)];
         if let Some((tag, _)) = tags.iter().find(|(_, it)| *it == Some(true) && others < needed) {
-            return Err(format!(
+            return refuse(format!(
                 "{node} cannot get the tag {tag}: too few other members may become primary \
                  ({others}; {mode} needs {needed})"
             ));
@@ -334,18 +323,23 @@ impl ControlState {
     fn check_loss_of_vote(&self, node: NodeId) -> Result<(), Refusal> {
         // An election may choose the last primary whatever its tags are.
         if self.elected.last_primary == Some(node) {
-            return Err(format!("{node} is the primary; switch over to another member first"));
+            return Err(Refusal::IsPrimary(node));
         }
-        if let Some(handover) = self.handover.as_ref().filter(|it| it.to == Some(node)) {
-            return Err(format!("{node} is to become primary: {handover} is in progress"));
-        }
+        self.require_no_handover_to(node)?;
         if self.may_vote().len() == 3 {
-            return Err(format!(
+            return refuse(format!(
                 "without the vote of {node} the cluster would have 2 voters and tolerate no \
                  failure; give another member a vote first"
             ));
         }
         Ok(())
+    }
+
+    fn require_no_handover_to(&self, node: NodeId) -> Result<(), Refusal> {
+        let handover = self.handover.as_ref().filter(|it| it.to == Some(node));
+        handover.map_or(Ok(()), |it| {
+            refuse(format!("{node} is to become primary: {it} is in progress"))
+        })
     }
 
     fn even_number_of_voters(&self) -> Option<String> {
@@ -368,15 +362,15 @@ pub(super) fn check_bootstrap(
     settings.check()?;
     let voters = members.values().filter(|member| !member.tags.no_vote).count();
     if voters.is_multiple_of(2) {
-        return Err(format!(
+        return refuse(format!(
             "the cluster has {voters} voters, and an even number tolerates no more failures than \
              one voter fewer; add a witness, or leave one member out"
         ));
     }
     let candidates = members.values().filter(|member| member.is_candidate());
     match (candidates.count(), settings.mode) {
-        (0, _) => return Err("no member may become primary".into()),
-        (1, Mode::QuorumSync) => return Err(TOO_FEW_FOR_QUORUM_SYNC.into()),
+        (0, _) => return refuse("no member may become primary"),
+        (1, Mode::QuorumSync) => return Err(Refusal::TooFewForQuorumSync),
         (_, Mode::Async | Mode::QuorumSync) => {}
     }
     check_identities(members)
@@ -388,7 +382,7 @@ fn check_postgres_address(node: NodeId, member: &Member) -> Result<(), Refusal> 
     let postgres = reachable_address(&member.postgres)?;
     let is_remote = member.address.parse().is_ok_and(|node: Address| !node.is_loopback());
     if postgres.is_loopback() && is_remote {
-        return Err(format!(
+        return refuse(format!(
             "the other members cannot reach the PostgreSQL of {node} at {postgres}; use an address \
              of its host"
         ));
@@ -399,7 +393,7 @@ fn check_postgres_address(node: NodeId, member: &Member) -> Result<(), Refusal> 
 fn reachable_address(text: &str) -> Result<Address, Refusal> {
     let address: Address = text.parse().map_err(|why| format!("the address {text:?} {why}"))?;
     if address.is_unspecified() {
-        return Err(format!("nobody can connect to {address}; use an address of the host"));
+        return refuse(format!("nobody can connect to {address}; use an address of the host"));
     }
     Ok(address)
 }
@@ -407,16 +401,18 @@ fn reachable_address(text: &str) -> Result<Address, Refusal> {
 fn check_tags(node: NodeId, member: &Member) -> Result<(), Refusal> {
     let MemberTags { no_vote, delay_seconds, .. } = member.tags;
     if no_vote && member.kind == MemberKind::Witness {
-        return Err(format!("{node} is a witness, which does nothing but vote; remove it instead"));
+        return refuse(format!(
+            "{node} is a witness, which does nothing but vote; remove it instead"
+        ));
     }
     if delay_seconds > 0 && !no_vote {
-        return Err(format!(
+        return refuse(format!(
             "{node} can have a delay only with the tag no_vote, or a failover might wait for it; \
              change both in one command"
         ));
     }
     if delay_seconds > DELAY_SECONDS_MAX {
-        return Err(format!("a delay can be at most {DELAY_SECONDS_MAX} seconds (24 days)"));
+        return refuse(format!("a delay can be at most {DELAY_SECONDS_MAX} seconds (24 days)"));
     }
     Ok(())
 }
@@ -430,10 +426,10 @@ fn check_identities(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
         if member.store_id == StoreId::default() {
             // I8: without a store ID, a member that lost its disk could not be told from the one
             // that voted.
-            return Err(format!("{node} has no store ID; start its node first"));
+            return refuse(format!("{node} has no store ID; start its node first"));
         }
         if let Some(other) = addresses.insert(&member.address, node) {
-            return Err(format!(
+            return refuse(format!(
                 "{other} and {node} have the same node address, {}; give each member its own",
                 member.address
             ));
@@ -441,7 +437,7 @@ fn check_identities(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
         if member.kind == MemberKind::Data
             && let Some(other) = servers.insert(&member.postgres, node)
         {
-            return Err(format!(
+            return refuse(format!(
                 "{other} and {node} have the same PostgreSQL address, {}; give each member its own",
                 member.postgres
             ));

@@ -22,6 +22,7 @@ mod names;
 mod orders;
 mod outage;
 mod parameters;
+mod refusal;
 mod removal;
 mod rights;
 mod settings;
@@ -38,13 +39,12 @@ pub use command::{
 pub use evidence::{MissingEvidence, Positions, holds_without, missing_evidence};
 pub use history::{ClusterEvent, HistoryEntry};
 pub use lost_majority::Recovery;
-pub use members::{NO_CANDIDATE_LEFT, TOO_FEW_FOR_QUORUM_SYNC};
 pub use names::{MemberNames, check_name, default_name};
-pub use orders::NO_SWITCHOVER_SCHEDULED;
 pub use outage::Writes;
 pub use parameters::{
     HIDDEN_VALUE, OWN_PARAMETERS, check_parameter, is_own_parameter, runs_programs,
 };
+pub use refusal::Refusal;
 pub use rights::{ANYBODY, AccessRole, Author, Credential, Grant};
 pub use settings::{Mode, Settings, SettingsChange, Timing};
 pub use snapshot::{FORMAT, SnapshotError, decode, encode};

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use crate::address::Address;
 use crate::ids::NodeId;
 
-use super::apply::Refusal;
 use super::state::{ControlState, Member};
 
 /// Long enough for a label of DNS, and for what a replacement appends to it.
@@ -17,7 +16,7 @@ const NAME_MAX: usize = 80;
 
 /// Whether a member can have this name. A name must not look like a number, so that every word
 /// means one member.
-pub fn check_name(name: &str) -> Result<(), Refusal> {
+pub fn check_name(name: &str) -> Result<(), String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     let is_word = name.starts_with(|first: char| first.is_ascii_alphanumeric());
     if !is_word || name.len() > NAME_MAX || !name.bytes().all(is_allowed) {
@@ -42,7 +41,7 @@ pub fn default_name(address: &Address, is_taken: impl Fn(&str) -> bool) -> Optio
 }
 
 /// Refuses a name that is invalid, or that two members have.
-pub(super) fn check_names(members: &BTreeMap<NodeId, Member>) -> Result<(), Refusal> {
+pub(super) fn check_names(members: &BTreeMap<NodeId, Member>) -> Result<(), String> {
     let mut owners = BTreeMap::new();
     for (node, name) in members.iter().filter_map(|(node, it)| Some((node, it.name.as_ref()?))) {
         check_name(name)?;
@@ -58,7 +57,7 @@ pub(super) fn check_names(members: &BTreeMap<NodeId, Member>) -> Result<(), Refu
 
 impl ControlState {
     /// The member that has this name. A number, such as `n2` or `2`, need not be a member's.
-    pub fn node_called(&self, name: &str) -> Result<NodeId, Refusal> {
+    pub fn node_called(&self, name: &str) -> Result<NodeId, String> {
         let named = self.members.iter().find(|(_, member)| member.name.as_deref() == Some(name));
         named.map(|(node, _)| *node).or(name.parse().ok()).ok_or_else(|| {
             let all: Vec<String> = self.members.keys().map(ToString::to_string).collect();

@@ -7,20 +7,17 @@
 use crate::ids::{CommandId, Epoch, NodeId, UnixTime};
 use crate::rules::Rules;
 
-use super::apply::{Applied, Refusal};
+use super::apply::Applied;
 use super::command::{EndReason, Order};
 use super::history::ClusterEvent;
-use super::members::TOO_FEW_FOR_QUORUM_SYNC;
 use super::parameters::change_parameters;
+use super::refusal::{Refusal, refuse};
 use super::rights::Author;
 use super::settings::{Mode, SettingsChange};
 use super::state::{
     ControlState, Handover, HandoverKind, MemberKind, ORDERS_MAX, OrderOutcome, OrderRecord,
     ScheduledSwitchover,
 };
-
-/// Why a cancellation is refused.
-pub const NO_SWITCHOVER_SCHEDULED: &str = "no switchover is scheduled";
 
 /// How many IDs are kept of orders whose outcomes were dropped.
 const FORGOTTEN_ORDERS_MAX: usize = 256;
@@ -51,27 +48,23 @@ impl ControlState {
             return answer;
         }
         if id.wall_ms().saturating_sub(self.latest_time(at).0) > ID_AHEAD_MAX_MS {
-            return Applied::Refused(format!(
+            return Applied::Refused(Refusal::Other(format!(
                 "the order ID {} contains a time more than a year after {at}; correct the clock of \
                  the client, or leave the ID out",
                 id.0
-            ));
+            )));
         }
         let allowed = by.map_or(Ok(()), |by| self.require(order.needs(), &by.credential));
-        let result = allowed.and_then(|()| self.carry_out_or_defer(id, order, rules));
-        let outcome = match &result {
-            Ok(outcome) => outcome.clone(),
-            Err(why) => OrderOutcome::Refused(why.clone()),
-        };
+        let result = allowed
+            .map_err(Refusal::Other)
+            .and_then(|()| self.carry_out_or_defer(id, order, rules));
+        let outcome = result.clone().unwrap_or_else(OrderOutcome::Refused);
         let record =
             OrderRecord { id, order: order.clone(), by: by.map(Author::to_string), outcome };
         self.note_order(&record);
         self.version += 1;
         self.remember_order(record, at);
-        match result {
-            Ok(_) => Applied::Done,
-            Err(why) => Applied::Refused(why),
-        }
+        result.map_or_else(Applied::Refused, |_| Applied::Done)
     }
 
     pub(super) fn carry_out(
@@ -112,10 +105,10 @@ impl ControlState {
             if known.order == *order {
                 return Some(Applied::Repeated(known.outcome.clone()));
             }
-            return Some(Applied::Refused(format!(
+            return Some(Applied::Refused(Refusal::Other(format!(
                 "the order ID {} belongs to another order ({}); use a new ID",
                 id.0, known.order
-            )));
+            ))));
         }
         let is_too_old = self.newest_expired_order_at(at) >= Some(id);
         (is_too_old || self.forgotten_orders.contains(&id)).then(|| {
@@ -142,13 +135,15 @@ impl ControlState {
         to: Option<NodeId>,
     ) -> Result<OrderOutcome, Refusal> {
         if !self.has_had_primary() {
-            return Err("the cluster has had no primary yet; wait for the first one".into());
+            return refuse("the cluster has had no primary yet; wait for the first one");
         }
         if let Some(other) = &self.handover {
-            return Err(format!("another order is in progress: {other}; wait until it has ended"));
+            return refuse(format!(
+                "another order is in progress: {other}; wait until it has ended"
+            ));
         }
         if kind == HandoverKind::Switchover && self.has_no_primary() {
-            return Err("the cluster has no primary to switch over from; use a failover".into());
+            return refuse("the cluster has no primary to switch over from; use a failover");
         }
         if let Some(to) = to {
             self.check_candidate(to)?;
@@ -173,7 +168,7 @@ impl ControlState {
     fn cancel_switchover(&mut self, id: Option<CommandId>) -> Result<OrderOutcome, Refusal> {
         let is_meant = |known: &mut ScheduledSwitchover| id.is_none_or(|id| known.id == id);
         let scheduled = self.scheduled_switchover.take_if(is_meant);
-        let scheduled = scheduled.ok_or(NO_SWITCHOVER_SCHEDULED)?;
+        let scheduled = scheduled.ok_or(Refusal::NoSwitchoverScheduled)?;
         Ok(OrderOutcome::Done(format!("the switchover {scheduled} was cancelled")))
     }
 
@@ -185,11 +180,11 @@ impl ControlState {
         scheduled: CommandId,
     ) -> Result<OrderOutcome, Refusal> {
         let Some(due) = self.scheduled_switchover.take_if(|known| known.id == scheduled) else {
-            return Err("this switchover was cancelled, or has begun already".into());
+            return refuse("this switchover was cancelled, or has begun already");
         };
         match (due.from, self.elected.primary) {
             (Some(from), Some(primary)) if from != primary => {
-                Err(format!("{primary} is the primary, not {from}"))
+                refuse(format!("{primary} is the primary, not {from}"))
             }
             _ => self.begin_handover(id, HandoverKind::Switchover, due.to),
         }
@@ -197,17 +192,17 @@ impl ControlState {
 
     fn check_candidate(&self, node: NodeId) -> Result<(), Refusal> {
         match self.members.get(&node) {
-            None => Err(format!("{node} is not a member")),
+            None => Err(Refusal::NotAMember(node)),
             Some(_) if self.elected.primary == Some(node) => {
-                Err(format!("{node} is the primary already"))
+                refuse(format!("{node} is the primary already"))
             }
             Some(member) if member.kind == MemberKind::Witness => {
-                Err(format!("{node} is a witness and has no data, so it cannot become primary"))
+                refuse(format!("{node} is a witness and has no data, so it cannot become primary"))
             }
-            Some(member) if member.tags.no_vote => Err(format!(
+            Some(member) if member.tags.no_vote => refuse(format!(
                 "{node} has the tag no_vote; remove the tag before you make it primary"
             )),
-            Some(member) if member.no_failover => Err(format!(
+            Some(member) if member.no_failover => refuse(format!(
                 "{node} has the tag no_failover; remove the tag before you make it primary"
             )),
             Some(_) => Ok(()),
@@ -228,7 +223,7 @@ impl ControlState {
             let id = handover.id;
             self.handover = None;
             let why = format!("the primary failed before the switchover: {why}");
-            self.record_outcome(id, OrderOutcome::Refused(why));
+            self.record_outcome(id, OrderOutcome::refused(why));
         }
     }
 
@@ -249,10 +244,10 @@ impl ControlState {
             return;
         };
         let outcome = match handover.to {
-            Some(to) if to != primary => OrderOutcome::Refused(format!(
+            Some(to) if to != primary => OrderOutcome::refused(format!(
                 "{primary} became primary instead, because {to} had less WAL or did not respond"
             )),
-            None if handover.former == Some(primary) => OrderOutcome::Refused(format!(
+            None if handover.former == Some(primary) => OrderOutcome::refused(format!(
                 "{primary} became primary again, because no other member could take over"
             )),
             Some(_) | None => OrderOutcome::Done(format!("{primary} is primary")),
@@ -268,7 +263,7 @@ impl ControlState {
         outcome: &OrderOutcome,
     ) -> Result<(), Refusal> {
         let Some(handover) = self.handover.take_if(|handover| handover.id == id) else {
-            return Err(format!("order {} is not in progress", id.0));
+            return Err(Refusal::NotInProgress(id));
         };
         let outcome = match outcome {
             OrderOutcome::Refused(why) if handover.begun => OrderOutcome::Unknown(format!(
@@ -287,7 +282,7 @@ impl ControlState {
     fn set_paused(&mut self, paused: bool) -> Result<OrderOutcome, Refusal> {
         if self.settings.paused == paused {
             let state = if paused { "paused already" } else { "not paused" };
-            return Err(format!("automatic failover is {state}"));
+            return refuse(format!("automatic failover is {state}"));
         }
         self.settings.paused = paused;
         self.settings.version += 1;
@@ -298,7 +293,7 @@ impl ControlState {
 
     fn configure(&mut self, change: &SettingsChange) -> Result<OrderOutcome, Refusal> {
         if change.expected_version.is_some_and(|v| v != self.settings.version) {
-            return Err(format!(
+            return refuse(format!(
                 "the settings were changed in the meantime and have version {} now; read them \
                  again",
                 self.settings.version
@@ -312,7 +307,7 @@ impl ControlState {
         }
         if let Some(mode) = change.mode {
             if mode == Mode::QuorumSync && self.joined_candidates().count() < 2 {
-                return Err(TOO_FEW_FOR_QUORUM_SYNC.into());
+                return Err(Refusal::TooFewForQuorumSync);
             }
             next.mode = mode;
         }
@@ -337,7 +332,7 @@ impl ControlState {
             order: order.to_string(),
             by: by.clone(),
             outcome: word.into(),
-            message: message.into(),
+            message,
         };
         let by = by.as_deref().unwrap_or("somebody");
         let what = match outcome {
@@ -352,8 +347,7 @@ impl ControlState {
     pub(super) fn record_outcome(&mut self, id: CommandId, outcome: OrderOutcome) {
         let Some(known) = self.orders.iter_mut().find(|known| known.id == id) else { return };
         let (word, message) = outcome.parts();
-        let event =
-            ClusterEvent::OrderEnded { id: id.0, outcome: word.into(), message: message.into() };
+        let event = ClusterEvent::OrderEnded { id: id.0, outcome: word.into(), message };
         let what = format!("the order \"{}\" has ended: {outcome}", known.order);
         known.outcome = outcome;
         self.note(event, what);

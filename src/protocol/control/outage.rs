@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::Epoch;
 
-use super::apply::Refusal;
 use super::history::ClusterEvent;
+use super::refusal::Refusal;
 use super::state::ControlState;
 
 /// Whether clients can commit.

@@ -6,8 +6,6 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use super::apply::Refusal;
-
 /// PostgreSQL parameters that the node sets itself, because replication, fencing or failover relies
 /// on them. Operators cannot change them.
 pub const OWN_PARAMETERS: &[&str] = &[
@@ -143,7 +141,7 @@ pub fn check_parameter(name: &str, value: &str) -> Result<(), String> {
 pub(super) fn change_parameters(
     parameters: &mut BTreeMap<String, String>,
     changes: &BTreeMap<String, Option<String>>,
-) -> Result<(), Refusal> {
+) -> Result<(), String> {
     for (name, value) in changes {
         parameters.retain(|known, _| !known.eq_ignore_ascii_case(name));
         let Some(value) = value else { continue };

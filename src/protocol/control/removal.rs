@@ -5,8 +5,8 @@
 use crate::ids::{CommandId, NodeId};
 use crate::rules::Rules;
 
-use super::apply::Refusal;
 use super::command::{MemberChange, Order};
+use super::refusal::Refusal;
 use super::state::{ControlState, OrderOutcome, OrderRecord};
 
 impl ControlState {
@@ -45,10 +45,10 @@ impl ControlState {
         rules: Rules,
     ) -> Result<(), Refusal> {
         let Some((known, node)) = self.pending_removal().filter(|(known, _)| known.id == id) else {
-            return Err(format!("order {} is not in progress", id.0));
+            return Err(Refusal::NotInProgress(id));
         };
         let outcome = if is_needed {
-            OrderOutcome::Refused(format!(
+            OrderOutcome::refused(format!(
                 "nothing was changed: {node} is still needed to confirm commits; repair or replace \
                  the standbys that are down or far behind (see `pg_replica status`)"
             ))
@@ -64,7 +64,7 @@ impl ControlState {
     pub(super) fn refuse_pending_removals(&mut self) {
         while let Some((&OrderRecord { id, .. }, _)) = self.pending_removal() {
             let why = "nothing was changed: a new primary is being elected; try again afterwards";
-            self.record_outcome(id, OrderOutcome::Refused(why.into()));
+            self.record_outcome(id, OrderOutcome::refused(why));
         }
     }
 }

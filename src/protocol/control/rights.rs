@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::certificate_names::{operator_name, parse_member_name};
 
-use super::apply::Refusal;
 use super::command::{OperatorRequest, Order};
+use super::refusal::{Refusal, refuse};
 use super::state::{ControlState, OrderOutcome};
 
 /// The name under which callers without any credential get a role.
@@ -207,24 +207,24 @@ impl ControlState {
     pub(super) fn grant(&mut self, name: &str, grant: &Grant) -> Result<OrderOutcome, Refusal> {
         let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_');
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_plain) {
-            return Err("a name has only small letters, digits, dots, `-` and `_`".into());
+            return refuse("a name has only small letters, digits, dots, `-` and `_`");
         }
         if parse_member_name(name).is_some() {
-            return Err(format!("{name} is the name of a member, which has its rights as such"));
+            return refuse(format!("{name} is the name of a member, which has its rights as such"));
         }
         if name == ANYBODY && *grant != (Grant { role: AccessRole::Viewer, token_hash: None }) {
-            return Err(format!("{ANYBODY} can have only the role viewer, and no token"));
+            return refuse(format!("{ANYBODY} can have only the role viewer, and no token"));
         }
         if let Some(hash) = &grant.token_hash {
             if hash.len() != 64 || !hash.bytes().all(|it| matches!(it, b'a'..=b'f' | b'0'..=b'9')) {
-                return Err("the hash of a token is its SHA-256, in 64 hexadecimal digits".into());
+                return refuse("the hash of a token is its SHA-256, in 64 hexadecimal digits");
             }
             if let Some(other) = self.token_named_by(hash).filter(|other| *other != name) {
-                return Err(format!("this token has the name {other} already"));
+                return refuse(format!("this token has the name {other} already"));
             }
         }
         if self.grants.len() >= GRANTS_MAX && !self.grants.contains_key(name) {
-            return Err(format!("the cluster keeps at most {GRANTS_MAX} grants; revoke some"));
+            return refuse(format!("the cluster keeps at most {GRANTS_MAX} grants; revoke some"));
         }
         self.grants.insert(name.to_owned(), grant.clone());
         Ok(OrderOutcome::Done(format!("{name} has the role {}", grant.role)))
@@ -235,7 +235,7 @@ impl ControlState {
             Some(grant) => {
                 Ok(OrderOutcome::Done(format!("{name} has lost the role {}", grant.role)))
             }
-            None => Err("this name has no role; `pg_replica rights list` shows the names".into()),
+            None => refuse("this name has no role; `pg_replica rights list` shows the names"),
         }
     }
 

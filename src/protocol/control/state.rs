@@ -15,6 +15,7 @@ use super::command::{EndReason, Order};
 use super::history::HistoryEntry;
 use super::lost_majority::Recovery;
 use super::outage::Writes;
+use super::refusal::Refusal;
 use super::rights::Grant;
 
 /// How many orders are kept with their outcomes. An older order is answered with "unknown".
@@ -239,10 +240,17 @@ pub enum OrderOutcome {
     Pending,
     /// It was carried out, once.
     Done(String),
-    /// It was not carried out and will not be. The text says why.
-    Refused(String),
+    /// It was not carried out and will not be.
+    Refused(Refusal),
     /// It may have been carried out, or may still take effect. The text says what is known.
     Unknown(String),
+}
+
+impl OrderOutcome {
+    /// The order is refused for a reason that is only shown to people.
+    pub fn refused(why: impl Into<String>) -> Self {
+        Self::Refused(Refusal::Other(why.into()))
+    }
 }
 
 impl fmt::Display for OrderOutcome {

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{Epoch, NodeId};
 
-use super::apply::Refusal;
 use super::history::ClusterEvent;
+use super::refusal::{Refusal, refuse};
 use super::state::ControlState;
 
 /// The longest value of a label in Kubernetes.
 const ZONE_MAX: usize = 63;
 
 /// Whether a zone can have this name.
-pub fn check_zone(zone: &str) -> Result<(), Refusal> {
+pub fn check_zone(zone: &str) -> Result<(), String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     if (1..=ZONE_MAX).contains(&zone.len()) && zone.bytes().all(is_allowed) {
         return Ok(());
@@ -74,7 +74,7 @@ impl ControlState {
     ) -> Result<(), Refusal> {
         self.require_current_epoch(epoch)?;
         if let Some(relay) = relays.values().find(|relay| relays.contains_key(relay)) {
-            return Err(format!("{relay} cannot be a relay and have one"));
+            return refuse(format!("{relay} cannot be a relay and have one"));
         }
         self.relays.clone_from(relays);
         Ok(())

@@ -143,9 +143,10 @@ impl Answers {
                 (Some(_), Some(OrderOutcome::Pending)) if settled => {
                     format!("order {id} is still pending at the end of the run")
                 }
+                // Over HTTP, the operator gets only the text of a refusal.
                 (Some(OrderAnswer::Known(answer)), recorded)
                     if *answer != OrderOutcome::Pending
-                        && recorded.is_some_and(|recorded| recorded != answer) =>
+                        && recorded.is_some_and(|recorded| recorded.parts() != answer.parts()) =>
                 {
                     format!(
                         "order {id} was answered with {answer:?}, but is recorded as {recorded:?}"

@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use pg_replica_protocol::control::{
-    Mode, NO_CANDIDATE_LEFT, OrderOutcome, TOO_FEW_FOR_QUORUM_SYNC,
-};
+use pg_replica_protocol::control::{Mode, OrderOutcome, Refusal};
 use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::NodeId;
 
@@ -106,8 +104,10 @@ impl Order {
     #[must_use]
     pub fn instead_of_removal(new: NodeId, end: &OrderOutcome) -> Option<Self> {
         let OrderOutcome::Refused(why) = end else { return None };
-        let for_want_of_others =
-            [TOO_FEW_FOR_QUORUM_SYNC, NO_CANDIDATE_LEFT].iter().any(|known| why.contains(known));
+        // Over HTTP, the operator gets only the text.
+        let texts =
+            [Refusal::TooFewForQuorumSync, Refusal::NoCandidateLeft].map(|it| it.to_string());
+        let for_want_of_others = texts.contains(&why.to_string());
         for_want_of_others.then(|| Self::allow_failover(new))
     }
 

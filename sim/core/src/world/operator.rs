@@ -219,8 +219,8 @@ impl World {
         let call = self.exchange.operator_call(Endpoint::Host(node), node, request, limit);
         OrderAnswer::Known(match call.await {
             Ok(Response::Accepted(what)) => OrderOutcome::Done(what),
-            Ok(Response::Refused(why)) => OrderOutcome::Refused(why),
-            Err(why) if !why.outcome_unknown() => OrderOutcome::Refused(why.to_string()),
+            Ok(Response::Refused(why)) => OrderOutcome::refused(why),
+            Err(why) if !why.outcome_unknown() => OrderOutcome::refused(why.to_string()),
             Ok(_) | Err(_) => return OrderAnswer::Unknown,
         })
     }

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use axum::http::{Method, StatusCode};
-use pg_replica_protocol::control::{
-    Command, MemberChange, MemberKind, Mode, NO_SWITCHOVER_SCHEDULED, Order,
-};
+use pg_replica_protocol::control::{Command, MemberChange, MemberKind, Mode, Order, Refusal};
 use pg_replica_protocol::ha::Event;
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 use pg_replica_protocol::postgres::Observation;
@@ -64,7 +62,7 @@ async fn a_switchover_is_scheduled_as_in_patroni() {
     assert_eq!(api.get("/cluster").await.1["scheduled_switchover"], shown);
     assert_eq!(api.request(Method::DELETE, "/switchover", "").await.0, StatusCode::OK);
     assert_eq!(api.backend.ordered()[1], Order::CancelSwitchover { scheduled: None });
-    *api.backend.end.lock().unwrap() = Some(OrderEnd::Refused(NO_SWITCHOVER_SCHEDULED.into()));
+    *api.backend.end.lock().unwrap() = Some(OrderEnd::Refused(Refusal::NoSwitchoverScheduled));
     let (status, body) = api.request(Method::DELETE, "/switchover", "").await;
     assert_eq!((status, &body["code"]), (StatusCode::NOT_FOUND, &json!("not_found")));
 }

@@ -77,7 +77,8 @@ async fn a_request_to_one_member_reaches_it_and_must_not_be_repeated() {
 #[tokio::test]
 async fn the_client_learns_how_an_order_ended_whatever_the_message_says() {
     let api = TestApi::new(&TestNode::primary(), 1_001);
-    for end in [OrderEnd::Done, OrderEnd::Refused, OrderEnd::NotAccepted, OrderEnd::Unknown] {
+    let refused = |why: String| OrderEnd::Refused(why.into());
+    for end in [OrderEnd::Done, refused, OrderEnd::NotAccepted, OrderEnd::Unknown] {
         let end = end("the same words".into());
         *api.backend.end.lock().unwrap() = Some(end.clone());
         assert_eq!(send(&api, Pause(true)).await, end);

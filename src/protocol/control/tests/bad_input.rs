@@ -63,7 +63,10 @@ fn an_id_of_the_far_future_is_refused_before_anything_is_written() {
     let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
     let before = control.clone();
     let answer = give(&mut control, CommandId((1 << 53) - 1).wall_ms(), NOW_MS);
-    assert!(matches!(&answer, Applied::Refused(why) if why.contains("clock")), "{answer}");
+    assert!(
+        matches!(&answer, Applied::Refused(why) if why.to_string().contains("clock")),
+        "{answer}"
+    );
     assert_eq!(control, before);
 }
 

@@ -48,7 +48,7 @@ pub(super) fn assert_done(control: &mut ControlState, command: &Command) {
 #[track_caller]
 pub(super) fn assert_refused(control: &mut ControlState, command: &Command, part: &str) {
     match control.apply(command, UnixTime(1), Rules::ALL_KEPT) {
-        Applied::Refused(why) => assert!(why.contains(part), "{why:?} lacks {part:?}"),
+        Applied::Refused(why) => assert!(why.to_string().contains(part), "`{why}` lacks {part:?}"),
         other @ (Applied::Done | Applied::Repeated(_)) => panic!("{command}: {other}"),
     }
 }

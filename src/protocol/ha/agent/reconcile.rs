@@ -326,7 +326,7 @@ impl Situation<'_> {
             "{} did not shut down cleanly, so it restarts and stands for election",
             self.me
         );
-        Command::EndHandover { id, outcome: OrderOutcome::Refused(why) }
+        Command::EndHandover { id, outcome: OrderOutcome::refused(why) }
     }
 
     fn keep_primary(&self, epoch: Epoch) -> NextStep {

@@ -33,7 +33,7 @@ impl Coordinator {
         };
         (now.since(self.handover_since?) > limit).then(|| Command::EndHandover {
             id: handover.id,
-            outcome: OrderOutcome::Refused(self.why_not_handed_over(now, handover.to)),
+            outcome: OrderOutcome::refused(self.why_not_handed_over(now, handover.to)),
         })
     }
 
