@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pg_replica_host::OsClock;
 use pg_replica_host::postgres::OsPostgres;
-use pg_replica_node::api::{Backend, OrderEnd, StatusBoard};
+use pg_replica_node::api::{Backend, OrderEnd, StatusBoard, WaitUntil};
 use pg_replica_node::env::{Clock, Postgres};
 use pg_replica_protocol::control::{Credential, Order};
 use pg_replica_protocol::ha::{Forecaster, Report, Role};
@@ -165,7 +165,8 @@ async fn switch_over(board: &StatusBoard, backend: &dyn Backend, to: Option<Node
     let node = board.snapshot().node;
     tracing::info!(%node, "shutting down: {node} is the primary and switches over first");
     let by = Some(Credential::Node(format!("{node}, which is shutting down")).into());
-    let order = backend.execute_order(backend.new_order_id(), Order::Switchover { to }, by);
+    let id = backend.new_order_id();
+    let order = backend.send_order(id, Order::Switchover { to }, by, WaitUntil::Ended);
     let end = tokio::select! {
         end = order => end,
         () = no_progress(board) => {

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use pg_replica_protocol::control::{Applied, Command, ControlState, OrderOutcome};
+use pg_replica_protocol::control::{Applied, Command, ControlState};
 use pg_replica_protocol::ha::{Action, Core, Event, Lease, Operation, RaftView, Report, Role};
-use pg_replica_protocol::ids::{CommandId, Epoch, Moment, NodeId, UnixTime};
+use pg_replica_protocol::ids::{Epoch, Moment, NodeId, UnixTime};
 use pg_replica_protocol::postgres::Observation;
 use pg_replica_protocol::rules::Rules;
 use tokio::sync::broadcast;
@@ -177,12 +177,6 @@ impl StatusBoard {
             let _ =
                 self.changes.send(last.change_to(Role::Idle, last.control.elected.epoch, reason));
         }
-    }
-
-    /// How an order ended, as far as this member has applied it.
-    #[must_use]
-    pub fn outcome_of(&self, id: CommandId) -> Option<OrderOutcome> {
-        self.snapshot().control.outcome_of(id).cloned()
     }
 
     /// Counts an order that was sent through this member, by its outcome.

@@ -4,12 +4,11 @@
 //! control state executes an ID only once. So if a response is lost, the order is sent again under
 //! the same ID until its outcome is known. Requests go through the same [`Network`] as Raft.
 
-use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use derive_more::Display;
 use futures_util::future::BoxFuture;
 use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::control::{
@@ -46,21 +45,26 @@ const RECOVER_DEADLINE: Duration = Duration::from_secs(30);
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The beginning of the message if this member reaches no Raft leader.
-pub const NO_LEADER_ACCEPTED: &str = "no Raft leader accepted the order";
+const NO_LEADER_ACCEPTED: &str = "no Raft leader accepted the order";
 
 /// How an order ended, for the client that sent it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Display)]
 pub enum OrderEnd {
     /// The order was executed.
+    #[display("done: {_0}")]
     Done(String),
     /// The order was not executed and will not be.
+    #[display("refused: {_0}")]
     Refused(Refusal),
     /// The order was not executed, for a reason that is not about the order itself. Another member
     /// or a later attempt may succeed.
+    #[display("refused: {_0}")]
     NotAccepted(String),
     /// The outcome is not known. The client may send the same order with the same ID again.
+    #[display("outcome unknown: {_0}")]
     Unknown(String),
     /// The cluster has accepted the order, and the client did not want to wait for its outcome.
+    #[display("in progress")]
     InProgress,
 }
 
@@ -77,16 +81,13 @@ impl OrderEnd {
     }
 }
 
-impl fmt::Display for OrderEnd {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Done(what) => write!(f, "done: {what}"),
-            Self::Refused(why) => write!(f, "refused: {why}"),
-            Self::NotAccepted(why) => write!(f, "refused: {why}"),
-            Self::Unknown(why) => write!(f, "outcome unknown: {why}"),
-            Self::InProgress => f.write_str("in progress"),
-        }
-    }
+/// For what a client waits after it has sent an order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WaitUntil {
+    /// The cluster has accepted the order.
+    Accepted,
+    /// The outcome is known.
+    Ended,
 }
 
 /// What the Raft leader knows about the members.
@@ -106,28 +107,18 @@ pub trait Backend: Send + Sync + 'static {
     fn wall_ms(&self) -> u64;
     /// An ID for a new order.
     fn new_order_id(&self) -> CommandId;
-    /// Sends an order to the Raft leader and waits for its outcome. `by`: who gives it.
-    fn execute_order(
+    /// Sends an order to the Raft leader. `by`: who gives it.
+    fn send_order(
         &self,
         id: CommandId,
         order: Order,
         by: Option<Author>,
-    ) -> BoxFuture<'_, OrderEnd>;
-    /// Sends an order to the Raft leader and waits until the cluster has accepted it.
-    fn begin_order(
-        &self,
-        id: CommandId,
-        order: Order,
-        by: Option<Author>,
+        until: WaitUntil,
     ) -> BoxFuture<'_, OrderEnd>;
     /// Asks the Raft leader for the members' last reports. An error says why it did not respond.
     fn reports(&self) -> BoxFuture<'_, Result<LeaderReports, String>>;
     /// Asks a member to restart, reload or reinitialize its PostgreSQL.
-    fn operator_request(
-        &self,
-        node: NodeId,
-        operator_request: OperatorRequest,
-    ) -> BoxFuture<'_, OrderEnd>;
+    fn operator_request(&self, node: NodeId, request: OperatorRequest) -> BoxFuture<'_, OrderEnd>;
     /// Asks the remaining members to go on without a lost majority.
     fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderEnd>;
     /// Whether this host accepts the new settings. An error says why not.
@@ -158,9 +149,17 @@ pub type HistoryReader =
 pub type SettingsCheck =
     Arc<dyn Fn(SettingsChange) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-impl<Rt, N, C, R> fmt::Debug for ClusterClient<Rt, N, C, R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Operator")
+/// How far an order is known to have got. Later attempts cannot take that back.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reached {
+    NotSent,
+    MaybeSent,
+    Accepted,
+}
+
+impl Reached {
+    fn timeout(self) -> Duration {
+        if self == Self::NotSent { ACCEPT_TIMEOUT } else { OUTCOME_TIMEOUT }
     }
 }
 
@@ -168,13 +167,12 @@ impl<Rt, N, C, R> fmt::Debug for ClusterClient<Rt, N, C, R> {
 enum Attempt {
     /// The order has ended.
     Ended(OrderEnd),
-    /// The leader accepted the order. Its outcome should appear in the control state within this
-    /// time.
-    Accepted(Duration),
-    /// The leader may have accepted the order.
-    Uncertain(String),
-    /// The leader did not accept the order, or there is no leader.
-    NotAccepted(String),
+    /// The leader has applied the order. The control state will show whether it has ended.
+    Applied,
+    /// The leader has had the order before, and is still at work on it.
+    Pending,
+    /// The leader has not confirmed the order, for this reason.
+    Failed(Reached, String),
 }
 
 impl<Rt, N, C, R> ClusterClient<Rt, N, C, R>
@@ -187,16 +185,8 @@ where
     /// A client that reads this member's `board` and sends requests through its `network`.
     #[must_use]
     pub fn new(board: Arc<StatusBoard>, network: N, clock: C, entropy: R) -> Self {
-        let history_reader = None;
-        Self {
-            board,
-            network,
-            clock,
-            entropy,
-            settings_check: None,
-            history_reader,
-            runtime: PhantomData,
-        }
+        let (settings_check, history_reader, runtime) = (None, None, PhantomData);
+        Self { board, network, clock, entropy, settings_check, history_reader, runtime }
     }
 
     /// The same client with a check that new settings must pass before they are ordered. A witness
@@ -229,107 +219,72 @@ where
         self.clock.sleep_until(self.clock.now() + span).await;
     }
 
-    /// Sends the order until its outcome is known or the time is up. `pending` is the answer for a
-    /// client that does not wait for the outcome of an accepted order.
+    /// Sends the order until the client knows what it waits for, or the time is up.
     async fn send_until_settled(
         &self,
         id: CommandId,
         command: &Command,
-        pending: Option<OrderEnd>,
+        until: WaitUntil,
     ) -> OrderEnd {
-        let snapshot = self.board.snapshot();
-        if snapshot.control.cluster.is_empty() {
-            return OrderEnd::NotAccepted(format!(
-                "{NO_LEADER_ACCEPTED}: {} is not a member of a running cluster yet; send the order \
-                 to a member, or wait for the bootstrap",
-                snapshot.node
-            ));
-        }
-        let mut began = self.clock.now();
-        let (mut accepted, mut is_recorded) = (false, false);
+        let (mut reached, mut since) = (Reached::NotSent, self.clock.now());
         let mut last = String::from("there is no Raft leader");
-        loop {
-            let limit = if accepted { OUTCOME_TIMEOUT } else { ACCEPT_TIMEOUT };
-            if self.clock.now().since(began) >= limit {
-                break;
-            }
+        while self.clock.now().since(since) < reached.timeout() {
             // The leader no longer answers a member that this order has removed.
-            if is_recorded && let Some(end) = self.board.outcome_of(id).and_then(settled) {
+            if reached == Reached::Accepted
+                && let Some(end) = self.end_of(id)
+            {
                 return end;
             }
-            match self.send(command).await {
+            let repeat_after = match self.send(command).await {
                 Attempt::Ended(end) => return end,
-                Attempt::Accepted(timeout) => {
-                    if let Some(end) = pending {
-                        return end;
-                    }
-                    (accepted, is_recorded) = (true, true);
-                    if timeout == PENDING_TIMEOUT {
-                        // The leader has the order and will end it, however long that takes.
-                        began = self.clock.now();
-                    }
-                    if let Some(end) = self.await_outcome(id, timeout).await {
-                        return end;
-                    }
-                }
-                Attempt::Uncertain(why) => {
-                    accepted = true;
-                    last = why;
+                Attempt::Failed(this_time, why) => {
+                    (reached, last) = (reached.max(this_time), why);
                     self.pause(CHECK_INTERVAL * 2).await;
+                    continue;
                 }
-                Attempt::NotAccepted(why) => {
-                    last = why;
-                    self.pause(CHECK_INTERVAL * 2).await;
+                Attempt::Applied => APPLY_TIMEOUT,
+                Attempt::Pending => {
+                    // The leader will end the order, however long that takes.
+                    since = self.clock.now();
+                    PENDING_TIMEOUT
                 }
+            };
+            reached = Reached::Accepted;
+            if until == WaitUntil::Accepted {
+                return OrderEnd::InProgress;
+            }
+            if let Some(end) = self.await_outcome(id, repeat_after).await {
+                return end;
             }
         }
-        if accepted {
-            OrderEnd::Unknown(format!(
+        match reached {
+            Reached::NotSent => OrderEnd::NotAccepted(format!("{NO_LEADER_ACCEPTED}: {last}")),
+            Reached::MaybeSent | Reached::Accepted => OrderEnd::Unknown(format!(
                 "the outcome of order {} is unknown ({last}); repeat the order with the same id to \
                  learn the outcome, it will not be executed twice",
                 id.0
-            ))
-        } else {
-            OrderEnd::NotAccepted(format!("{NO_LEADER_ACCEPTED}: {last}"))
+            )),
         }
-    }
-
-    async fn send_and_log(
-        &self,
-        id: CommandId,
-        order: Order,
-        by: Option<Author>,
-        pending: Option<OrderEnd>,
-    ) -> OrderEnd {
-        let of = by.as_ref().map(|by| format!(" of {by}")).unwrap_or_default();
-        let command = Command::Operate { id, order: order.clone(), by };
-        let end = self.send_until_settled(id, &command, pending).await;
-        tracing::info!(id = id.0, "order `{order}`{of}: {end}");
-        self.board.count_order(end.label());
-        end
     }
 
     /// Sends the order to the Raft leader once. Other members would refuse it.
     async fn send(&self, command: &Command) -> Attempt {
         let leader = match self.leader() {
             Ok(leader) => leader,
-            Err(why) => return Attempt::NotAccepted(why),
+            Err(why) => return Attempt::Failed(Reached::NotSent, why),
         };
         let request = Request::Propose(Box::new(command.clone()));
+        let maybe_sent = |why| Attempt::Failed(Reached::MaybeSent, why);
         match self.network.call(&leader, request, REQUEST_DEADLINE).await {
-            // The control state will show whether the order has ended or has only begun.
-            Ok(Response::Proposed(Applied::Done)) => Attempt::Accepted(APPLY_TIMEOUT),
+            Ok(Response::Proposed(Applied::Done)) => Attempt::Applied,
             Ok(Response::Proposed(Applied::Refused(why))) => Attempt::Ended(OrderEnd::Refused(why)),
-            Ok(Response::Proposed(Applied::Repeated(OrderOutcome::Pending))) => {
-                Attempt::Accepted(PENDING_TIMEOUT)
-            }
             Ok(Response::Proposed(Applied::Repeated(outcome))) => {
-                settled(outcome).map_or(Attempt::Accepted(PENDING_TIMEOUT), Attempt::Ended)
+                settled(outcome).map_or(Attempt::Pending, Attempt::Ended)
             }
-            Ok(Response::Refused(why)) => Attempt::Uncertain(format!("{}: {why}", leader.node)),
-            Ok(_) => Attempt::Uncertain(unexpected_response(leader.node)),
-            Err(why) if why.outcome_unknown() => Attempt::Uncertain(why.to_string()),
-            Err(why) => Attempt::NotAccepted(why.to_string()),
+            Ok(Response::Refused(why)) => maybe_sent(format!("{}: {why}", leader.node)),
+            Ok(_) => maybe_sent(unexpected_response(leader.node)),
+            Err(why) if why.outcome_unknown() => maybe_sent(why.to_string()),
+            Err(why) => Attempt::Failed(Reached::NotSent, why.to_string()),
         }
     }
 
@@ -351,12 +306,17 @@ where
     async fn await_outcome(&self, id: CommandId, timeout: Duration) -> Option<OrderEnd> {
         let limit = self.clock.now() + timeout;
         while self.clock.now() < limit {
-            if let Some(end) = self.board.outcome_of(id).and_then(settled) {
+            if let Some(end) = self.end_of(id) {
                 return Some(end);
             }
             self.pause(CHECK_INTERVAL).await;
         }
         None
+    }
+
+    /// How an order ended, as far as this member has applied it.
+    fn end_of(&self, id: CommandId) -> Option<OrderEnd> {
+        settled(self.board.snapshot().control.outcome_of(id)?.clone())
     }
 }
 
@@ -394,26 +354,33 @@ where
         CommandId::fresh(now.0, self.entropy.next_u64())
     }
 
-    fn execute_order(
+    fn send_order(
         &self,
         id: CommandId,
         order: Order,
         by: Option<Author>,
+        until: WaitUntil,
     ) -> BoxFuture<'_, OrderEnd> {
-        self.send_and_log(id, order, by, None).boxed()
-    }
-
-    fn begin_order(
-        &self,
-        id: CommandId,
-        order: Order,
-        by: Option<Author>,
-    ) -> BoxFuture<'_, OrderEnd> {
-        self.send_and_log(id, order, by, Some(OrderEnd::InProgress)).boxed()
+        Box::pin(async move {
+            let of = by.as_ref().map(|by| format!(" of {by}")).unwrap_or_default();
+            let command = Command::Operate { id, order: order.clone(), by };
+            let end = if self.board.snapshot().control.cluster.is_empty() {
+                OrderEnd::NotAccepted(format!(
+                    "{NO_LEADER_ACCEPTED}: {} is not a member of a running cluster yet; send the \
+                     order to a member, or wait for the bootstrap",
+                    self.board.snapshot().node
+                ))
+            } else {
+                self.send_until_settled(id, &command, until).await
+            };
+            tracing::info!(id = id.0, "order `{order}`{of}: {end}");
+            self.board.count_order(end.label());
+            end
+        })
     }
 
     fn reports(&self) -> BoxFuture<'_, Result<LeaderReports, String>> {
-        async move {
+        Box::pin(async move {
             let leader = self.leader()?;
             match self.network.call(&leader, Request::Reports, REPORTS_DEADLINE).await {
                 Ok(Response::Reports { heard, obstacle: election_obstacle }) => {
@@ -423,27 +390,20 @@ where
                 Ok(_) => Err(unexpected_response(leader.node)),
                 Err(why) => Err(why.to_string()),
             }
-        }
-        .boxed()
+        })
     }
 
-    fn operator_request(
-        &self,
-        node: NodeId,
-        operator_request: OperatorRequest,
-    ) -> BoxFuture<'_, OrderEnd> {
-        async move {
+    fn operator_request(&self, node: NodeId, request: OperatorRequest) -> BoxFuture<'_, OrderEnd> {
+        Box::pin(async move {
             let Some(peer) = self.member(node) else {
                 return OrderEnd::Refused(Refusal::NotAMember(node));
             };
-            self.ask_member(&peer, Request::OperatorRequest(operator_request), REQUEST_DEADLINE)
-                .await
-        }
-        .boxed()
+            self.ask_member(&peer, Request::OperatorRequest(request), REQUEST_DEADLINE).await
+        })
     }
 
     fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderEnd> {
-        async move {
+        Box::pin(async move {
             let decider = request.decider(&self.board.snapshot().control);
             let Some(peer) = decider.and_then(|node| self.member(node)) else {
                 return OrderEnd::Refused("no member with data would remain".into());
@@ -451,14 +411,13 @@ where
             // Its store ID has changed if it has just decided the same for somebody else.
             let peer = Peer { store_id: StoreId::default(), ..peer };
             self.ask_member(&peer, Request::Recover(request), RECOVER_DEADLINE).await
-        }
-        .boxed()
+        })
     }
 
     fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), String>> {
         match &self.settings_check {
             Some(check) => check(change),
-            None => async { Ok(()) }.boxed(),
+            None => Box::pin(async { Ok(()) }),
         }
     }
 
@@ -468,13 +427,13 @@ where
             None => {
                 let node = self.board.snapshot().node;
                 let why = format!("{node} is a witness and has no event log; ask another member");
-                async move { Err(why) }.boxed()
+                Box::pin(async { Err(why) })
             }
         }
     }
 
     fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, Result<StoreId, String>> {
-        async move {
+        Box::pin(async move {
             let peer = Peer { node, address, store_id: StoreId::default() };
             match self.network.call(&peer, Request::Hello, REQUEST_DEADLINE).await {
                 Ok(Response::Hello { store_id, .. }) => Ok(store_id),
@@ -487,7 +446,6 @@ where
                 )),
                 Err(why) => Err(format!("{why} (address {})", peer.address)),
             }
-        }
-        .boxed()
+        })
     }
 }

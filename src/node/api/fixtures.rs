@@ -32,7 +32,9 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tower::ServiceExt;
 
-use crate::api::{Access, Backend, Caller, LeaderReports, OrderEnd, StatusBoard, router};
+use crate::api::{
+    Access, Backend, Caller, LeaderReports, OrderEnd, StatusBoard, WaitUntil, router,
+};
 use crate::certificate_authority::SharedSecret;
 use crate::http::serve;
 use crate::net::Certificates;
@@ -363,25 +365,19 @@ impl Backend for FakeBackend {
         CommandId(4711)
     }
 
-    fn execute_order(
+    fn send_order(
         &self,
         id: CommandId,
         order: Order,
         _by: Option<Author>,
+        until: WaitUntil,
     ) -> BoxFuture<'_, OrderEnd> {
         self.orders.lock().unwrap().push((id, order));
-        let end = self.end.lock().unwrap().clone();
+        let end = match until {
+            WaitUntil::Accepted => Some(OrderEnd::InProgress),
+            WaitUntil::Ended => self.end.lock().unwrap().clone(),
+        };
         async move { end.unwrap_or(OrderEnd::Done("executed".into())) }.boxed()
-    }
-
-    fn begin_order(
-        &self,
-        id: CommandId,
-        order: Order,
-        _by: Option<Author>,
-    ) -> BoxFuture<'_, OrderEnd> {
-        self.orders.lock().unwrap().push((id, order));
-        async { OrderEnd::InProgress }.boxed()
     }
 
     fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>> {

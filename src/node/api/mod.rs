@@ -52,8 +52,7 @@ use axum::{Extension, Router};
 pub use access::{Access, Caller, token_hash};
 pub use board::{BY_SNAPSHOT, Snapshot, StatusBoard};
 pub use cluster_client::{
-    Backend, ClusterClient, HistoryReader, LeaderReports, NO_LEADER_ACCEPTED, OrderEnd,
-    SettingsCheck,
+    Backend, ClusterClient, HistoryReader, LeaderReports, OrderEnd, SettingsCheck, WaitUntil,
 };
 pub use counters::Counters;
 pub use role_change::RoleChange;

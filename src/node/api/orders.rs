@@ -19,7 +19,7 @@ use serde_json::{Map, Value, json};
 
 use crate::runtime::RecoverRequest;
 
-use super::cluster_client::{Backend, OrderEnd};
+use super::cluster_client::{Backend, OrderEnd, WaitUntil};
 use super::response::{ApiError, ErrorCode, json_response};
 use super::{ApiState, Shared, rights, settings};
 
@@ -386,7 +386,9 @@ async fn record_request(
     let answered_at = api.board.snapshot().leader_answered_at;
     if answered_at.is_some_and(|at| api.backend.now().since(at) < LEADER_SILENCE_MAX) {
         let order = Order::RecordRequest { node, request, outcome };
-        api.backend.begin_order(api.backend.new_order_id(), order, Some(by)).await;
+        api.backend
+            .send_order(api.backend.new_order_id(), order, Some(by), WaitUntil::Accepted)
+            .await;
     } else {
         tracing::warn!("the history lacks `{request} {node}` of {by}: no Raft leader answers");
     }
@@ -566,11 +568,8 @@ pub(super) async fn execute(
 ) -> Result<Response, ApiError> {
     rights::require(api, order.needs(), &delivery.by)?;
     let (id, wait, by) = (delivery.id, delivery.wait, Some(delivery.by));
-    let end = if wait {
-        api.backend.execute_order(id, order, by).await
-    } else {
-        api.backend.begin_order(id, order, by).await
-    };
+    let until = if wait { WaitUntil::Ended } else { WaitUntil::Accepted };
+    let end = api.backend.send_order(id, order, by, until).await;
     let refused = |code, message| ApiError { code, message, id: Some(id.0) };
     match end {
         OrderEnd::Done(text) => {

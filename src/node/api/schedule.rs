@@ -4,12 +4,12 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Author, Credential, Order};
+use pg_replica_protocol::control::{Credential, Order};
 
 use crate::env::Clock;
 
 use super::board::{Snapshot, StatusBoard};
-use super::cluster_client::{Backend, OrderEnd};
+use super::cluster_client::{Backend, OrderEnd, WaitUntil};
 use super::orders::slot_lost_by_switchover;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,17 +32,14 @@ pub async fn begin_scheduled_switchovers(
         } else {
             "the time of the scheduled switchover has come"
         };
-        match backend.execute_order(backend.new_order_id(), order, by()).await {
+        let by = Some(Credential::Node("the schedule".into()).into());
+        match backend.send_order(backend.new_order_id(), order, by, WaitUntil::Ended).await {
             end @ (OrderEnd::Done(_) | OrderEnd::InProgress) => tracing::info!("{what}: {end}"),
             end @ (OrderEnd::Refused(_) | OrderEnd::NotAccepted(_) | OrderEnd::Unknown(_)) => {
                 tracing::warn!("{what}: {end}")
             }
         }
     }
-}
-
-fn by() -> Option<Author> {
-    Some(Credential::Node("the schedule".into()).into())
 }
 
 fn order_that_is_due(snapshot: &Snapshot, wall_ms: u64) -> Option<Order> {

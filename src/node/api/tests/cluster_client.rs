@@ -9,6 +9,7 @@ use pg_replica_protocol::control::{Applied, Order, OrderOutcome, OrderRecord};
 use pg_replica_protocol::ha::{Event, RaftView};
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId};
 
+use crate::api::WaitUntil::{Accepted, Ended};
 use crate::api::{Backend, ClusterClient, OrderEnd, StatusBoard};
 use crate::env::{Clock, Entropy, Incoming, Network, NetworkError, Peer};
 use crate::runtime::wire;
@@ -122,7 +123,7 @@ async fn an_order_goes_to_the_raft_leader_and_its_outcome_is_read_from_the_own_c
         proposed(Applied::Done)
     });
     apply_outcome(&mut setup.node, OrderOutcome::Done("n2 is primary of e2".into()));
-    let end = setup.client.execute_order(ID, SWITCH, None).await;
+    let end = setup.client.send_order(ID, SWITCH, None, Ended).await;
     assert_eq!(end, OrderEnd::Done("n2 is primary of e2".into()));
     assert_eq!(setup.network.asked.lock().unwrap().len(), 1);
     assert_eq!(setup.node.board.counters().orders.get("done"), Some(&1));
@@ -135,7 +136,7 @@ async fn if_the_own_control_state_lags_the_order_is_sent_again_under_the_same_id
         2 | 3 => repeated(OrderOutcome::Pending),
         _ => repeated(OrderOutcome::Refused("no standby was ready in time".into())),
     });
-    let end = setup.client.execute_order(ID, SWITCH, None).await;
+    let end = setup.client.send_order(ID, SWITCH, None, Ended).await;
     assert_eq!(end, OrderEnd::Refused("no standby was ready in time".into()));
     assert_eq!(setup.network.asked.lock().unwrap().len(), 4);
 }
@@ -152,14 +153,14 @@ async fn a_member_learns_the_outcome_of_its_own_removal() {
         }
         apply_outcome(&mut node, OrderOutcome::Done("removed".into()));
     };
-    let (end, ()) = tokio::join!(client.execute_order(ID, SWITCH, None), removal);
+    let (end, ()) = tokio::join!(client.send_order(ID, SWITCH, None, Ended), removal);
     assert_eq!(end, OrderEnd::Done("removed".into()));
 }
 
 #[tokio::test]
 async fn a_refusal_is_final_at_once() {
     let setup = setup(|_, _, _| proposed(Applied::Refused("paused already".into())));
-    let end = setup.client.execute_order(ID, Order::Pause, None).await;
+    let end = setup.client.send_order(ID, Order::Pause, None, Ended).await;
     assert_eq!(end, OrderEnd::Refused("paused already".into()));
     assert_eq!(setup.network.asked.lock().unwrap().len(), 1);
 }
@@ -167,31 +168,31 @@ async fn a_refusal_is_final_at_once() {
 #[tokio::test]
 async fn after_a_lost_response_the_outcome_is_found_out_or_reported_as_unknown() {
     let silent = setup(|_, peer, _| Err(NetworkError::TimedOut(peer.node)));
-    let end = silent.client.execute_order(ID, SWITCH, None).await;
+    let end = silent.client.send_order(ID, SWITCH, None, Ended).await;
     let OrderEnd::Unknown(why) = end else { panic!("{end:?}") };
     assert!(why.contains("order 5") && why.contains("same id"), "{why}");
     let recovers = setup(|turn, peer, _| match turn {
         1 => Err(NetworkError::TimedOut(peer.node)),
         _ => repeated(OrderOutcome::Done("n2 is primary of e2".into())),
     });
-    let end = recovers.client.execute_order(ID, SWITCH, None).await;
+    let end = recovers.client.send_order(ID, SWITCH, None, Ended).await;
     assert_eq!(end, OrderEnd::Done("n2 is primary of e2".into()));
 }
 
 #[tokio::test]
 async fn an_order_that_no_leader_accepted_is_refused_and_not_unknown() {
     let unreachable = setup(|_, peer, _| Err(NetworkError::Unreachable(peer.node)));
-    let end = unreachable.client.execute_order(ID, SWITCH, None).await;
+    let end = unreachable.client.send_order(ID, SWITCH, None, Ended).await;
     let OrderEnd::NotAccepted(why) = end else { panic!("{end:?}") };
     assert!(why.starts_with("no Raft leader accepted the order: "), "{why}");
     let mut leaderless = setup(|_, _, _| panic!("there is no leader to send a request to"));
     leaderless.node.step(1_100, Event::Raft(RaftView::default()));
-    let end = leaderless.client.execute_order(ID, SWITCH, None).await;
+    let end = leaderless.client.send_order(ID, SWITCH, None, Ended).await;
     assert!(matches!(end, OrderEnd::NotAccepted(_)), "{end:?}");
     let board = Arc::new(StatusBoard::new(NodeId(1), "test", Moment::default()));
     let no_member =
         ClusterClient::new(board, unreachable.network, JumpingClock::default(), FixedEntropy);
-    let end = no_member.execute_order(ID, SWITCH, None).await;
+    let end = no_member.send_order(ID, SWITCH, None, Ended).await;
     let OrderEnd::NotAccepted(why) = end else { panic!("{end:?}") };
     assert!(why.contains("not a member of a running cluster yet"), "{why}");
 }
@@ -199,7 +200,7 @@ async fn an_order_that_no_leader_accepted_is_refused_and_not_unknown() {
 #[tokio::test]
 async fn a_client_can_leave_as_soon_as_the_cluster_has_accepted_the_order() {
     let setup = setup(|_, _, _| Ok(wire::Response::Proposed(Applied::Done)));
-    assert_eq!(setup.client.begin_order(ID, SWITCH, None).await, OrderEnd::InProgress);
+    assert_eq!(setup.client.send_order(ID, SWITCH, None, Accepted).await, OrderEnd::InProgress);
 }
 
 #[tokio::test]
@@ -211,7 +212,7 @@ async fn an_order_follows_a_new_raft_leader() {
     });
     let board = setup.node.board.clone();
     let mut node = setup.node;
-    let order = setup.client.execute_order(ID, SWITCH, None);
+    let order = setup.client.send_order(ID, SWITCH, None, Ended);
     let elects = async {
         for _ in 0..10 {
             tokio::task::yield_now().await;
