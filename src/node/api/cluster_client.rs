@@ -118,9 +118,13 @@ pub trait Backend: Send + Sync + 'static {
     /// Asks the Raft leader for the members' last reports. An error says why it did not respond.
     fn reports(&self) -> BoxFuture<'_, Result<LeaderReports, String>>;
     /// Asks a member to restart, reload or reinitialize its PostgreSQL.
-    fn operator_request(&self, node: NodeId, request: OperatorRequest) -> BoxFuture<'_, OrderEnd>;
+    fn operator_request(
+        &self,
+        node: NodeId,
+        request: OperatorRequest,
+    ) -> BoxFuture<'_, OrderOutcome>;
     /// Asks the remaining members to go on without a lost majority.
-    fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderEnd>;
+    fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderOutcome>;
     /// Whether this host accepts the new settings. An error says why not.
     fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), String>>;
     /// The cluster's history from the event log of this host's PostgreSQL: the last `limit` events,
@@ -289,16 +293,16 @@ where
     }
 
     /// Sends a request that does not go through Raft.
-    async fn ask_member(&self, peer: &Peer, request: Request<Rt>, limit: Duration) -> OrderEnd {
+    async fn ask_member(&self, peer: &Peer, request: Request<Rt>, limit: Duration) -> OrderOutcome {
         let node = peer.node;
         match self.network.call(peer, request, limit).await {
-            Ok(Response::Accepted(what)) => OrderEnd::Done(what),
-            Ok(Response::Refused(why)) => OrderEnd::Refused(why.into()),
-            Ok(_) => OrderEnd::Refused(unexpected_response(node).into()),
-            Err(why) if why.outcome_unknown() => {
-                OrderEnd::Unknown(format!("{why}; whether {node} executes the request is unknown"))
-            }
-            Err(why) => OrderEnd::Refused(why.to_string().into()),
+            Ok(Response::Accepted(what)) => OrderOutcome::Done(what),
+            Ok(Response::Refused(why)) => OrderOutcome::refused(why),
+            Ok(_) => OrderOutcome::refused(unexpected_response(node)),
+            Err(why) if why.outcome_unknown() => OrderOutcome::Unknown(format!(
+                "{why}; whether {node} executes the request is unknown"
+            )),
+            Err(why) => OrderOutcome::refused(why.to_string()),
         }
     }
 
@@ -393,20 +397,24 @@ where
         })
     }
 
-    fn operator_request(&self, node: NodeId, request: OperatorRequest) -> BoxFuture<'_, OrderEnd> {
+    fn operator_request(
+        &self,
+        node: NodeId,
+        request: OperatorRequest,
+    ) -> BoxFuture<'_, OrderOutcome> {
         Box::pin(async move {
             let Some(peer) = self.member(node) else {
-                return OrderEnd::Refused(Refusal::NotAMember(node));
+                return OrderOutcome::Refused(Refusal::NotAMember(node));
             };
             self.ask_member(&peer, Request::OperatorRequest(request), REQUEST_DEADLINE).await
         })
     }
 
-    fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderEnd> {
+    fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderOutcome> {
         Box::pin(async move {
             let decider = request.decider(&self.board.snapshot().control);
             let Some(peer) = decider.and_then(|node| self.member(node)) else {
-                return OrderEnd::Refused("no member with data would remain".into());
+                return OrderOutcome::refused("no member with data would remain");
             };
             // Its store ID has changed if it has just decided the same for somebody else.
             let peer = Peer { store_id: StoreId::default(), ..peer };

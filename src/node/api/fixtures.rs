@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use pg_replica_protocol::control::{
     Applied, Author, Command, ControlState, FencingProof, Member, MemberKind, MemberTags, Mode,
-    Order, Settings, SettingsChange,
+    Order, OrderOutcome, Settings, SettingsChange,
 };
 use pg_replica_protocol::ha::{
     Action, Ask, Core, Event, HeartbeatReply, OperatorRequest, RaftView, Report, RequestId,
@@ -402,21 +402,21 @@ impl Backend for FakeBackend {
     fn operator_request(
         &self,
         node: NodeId,
-        operator_request: OperatorRequest,
-    ) -> BoxFuture<'_, OrderEnd> {
+        request: OperatorRequest,
+    ) -> BoxFuture<'_, OrderOutcome> {
         *self.operator_requests.lock().unwrap() += 1;
         let end = match node {
-            NodeId(9) => OrderEnd::Refused("n9 is not a member".into()),
-            NodeId(8) => OrderEnd::Unknown("n8 did not answer".into()),
-            _ => OrderEnd::Done(format!("{operator_request} of {node}")),
+            NodeId(9) => OrderOutcome::Refused("n9 is not a member".into()),
+            NodeId(8) => OrderOutcome::Unknown("n8 did not answer".into()),
+            _ => OrderOutcome::Done(format!("{request} of {node}")),
         };
         async move { end }.boxed()
     }
 
-    fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderEnd> {
+    fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderOutcome> {
         let lost: Vec<String> = request.lost.iter().map(ToString::to_string).collect();
         let what = if request.is_preview { "would go on" } else { "goes on" };
-        Box::pin(async move { OrderEnd::Done(format!("{what} without {}", lost.join(", "))) })
+        Box::pin(async move { OrderOutcome::Done(format!("{what} without {}", lost.join(", "))) })
     }
 
     fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), String>> {

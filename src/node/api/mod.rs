@@ -9,7 +9,7 @@
 //!   current time.
 //! * An order is sent to the Raft leader through the [`Backend`], as a command like any other.
 //! * Every endpoint has a row in one table, with the role that it needs (`rights`).
-//! * Clients build their orders with [`requests`].
+//! * Clients build their orders with [`requests`], and the node decodes the same structs.
 //!
 //! This module opens no socket: `http` serves the [`router`].
 
@@ -27,6 +27,7 @@ mod names;
 mod orders;
 mod page;
 mod patroni;
+mod received;
 mod reports;
 pub mod requests;
 mod response;
@@ -63,14 +64,14 @@ pub use status::{
     ZoneStatus, bytes_text, duration_text,
 };
 
-use pg_replica_protocol::control::{AccessRole, Author, OperatorRequest};
+use pg_replica_protocol::control::{AccessRole, Author, ControlState, OperatorRequest};
 
 use crate::refusal_log::RefusalLog;
 
 use health::{HealthCheck, HealthFilter, LagKind};
 use history::HistoryCache;
 use metrics::MetricsPage;
-use orders::RequestFields;
+use received::Received;
 use reports::{ClusterReports, ReportCache};
 use response::{ApiError, ErrorCode, json_response, response};
 
@@ -87,6 +88,10 @@ struct ApiState {
 type Shared = Arc<ApiState>;
 
 impl ApiState {
+    fn control(&self) -> Arc<ControlState> {
+        self.board.snapshot().control.clone()
+    }
+
     /// The latest reports of all members.
     async fn reports(&self) -> ClusterReports {
         self.report_cache.get(&self.board, &*self.backend).await
@@ -165,16 +170,14 @@ fn routes() -> Vec<Route> {
         route(Method::POST, "/failover", Operator, orders::failover),
         route(Method::POST, "/recover", Admin, orders::recover),
         route(Method::POST, "/members", Admin, orders::add_member),
-        route(Method::PATCH, "/members/{node}", Admin, orders::tag_member),
+        route(Method::PATCH, "/members/{node}", Admin, orders::change_member),
         route(Method::DELETE, "/members/{node}", Admin, orders::remove_member),
         route(Method::GET, "/rights", Admin, rights::list),
         route(Method::POST, "/rights", Admin, rights::grant),
         route(Method::DELETE, "/rights/{name}", Admin, rights::revoke),
     ];
     routes.extend([Restart, Reload, Reinitialise, Purge].map(|request| {
-        let handler = move |State(api): State<Shared>, fields: RequestFields| {
-            orders::operator_request(api, request, fields)
-        };
+        let handler = move |received: Received| orders::operator_request(request, received);
         route(Method::POST, requests::path_of(request), request.needs(), handler)
     }));
     routes.extend(CHECKS.into_iter().flat_map(health_routes));
@@ -279,15 +282,15 @@ async fn cluster_page(State(api): State<Shared>) -> Response {
 }
 
 async fn history_page(State(api): State<Shared>) -> Response {
-    json_response(StatusCode::OK, &patroni::history(&api.board.snapshot().control))
+    json_response(StatusCode::OK, &patroni::history(&api.control()))
 }
 
 async fn orders_page(State(api): State<Shared>) -> Response {
-    json_response(StatusCode::OK, &orders::page(&api.board.snapshot().control))
+    json_response(StatusCode::OK, &orders::page(&api.control()))
 }
 
 async fn config_page(State(api): State<Shared>, by: Extension<Author>) -> Response {
-    let control = &api.board.snapshot().control;
+    let control = &api.control();
     let with_values = control.role_of(&by.credential) == AccessRole::Admin;
     json_response(StatusCode::OK, &settings::show(&control.settings, with_values))
 }

@@ -15,7 +15,7 @@ const VERBATIM: [&str; 3] = ["/config", "/rights", "/whoami"];
 pub(super) async fn put_in(State(api): State<Shared>, request: Request, next: Next) -> Response {
     let is_verbatim = request.method().is_safe() && VERBATIM.contains(&request.uri().path());
     let response = next.run(request).await;
-    let names = api.board.snapshot().control.names();
+    let names = api.control().names();
     let kind = response.headers().get(header::CONTENT_TYPE);
     if is_verbatim || names.0.is_empty() || kind.is_none_or(|kind| kind != "application/json") {
         return response;

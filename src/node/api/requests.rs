@@ -1,14 +1,13 @@
 //! The requests that change a cluster, as clients send them, and what their responses mean.
 //!
-//! The command line, the demo, the simulator and `chaos` all use these. The node reads a request in
-//! `orders`, field by field, so that an error can name the field. Members are named by text, such
-//! as `n2`, because the node checks the names.
+//! The command line, the demo, the simulator and `chaos` send these, and the node decodes them
+//! (`received`). Members are named by text, such as `n2`, because the node checks the names.
 
 use axum::http::{Method, StatusCode};
-use pg_replica_protocol::control::{AccessRole, MemberChange};
+use pg_replica_protocol::control::{AccessRole, Member, MemberChange, MemberKind, MemberTags};
 use pg_replica_protocol::ha::OperatorRequest;
-use pg_replica_protocol::ids::CommandId;
-use serde::Serialize;
+use pg_replica_protocol::ids::{CommandId, StoreId};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::cluster_client::OrderEnd;
@@ -28,11 +27,13 @@ pub struct ApiRequest {
 }
 
 /// Makes a standby the primary without losing data, now or at a set time.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct Switchover {
     /// The request is refused unless this member is the primary. `None`: whichever member is.
     pub leader: Option<String>,
     /// The new primary. `None`: the standby with the most WAL.
+    #[serde(alias = "to")]
     pub candidate: Option<String>,
     /// A time with its time zone. `None`: now.
     pub scheduled_at: Option<String>,
@@ -49,16 +50,19 @@ pub struct Switchover {
 pub struct CancelSwitchover;
 
 /// Replaces the primary, although it may be alive.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct Failover {
     /// The new primary.
+    #[serde(alias = "to")]
     pub candidate: String,
     /// Elect it even if it lacks acknowledged commits.
     pub accept_data_loss: bool,
 }
 
 /// Lets the remaining members go on without a majority that is lost.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct Recover {
     /// The members that are gone for good.
     pub lost: Vec<String>,
@@ -75,7 +79,8 @@ pub struct Pause(pub bool);
 pub struct Configure(pub Value);
 
 /// Adds a member whose node is already running.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct AddMember {
     /// Its number, such as `n4`.
     pub node: String,
@@ -86,13 +91,34 @@ pub struct AddMember {
     /// The address of its PostgreSQL. `None` for a witness.
     pub postgres: Option<String>,
     /// It votes and stores no data.
+    #[serde(default)]
     pub witness: bool,
     /// `None`: the default priority.
     pub priority: Option<u32>,
     /// It must not become primary.
+    #[serde(default)]
     pub no_failover: bool,
     /// It does not vote.
+    #[serde(default)]
     pub no_vote: bool,
+}
+
+impl AddMember {
+    /// The new member, whose node has this store ID.
+    #[must_use]
+    pub fn member(self, store_id: StoreId) -> Member {
+        Member {
+            name: self.name,
+            kind: if self.witness { MemberKind::Witness } else { MemberKind::Data },
+            address: self.address,
+            postgres: self.postgres.unwrap_or_default(),
+            store_id,
+            priority: self.priority.unwrap_or(Member::DEFAULT_PRIORITY),
+            no_failover: self.no_failover,
+            tags: MemberTags { no_vote: self.no_vote, ..MemberTags::default() },
+            zone: None,
+        }
+    }
 }
 
 /// Changes a member's tags or addresses.
@@ -113,14 +139,21 @@ pub struct ChangeMember {
 pub struct RemoveMember(pub String);
 
 /// Gives a role to a certificate's name, to a token, or to `anybody`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct GrantRole {
     /// The name.
     pub name: String,
     /// The role.
+    #[serde(deserialize_with = "grantable_role")]
     pub role: AccessRole,
     /// The hash of the token; `None` for a certificate.
     pub token_sha256: Option<String>,
+}
+
+/// Any role but `none`.
+fn grantable_role<'de, D: Deserializer<'de>>(field: D) -> Result<AccessRole, D::Error> {
+    String::deserialize(field)?.parse().map_err(serde::de::Error::custom)
 }
 
 /// Takes the role away from this name, which becomes a part of the path.

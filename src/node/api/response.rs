@@ -6,6 +6,9 @@ use axum::response::IntoResponse;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+/// What a handler returns.
+pub(super) type ApiResult = Result<axum::response::Response, ApiError>;
+
 /// The field `code` of an error. Clients act on it, and never on the words of the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -9,8 +9,10 @@ use pg_replica_protocol::control::{AccessRole, Author, Credential, Grant, Member
 use serde_json::{Value, json};
 
 use super::access::Caller;
-use super::orders::{RequestFields, execute};
-use super::response::{ApiError, ErrorCode, json_response};
+use super::orders::NoFields;
+use super::received::Received;
+use super::requests::GrantRole;
+use super::response::{ApiError, ApiResult, ErrorCode, json_response};
 use super::{ApiState, Shared};
 
 /// What monitoring asks for, under any name of the host. These pages have no events and no
@@ -24,7 +26,7 @@ pub(super) async fn check(
     next: Next,
 ) -> Response {
     let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
-    let control = api.board.snapshot().control.clone();
+    let control = api.control();
     let (author, ignored) = api.access.identify(&control, request.headers(), &caller);
     let path = request.uri().path();
     let mut allowed = require(&api, needed, &author).map_err(|error| match ignored {
@@ -80,7 +82,7 @@ pub(super) fn require(api: &ApiState, needed: AccessRole, by: &Author) -> Result
 
 /// `GET /whoami`.
 pub(super) async fn whoami(State(api): State<Shared>, by: Extension<Author>) -> Response {
-    let role = api.board.snapshot().control.role_of(&by.credential);
+    let role = api.control().role_of(&by.credential);
     json_response(StatusCode::OK, &json!({ "identity": by.credential.to_string(), "role": role }))
 }
 
@@ -90,30 +92,18 @@ pub(super) async fn list(State(api): State<Shared>) -> Response {
         let is_token = grant.token_hash.is_some();
         json!({ "name": name, "role": grant.role, "token": is_token })
     };
-    let rows: Value = api.board.snapshot().control.grants.iter().map(row).collect();
+    let rows: Value = api.control().grants.iter().map(row).collect();
     json_response(StatusCode::OK, &rows)
 }
 
-/// `POST /rights` with `name`, `role`, and for a token `token_sha256`.
-pub(super) async fn grant(
-    State(api): State<Shared>,
-    mut fields: RequestFields,
-) -> Result<Response, ApiError> {
-    let delivery = fields.delivery(&*api.backend)?;
-    let name = fields.text("name")?.unwrap_or_default();
-    let role = fields.text("role")?.unwrap_or_default().parse().map_err(ApiError::bad_request)?;
-    let token_hash = fields.text("token_sha256")?;
-    fields.reject_unknown()?;
-    execute(&api, delivery, Order::Grant { name, grant: Grant { role, token_hash } }).await
+/// `POST /rights`.
+pub(super) async fn grant(received: Received) -> ApiResult {
+    let GrantRole { name, role, token_sha256: token_hash } = received.decode()?;
+    received.execute(Order::Grant { name, grant: Grant { role, token_hash } }).await
 }
 
 /// `DELETE /rights/<name>`.
-pub(super) async fn revoke(
-    State(api): State<Shared>,
-    Path(name): Path<String>,
-    mut fields: RequestFields,
-) -> Result<Response, ApiError> {
-    let delivery = fields.delivery(&*api.backend)?;
-    fields.reject_unknown()?;
-    execute(&api, delivery, Order::Revoke { name }).await
+pub(super) async fn revoke(Path(name): Path<String>, received: Received) -> ApiResult {
+    let NoFields {} = received.decode()?;
+    received.execute(Order::Revoke { name }).await
 }

@@ -195,6 +195,7 @@ pub enum Order {
 
 /// A change of a member's addresses and tags.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct MemberChange {
     /// Its new name.
     pub name: Option<String>,

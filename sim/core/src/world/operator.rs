@@ -8,8 +8,8 @@ use pg_replica_node::api::requests::{AddMember, ApiRequest};
 use pg_replica_node::runtime::RecoverRequest;
 use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::control::{
-    AccessRole, Applied, Command, Grant, Member, MemberChange, MemberKind, MemberTags,
-    Order as ControlOrder, OrderOutcome, SettingsChange,
+    AccessRole, Applied, Command, Grant, MemberChange, Order as ControlOrder, OrderOutcome,
+    SettingsChange,
 };
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 
@@ -338,18 +338,7 @@ impl World {
     }
 
     async fn add_member_order(&self, node: NodeId, witness: bool) -> Option<ControlOrder> {
-        let AddMember { address, postgres, priority, no_failover, .. } = new_host(node);
-        let member = Member {
-            name: None,
-            kind: if witness { MemberKind::Witness } else { MemberKind::Data },
-            address,
-            postgres: postgres.unwrap_or_default(),
-            store_id: self.ask_store_id(node).await?,
-            priority: priority.unwrap_or(Member::DEFAULT_PRIORITY),
-            no_failover,
-            tags: MemberTags::default(),
-            zone: None,
-        };
+        let member = AddMember { witness, ..new_host(node) }.member(self.ask_store_id(node).await?);
         Some(ControlOrder::AddMember { node, member })
     }
 

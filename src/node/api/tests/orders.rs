@@ -132,6 +132,31 @@ async fn an_invalid_request_orders_nothing() {
 }
 
 #[tokio::test]
+async fn an_error_names_the_field_and_what_it_has_to_be() {
+    let api = TestApi::new(&TestNode::primary(), 1_001);
+    for (path, body, field, remedy) in [
+        ("/switchover", r#"{"candiate": "n2"}"#, "candiate", "`candidate`"),
+        ("/switchover", r#"{"leader": true}"#, "leader", "a string"),
+        ("/switchover", r#"{"scheduled_at": 5}"#, "scheduled_at", "a string"),
+        ("/switchover", r#"{"id": -1}"#, "id", "a whole number"),
+        ("/failover", r#"{"to": 2, "accept_data_loss": "yes"}"#, "accept_data_loss", "boolean"),
+        ("/failover", r#"{"leader": null, "candidate": ""}"#, "candidate", "such as"),
+        ("/members", r#"{"node": 4}"#, "address", "missing"),
+        ("/members", r#"{"node": 4, "address": ""}"#, "address", "not be empty"),
+        ("/members", r#"{"node": 4, "address": "a:1"}"#, "postgres", "missing"),
+        ("/members", r#"{"priority": 5000000000}"#, "priority", "a whole number up to"),
+        ("/recover", "{}", "lost", "a list of members"),
+        ("/reload", r#"{"role": "primary"}"#, "role", "unknown field"),
+        ("/rights", r#"{"name": "ci", "role": "none"}"#, "role", "viewer, operator or admin"),
+    ] {
+        let (status, response) = api.post(path, body).await;
+        let error = response["error"].as_str().unwrap_or_default();
+        assert_eq!(status, StatusCode::BAD_REQUEST, "{body}");
+        assert!(error.contains(field) && error.contains(remedy), "{body}: {error}");
+    }
+}
+
+#[tokio::test]
 async fn a_restart_is_for_the_named_member_or_else_for_the_member_that_gets_the_request() {
     let api = TestApi::new(&TestNode::primary(), 1_001);
     for (path, body, message) in [

@@ -152,7 +152,7 @@ async fn no_client_can_name_the_author_of_an_order() {
     let caller = Caller { names: vec![operator_name(&cluster)], ..Caller::default() };
     let (_, answer) =
         api.send(request("POST /switchover", r#"{"by": "bob"}"#, &caller, &vec![])).await;
-    assert!(String::from_utf8_lossy(&answer).contains("unknown field by"));
+    assert!(String::from_utf8_lossy(&answer).contains("unknown field `by`"));
 }
 
 #[tokio::test]
