@@ -5,9 +5,10 @@
 //! role changes to the hooks. It judges nothing: `health` does that.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use pg_replica_protocol::control::{Applied, Command, ControlState};
 use pg_replica_protocol::ha::{Action, Core, Event, Lease, Operation, RaftView, Report, Role};
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, UnixTime};
@@ -137,7 +138,7 @@ impl StatusBoard {
 
     /// Sets what the pages say about this member's certificates.
     pub fn set_certificate(&self, expiry: Option<UnixTime>, notice: Option<String>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let snapshot = Arc::make_mut(&mut state.snapshot);
         (snapshot.certificate_expiry, snapshot.certificate_notice) = (expiry, notice);
     }
@@ -146,20 +147,20 @@ impl StatusBoard {
     #[cfg(feature = "sim")]
     #[must_use]
     pub fn with_rules(self, rules: Rules) -> Self {
-        Arc::make_mut(&mut self.lock().snapshot).rules = rules;
+        Arc::make_mut(&mut self.state.lock().snapshot).rules = rules;
         self
     }
 
     /// The state after the last step.
     #[must_use]
     pub fn snapshot(&self) -> Arc<Snapshot> {
-        self.lock().snapshot.clone()
+        self.state.lock().snapshot.clone()
     }
 
     /// The counters since the node started.
     #[must_use]
     pub fn counters(&self) -> Counters {
-        self.lock().counters.clone()
+        self.state.lock().counters.clone()
     }
 
     /// Role changes from now on, in order.
@@ -181,11 +182,7 @@ impl StatusBoard {
 
     /// Counts an order that was sent through this member, by its outcome.
     pub fn count_order(&self, outcome: &'static str) {
-        self.lock().counters.order_ended(outcome);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BoardState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().counters.order_ended(outcome);
     }
 
     /// Writes the log lines of a step. The core logs a role change without its reason, so the
@@ -219,7 +216,7 @@ impl StatusBoard {
 
 impl Observer for StatusBoard {
     fn stepped(&self, now: Moment, event: &Event, actions: &[Action], core: &Core) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let old = state.snapshot.clone();
         let next = old.after(now, event, actions, core);
         let epoch = next.control.elected.epoch;
@@ -243,7 +240,7 @@ impl Observer for StatusBoard {
     }
 
     fn applied(&self, index: u64, command: &Command, applied: &Applied) {
-        self.lock().counters.applied(index, command, applied);
+        self.state.lock().counters.applied(index, command, applied);
         let routine = matches!(
             command,
             Command::NotePrimaryPosition { .. }
@@ -263,7 +260,7 @@ impl Observer for StatusBoard {
         report.api.clone_from(&self.api_address);
         report.started_at = self.started_at;
         // The core does not know every problem, for example that the event log cannot be written.
-        let snapshot = &mut self.lock().snapshot;
+        let snapshot = &mut self.state.lock().snapshot;
         report.notices.extend(snapshot.certificate_notice.clone().map(|it| (snapshot.node, it)));
         if let Some((own, at)) = snapshot.own_report.clone()
             && (own.problem != report.problem || own.notices != report.notices)
@@ -273,7 +270,7 @@ impl Observer for StatusBoard {
     }
 
     fn installed(&self, index: u64) {
-        self.lock().counters.installed(index);
+        self.state.lock().counters.installed(index);
         tracing::info!(index, "{BY_SNAPSHOT}");
     }
 }

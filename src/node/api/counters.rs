@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Applied, Command, ControlState, EndReason, Writes};
+use pg_replica_protocol::control::{Applied, Command, ControlState, Writes};
 use pg_replica_protocol::ha::{Action, Event, Operation, Role};
 use pg_replica_protocol::ids::{ActionId, Moment};
 use pg_replica_protocol::postgres::{Outcome, StopMode};
@@ -102,7 +102,7 @@ impl Counters {
             Command::Elect { .. } => self.elections += 1,
             Command::Promoted { .. } => self.promotions += 1,
             Command::EndEpoch { why, .. } | Command::StepDown { why, .. } => {
-                *self.epochs_ended.entry(reason_label(why)).or_default() += 1;
+                *self.epochs_ended.entry(why.into()).or_default() += 1;
             }
             Command::Bootstrap { .. }
             | Command::ProposeSync { .. }
@@ -167,18 +167,5 @@ fn label(operation: &Operation) -> &'static str {
         Operation::SetParameters(_) => "set_parameters",
         Operation::Stop(StopMode::Fast) => "stop_fast",
         Operation::Stop(StopMode::Immediate) => "stop_immediate",
-    }
-}
-
-fn reason_label(why: &EndReason) -> &'static str {
-    match why {
-        EndReason::Silent => "silent",
-        EndReason::CannotRenew => "cannot_renew",
-        EndReason::NotPromoted => "not_promoted",
-        EndReason::PostgresStopped => "postgres_stopped",
-        EndReason::PostgresFailed(_) => "postgres_failed",
-        EndReason::CannotServe { .. } => "cannot_serve",
-        EndReason::MajorityLost => "majority_lost",
-        EndReason::Operator => "operator",
     }
 }

@@ -4,8 +4,8 @@
 //! result on every member. It reads no clock and draws no random number.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{ClusterId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
@@ -24,24 +24,17 @@ use super::state::{
 };
 
 /// The result of applying a command.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum Applied {
     /// The state has changed.
+    #[display("done")]
     Done,
     /// The state has not changed.
+    #[display("refused: {_0}")]
     Refused(Refusal),
     /// The order was applied before, with this outcome.
+    #[display("received before, {_0}")]
     Repeated(OrderOutcome),
-}
-
-impl fmt::Display for Applied {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Done => f.write_str("done"),
-            Self::Refused(why) => write!(f, "refused: {why}"),
-            Self::Repeated(outcome) => write!(f, "received before, {outcome}"),
-        }
-    }
 }
 
 /// The content of [`Command::Elect`].

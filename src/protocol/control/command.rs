@@ -6,31 +6,41 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use derive_more::Display;
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 
 use crate::ids::{CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 
 use super::rights::{Author, Grant};
 use super::settings::{Settings, SettingsChange};
-use super::state::{Member, MemberKind, OrderOutcome, ToMember};
+use super::state::{Member, OrderOutcome, to_member, with_data_loss};
 use super::zones::{relays_sentence, zone_sentence};
 
-/// Why an epoch ended.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// Why an epoch ended. The name of the variant is a label of a metric.
+#[derive(Clone, Debug, PartialEq, Eq, Display, IntoStaticStr, Serialize, Deserialize)]
+#[strum(serialize_all = "snake_case")]
 pub enum EndReason {
     /// The primary's node was silent for too long. In addition no standby could reach its
     /// PostgreSQL, or its lease had certainly expired.
+    #[display("the primary stopped responding")]
     Silent,
     /// The primary's requests arrive, but it does not receive the renewals of its lease.
+    #[display("the primary could not renew its lease")]
     CannotRenew,
     /// The elected member was not promoted in time.
+    #[display("the elected primary was not promoted in time")]
     NotPromoted,
     /// PostgreSQL stopped on the primary. It restarts as a standby, and the election waits for it.
+    #[display("PostgreSQL stopped on the primary")]
     PostgresStopped,
     /// PostgreSQL failed on the primary and could not be restarted in time.
+    #[display("PostgreSQL failed on the primary: {_0}")]
     PostgresFailed(String),
     /// PostgreSQL ran on the primary, but clients could not connect or commit.
+    #[display("the primary could not serve clients: {why}")]
     CannotServe {
         /// The evidence.
         why: String,
@@ -38,57 +48,36 @@ pub enum EndReason {
         in_a_row: u32,
     },
     /// An operator has declared a majority of the members lost.
+    #[display("a majority of the members was lost")]
     MajorityLost,
     /// An operator ordered a switchover or failover.
+    #[display("an operator ordered it")]
     Operator,
 }
 
-impl fmt::Display for EndReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Silent => f.write_str("the primary stopped responding"),
-            Self::CannotRenew => f.write_str("the primary could not renew its lease"),
-            Self::NotPromoted => f.write_str("the elected primary was not promoted in time"),
-            Self::PostgresStopped => f.write_str("PostgreSQL stopped on the primary"),
-            Self::PostgresFailed(why) => write!(f, "PostgreSQL failed on the primary: {why}"),
-            Self::CannotServe { why, .. } => {
-                write!(f, "the primary could not serve clients: {why}")
-            }
-            Self::MajorityLost => f.write_str("a majority of the members was lost"),
-            Self::Operator => f.write_str("an operator ordered it"),
-        }
-    }
-}
-
 /// Why the former primary cannot acknowledge any more commits. An election needs one of these (I1).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum FencingProof {
     /// L5: so many synchronous standbys have disconnected from the former primary that it cannot
     /// get the confirmations that a commit needs. This proof needs no clock.
+    #[display(
+        "the former primary cannot acknowledge commits, because its synchronous standbys no longer \
+         follow it"
+    )]
     StandbysDetached,
     /// L4: its lease is over, as far as the Raft leader that proposes the election can tell. Voters
     /// that have promised a longer lease delay the election until it is over.
+    #[display("the lease of the former primary has expired")]
     LeaseExpired,
     /// Its own node has reported that PostgreSQL does not run as a primary any more.
+    #[display("the former primary has stopped")]
     PrimaryStopped,
 }
 
-impl fmt::Display for FencingProof {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::StandbysDetached => {
-                "the former primary cannot acknowledge commits, because its synchronous standbys \
-                 no longer follow it"
-            }
-            Self::LeaseExpired => "the lease of the former primary has expired",
-            Self::PrimaryStopped => "the former primary has stopped",
-        })
-    }
-}
-
 /// What an operator may request for the PostgreSQL of one member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[display(rename_all = "lowercase")]
 pub enum OperatorRequest {
     /// Restart it.
     Restart,
@@ -100,26 +89,17 @@ pub enum OperatorRequest {
     Purge,
 }
 
-impl fmt::Display for OperatorRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Restart => "restart",
-            Self::Reload => "reload",
-            Self::Reinitialise => "reinitialise",
-            Self::Purge => "purge",
-        })
-    }
-}
-
 /// What an operator may order.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum Order {
     /// Shut the primary down cleanly and promote another member, without losing a commit.
+    #[display("switchover{}", to_member(*to))]
     Switchover {
         /// The new primary; `None` means the most advanced standby.
         to: Option<NodeId>,
     },
     /// Replace the primary without its cooperation.
+    #[display("failover{}{}", to_member(*to), with_data_loss(*accept_data_loss))]
     Failover {
         /// The new primary; `None` means the most advanced standby.
         to: Option<NodeId>,
@@ -127,12 +107,16 @@ pub enum Order {
         accept_data_loss: bool,
     },
     /// Turn automatic failover off.
+    #[display("pause automatic failover")]
     Pause,
     /// Turn automatic failover on again.
+    #[display("resume automatic failover")]
     Resume,
     /// Change settings.
+    #[display("change settings: {_0}")]
     Configure(SettingsChange),
     /// Add a member.
+    #[display("add {} {node} at {}", member.kind.noun(), member.address)]
     AddMember {
         /// Its number.
         node: NodeId,
@@ -140,11 +124,13 @@ pub enum Order {
         member: Member,
     },
     /// Remove a member. Its number is never used again.
+    #[display("remove member {node}")]
     RemoveMember {
         /// Its number.
         node: NodeId,
     },
     /// Switch over at a set time. Replaces the last such order.
+    #[display("switchover{} at {at}", to_member(*to))]
     ScheduleSwitchover {
         /// When.
         at: UnixTime,
@@ -154,16 +140,19 @@ pub enum Order {
         to: Option<NodeId>,
     },
     /// Forget the scheduled switchover.
+    #[display("cancel the scheduled switchover")]
     CancelSwitchover {
         /// The ID of the order that scheduled it; `None` means any.
         scheduled: Option<CommandId>,
     },
     /// Begin the scheduled switchover, because it is due. The Raft leader's node gives this order.
+    #[display("begin the switchover that order {} scheduled", scheduled.0)]
     BeginScheduledSwitchover {
         /// The ID of the order that scheduled it.
         scheduled: CommandId,
     },
     /// Change a member's addresses or tags. What is `None` stays as it is.
+    #[display("change {node}: {change}")]
     ChangeMember {
         /// Its number.
         node: NodeId,
@@ -171,6 +160,7 @@ pub enum Order {
         change: MemberChange,
     },
     /// Give a role to a certificate, a token or everybody. It replaces an earlier role.
+    #[display("grant the role {} to {}", grant.role, name.escape_debug())]
     Grant {
         /// Its name.
         name: String,
@@ -178,11 +168,13 @@ pub enum Order {
         grant: Grant,
     },
     /// Take that role away.
+    #[display("revoke the role of {}", name.escape_debug())]
     Revoke {
         /// The name that was given the role.
         name: String,
     },
     /// Record a request that went to one member directly, because it must work without Raft.
+    #[display("{request} {node}")]
     RecordRequest {
         /// The member.
         node: NodeId,
@@ -219,12 +211,11 @@ pub struct MemberChange {
 
 impl fmt::Display for MemberChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = |value: &Option<String>| value.clone();
         let flag = |value: Option<bool>| value.map(|flag| flag.to_string());
         let all = [
-            ("name", text(&self.name)),
-            ("address", text(&self.address)),
-            ("postgres", text(&self.postgres)),
+            ("name", self.name.clone()),
+            ("address", self.address.clone()),
+            ("postgres", self.postgres.clone()),
             ("priority", self.priority.map(|priority| priority.to_string())),
             ("no_failover", flag(self.no_failover)),
             ("no_load_balance", flag(self.no_load_balance)),
@@ -233,45 +224,7 @@ impl fmt::Display for MemberChange {
             ("delay_seconds", self.delay_seconds.map(|seconds| seconds.to_string())),
         ];
         let given = all.into_iter().filter_map(|(name, value)| Some(format!("{name} {}", value?)));
-        f.write_str(&given.collect::<Vec<_>>().join(", "))
-    }
-}
-
-impl fmt::Display for Order {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Switchover { to } => write!(f, "switchover{}", ToMember(*to)),
-            Self::Failover { to, accept_data_loss: false } => {
-                write!(f, "failover{}", ToMember(*to))
-            }
-            Self::Failover { to, accept_data_loss: true } => {
-                write!(f, "failover{} with data loss accepted", ToMember(*to))
-            }
-            Self::Pause => f.write_str("pause automatic failover"),
-            Self::Resume => f.write_str("resume automatic failover"),
-            Self::Configure(change) => write!(f, "change settings: {change}"),
-            Self::AddMember { node, member } => {
-                let kind = match member.kind {
-                    MemberKind::Data => "member",
-                    MemberKind::Witness => "witness",
-                };
-                write!(f, "add {kind} {node} at {}", member.address)
-            }
-            Self::RemoveMember { node } => write!(f, "remove member {node}"),
-            Self::ScheduleSwitchover { at, from: _, to } => {
-                write!(f, "switchover{} at {at}", ToMember(*to))
-            }
-            Self::CancelSwitchover { .. } => f.write_str("cancel the scheduled switchover"),
-            Self::BeginScheduledSwitchover { scheduled } => {
-                write!(f, "begin the switchover that order {} scheduled", scheduled.0)
-            }
-            Self::ChangeMember { node, change } => write!(f, "change {node}: {change}"),
-            Self::Grant { name, grant } => {
-                write!(f, "grant the role {} to {}", grant.role, name.escape_debug())
-            }
-            Self::Revoke { name } => write!(f, "revoke the role of {}", name.escape_debug()),
-            Self::RecordRequest { node, request, .. } => write!(f, "{request} {node}"),
-        }
+        write!(f, "{}", given.format(", "))
     }
 }
 
@@ -447,7 +400,8 @@ pub enum Command {
 }
 
 /// An entry of the Raft log: a command, and what the Raft leader knew when it proposed it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[display("{command}")]
 pub struct LogEntry {
     /// The command.
     pub command: Command,
@@ -455,12 +409,6 @@ pub struct LogEntry {
     pub at: UnixTime,
     /// The number of the last entry of the history that the event log has.
     pub written_history: u64,
-}
-
-impl fmt::Display for LogEntry {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.command.fmt(f)
-    }
 }
 
 impl fmt::Display for Command {
@@ -515,7 +463,7 @@ impl fmt::Display for Command {
             }
             Self::NoteKnownWal { known, .. } => {
                 let known = known.iter().map(|(node, end)| format!("{node} to {}", end.flush_lsn));
-                write!(f, "members have WAL: {}", known.collect::<Vec<_>>().join(", "))
+                write!(f, "members have WAL: {}", known.format(", "))
             }
             Self::WritesStopped { epoch, why, .. } => {
                 write!(f, "clients cannot write in epoch {}: {why}", epoch.0)
@@ -564,5 +512,5 @@ fn awaited_standbys(sync: &SyncStandbys) -> String {
 
 /// `n1, n2, n3`.
 pub(super) fn list<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
-    nodes.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    nodes.into_iter().join(", ")
 }

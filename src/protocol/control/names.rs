@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use itertools::Itertools;
+
 use crate::address::Address;
 use crate::ids::NodeId;
 
@@ -60,8 +62,7 @@ impl ControlState {
     pub fn node_called(&self, name: &str) -> Result<NodeId, String> {
         let named = self.members.iter().find(|(_, member)| member.name.as_deref() == Some(name));
         named.map(|(node, _)| *node).or(name.parse().ok()).ok_or_else(|| {
-            let all: Vec<String> = self.members.keys().map(ToString::to_string).collect();
-            format!("{name:?} is not a member; the members are {}", all.join(", "))
+            format!("{name:?} is not a member; the members are {}", self.members.keys().join(", "))
         })
     }
 

@@ -7,6 +7,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::certificate_names::{operator_name, parse_member_name};
@@ -24,8 +25,9 @@ const GRANTS_MAX: usize = 500;
 const NAME_BYTES_MAX: usize = 253;
 
 /// What a caller may do. Each role includes those before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
 pub enum AccessRole {
     /// Ask the health checks.
     None,
@@ -35,17 +37,6 @@ pub enum AccessRole {
     Operator,
     /// Change members, settings and rights; accept data loss; delete data.
     Admin,
-}
-
-impl fmt::Display for AccessRole {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::None => "none",
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-        })
-    }
 }
 
 impl FromStr for AccessRole {
@@ -68,17 +59,22 @@ pub struct Grant {
 }
 
 /// What a caller has proven.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum Credential {
     /// Nothing.
+    #[display("a caller without credentials")]
     None,
     /// A trusted CA has signed a certificate with this name.
+    #[display("certificate {_0}")]
     Certificate(String),
     /// It has the token that was granted under this name.
+    #[display("token {_0}")]
     Token(String),
     /// It has the token in the configuration of the node that it talks to.
+    #[display("the token of api.token_file")]
     TokenOfHost,
     /// This role of the database may execute the SQL function that it has called.
+    #[display("database role {_0:?}")]
     DatabaseRole(String),
     /// It is a node itself, which acts for this reason.
     Node(String),
@@ -98,19 +94,6 @@ pub struct Author {
 impl From<Credential> for Author {
     fn from(credential: Credential) -> Self {
         Self { credential, address: None, claim: None }
-    }
-}
-
-impl fmt::Display for Credential {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::None => f.write_str("a caller without credentials"),
-            Self::Certificate(name) => write!(f, "certificate {name}"),
-            Self::Token(name) => write!(f, "token {name}"),
-            Self::TokenOfHost => f.write_str("the token of api.token_file"),
-            Self::DatabaseRole(name) => write!(f, "database role {name:?}"),
-            Self::Node(reason) => f.write_str(reason),
-        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::postgres::KEEPALIVE;
@@ -13,8 +14,11 @@ use crate::postgres::KEEPALIVE;
 use super::parameters::check_parameter;
 
 /// When a commit is acknowledged.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize,
+)]
 #[serde(rename_all = "kebab-case")]
+#[display("{}", self.name())]
 pub enum Mode {
     /// When the primary has flushed it. A failover may lose the last commits (I4).
     #[default]
@@ -34,12 +38,6 @@ impl Mode {
             Self::Async => "async",
             Self::QuorumSync => "quorum-sync",
         }
-    }
-}
-
-impl fmt::Display for Mode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }
 
@@ -322,8 +320,7 @@ impl fmt::Display for SettingsChange {
             Some(_) => format!("{name} set"),
             None => format!("{name} removed"),
         }));
-        f.write_str(if changes.is_empty() { "nothing" } else { "" })?;
-        f.write_str(&changes.join(", "))
+        if changes.is_empty() { f.write_str("nothing") } else { f.write_str(&changes.join(", ")) }
     }
 }
 

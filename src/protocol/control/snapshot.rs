@@ -1,5 +1,6 @@
 //! The control state as bytes, for the disk and for Raft snapshots. A format number comes first.
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::state::ControlState;
@@ -24,34 +25,23 @@ pub enum SnapshotError {
     Damaged(#[from] serde_json::Error),
 }
 
-#[derive(Deserialize)]
-struct FormatOnly {
+#[derive(Serialize, Deserialize)]
+struct WithFormat<T> {
     format: u32,
-}
-
-#[derive(Serialize)]
-struct Encoded<'a> {
-    format: u32,
-    state: &'a ControlState,
-}
-
-#[derive(Deserialize)]
-struct Decoded {
-    state: ControlState,
+    state: T,
 }
 
 /// Writes a control state.
 pub fn encode(state: &ControlState) -> Result<Vec<u8>, SnapshotError> {
-    Ok(serde_json::to_vec(&Encoded { format: FORMAT, state })?)
+    Ok(serde_json::to_vec(&WithFormat { format: FORMAT, state })?)
 }
 
 /// Reads a control state. The format is checked first, because a newer format may have fields that
 /// this version cannot parse.
 pub fn decode(bytes: &[u8]) -> Result<ControlState, SnapshotError> {
-    let FormatOnly { format } = serde_json::from_slice(bytes)?;
+    let WithFormat::<Option<IgnoredAny>> { format, .. } = serde_json::from_slice(bytes)?;
     if format > FORMAT {
         return Err(SnapshotError::Newer { found: format });
     }
-    let Decoded { state } = serde_json::from_slice(bytes)?;
-    Ok(state)
+    Ok(serde_json::from_slice::<WithFormat<_>>(bytes)?.state)
 }

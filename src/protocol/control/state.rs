@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::time::Duration;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::control::settings::{Mode, Settings};
@@ -40,6 +41,12 @@ pub enum MemberKind {
     Data,
     /// Votes only.
     Witness,
+}
+
+impl MemberKind {
+    pub(super) fn noun(self) -> &'static str {
+        if self == Self::Witness { "witness" } else { "member" }
+    }
 }
 
 /// A member of the cluster.
@@ -154,29 +161,22 @@ impl SyncConfigs {
 }
 
 /// The two ways in which an operator moves the primary.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum HandoverKind {
     /// The primary shuts down cleanly first, so that no commit is lost.
+    #[display("switchover")]
     Switchover,
     /// The primary is replaced without its cooperation.
+    #[display("failover{}", with_data_loss(*accept_data_loss))]
     Failover {
         /// Whether the operator accepts the loss of commits that the new primary does not have.
         accept_data_loss: bool,
     },
 }
 
-impl fmt::Display for HandoverKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Switchover => "switchover",
-            Self::Failover { accept_data_loss: false } => "failover",
-            Self::Failover { accept_data_loss: true } => "failover with data loss accepted",
-        })
-    }
-}
-
 /// A switchover or a manual failover that is in progress.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[display("{kind}{} (order {})", to_member(*to), id.0)]
 pub struct Handover {
     /// The ID of the operator's order.
     pub id: CommandId,
@@ -191,12 +191,6 @@ pub struct Handover {
     /// Whether the epoch was ended for this order, or an election followed it. From then on the
     /// order cannot be refused any more: its outcome depends on who becomes primary.
     pub begun: bool,
-}
-
-impl fmt::Display for Handover {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{} (order {})", self.kind, ToMember(self.to), self.id.0)
-    }
 }
 
 /// A switchover that begins at a set time.
@@ -225,12 +219,13 @@ impl fmt::Display for ScheduledSwitchover {
 }
 
 /// ` to n2`, or nothing if the operator named no member.
-pub(super) struct ToMember(pub(super) Option<NodeId>);
+pub(super) fn to_member(to: Option<NodeId>) -> String {
+    to.map(|node| format!(" to {node}")).unwrap_or_default()
+}
 
-impl fmt::Display for ToMember {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.map_or(Ok(()), |node| write!(f, " to {node}"))
-    }
+/// The words that follow a failover that may lose commits.
+pub(super) fn with_data_loss(is_accepted: bool) -> &'static str {
+    if is_accepted { " with data loss accepted" } else { "" }
 }
 
 /// How an order ended.
