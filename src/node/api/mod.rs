@@ -122,7 +122,7 @@ const CHECKS: [(&str, HealthCheck); 19] = [
 ];
 
 /// A row of the table of endpoints.
-struct Route {
+struct EndpointRow {
     method: Method,
     path: &'static str,
     /// The lowest role that may send any request there. An order may need a higher one.
@@ -134,7 +134,7 @@ struct Route {
 pub fn router(board: Arc<StatusBoard>, backend: Arc<dyn Backend>, access: Access) -> Router {
     let (report_cache, history_cache, refusals) = Default::default();
     let api = Arc::new(ApiState { board, backend, report_cache, history_cache, access, refusals });
-    let checked = |router: Router<Shared>, Route { path, needs, handler, .. }| {
+    let checked = |router: Router<Shared>, EndpointRow { path, needs, handler, .. }| {
         let check = from_fn_with_state((api.clone(), needs), rights::check);
         let named = from_fn_with_state(api.clone(), names::put_in);
         router.route(path, handler.route_layer(check).route_layer(named))
@@ -149,7 +149,7 @@ pub fn endpoints() -> Vec<(Method, &'static str)> {
     routes().into_iter().map(|route| (route.method, route.path)).collect()
 }
 
-fn routes() -> Vec<Route> {
+fn routes() -> Vec<EndpointRow> {
     use AccessRole::{Admin, Operator, Viewer};
     use OperatorRequest::{Purge, Reinitialise, Reload, Restart};
     let mut routes = vec![
@@ -189,9 +189,9 @@ fn route<T: 'static>(
     path: &'static str,
     needs: AccessRole,
     handler: impl Handler<T, Shared>,
-) -> Route {
+) -> EndpointRow {
     let filter = MethodFilter::try_from(method.clone()).expect("the table has only usual methods");
-    Route { method, path, needs, handler: on(filter, handler) }
+    EndpointRow { method, path, needs, handler: on(filter, handler) }
 }
 
 async fn not_found(uri: Uri) -> ApiError {
@@ -205,7 +205,7 @@ async fn method_not_allowed(request: Request) -> ApiError {
 }
 
 /// `HEAD` and `OPTIONS` get the status code of `GET`, without a body.
-fn health_routes((path, check): (&'static str, HealthCheck)) -> [Route; 2] {
+fn health_routes((path, check): (&'static str, HealthCheck)) -> [EndpointRow; 2] {
     let with_body = move |State(api): State<Shared>, headers: HeaderMap, uri: Uri| async move {
         let answer = health_check(&api, check, &uri).await;
         if uri.path() == "/" && page::is_wanted(&headers) {

@@ -1,11 +1,12 @@
 //! `/patroni`, `/cluster` and `/history` in Patroni's format, so that tools for Patroni can read
 //! them. Fields that this node has no value for are left out.
 
+use itertools::Itertools;
 use pg_replica_protocol::control::{ClusterEvent, ControlState, HistoryEntry, MemberKind};
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::{Moment, NodeId, UnixTime};
 use pg_replica_protocol::postgres::{Observation, Process, Side};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::board::Snapshot;
 use super::health;
@@ -24,72 +25,61 @@ pub(super) fn member(
     wall_ms: u64,
 ) -> Value {
     let control = &snapshot.control;
-    let mut body = Map::new();
-    body.insert("state".into(), state(snapshot).0.into());
-    body.insert("role".into(), role(snapshot, now).into());
-    if let Some((observed, _)) = &snapshot.observed {
-        if let Some(last) = observed.history.last() {
-            body.insert("timeline".into(), last.timeline.0.into());
-        }
-        if let Some(system_id) = observed.system_id {
-            body.insert("database_system_identifier".into(), system_id.0.to_string().into());
-        }
-        if let Some(server) = observed.server {
-            body.insert("server_version".into(), server.version.into());
-            body.insert(
-                "postmaster_start_time".into(),
-                UnixTime(server.started_ms).to_string().into(),
-            );
-        }
-        if !observed.details.pending_restart.is_empty() {
-            body.insert("pending_restart".into(), true.into());
-        }
-        body.insert("xlog".into(), xlog(observed));
-        let standbys = observed.attached_standbys.iter().map(|standby| {
-            let synchronous = is_synchronous(control, standby.node);
-            json!({
-                "application_name": standby.node.to_string(),
-                "state": "streaming",
-                "sync_state": if synchronous { "quorum" } else { "async" },
-                "sync_priority": u8::from(synchronous),
-                "flushed_location": standby.flush_lsn.0,
-            })
-        });
-        if observed.side == Side::Primary {
-            body.insert("replication".into(), standbys.collect());
-        } else if observed.receiver.is_some() {
-            body.insert("replication_state".into(), "streaming".into());
-        }
-    }
-    if is_synchronous(control, snapshot.node) {
-        body.insert("quorum_standby".into(), true.into());
-    }
-    if let Some(seconds) = dcs_last_seen(snapshot, now, wall_ms) {
-        body.insert("dcs_last_seen".into(), seconds.into());
-    }
-    if control.settings.paused {
-        body.insert("pause".into(), true.into());
-    }
-    if control.has_no_primary() {
-        body.insert("cluster_unlocked".into(), true.into());
-    }
-    if let Some(tags) = tags(control, snapshot.node) {
-        body.insert("tags".into(), tags);
-    }
-    body.insert("epoch".into(), control.elected.epoch.0.into());
-    if let Some(lag) = own_lag(snapshot, reports) {
-        body.insert("lag".into(), lag.into());
-    }
-    body.insert(
-        "patroni".into(),
-        json!({
-            "version": PATRONI_VERSION.map(|part| part.to_string()).join("."),
+    let observed = snapshot.observed.as_ref().map(|(observed, _)| &**observed);
+    let server = observed.and_then(|it| it.server);
+    let on = |side| observed.filter(|it| it.side == side);
+    without_nulls(json!({
+        "state": state(snapshot).0,
+        "role": role(snapshot, now),
+        "timeline": observed.and_then(|it| it.history.last()).map(|last| last.timeline.0),
+        "database_system_identifier": observed.and_then(|it| Some(it.system_id?.0.to_string())),
+        "server_version": server.map(|it| it.version),
+        "postmaster_start_time": server.map(|it| UnixTime(it.started_ms).to_string()),
+        "pending_restart": flag(observed.is_some_and(|it| !it.details.pending_restart.is_empty())),
+        "xlog": observed.map(xlog),
+        "replication": on(Side::Primary).map(|it| replication(control, it)),
+        "replication_state": on(Side::Standby).and_then(|it| it.receiver).map(|_| "streaming"),
+        "quorum_standby": flag(is_synchronous(control, snapshot.node)),
+        "dcs_last_seen": dcs_last_seen(snapshot, now, wall_ms),
+        "pause": flag(control.settings.paused),
+        "cluster_unlocked": flag(control.has_no_primary()),
+        "tags": tags(control, snapshot.node),
+        "epoch": control.elected.epoch.0,
+        "lag": own_lag(snapshot, reports),
+        "patroni": {
+            "version": PATRONI_VERSION.iter().join("."),
             "scope": snapshot.cluster,
             "name": snapshot.node.to_string(),
-        }),
-    );
-    body.insert("pg_replica".into(), json!({ "version": env!("CARGO_PKG_VERSION") }));
-    Value::Object(body)
+        },
+        "pg_replica": { "version": env!("CARGO_PKG_VERSION") },
+    }))
+}
+
+/// Leaves out the fields of an object that have no value.
+fn without_nulls(mut object: Value) -> Value {
+    if let Value::Object(fields) = &mut object {
+        fields.retain(|_, value| !value.is_null());
+    }
+    object
+}
+
+/// Patroni leaves out a flag that is not set.
+fn flag(is_set: bool) -> Option<bool> {
+    is_set.then_some(true)
+}
+
+fn replication(control: &ControlState, primary: &Observation) -> Value {
+    let standbys = primary.attached_standbys.iter().map(|standby| {
+        let synchronous = is_synchronous(control, standby.node);
+        json!({
+            "application_name": standby.node.to_string(),
+            "state": "streaming",
+            "sync_state": if synchronous { "quorum" } else { "async" },
+            "sync_priority": u8::from(synchronous),
+            "flushed_location": standby.flush_lsn.0,
+        })
+    });
+    standbys.collect()
 }
 
 /// How many bytes of WAL this standby has yet to replay; `None` on a primary.
@@ -151,20 +141,13 @@ fn xlog(observed: &Observation) -> Value {
 
 fn tags(control: &ControlState, node: NodeId) -> Option<Value> {
     let member = control.members.get(&node)?;
-    let mut tags = Map::new();
-    if member.no_failover || member.tags.no_vote {
-        tags.insert("nofailover".into(), true.into());
-    }
-    if member.priority != 1 {
-        tags.insert("failover_priority".into(), member.priority.into());
-    }
-    if member.tags.no_load_balance {
-        tags.insert("noloadbalance".into(), true.into());
-    }
-    if member.tags.no_sync {
-        tags.insert("nosync".into(), true.into());
-    }
-    (!tags.is_empty()).then_some(Value::Object(tags))
+    let tags = without_nulls(json!({
+        "nofailover": flag(member.no_failover || member.tags.no_vote),
+        "failover_priority": (member.priority != 1).then_some(member.priority),
+        "noloadbalance": flag(member.tags.no_load_balance),
+        "nosync": flag(member.tags.no_sync),
+    }));
+    (tags != json!({})).then_some(tags)
 }
 
 /// All members with data. Tools for Patroni would report a witness as a standby that is down.
@@ -175,8 +158,9 @@ pub(super) fn cluster(snapshot: &Snapshot, reports: &ClusterReports, now: Moment
         .filter(|(_, (_, known))| known.kind == MemberKind::Data)
         .map(|(member, (node, _))| {
             let (host, port) = split_address(&member.postgres);
-            let report = reports.latest.get(node).map(|(report, _)| report);
-            let mut body = json!({
+            // Tools read the timeline of every standby whose lag is known.
+            let lag = member.replay_lag_bytes.filter(|_| member.timeline.is_some());
+            let mut body = without_nulls(json!({
                 "name": member.node,
                 "role": match () {
                     () if member.is_primary => "leader",
@@ -185,43 +169,28 @@ pub(super) fn cluster(snapshot: &Snapshot, reports: &ClusterReports, now: Moment
                 },
                 "state": member.state,
                 "host": host,
-                "port": port,
-                "timeline": member.timeline,
-                "lsn": member.flush_lsn,
-            });
-            if let Value::Object(map) = &mut body {
-                if !member.is_primary {
-                    // Tools read the timeline of every standby whose lag is known.
-                    let lag = member.replay_lag_bytes.filter(|_| member.timeline.is_some());
-                    map.insert("lag".into(), lag.map_or("unknown".into(), Value::from));
-                }
-                if let Some(url) = report.and_then(|report| report.api.as_ref()) {
-                    map.insert("api_url".into(), format!("{url}/patroni").into());
-                }
-                if report.is_some_and(|report| !report.details.pending_restart.is_empty()) {
-                    map.insert("pending_restart".into(), true.into());
-                }
-                if let Some(tags) = tags(control, *node) {
-                    map.insert("tags".into(), tags);
-                }
-            }
+                "lag": (!member.is_primary).then(|| lag.map_or("unknown".into(), Value::from)),
+                "api_url": member.api.as_ref().map(|url| format!("{url}/patroni")),
+                "pending_restart": flag(!member.details.pending_restart.is_empty()),
+                "tags": tags(control, *node),
+            }));
+            // These are there also if they are null.
+            body["port"] = json!(port);
+            body["timeline"] = json!(member.timeline);
+            body["lsn"] = json!(member.flush_lsn);
             body
         })
         .collect();
-    let mut body = json!({ "members": members, "scope": snapshot.cluster });
-    if control.settings.paused {
-        body["pause"] = true.into();
-    }
-    if let Some(scheduled) = &control.scheduled_switchover {
-        let mut switchover = json!({ "at": scheduled.at.to_string() });
-        for (key, node) in [("from", scheduled.from), ("to", scheduled.to)] {
-            if let Some(node) = node {
-                switchover[key] = node.to_string().into();
-            }
-        }
-        body["scheduled_switchover"] = switchover;
-    }
-    body
+    let scheduled = control.scheduled_switchover.map(|scheduled| {
+        let [from, to] = [scheduled.from, scheduled.to].map(|it| it.map(|node| node.to_string()));
+        without_nulls(json!({ "at": scheduled.at.to_string(), "from": from, "to": to }))
+    });
+    without_nulls(json!({
+        "members": members,
+        "scope": snapshot.cluster,
+        "pause": flag(control.settings.paused),
+        "scheduled_switchover": scheduled,
+    }))
 }
 
 /// Splits `host:port`; the port is `None` if it is missing or not a number.

@@ -3,6 +3,7 @@
 //! Settings that Patroni has as well appear under Patroni's names, too. Unknown keys are errors: an
 //! operator must not believe in a setting that has no effect.
 
+use itertools::Itertools;
 use pg_replica_protocol::control::{
     HIDDEN_VALUE, Mode, Order, Settings, SettingsChange, Timing, check_parameter,
 };
@@ -40,13 +41,10 @@ pub(super) fn order(patch: &Map<String, Value>, present: &Settings) -> Result<Or
         if patch.len() > 1 {
             return Err("pause cannot be combined with other settings: send it alone".into());
         }
-        return match pause {
-            Value::Bool(true) => Ok(Order::Pause),
-            Value::Bool(false) | Value::Null => Ok(Order::Resume),
-            Value::Number(_) | Value::String(_) | Value::Array(_) | Value::Object(_) => {
-                Err(format!("pause must be true or false, not {pause}"))
-            }
-        };
+        let is_paused = pause.as_bool().or(pause.is_null().then_some(false));
+        let is_paused =
+            is_paused.ok_or_else(|| format!("pause must be true or false, not {pause}"))?;
+        return Ok(if is_paused { Order::Pause } else { Order::Resume });
     }
     let mut change = SettingsChange::default();
     for (key, value) in patch {
@@ -76,9 +74,8 @@ fn take(
         }
         "parameters" => parameters(change, value)?,
         "postgresql" => {
-            let Value::Object(inner) = value else {
-                return Err("postgresql must be an object with the key parameters".into());
-            };
+            let inner =
+                value.as_object().ok_or("postgresql must be an object with the key parameters")?;
             for (key, value) in inner {
                 if key != "parameters" {
                     return Err(format!(
@@ -116,11 +113,7 @@ fn number(key: &str, value: &Value) -> Result<u64, String> {
 }
 
 fn bytes_of(key: &str, value: &Value) -> Result<u64, String> {
-    let parsed = match value {
-        Value::Number(number) => number.as_u64(),
-        Value::String(text) => bytes(text),
-        Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_) => None,
-    };
+    let parsed = value.as_u64().or_else(|| bytes(value.as_str()?));
     parsed.ok_or_else(|| format!("{key} must be a number of bytes, such as 1048576 or \"1MB\""))
 }
 
@@ -146,15 +139,10 @@ fn mode(value: &Value) -> Result<Mode, String> {
 }
 
 fn synchronous_mode(value: &Value) -> Result<Mode, String> {
-    match value {
-        Value::Bool(false) | Value::Null => Ok(Mode::Async),
-        Value::String(text) if text == "off" => Ok(Mode::Async),
-        Value::String(text) if text == "quorum" => Ok(Mode::QuorumSync),
-        Value::Bool(true)
-        | Value::Number(_)
-        | Value::String(_)
-        | Value::Array(_)
-        | Value::Object(_) => Err(format!(
+    match (value, value.as_str()) {
+        (Value::Bool(false) | Value::Null, _) | (_, Some("off")) => Ok(Mode::Async),
+        (_, Some("quorum")) => Ok(Mode::QuorumSync),
+        _ => Err(format!(
             "synchronous_mode must be false or \"quorum\", not {value}: commits wait for any \
              sufficient number of standbys, never for a particular one"
         )),
@@ -162,26 +150,22 @@ fn synchronous_mode(value: &Value) -> Result<Mode, String> {
 }
 
 fn timing(value: &Value, present: &Timing) -> Result<Timing, String> {
-    let Value::Object(wanted) = value else {
-        return Err("timing must be an object of durations in milliseconds".into());
-    };
-    let Ok(Value::Object(mut all)) = serde_json::to_value(present) else {
-        return Err("the current durations cannot be read".into());
-    };
+    let wanted =
+        value.as_object().ok_or("timing must be an object of durations in milliseconds")?;
+    let mut all = json!(present);
     for (key, value) in wanted {
-        let Some(known) = all.get_mut(key) else {
-            let names: Vec<&str> = all.keys().map(String::as_str).collect();
-            return Err(format!("unknown setting timing.{key}; there are {}", names.join(", ")));
-        };
-        *known = number(&format!("timing.{key}"), value)?.into();
+        if all.get(key).is_none() {
+            let names = all.as_object().into_iter().flat_map(Map::keys).join(", ");
+            return Err(format!("unknown setting timing.{key}; there are {names}"));
+        }
+        all[key] = number(&format!("timing.{key}"), value)?.into();
     }
-    serde_json::from_value(Value::Object(all)).map_err(|why| format!("timing: {why}"))
+    serde_json::from_value(all).map_err(|why| format!("timing: {why}"))
 }
 
 fn parameters(change: &mut SettingsChange, value: &Value) -> Result<(), String> {
-    let Value::Object(wanted) = value else {
-        return Err("parameters must be an object of PostgreSQL parameters".into());
-    };
+    let wanted =
+        value.as_object().ok_or("parameters must be an object of PostgreSQL parameters")?;
     for (key, value) in wanted {
         let text = match value {
             Value::Null => None,
