@@ -100,21 +100,19 @@ impl ApiArgs {
 }
 
 /// Why a subcommand failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum ClientError {
     /// The cluster refused the request, or the operator did not confirm it.
-    #[error("{0}")]
     Refused(String),
     /// The arguments are wrong.
-    #[error("{0}")]
     Usage(String),
     /// An order was sent, and its outcome is unknown.
-    #[error("{0}")]
     Unknown(String),
     /// No node responds.
-    #[error("{0}")]
     Unreachable(String),
 }
+
+impl std::error::Error for ClientError {}
 
 impl ClientError {
     /// The exit code for this error.
@@ -167,15 +165,38 @@ impl ApiClient {
         self.args.json
     }
 
+    /// Prints `json` if the user has asked for JSON, and else the text.
+    pub(crate) fn print(&self, json: &Value, text: &str) {
+        if self.args.json { print_json(json) } else { print_line(text) }
+    }
+
     /// Prints the response to an order.
     pub(crate) fn print_outcome(&self, response: &Value) {
+        let message = response["message"].as_str().filter(|text| !text.is_empty());
+        self.print(response, message.unwrap_or("done"));
+    }
+
+    /// Sends an order and prints its outcome.
+    pub(crate) async fn order(&self, request: impl Into<ApiRequest>) -> Result<(), ClientError> {
+        self.send_order(request).await.map(|response| self.print_outcome(&response))
+    }
+
+    /// Gets a page and prints it, as JSON or as text.
+    pub(crate) async fn show<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        text: impl FnOnce(&T) -> String,
+    ) -> Result<(), ClientError> {
         if self.args.json {
-            print_json(response);
+            self.get(path).await.map(|page| print_json(&page))
         } else {
-            print_line(
-                response["message"].as_str().filter(|text| !text.is_empty()).unwrap_or("done"),
-            );
+            self.get(path).await.map(|page| print_line(&text(&page)))
         }
+    }
+
+    /// Gets the page `/status`.
+    pub(crate) async fn status(&self) -> Result<Status, ClientError> {
+        self.get("/status").await
     }
 
     /// Gets a page from the first node that responds and reaches the Raft leader; if there is none,
@@ -229,8 +250,7 @@ impl ApiClient {
 
     /// Whether a switchover or failover is in progress.
     async fn has_handover(&self) -> bool {
-        let status = self.get::<Status>("/status").await;
-        status.is_ok_and(|status| status.handover.is_some())
+        self.status().await.is_ok_and(|status| status.handover.is_some())
     }
 
     /// Sends the request to one node after the other, until one returns its outcome.
@@ -337,13 +357,9 @@ fn sender() -> String {
 /// Reads an address. People also paste `http://host:8008/`.
 fn endpoint(address: &str) -> Endpoint {
     let address = address.trim().trim_end_matches('/');
-    match address.strip_prefix("https://") {
-        Some(address) => Endpoint { address: address.to_owned(), tls: true },
-        None => {
-            let address = address.strip_prefix("http://").unwrap_or(address).to_owned();
-            Endpoint { address, tls: false }
-        }
-    }
+    let secure = address.strip_prefix("https://");
+    let address = secure.or(address.strip_prefix("http://")).unwrap_or(address);
+    Endpoint { address: address.to_owned(), tls: secure.is_some() }
 }
 
 fn parsed<T>(address: &str, read: serde_json::Result<T>) -> Result<T, ClientError> {

@@ -25,7 +25,7 @@ pub(crate) struct Replacement {
 
 /// What a replacement needs next.
 #[derive(Debug, PartialEq)]
-pub(crate) enum NextStep {
+pub(crate) enum ReplacementStep {
     Send(ApiRequest),
     /// The new member has to catch up first, because the old one is still of use.
     Wait,
@@ -33,10 +33,12 @@ pub(crate) enum NextStep {
 }
 
 impl Replacement {
-    pub(crate) fn next_step(&self, status: &Status) -> NextStep {
+    pub(crate) fn next_step(&self, status: &Status) -> ReplacementStep {
         let member = |node: NodeId| status.members.iter().find(|it| it.number == node);
-        let Some(old) = member(self.old) else { return NextStep::Done };
-        let Some(new) = member(self.new) else { return NextStep::Send(self.make_room_or_add(old)) };
+        let Some(old) = member(self.old) else { return ReplacementStep::Done };
+        let Some(new) = member(self.new) else {
+            return ReplacementStep::Send(self.make_room_or_add(old));
+        };
         let tags = |of: &MemberStatus| MemberChange {
             no_sync: Some(of.no_sync),
             no_load_balance: Some(of.no_load_balance),
@@ -44,14 +46,14 @@ impl Replacement {
             ..MemberChange::default()
         };
         if tags(new) != tags(old) {
-            return NextStep::Send(change(new, tags(old)));
+            return ReplacementStep::Send(change(new, tags(old)));
         }
         let has_caught_up =
             self.postgres.is_none() || (new.state == PostgresState::Streaming && !new.is_joining);
         if is_alive(old) && !has_caught_up {
-            return NextStep::Wait;
+            return ReplacementStep::Wait;
         }
-        NextStep::Send(RemoveMember(self.old.to_string()).into())
+        ReplacementStep::Send(RemoveMember(self.old.to_string()).into())
     }
 
     /// No two members have the same name or address, so the old one gives them up first.
@@ -136,8 +138,8 @@ mod tests {
         let plan =
             Replacement { old: NodeId(3), new: NodeId(4), address, postgres: Some(postgres) };
         let order = match plan.next_step(&Status { members: members.into(), ..Status::default() }) {
-            NextStep::Send(order) => order,
-            other @ (NextStep::Wait | NextStep::Done) => return format!("{other:?}"),
+            ReplacementStep::Send(order) => order,
+            other @ (ReplacementStep::Wait | ReplacementStep::Done) => return format!("{other:?}"),
         };
         let body: Value = serde_json::from_slice(&order.body(CommandId(1))).unwrap();
         let fields = ["name", "address", "priority"].map(|key| &body[key]);

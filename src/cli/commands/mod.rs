@@ -75,7 +75,7 @@ enum CliCommand {
     Container(Container),
     /// The subcommands that talk to a running cluster.
     #[command(flatten)]
-    Cluster(cluster::CliCommand),
+    Cluster(cluster::ClusterCommand),
     /// Print the SQL script that creates an event log for your own programs.
     ///
     /// To create the event log in the database `app`: `pg_replica event-log | psql -d app`.

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use crate::client::ApiClient;
 use crate::config::{API_PORT, Address, PEERS_PORT, POSTGRES_PORT};
 use crate::error::start_runtime;
-use crate::replacement::{NextStep, Replacement, host_before};
+use crate::replacement::{Replacement, ReplacementStep, host_before};
 
 use super::first_start::{Hosts, as_operator};
 use super::take_over::connector;
@@ -62,11 +62,11 @@ pub(super) fn finish(hosts: Hosts, state: PathBuf, secret: &SharedSecret) -> Res
             let status = hosts.status_of_leader(&tls).await;
             let failure = match status.map(|status| next_step(&status, &address, new)) {
                 None => Some("the Raft leader does not answer".to_owned()),
-                Some(NextStep::Send(order)) => {
+                Some(ReplacementStep::Send(order)) => {
                     client.send_order(order).await.err().map(|why| why.to_string())
                 }
-                Some(NextStep::Wait) => None,
-                Some(NextStep::Done) => break,
+                Some(ReplacementStep::Wait) => None,
+                Some(ReplacementStep::Done) => break,
             };
             if let Some(why) = failure.filter(|why| *why != last_failure) {
                 say(&format!("cannot join the cluster yet: {why}"));
@@ -83,7 +83,7 @@ pub(super) fn finish(hosts: Hosts, state: PathBuf, secret: &SharedSecret) -> Res
 }
 
 /// Replaces the earlier members of this host, the latest first: that one has the name.
-fn next_step(status: &Status, address: &Address, new: NodeId) -> NextStep {
+fn next_step(status: &Status, address: &Address, new: NodeId) -> ReplacementStep {
     let postgres = address.at_port(POSTGRES_PORT);
     let mut others = status.members.iter().filter(|member| member.number != new);
     if let Some(old) = others.rfind(|member| host_before(member) == address.host()) {
@@ -91,9 +91,9 @@ fn next_step(status: &Status, address: &Address, new: NodeId) -> NextStep {
         return Replacement { old, new, address, postgres }.next_step(status);
     }
     if status.member(&new.to_string()).is_some() {
-        return NextStep::Done;
+        return ReplacementStep::Done;
     }
     let (node, address, postgres) = (new.to_string(), address.to_string(), postgres.to_string());
     let more = AddMember { node, address, postgres: Some(postgres), ..AddMember::default() };
-    NextStep::Send(more.into())
+    ReplacementStep::Send(more.into())
 }

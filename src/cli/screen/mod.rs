@@ -21,7 +21,7 @@ pub use draw::draw;
 pub(crate) use event::{cell, event_line, time};
 pub(crate) use status::{status_notes, status_text};
 pub use terminal::{Terminal, is_usable};
-pub(crate) use text::{print, print_error, print_json, print_line, table};
+pub(crate) use text::{headed_table, print, print_error, print_json, print_line, table};
 
 /// How many samples of the chart are kept: more than any terminal has columns.
 const SAMPLES_MAX: usize = 500;

@@ -1,10 +1,11 @@
 //! The status of a cluster as text, for `pg_replica status` and the demo.
 
+use itertools::Itertools;
 use pg_replica_node::api::{MemberStatus, Status, bytes_text, duration_text};
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::postgres::ArchiveState;
 
-use super::table;
+use super::headed_table;
 
 /// The status as text: a summary, a table of the members, and what needs attention.
 #[must_use]
@@ -20,9 +21,7 @@ pub(crate) fn status_text(status: &Status) -> String {
         "LEASE",
         "CAN TAKE OVER",
     ];
-    let mut rows = vec![heading.map(str::to_owned).to_vec()];
-    rows.extend(status.members.iter().map(row));
-    let mut lines = vec![summary(status), table(&rows)];
+    let mut lines = vec![summary(status), headed_table(heading, status.members.iter().map(row))];
     lines.extend(status_notes(status));
     lines.join("\n")
 }
@@ -49,14 +48,14 @@ fn summary(status: &Status) -> String {
     format!("cluster {}: {primary}; {raft}; as seen by {}\n{mode}\n", status.cluster, status.node)
 }
 
-fn row(member: &MemberStatus) -> Vec<String> {
+fn row(member: &MemberStatus) -> [String; 9] {
     let dash = || "-".to_owned();
     let lease = match (member.lease_left_ms, member.has_lease) {
         (Some(left), _) => duration_text(left),
         (None, true) => "valid".into(),
         (None, false) => dash(),
     };
-    vec![
+    [
         if member.is_primary { "*".into() } else { String::new() },
         member.node.clone(),
         member.role.to_string(),
@@ -101,9 +100,7 @@ pub(crate) fn status_notes(status: &Status) -> Vec<String> {
     if let Some(obstacle) = &status.election_obstacle {
         lines.push(format!("why no primary is elected: {obstacle}"));
     }
-    if let Some(handover) = &status.handover {
-        lines.push(format!("in progress: {handover}"));
-    }
+    lines.extend(status.handover.iter().map(|handover| format!("in progress: {handover}")));
     if let Some(scheduled) = &status.scheduled_switchover {
         lines.push(format!(
             "scheduled: a switchover {scheduled}; `pg_replica switchover --cancel` cancels it"
@@ -112,9 +109,7 @@ pub(crate) fn status_notes(status: &Status) -> Vec<String> {
     if status.paused {
         lines.push("paused: automatic failover is off until `pg_replica resume`".into());
     }
-    if let Some(problem) = &status.problem {
-        lines.push(format!("{}: {problem}", status.node));
-    }
+    lines.extend(status.problem.iter().map(|problem| format!("{}: {problem}", status.node)));
     lines.extend(status.members.iter().flat_map(member_notes));
     lines.extend(fence_notes(status));
     if let Some(why) = &status.raft_leader_unreachable {
@@ -140,11 +135,9 @@ fn leaving_voter_note(status: &Status, voter: &str) -> Option<String> {
 /// version than the node.
 fn fence_notes(status: &Status) -> Vec<String> {
     let without = |member: &&MemberStatus| member.no_commit_fence.is_some();
-    let nodes: Vec<&str> =
-        status.members.iter().filter(without).map(|member| member.node.as_str()).collect();
+    let nodes = status.members.iter().filter(without).map(|member| &member.node).join(", ");
     let sentence = status.members.iter().find_map(|member| member.no_commit_fence.as_ref());
-    let mut lines: Vec<String> =
-        sentence.map(|sentence| format!("{}: {sentence}", nodes.join(", "))).into_iter().collect();
+    let mut lines = Vec::from_iter(sentence.map(|sentence| format!("{nodes}: {sentence}")));
     for member in &status.members {
         if let Some(version) = member.details.extension.as_ref().filter(|it| **it != status.version)
         {
@@ -183,9 +176,7 @@ fn member_notes(member: &MemberStatus) -> Vec<String> {
     let mut lines = Vec::new();
     let node = &member.node;
     lines.extend(member.notices.iter().map(|notice| format!("{node}: {notice}")));
-    if let Some(in_progress) = &member.in_progress {
-        lines.push(format!("{node}: {in_progress}"));
-    }
+    lines.extend(member.in_progress.iter().map(|in_progress| format!("{node}: {in_progress}")));
     if member.delay_seconds > 0 {
         lines.push(format!(
             "{node}: replays {} s late; after a failover or a restart, the primary has to keep \

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use itertools::Itertools;
 use serde_json::Value;
 
 /// Prints to the standard output. An error means that nobody reads it any more, which is fine.
@@ -26,22 +27,23 @@ pub(crate) fn print_error(text: &str) {
 }
 
 /// Formats rows as columns, each as wide as its longest cell and two blanks apart.
-pub(crate) fn table(rows: &[Vec<String>]) -> String {
-    let columns = rows.iter().map(Vec::len).max().unwrap_or_default();
-    let width = |column: usize| {
-        rows.iter().filter_map(|row| Some(row.get(column)?.chars().count())).max().unwrap_or(0)
+pub(crate) fn table<const N: usize>(rows: impl IntoIterator<Item = [String; N]>) -> String {
+    let rows = Vec::from_iter(rows);
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let widths: Vec<usize> = (0..N).filter_map(width).collect();
+    let line = |row: &[String; N]| {
+        let mut cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
+        format!("{}\n", cells.join("  ").trim_end())
     };
-    let widths: Vec<usize> = (0..columns).map(width).collect();
-    let mut text = String::new();
-    for row in rows {
-        let mut line = String::new();
-        for (cell, width) in row.iter().zip(&widths) {
-            line.push_str(&format!("{cell:<width$}  "));
-        }
-        text.push_str(line.trim_end());
-        text.push('\n');
-    }
-    text
+    rows.iter().map(line).collect()
+}
+
+/// The same with a heading.
+pub(crate) fn headed_table<const N: usize>(
+    heading: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    table(std::iter::once(heading.map(str::to_owned)).chain(rows))
 }
 
 #[cfg(test)]
@@ -50,7 +52,7 @@ mod tests {
 
     #[test]
     fn a_column_is_as_wide_as_its_longest_cell() {
-        let rows = [["a", "bcd", ""], ["abc", "d", "é"]].map(|row| row.map(str::to_owned).to_vec());
-        assert_eq!(table(&rows), "a    bcd\nabc  d    é\n");
+        let rows = [["a", "bcd", ""], ["abc", "d", "é"]].map(|row| row.map(str::to_owned));
+        assert_eq!(table(rows), "a    bcd\nabc  d    é\n");
     }
 }

@@ -17,6 +17,7 @@ use pg_replica_protocol::control::{
 use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId, UnixTime};
 use serde_json::Value;
+use strum::IntoStaticStr;
 
 use crate::env::{Clock, Entropy, Network, NetworkError, Peer};
 use crate::runtime::RecoverRequest;
@@ -47,8 +48,9 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The beginning of the message if this member reaches no Raft leader.
 const NO_LEADER_ACCEPTED: &str = "no Raft leader accepted the order";
 
-/// How an order ended, for the client that sent it.
-#[derive(Clone, Debug, PartialEq, Eq, Display)]
+/// How an order ended, for the client that sent it. The name of the variant is a label of a metric.
+#[derive(Clone, Debug, PartialEq, Eq, Display, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum OrderEnd {
     /// The order was executed.
     #[display("done: {_0}")]
@@ -59,6 +61,7 @@ pub enum OrderEnd {
     /// The order was not executed, for a reason that is not about the order itself. Another member
     /// or a later attempt may succeed.
     #[display("refused: {_0}")]
+    #[strum(serialize = "refused")]
     NotAccepted(String),
     /// The outcome is not known. The client may send the same order with the same ID again.
     #[display("outcome unknown: {_0}")]
@@ -66,19 +69,6 @@ pub enum OrderEnd {
     /// The cluster has accepted the order, and the client did not want to wait for its outcome.
     #[display("in progress")]
     InProgress,
-}
-
-impl OrderEnd {
-    /// The outcome as a metric label.
-    #[must_use]
-    pub fn label(&self) -> &'static str {
-        match self {
-            Self::Done(_) => "done",
-            Self::Refused(_) | Self::NotAccepted(_) => "refused",
-            Self::Unknown(_) => "unknown",
-            Self::InProgress => "in_progress",
-        }
-    }
 }
 
 /// For what a client waits after it has sent an order.
@@ -378,7 +368,7 @@ where
                 self.send_until_settled(id, &command, until).await
             };
             tracing::info!(id = id.0, "order `{order}`{of}: {end}");
-            self.board.count_order(end.label());
+            self.board.count_order((&end).into());
             end
         })
     }

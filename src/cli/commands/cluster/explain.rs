@@ -1,11 +1,11 @@
 //! `pg_replica explain`: whether a member can take over, and what it is waiting for.
 
 use clap::Args;
+use itertools::Itertools;
 use pg_replica_node::api::{MemberRole, MemberStatus, Status, bytes_text, duration_text};
 use serde_json::json;
 
 use crate::client::{ApiArgs, ApiClient, ClientError};
-use crate::screen::{print_json, print_line};
 
 /// The arguments of `pg_replica explain`.
 #[derive(Debug, Args)]
@@ -17,25 +17,19 @@ pub(crate) struct ExplainArgs {
 }
 
 pub(super) async fn run(args: &ExplainArgs, client: &ApiClient) -> Result<(), ClientError> {
-    let status: Status = client.get("/status").await?;
+    let status = client.status().await?;
     let Some(member) = status.member(&args.node) else {
-        let names: Vec<&str> = status.members.iter().map(|m| m.node.as_str()).collect();
-        return Err(ClientError::Usage(format!(
-            "cluster {} has no member {}; its members are {}",
-            status.cluster,
-            args.node,
-            names.join(", ")
-        )));
+        let (cluster, names) =
+            (&status.cluster, status.members.iter().map(|it| &it.node).join(", "));
+        let why = format!("cluster {cluster} has no member {}; its members are {names}", args.node);
+        return Err(ClientError::Usage(why));
     };
-    if client.json() {
-        print_json(&json!({
-            "member": member,
-            "election_obstacle": status.election_obstacle,
-            "raft_leader_unreachable": status.raft_leader_unreachable,
-        }));
-    } else {
-        print_line(&text(&status, member));
-    }
+    let json = json!({
+        "member": member,
+        "election_obstacle": status.election_obstacle,
+        "raft_leader_unreachable": status.raft_leader_unreachable,
+    });
+    client.print(&json, &text(&status, member));
     Ok(())
 }
 
@@ -72,15 +66,9 @@ pub(super) fn text(status: &Status, member: &MemberStatus) -> String {
     if let Some(version) = &member.details.extension {
         lines.push(format!("Commit fence: yes (extension pg_replica {version})"));
     }
-    if let Some(sentence) = &member.no_commit_fence {
-        lines.push(format!("Commit fence: no. {sentence}."));
-    }
-    if let Some(problem) = &member.problem {
-        lines.push(format!("Problem: {problem}"));
-    }
-    if let Some(in_progress) = &member.in_progress {
-        lines.push(format!("In progress: {in_progress}"));
-    }
+    lines.extend(member.no_commit_fence.iter().map(|risk| format!("Commit fence: no. {risk}.")));
+    lines.extend(member.problem.iter().map(|problem| format!("Problem: {problem}")));
+    lines.extend(member.in_progress.iter().map(|work| format!("In progress: {work}")));
     if let Some(why) = &status.raft_leader_unreachable {
         lines.push(format!(
             "This may be outdated: {} cannot ask the Raft leader ({why}).",

@@ -25,12 +25,10 @@ pub(crate) struct FailoverArgs {
 }
 
 pub(super) async fn run(args: &FailoverArgs, client: &ApiClient) -> Result<(), ClientError> {
-    let status: Status = client.get("/status").await?;
+    let status = client.status().await?;
     confirm(&question(args, &status), args.yes)?;
     let request = Failover { candidate: args.to.clone(), accept_data_loss: args.accept_data_loss };
-    let response = client.send_order(request).await?;
-    client.print_outcome(&response);
-    Ok(())
+    client.order(request).await
 }
 
 pub(super) fn question(args: &FailoverArgs, status: &Status) -> String {

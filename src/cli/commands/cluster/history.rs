@@ -2,11 +2,12 @@
 //! who ordered what.
 
 use clap::Args;
+use itertools::Itertools;
 use pg_replica_node::api::duration_text;
 use serde_json::{Value, json};
 
 use crate::client::{ApiArgs, ApiClient, ClientError};
-use crate::screen::{cell, print_json, print_line, table, time};
+use crate::screen::{cell, headed_table, time};
 
 /// The arguments of `pg_replica history`.
 #[derive(Debug, Args)]
@@ -30,61 +31,51 @@ pub(super) async fn run(args: &HistoryArgs, client: &ApiClient) -> Result<(), Cl
             json!({ "events": events })
         }
     };
-    if client.json() {
-        print_json(&history);
-    } else {
-        print_line(&text(&history));
-    }
+    client.print(&history, &text(&history));
     Ok(())
 }
 
 /// One table for each part that is not empty, the oldest rows first.
 pub(super) fn text(history: &Value) -> String {
-    let part = |name: &str, heading: &[&str], row: fn(&Value) -> Vec<String>| {
-        let rows = history[name].as_array().filter(|rows| !rows.is_empty())?;
-        let heading = heading.iter().map(|column| (*column).to_owned()).collect();
-        let rows: Vec<Vec<String>> = std::iter::once(heading).chain(rows.iter().map(row)).collect();
-        Some(table(&rows))
-    };
-    let parts = [
-        part(
-            "availability",
-            &["MONTH", "AVAILABLE", "WITHOUT WRITES", "OUTAGES", "SWITCHOVERS"],
-            |of| {
-                let percent = of["percent"].as_f64();
-                vec![
-                    cell(&of["month"]),
-                    percent.map_or_else(|| "-".into(), |percent| format!("{percent:.4} %")),
-                    span(&of["ms_without_writes"]),
-                    cell(&of["outages"]),
-                    cell(&of["switchovers"]),
-                ]
-            },
-        ),
-        part("outages", &["NO WRITES SINCE (UTC)", "FOR", "PRIMARY", "BECAUSE"], |outage| {
-            let next = outage["next_primary"].as_str().unwrap_or("none yet");
-            vec![
-                time(&outage["began_at"]),
-                span(&outage["ms"]),
-                format!("{} -> {next}", cell(&outage["former_primary"])),
-                cell(&outage["reason"]),
-            ]
-        }),
-        part("orders", &["ORDERED AT (UTC)", "BY", "ORDER", "OUTCOME"], |order| {
+    let months = ["MONTH", "AVAILABLE", "WITHOUT WRITES", "OUTAGES", "SWITCHOVERS"];
+    let months = part(&history["availability"], months, |of| {
+        let percent = of["percent"].as_f64().map_or("-".into(), |it| format!("{it:.4} %"));
+        let without_writes = span(&of["ms_without_writes"]);
+        [
+            cell(&of["month"]),
+            percent,
+            without_writes,
+            cell(&of["outages"]),
+            cell(&of["switchovers"]),
+        ]
+    });
+    let outages = ["NO WRITES SINCE (UTC)", "FOR", "PRIMARY", "BECAUSE"];
+    let outages = part(&history["outages"], outages, |outage| {
+        let next = outage["next_primary"].as_str().unwrap_or("none yet");
+        let primaries = format!("{} -> {next}", cell(&outage["former_primary"]));
+        [time(&outage["began_at"]), span(&outage["ms"]), primaries, cell(&outage["reason"])]
+    });
+    let orders =
+        part(&history["orders"], ["ORDERED AT (UTC)", "BY", "ORDER", "OUTCOME"], |order| {
             let message = order["message"].as_str().filter(|text| !text.is_empty());
             let outcome = cell(&order["outcome"]);
-            vec![
-                time(&order["given_at"]),
-                cell(&order["ordered_by"]),
-                cell(&order["order"]),
-                message.map_or(outcome.clone(), |message| format!("{outcome}: {message}")),
-            ]
-        }),
-        part("events", &["HAPPENED AT (UTC)", "EPOCH", "EVENT"], |event| {
-            vec![time(&event["happened_at"]), cell(&event["epoch"]), cell(&event["event"])]
-        }),
-    ];
-    parts.into_iter().flatten().collect::<Vec<_>>().join("\n")
+            let outcome =
+                message.map_or(outcome.clone(), |message| format!("{outcome}: {message}"));
+            [time(&order["given_at"]), cell(&order["ordered_by"]), cell(&order["order"]), outcome]
+        });
+    let events = part(&history["events"], ["HAPPENED AT (UTC)", "EPOCH", "EVENT"], |event| {
+        [time(&event["happened_at"]), cell(&event["epoch"]), cell(&event["event"])]
+    });
+    [months, outages, orders, events].into_iter().flatten().join("\n")
+}
+
+fn part<const N: usize>(
+    rows: &Value,
+    heading: [&str; N],
+    row: fn(&Value) -> [String; N],
+) -> Option<String> {
+    let rows = rows.as_array().filter(|rows| !rows.is_empty())?;
+    Some(headed_table(heading, rows.iter().map(row)))
 }
 
 fn span(ms: &Value) -> String {

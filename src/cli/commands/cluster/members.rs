@@ -13,52 +13,19 @@ use serde_json::Value;
 
 use super::confirm;
 use super::replace::{self, ReplaceArgs, number_of_node};
-use crate::client::{ApiArgs, ApiClient, ClientError};
-use crate::screen::{print_json, print_line, table};
+use crate::client::{ApiClient, ClientError};
+use crate::screen::{headed_table, print_json};
 
 const VOTERS_CHANGE_WITHIN: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The arguments of `pg_replica members`.
-#[derive(Debug, Args)]
-pub(crate) struct MembersArgs {
-    #[command(subcommand)]
-    pub(super) command: MembersCommand,
-    #[command(flatten)]
-    pub(super) api: ApiArgs,
-}
-
 /// The subcommands of `pg_replica members`.
-#[derive(Clone, Debug, Subcommand)]
-pub(super) enum MembersCommand {
+#[derive(Debug, Subcommand)]
+pub(crate) enum MembersCommand {
     /// Show the members with their addresses and tags.
     List,
     /// Add a member. Its node must be running (`pg_replica init --join` writes its files).
-    Add {
-        /// Name of the new member, such as db4.
-        node: String,
-        /// Address at which the other members reach its node (`peers` in its configuration file).
-        #[arg(long, value_name = "HOST:PORT")]
-        address: String,
-        /// Address at which members and clients reach its PostgreSQL. A witness has none.
-        #[arg(long, value_name = "HOST:PORT", required_unless_present = "witness")]
-        postgres: Option<String>,
-        /// Add a witness, which votes and stores no data.
-        #[arg(long)]
-        witness: bool,
-        /// If several standbys have the same WAL, the one with the highest priority is elected.
-        #[arg(long)]
-        priority: Option<u32>,
-        /// This member must not become primary, not even by a switchover.
-        #[arg(long)]
-        no_failover: bool,
-        /// This member does not vote and does not become primary, so its loss stops nothing.
-        #[arg(long)]
-        no_vote: bool,
-        /// The number in its configuration file [default: ask the node, on port 8008].
-        #[arg(long, value_name = "N")]
-        number: Option<u64>,
-    },
+    Add(AddArgs),
     /// Replace a member by a new node, which gets its name and its tags.
     ///
     /// The new node must be running (`pg_replica init --join` writes its files). A dead member is
@@ -66,32 +33,7 @@ pub(super) enum MembersCommand {
     /// interrupted, run it again.
     Replace(ReplaceArgs),
     /// Change the name of a member, or what it is used for.
-    Tag {
-        /// Name of the member, such as db4.
-        node: String,
-        /// Its new name.
-        #[arg(long)]
-        name: Option<String>,
-        /// If several standbys have the same WAL, the one with the highest priority is elected.
-        #[arg(long)]
-        priority: Option<u32>,
-        /// `true`: this member must not become primary, not even by a switchover. `false`: it may.
-        #[arg(long)]
-        no_failover: Option<bool>,
-        /// `true`: `/replica` returns 503, so that load balancers send no queries to this member.
-        #[arg(long)]
-        no_load_balance: Option<bool>,
-        /// `true`: commits wait for this member only while too few other standbys are connected.
-        #[arg(long)]
-        no_sync: Option<bool>,
-        /// `true`: this member does not vote and does not become primary, so its loss stops
-        /// nothing.
-        #[arg(long)]
-        no_vote: Option<bool>,
-        /// Replay each commit only so many seconds after it was made. Needs the tag no_vote.
-        #[arg(long, value_name = "SECONDS")]
-        delay_seconds: Option<u32>,
-    },
+    Tag(TagArgs),
     /// Change the addresses at which the others reach a member. Change them in its own
     /// configuration file, too, and restart its node.
     Move {
@@ -121,56 +63,69 @@ pub(super) enum MembersCommand {
     },
 }
 
-pub(super) async fn run(args: &MembersArgs, client: &ApiClient) -> Result<(), ClientError> {
-    let response = match args.command.clone() {
+/// The arguments of `pg_replica members add`.
+#[derive(Debug, Args)]
+pub(crate) struct AddArgs {
+    /// Name of the new member, such as db4.
+    node: String,
+    /// Address at which the other members reach its node (`peers` in its configuration file).
+    #[arg(long, value_name = "HOST:PORT")]
+    address: String,
+    /// Address at which members and clients reach its PostgreSQL. A witness has none.
+    #[arg(long, value_name = "HOST:PORT", required_unless_present = "witness")]
+    postgres: Option<String>,
+    /// Add a witness, which votes and stores no data.
+    #[arg(long)]
+    witness: bool,
+    /// If several standbys have the same WAL, the one with the highest priority is elected.
+    #[arg(long)]
+    priority: Option<u32>,
+    /// This member must not become primary, not even by a switchover.
+    #[arg(long)]
+    no_failover: bool,
+    /// This member does not vote and does not become primary, so its loss stops nothing.
+    #[arg(long)]
+    no_vote: bool,
+    /// The number in its configuration file [default: ask the node, on port 8008].
+    #[arg(long, value_name = "N")]
+    number: Option<u64>,
+}
+
+/// The arguments of `pg_replica members tag`.
+#[derive(Debug, Args)]
+pub(crate) struct TagArgs {
+    /// Name of the member, such as db4.
+    node: String,
+    /// Its new name.
+    #[arg(long)]
+    name: Option<String>,
+    /// If several standbys have the same WAL, the one with the highest priority is elected.
+    #[arg(long)]
+    priority: Option<u32>,
+    /// `true`: this member must not become primary, not even by a switchover. `false`: it may.
+    #[arg(long)]
+    no_failover: Option<bool>,
+    /// `true`: `/replica` returns 503, so that load balancers send no queries to this member.
+    #[arg(long)]
+    no_load_balance: Option<bool>,
+    /// `true`: commits wait for this member only while too few other standbys are connected.
+    #[arg(long)]
+    no_sync: Option<bool>,
+    /// `true`: this member does not vote and does not become primary, so its loss stops
+    /// nothing.
+    #[arg(long)]
+    no_vote: Option<bool>,
+    /// Replay each commit only so many seconds after it was made. Needs the tag no_vote.
+    #[arg(long, value_name = "SECONDS")]
+    delay_seconds: Option<u32>,
+}
+
+pub(super) async fn run(command: MembersCommand, client: &ApiClient) -> Result<(), ClientError> {
+    let response = match command {
         MembersCommand::List => return list(client).await,
-        MembersCommand::Add {
-            node,
-            address,
-            postgres,
-            witness,
-            priority,
-            no_failover,
-            no_vote,
-            number,
-        } => {
-            let (node, name) = number_and_name(node, &address, number).await?;
-            let new = AddMember {
-                node,
-                name,
-                address,
-                postgres,
-                witness,
-                priority,
-                no_failover,
-                no_vote,
-            };
-            client.send_order(new).await?
-        }
+        MembersCommand::Add(args) => add(args, client).await?,
         MembersCommand::Replace(args) => replace::run(&args, client).await?,
-        MembersCommand::Tag {
-            node,
-            name,
-            priority,
-            no_failover,
-            no_load_balance,
-            no_sync,
-            no_vote,
-            delay_seconds,
-        } => {
-            let same = MemberChange::default();
-            let tags = MemberChange {
-                name,
-                priority,
-                no_failover,
-                no_load_balance,
-                no_sync,
-                no_vote,
-                delay_seconds,
-                ..same
-            };
-            change(client, ChangeMember { node, change: tags, force: false }).await?
-        }
+        MembersCommand::Tag(args) => tag(args, client).await?,
         MembersCommand::Move { node, address, postgres, force } => {
             let addresses = MemberChange { address, postgres, ..MemberChange::default() };
             change(client, ChangeMember { node, change: addresses, force }).await?
@@ -195,7 +150,7 @@ pub(super) async fn await_end_of_vote(client: &ApiClient, name: &str) -> Result<
     let limit = OsClock.now() + VOTERS_CHANGE_WITHIN;
     let mut why = format!("it is unknown whether {name} still votes");
     while OsClock.now() <= limit {
-        match client.get("/status").await.ok().and_then(|status| votes(&status, name)) {
+        match client.status().await.ok().and_then(|status| votes(&status, name)) {
             Some(false) => return Ok(()),
             Some(true) => why = format!("{name} still votes"),
             None => {}
@@ -218,7 +173,7 @@ fn votes(status: &Status, name: &str) -> Option<bool> {
 
 /// The name under which the status shows a member. The user may have given its number.
 async fn shown_name(client: &ApiClient, node: &str) -> Result<String, ClientError> {
-    let status: Status = client.get("/status").await?;
+    let status = client.status().await?;
     Ok(status.member(node).map_or(node, |member| &member.node).to_owned())
 }
 
@@ -229,16 +184,29 @@ async fn remove(client: &ApiClient, node: String) -> Result<Value, ClientError> 
     Ok(response)
 }
 
-/// The user may have named a new member by its number.
-async fn number_and_name(
-    given: String,
-    address: &str,
-    number: Option<u64>,
-) -> Result<(String, Option<String>), ClientError> {
-    Ok(match given.parse::<NodeId>() {
+async fn add(args: AddArgs, client: &ApiClient) -> Result<Value, ClientError> {
+    let AddArgs { node, address, postgres, witness, priority, no_failover, no_vote, number } = args;
+    // The user may have named the new member by its number.
+    let (node, name) = match node.parse::<NodeId>() {
         Ok(number) => (number.to_string(), None),
-        Err(_) => (number_of_node(address, number).await?.to_string(), Some(given)),
-    })
+        Err(_) => (number_of_node(&address, number).await?.to_string(), Some(node)),
+    };
+    let new = AddMember { node, name, address, postgres, witness, priority, no_failover, no_vote };
+    client.send_order(new).await
+}
+
+async fn tag(args: TagArgs, client: &ApiClient) -> Result<Value, ClientError> {
+    let tags = MemberChange {
+        name: args.name,
+        priority: args.priority,
+        no_failover: args.no_failover,
+        no_load_balance: args.no_load_balance,
+        no_sync: args.no_sync,
+        no_vote: args.no_vote,
+        delay_seconds: args.delay_seconds,
+        ..MemberChange::default()
+    };
+    change(client, ChangeMember { node: args.node, change: tags, force: false }).await
 }
 
 async fn change(client: &ApiClient, request: ChangeMember) -> Result<Value, ClientError> {
@@ -265,21 +233,18 @@ fn check_name(node: &str) -> Result<(), ClientError> {
 
 async fn list(client: &ApiClient) -> Result<(), ClientError> {
     if client.json() {
-        let mut status: Value = client.get("/status").await?;
-        print_json(&status["members"].take());
+        client.get::<Value>("/status").await.map(|status| print_json(&status["members"]))
     } else {
-        print_line(&text(&client.get("/status").await?));
+        client.show("/status", text).await
     }
-    Ok(())
 }
 
 pub(super) fn text(status: &Status) -> String {
     let heading =
         ["NODE", "NUMBER", "ROLE", "ADDRESS", "POSTGRESQL", "PRIORITY", "RAFT VOTER", "TAGS"];
-    let mut rows = vec![heading.map(str::to_owned).to_vec()];
-    for member in &status.members {
+    let row = |member: &MemberStatus| {
         let votes = status.raft_voters.contains(&member.node);
-        rows.push(vec![
+        [
             member.node.clone(),
             member.number.0.to_string(),
             member.role.to_string(),
@@ -288,9 +253,9 @@ pub(super) fn text(status: &Status) -> String {
             member.priority.to_string(),
             if votes { "yes".into() } else { "no".into() },
             tags(member),
-        ]);
-    }
-    table(&rows)
+        ]
+    };
+    headed_table(heading, status.members.iter().map(row))
 }
 
 fn tags(member: &MemberStatus) -> String {

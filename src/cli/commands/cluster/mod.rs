@@ -10,7 +10,6 @@ mod failover;
 mod history;
 mod members;
 mod operator_request;
-mod pause;
 mod recover;
 mod replace;
 mod restart;
@@ -20,9 +19,10 @@ mod switchover;
 #[cfg(test)]
 mod tests;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
+use pg_replica_node::api::requests::Pause;
 
-use crate::client::{ApiClient, ClientError};
+use crate::client::{ApiArgs, ApiClient, ClientError};
 
 pub(super) use confirm::confirm;
 
@@ -31,7 +31,7 @@ const EPOCH: &str =
 
 /// The subcommands with their arguments.
 #[derive(Debug, Subcommand)]
-pub(crate) enum CliCommand {
+pub(crate) enum ClusterCommand {
     /// Show the members, their state, and whether they can take over.
     #[command(after_help = EPOCH)]
     Status(status::StatusArgs),
@@ -55,9 +55,9 @@ pub(crate) enum CliCommand {
     ///
     /// A primary that loses contact with the majority of the members is still stopped, so that
     /// there are never two primaries.
-    Pause(pause::PauseArgs),
+    Pause(ApiArgs),
     /// Switch on automatic failover again.
-    Resume(pause::PauseArgs),
+    Resume(ApiArgs),
     /// Restart PostgreSQL on a member, for example to apply changed parameters.
     Restart(restart::RestartArgs),
     /// Reload the configuration of PostgreSQL on a member.
@@ -67,33 +67,52 @@ pub(crate) enum CliCommand {
     /// Delete the data directories and WAL that a base backup or a rewind has moved aside.
     Purge(operator_request::MemberArgs),
     /// Show or change the settings that all members share.
-    Config(config::ConfigArgs),
+    Config(WithSubcommand<config::ConfigCommand>),
     /// Show, add, replace, tag or remove members.
-    Members(members::MembersArgs),
+    Members(WithSubcommand<members::MembersCommand>),
     /// Show, grant or revoke the roles of people and tools.
     #[command(after_help = rights::ROLES)]
-    Rights(rights::RightsArgs),
+    Rights(WithSubcommand<rights::RightsCommand>),
     /// Explain whether a member can take over, and what it is waiting for.
     Explain(explain::ExplainArgs),
 }
 
+/// The arguments of a subcommand that has subcommands itself.
+#[derive(Debug, Args)]
+pub(crate) struct WithSubcommand<S: Subcommand> {
+    #[command(subcommand)]
+    command: S,
+    #[command(flatten)]
+    api: ApiArgs,
+}
+
 /// Runs a subcommand.
-pub(super) async fn run(subcommand: CliCommand) -> Result<(), ClientError> {
+pub(super) async fn run(subcommand: ClusterCommand) -> Result<(), ClientError> {
+    let client = ApiClient::new;
     match subcommand {
-        CliCommand::Status(args) => status::run(&args, &ApiClient::new(&args.api)).await,
-        CliCommand::History(args) => history::run(&args, &ApiClient::new(&args.api)).await,
-        CliCommand::Switchover(args) => switchover::run(&args, &ApiClient::new(&args.api)).await,
-        CliCommand::Failover(args) => failover::run(&args, &ApiClient::new(&args.api)).await,
-        CliCommand::Recover(args) => recover::run(&args, &ApiClient::new(&args.api)).await,
-        CliCommand::Pause(args) => pause::run(true, &ApiClient::new(&args.api)).await,
-        CliCommand::Resume(args) => pause::run(false, &ApiClient::new(&args.api)).await,
-        CliCommand::Restart(args) => restart::run(&args, &ApiClient::new(&args.api)).await,
-        CliCommand::Reload(args) => operator_request::reload(&args).await,
-        CliCommand::Reinit(args) => operator_request::reinitialise(&args).await,
-        CliCommand::Purge(args) => operator_request::purge(&args).await,
-        CliCommand::Config(args) => config::run(&args, &ApiClient::new(&args.api)).await,
-        CliCommand::Members(args) => members::run(&args, &ApiClient::new(&args.api)).await,
-        CliCommand::Rights(args) => rights::run(&args, &ApiClient::new(&args.api)).await,
-        CliCommand::Explain(args) => explain::run(&args, &ApiClient::new(&args.api)).await,
+        ClusterCommand::Status(args) => status::run(&args, &client(&args.api)).await,
+        ClusterCommand::History(args) => history::run(&args, &client(&args.api)).await,
+        ClusterCommand::Switchover(args) => switchover::run(&args, &client(&args.api)).await,
+        ClusterCommand::Failover(args) => failover::run(&args, &client(&args.api)).await,
+        ClusterCommand::Recover(args) => recover::run(&args, &client(&args.api)).await,
+        ClusterCommand::Pause(api) => pause(true, &client(&api)).await,
+        ClusterCommand::Resume(api) => pause(false, &client(&api)).await,
+        ClusterCommand::Restart(args) => restart::run(&args, &client(&args.api)).await,
+        ClusterCommand::Reload(args) => operator_request::reload(args).await,
+        ClusterCommand::Reinit(args) => operator_request::reinitialise(args).await,
+        ClusterCommand::Purge(args) => operator_request::purge(args).await,
+        ClusterCommand::Config(args) => config::run(args.command, &client(&args.api)).await,
+        ClusterCommand::Members(args) => members::run(args.command, &client(&args.api)).await,
+        ClusterCommand::Rights(args) => rights::run(args.command, &client(&args.api)).await,
+        ClusterCommand::Explain(args) => explain::run(&args, &client(&args.api)).await,
     }
+}
+
+async fn pause(pause: bool, client: &ApiClient) -> Result<(), ClientError> {
+    let text = if pause {
+        "Automatic failover is off. To switch it on again: pg_replica resume"
+    } else {
+        "Automatic failover is on again."
+    };
+    client.send_order(Pause(pause)).await.map(|response| client.print(&response, text))
 }

@@ -19,11 +19,11 @@ pub(crate) struct MemberArgs {
     pub(super) api: ApiArgs,
 }
 
-pub(super) async fn reload(args: &MemberArgs) -> Result<(), ClientError> {
+pub(super) async fn reload(args: MemberArgs) -> Result<(), ClientError> {
     request(args, OperatorRequest::Reload).await
 }
 
-pub(super) async fn purge(args: &MemberArgs) -> Result<(), ClientError> {
+pub(super) async fn purge(args: MemberArgs) -> Result<(), ClientError> {
     let question = format!(
         "Delete the old data directories and WAL that were moved aside on {}? They may contain \
          rows that the cluster does not have.",
@@ -33,7 +33,7 @@ pub(super) async fn purge(args: &MemberArgs) -> Result<(), ClientError> {
     request(args, OperatorRequest::Purge).await
 }
 
-pub(super) async fn reinitialise(args: &MemberArgs) -> Result<(), ClientError> {
+pub(super) async fn reinitialise(args: MemberArgs) -> Result<(), ClientError> {
     let node = &args.node;
     let question = format!(
         "Replace the data of {node} with a new base backup? The old data directory is moved aside, \
@@ -43,9 +43,6 @@ pub(super) async fn reinitialise(args: &MemberArgs) -> Result<(), ClientError> {
     request(args, OperatorRequest::Reinitialise).await
 }
 
-async fn request(args: &MemberArgs, request: OperatorRequest) -> Result<(), ClientError> {
-    let client = ApiClient::new(&args.api);
-    let request = MemberRequest { node: args.node.clone(), request };
-    client.print_outcome(&client.send_order(request).await?);
-    Ok(())
+async fn request(args: MemberArgs, request: OperatorRequest) -> Result<(), ClientError> {
+    ApiClient::new(&args.api).order(MemberRequest { node: args.node, request }).await
 }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clap::Args;
 use pg_replica_host::OsClock;
-use pg_replica_node::api::Status;
 use pg_replica_node::api::requests::Recover;
 use pg_replica_node::env::Clock;
 use serde_json::json;
@@ -51,7 +50,7 @@ pub(super) async fn run(args: &RecoverArgs, client: &ApiClient) -> Result<(), Cl
 async fn await_primary(client: &ApiClient, lost: &[String]) -> Result<String, ClientError> {
     let (limit, mut obstacle) = (OsClock.now() + WAIT_LIMIT, None);
     while OsClock.now() < limit {
-        let status = client.get::<Status>("/status").await.ok();
+        let status = client.status().await.ok();
         if let Some(status) = status.filter(|it| lost.iter().all(|name| it.member(name).is_none()))
         {
             let mut members = status.members.into_iter();

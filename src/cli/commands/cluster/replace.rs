@@ -14,15 +14,17 @@ use super::confirm;
 use super::members::await_end_of_vote;
 use crate::client::{ApiClient, ClientError};
 use crate::config::{API_PORT, Address};
-use crate::replacement::{NextStep, Replacement, host_before, is_alive, name_after, name_before};
+use crate::replacement::{
+    Replacement, ReplacementStep, host_before, is_alive, name_after, name_before,
+};
 use crate::screen::print_error;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The arguments of `pg_replica members replace`.
-#[derive(Clone, Debug, Args)]
-pub(super) struct ReplaceArgs {
+#[derive(Debug, Args)]
+pub(crate) struct ReplaceArgs {
     /// Name of the member, such as db3.
     node: String,
     /// Host of the new node, which uses the same ports [default: the host of the member].
@@ -37,26 +39,26 @@ pub(super) struct ReplaceArgs {
 }
 
 pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value, ClientError> {
-    let status: Status = client.get("/status").await?;
+    let status = client.status().await?;
     let (name, replacement) = plan(args, &status).await?;
     let host = replacement.address.host();
     let old = replacement.old.0;
     confirm(&format!("Replace {name} (number {old}) by the new node at {host}?"), args.yes)?;
     let mut said = String::new();
     loop {
-        let status: Status = client.get("/status").await?;
+        let status = client.status().await?;
         let new = status.members.iter().find(|it| it.number == replacement.new);
         let is_copying = new.is_some_and(|new| new.is_joining && status.primary.is_some());
         match replacement.next_step(&status) {
-            NextStep::Done if new.is_none() => {
+            ReplacementStep::Done if new.is_none() => {
                 return Err(ClientError::Refused(format!("somebody has removed {name} meanwhile")));
             }
-            NextStep::Done => {
+            ReplacementStep::Done => {
                 await_end_of_vote(client, &name_after(&name, replacement.old)).await?;
                 let rest = if is_copying { ", and is copying the database" } else { "" };
                 return Ok(json!({ "message": format!("{name} is now at {host}{rest}") }));
             }
-            NextStep::Send(order) => match client.send_order(order).await {
+            ReplacementStep::Send(order) => match client.send_order(order).await {
                 Ok(_) => {}
                 // The old member may be needed until the new one has the data.
                 Err(ClientError::Refused(_)) if is_copying => {}
@@ -65,7 +67,7 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
                     return Err(why);
                 }
             },
-            NextStep::Wait => {}
+            ReplacementStep::Wait => {}
         }
         if let Some(news) = new.and_then(news_of).filter(|news| *news != said) {
             print_error(&format!("{name}: {news}"));

@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use clap::Args;
+use itertools::Itertools;
 use pg_replica_host::OsClock;
 use pg_replica_node::api::requests::MemberRequest;
-use pg_replica_node::api::{MemberStatus, PostgresState, Status};
+use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_node::env::Clock;
 use pg_replica_protocol::ha::OperatorRequest;
 
@@ -49,8 +50,7 @@ pub(super) async fn run(args: &RestartArgs, client: &ApiClient) -> Result<(), Cl
 }
 
 async fn restart(client: &ApiClient, node: &str) -> Result<(), ClientError> {
-    let request = MemberRequest { node: node.into(), request: OperatorRequest::Restart };
-    client.print_outcome(&client.send_order(request).await?);
+    client.order(MemberRequest { node: node.into(), request: OperatorRequest::Restart }).await?;
     wait_until_running(client, node).await
 }
 
@@ -69,7 +69,7 @@ async fn restart_pending(yes: bool, client: &ApiClient) -> Result<(), ClientErro
         for node in &nodes {
             restart(client, node).await?;
         }
-        nodes = pending(&client.get("/status").await?);
+        nodes = pending(&client.status().await?);
     }
     if nodes.is_empty() {
         return Ok(());
@@ -83,11 +83,11 @@ async fn restart_pending(yes: bool, client: &ApiClient) -> Result<(), ClientErro
 /// A parameter may have been changed just now, and the members need a moment to report that it
 /// waits for a restart. Reads the status until it has stayed the same for a while.
 async fn pending_when_settled(client: &ApiClient) -> Result<Vec<String>, ClientError> {
-    let mut nodes = pending(&client.get("/status").await?);
+    let mut nodes = pending(&client.status().await?);
     let mut since = OsClock.now();
     while OsClock.now().since(since) < REPORTED_AFTER {
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
-        let present = pending(&client.get("/status").await?);
+        let present = pending(&client.status().await?);
         if present != nodes {
             (nodes, since) = (present, OsClock.now());
         }
@@ -97,10 +97,8 @@ async fn pending_when_settled(client: &ApiClient) -> Result<Vec<String>, ClientE
 
 /// The members on which changed parameters wait for a restart, the primary last.
 fn pending(status: &Status) -> Vec<String> {
-    let waits = |member: &&MemberStatus| !member.details.pending_restart.is_empty();
-    let mut members: Vec<&MemberStatus> = status.members.iter().filter(waits).collect();
-    members.sort_by_key(|member| member.is_primary);
-    members.into_iter().map(|member| member.node.clone()).collect()
+    let waiting = status.members.iter().filter(|member| !member.details.pending_restart.is_empty());
+    waiting.sorted_by_key(|member| member.is_primary).map(|member| member.node.clone()).collect()
 }
 
 /// Waits until the restarted PostgreSQL runs again, so that the next member can be restarted.
@@ -109,7 +107,7 @@ async fn wait_until_running(client: &ApiClient, node: &str) -> Result<(), Client
     let mut runs_since = None;
     while OsClock.now().since(begun) < RESTART_LIMIT {
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
-        let Ok(status) = client.get::<Status>("/status").await else { continue };
+        let Ok(status) = client.status().await else { continue };
         // The member may also report a problem that it had before, until the next attempt.
         let problem = status.member(node).and_then(|member| member.problem.as_ref());
         if let Some(problem) = problem.filter(|_| OsClock.now().since(begun) > PROBLEM_AFTER) {
@@ -121,11 +119,9 @@ async fn wait_until_running(client: &ApiClient, node: &str) -> Result<(), Client
                 && problem.is_none()
         });
         // The status can be a moment old, and show PostgreSQL before it was stopped.
-        match runs_since {
-            Some(since) if runs && OsClock.now().since(since) > SETTLED_AFTER => return Ok(()),
-            None if runs => runs_since = Some(OsClock.now()),
-            _ if !runs => runs_since = None,
-            _ => {}
+        runs_since = runs.then(|| runs_since.unwrap_or(OsClock.now()));
+        if runs_since.is_some_and(|since| OsClock.now().since(since) > SETTLED_AFTER) {
+            return Ok(());
         }
     }
     Err(ClientError::Refused(format!(

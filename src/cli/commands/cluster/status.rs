@@ -13,10 +13,8 @@ use pg_replica_protocol::ids::Moment;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::screen::{self, Chart, Picture, Sample, Terminal};
-
 use crate::client::{ApiArgs, ApiClient, ClientError};
-use crate::screen::{print_error, print_json, print_line};
+use crate::screen::{self, Chart, Picture, Sample, Terminal, print_error};
 
 /// The arguments of `pg_replica status`.
 #[derive(Debug, Args)]
@@ -29,17 +27,18 @@ pub(crate) struct StatusArgs {
 }
 
 pub(super) async fn run(args: &StatusArgs, client: &ApiClient) -> Result<(), ClientError> {
-    let Some(seconds) = args.watch else { return show(client).await };
+    let show = || client.show("/status", screen::status_text);
+    let Some(seconds) = args.watch else { return show().await };
+    let interval = Duration::from_secs(seconds.max(1));
     if screen::is_usable() && !client.json() {
-        return watch(client, Duration::from_secs(seconds.max(1))).await;
+        return watch(client, interval).await;
     }
     loop {
         // Nodes may be down for a while; that is often the reason for watching.
-        if let Err(error) = show(client).await {
+        if let Err(error) = show().await {
             print_error(&error.to_string());
         }
-        let span = Duration::from_secs(seconds.max(1));
-        OsClock.sleep_until(OsClock.now() + span).await;
+        OsClock.sleep_until(OsClock.now() + interval).await;
     }
 }
 
@@ -67,13 +66,9 @@ async fn show_in(
             Either::Left((looked, _)) => looked,
             Either::Right(_) => return Ok(()),
         };
-        let (status, message) = match status {
-            Ok(status) => {
-                let notes = screen::status_notes(&status).join("\n");
-                (Some(status), notes)
-            }
-            Err(why) => (None, why.to_string()),
-        };
+        let notes = |status| screen::status_notes(status).join("\n");
+        let message = status.as_ref().map_or_else(ToString::to_string, notes);
+        let status = status.ok();
         let now = OsClock.now();
         if let Some(end) = status.as_ref().and_then(end_of_wal) {
             let sample = written.map_or(0, |(before, at)| {
@@ -103,7 +98,7 @@ async fn show_in(
 
 /// The status and the latest events.
 async fn look(client: &ApiClient) -> (Result<Status, ClientError>, Vec<String>) {
-    let status = client.get("/status").await;
+    let status = client.status().await;
     let events = client.get::<Vec<Value>>("/events?limit=50").await.unwrap_or_default();
     (status, events.iter().map(screen::event_line).collect())
 }
@@ -116,13 +111,4 @@ fn end_of_wal(status: &Status) -> Option<u64> {
         Some((part(high)? << 32) | part(low)?)
     };
     status.members.iter().filter_map(lsn).max()
-}
-
-async fn show(client: &ApiClient) -> Result<(), ClientError> {
-    if client.json() {
-        print_json(&client.get::<Value>("/status").await?);
-    } else {
-        print_line(&screen::status_text(&client.get("/status").await?));
-    }
-    Ok(())
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::future::{Either, select};
 use pg_replica_host::OsClock;
-use pg_replica_node::api::Status;
 use pg_replica_node::api::requests::{CancelSwitchover, Switchover};
 use pg_replica_node::env::Clock;
 
@@ -45,11 +44,9 @@ pub(crate) struct SwitchoverArgs {
 
 pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(), ClientError> {
     if args.cancel {
-        let response = client.send_order(CancelSwitchover).await?;
-        client.print_outcome(&response);
-        return Ok(());
+        return client.order(CancelSwitchover).await;
     }
-    let status: Status = client.get("/status").await?;
+    let status = client.status().await?;
     let Some(primary) = &status.primary else {
         return Err(ClientError::Refused(format!(
             "cluster {} has no primary, so a switchover is not possible; `pg_replica status` says \
@@ -65,7 +62,7 @@ pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(),
         status.cluster
     );
     confirm(&question, args.yes)?;
-    let order = client.send_order(Switchover {
+    let order = client.order(Switchover {
         // The order is refused if another member has become the primary since the question.
         leader: Some(primary.clone()),
         candidate: args.to.clone(),
@@ -74,12 +71,10 @@ pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(),
         lose_slots: args.lose_slots,
         wait: None,
     });
-    let response = match select(pin!(order), pin!(show_progress(client))).await {
-        Either::Left((response, _)) => response?,
+    match select(pin!(order), pin!(show_progress(client))).await {
+        Either::Left((ended, _)) => ended,
         Either::Right((never, _)) => match never {},
-    };
-    client.print_outcome(&response);
-    Ok(())
+    }
 }
 
 /// Shows what the members do while the order is in progress, for example a long checkpoint.
@@ -87,7 +82,7 @@ async fn show_progress(client: &ApiClient) -> Infallible {
     let mut shown = Vec::new();
     loop {
         OsClock.sleep_until(OsClock.now() + PROGRESS_INTERVAL).await;
-        let Ok(status) = client.get::<Status>("/status").await else { continue };
+        let Ok(status) = client.status().await else { continue };
         let members = status.members.into_iter();
         let lines = members.filter_map(|m| Some(format!("{}: {}", m.node, m.in_progress?)));
         let lines: Vec<String> = lines.collect();

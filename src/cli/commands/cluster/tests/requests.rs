@@ -17,15 +17,15 @@ use serde_json::{Value, json};
 
 use crate::client::{ApiArgs, ApiClient, ClientError};
 
-use super::super::{CliCommand, config};
+use super::super::{ClusterCommand, config};
 
 #[derive(Debug, Parser)]
 struct CommandLine {
     #[command(subcommand)]
-    subcommand: CliCommand,
+    subcommand: ClusterCommand,
 }
 
-fn parse(line: &str) -> Result<CliCommand, String> {
+fn parse(line: &str) -> Result<ClusterCommand, String> {
     let words = std::iter::once("pg_replica").chain(line.split(' '));
     CommandLine::try_parse_from(words)
         .map(|parsed| parsed.subcommand)
@@ -50,7 +50,7 @@ fn settings_are_shown_with_the_keys_that_set_accepts() {
         "mode": "async", "timing": { "lease_ms": 3000 },
         "parameters": { "a.b": "x=y", "gone": null },
     });
-    assert_eq!(Value::Object(patch), expected);
+    assert_eq!(patch, expected);
     assert!(config::patch(&["mode".into()]).unwrap_err().contains("KEY=VALUE"));
 }
 
@@ -198,7 +198,7 @@ async fn the_reason_for_a_refusal_comes_from_the_node() {
     *backend.end.lock().unwrap() = Some(OrderEnd::Refused("paused already".into()));
     let patch = config::patch(&["pause=true".into()]).unwrap();
     let open = client(&[&address], None);
-    let refused = open.send_order(Configure(patch.into())).await.unwrap_err();
+    let refused = open.send_order(Configure(patch)).await.unwrap_err();
     assert_eq!(refused, ClientError::Refused("paused already".into()));
     let for_network =
         Access::ForNetwork { token_hash: None, allows_cleartext: false, hosts: Vec::new() };
@@ -216,13 +216,13 @@ fn the_connection_options_may_come_last() {
         "config set mode=async --api https://db1:8008 --ca ca.crt --cert n1.crt --key n1.key",
         "config --api https://db1:8008 --ca ca.crt --cert n1.crt set --key n1.key mode=async",
     ] {
-        let Ok(CliCommand::Config(config)) = parse(line) else { panic!("{line}") };
+        let Ok(ClusterCommand::Config(config)) = parse(line) else { panic!("{line}") };
         let ApiArgs { api, ca, cert, key, .. } = config.api;
         assert_eq!(api, ["https://db1:8008"], "{line}");
         let files = [ca, cert, key].map(|file| file.map(|path| path.display().to_string()));
         assert_eq!(files, ["ca.crt", "n1.crt", "n1.key"].map(|name| Some(name.to_owned())));
     }
-    let Ok(CliCommand::Members(members)) = parse("members list --json --api db1:8008,db2:8008")
+    let Ok(ClusterCommand::Members(members)) = parse("members list --json --api db1:8008,db2:8008")
     else {
         panic!("it is valid")
     };
