@@ -5,8 +5,9 @@ use std::path::PathBuf;
 
 use pg_replica_host::guard::GuardPlan;
 use pg_replica_node::net::Identity;
-use pg_replica_node::runtime::{Addresses, InitialMember, NodeConfig, SNAPSHOT_EVERY};
-use pg_replica_protocol::control::{MemberNames, Settings};
+use pg_replica_node::runtime::{Addresses, NodeConfig, SNAPSHOT_EVERY};
+use pg_replica_protocol::control::{Member, MemberNames, MemberTags, Settings};
+use pg_replica_protocol::ids::StoreId;
 use pg_replica_protocol::rules::Rules;
 
 use super::Config;
@@ -17,14 +18,16 @@ impl Config {
     #[must_use]
     pub fn node_config(&self) -> NodeConfig {
         let initial_members = self.members.iter().filter(|_| !self.join).map(|(node, member)| {
-            let initial_members = InitialMember {
+            let initial_members = Member {
                 name: member.name.clone(),
                 kind: member.kind,
                 address: member.peers.to_string(),
                 postgres: member.postgres.as_ref().map(ToString::to_string).unwrap_or_default(),
                 priority: member.priority,
                 no_failover: member.no_failover,
-                no_vote: member.no_vote,
+                tags: MemberTags { no_vote: member.no_vote, ..MemberTags::default() },
+                store_id: StoreId::default(),
+                zone: None,
             };
             (*node, initial_members)
         });

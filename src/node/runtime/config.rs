@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica_protocol::control::{MemberKind, Settings};
+use pg_replica_protocol::control::{Member, Settings};
 use pg_replica_protocol::ids::{NodeId, SystemId};
 use pg_replica_protocol::rules::Rules;
 use serde::{Deserialize, Serialize};
@@ -15,25 +15,6 @@ pub const SNAPSHOT_EVERY: u64 = 500;
 pub const RAFT_HEARTBEAT_MS: u64 = 100;
 /// The usual shortest and longest Raft election timeout, in milliseconds.
 pub const RAFT_ELECTION_MS: (u64, u64) = (350, 400);
-
-/// A member of a new cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitialMember {
-    /// What people call it.
-    pub name: Option<String>,
-    /// Data member or witness.
-    pub kind: MemberKind,
-    /// The address of its node.
-    pub address: String,
-    /// The address of its PostgreSQL.
-    pub postgres: String,
-    /// Among standbys with equally advanced WAL, the one with the highest priority is elected.
-    pub priority: u32,
-    /// Whether automatic failover never elects this member.
-    pub no_failover: bool,
-    /// Whether it does not vote.
-    pub no_vote: bool,
-}
 
 /// Where a configuration file says that a member is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,8 +35,8 @@ pub struct NodeConfig {
     /// Where this host is, such as a data centre.
     pub zone: Option<String>,
     /// The first members of a new cluster, including this one. Empty for a node that joins a
-    /// cluster.
-    pub initial_members: BTreeMap<NodeId, InitialMember>,
+    /// cluster. Their store IDs and zones are not known yet.
+    pub initial_members: BTreeMap<NodeId, Member>,
     /// The addresses in the configuration file. A member that does not answer at its recorded
     /// address is looked for there.
     pub addresses: BTreeMap<NodeId, Addresses>,

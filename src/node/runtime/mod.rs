@@ -21,9 +21,7 @@ mod recover;
 mod serve;
 pub mod wire;
 
-pub use config::{
-    Addresses, InitialMember, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY,
-};
+pub use config::{Addresses, NodeConfig, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, SNAPSHOT_EVERY};
 pub use node::{RunError, run};
 pub use observer::{NoObserver, Observer};
 pub use questions::bootstrap::BootstrapError;

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pg_replica_node::runtime::{
-    InitialMember, NodeConfig, Observer, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RunError,
+    NodeConfig, Observer, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RunError,
 };
-use pg_replica_protocol::control::{MemberKind, Settings};
-use pg_replica_protocol::ids::{NodeId, SystemId};
+use pg_replica_protocol::control::{Member, MemberKind, MemberTags, Settings};
+use pg_replica_protocol::ids::{NodeId, StoreId, SystemId};
 use pg_replica_protocol::postgres::{Process as ServerProcess, Side};
 use pg_replica_protocol::rules::Rules;
 
@@ -178,23 +178,25 @@ impl World {
         self.shared_self.upgrade().expect("the caller holds the world")
     }
 
-    fn initial_members(&self) -> BTreeMap<NodeId, InitialMember> {
+    fn initial_members(&self) -> BTreeMap<NodeId, Member> {
         let cluster = &self.plan.cluster;
-        let member = |node: NodeId| InitialMember {
+        let member = |node: NodeId| Member {
             name: None,
             kind: if cluster.keeps_data(node) { MemberKind::Data } else { MemberKind::Witness },
             address: node.to_string(),
             postgres: format!("{node}-postgres:5432"),
             priority: cluster.priorities.get(&node).copied().unwrap_or(1),
             no_failover: cluster.no_failover.contains(&node),
-            no_vote: cluster.no_vote.contains(&node),
+            tags: MemberTags { no_vote: cluster.no_vote.contains(&node), ..MemberTags::default() },
+            store_id: StoreId::default(),
+            zone: None,
         };
         cluster.members().map(|node| (node, member(node))).collect()
     }
 
     /// Adds a host on which nothing runs yet. A host without initial members waits until an
     /// operator adds it to the cluster.
-    pub(super) fn add_host(&self, node: NodeId, initial_members: BTreeMap<NodeId, InitialMember>) {
+    pub(super) fn add_host(&self, node: NodeId, initial_members: BTreeMap<NodeId, Member>) {
         let host = Host::new(node, &self.streams);
         let (server, guard) = self.equip(&host);
         let settings = Settings {

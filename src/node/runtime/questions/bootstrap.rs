@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
-use pg_replica_protocol::control::{Command, ControlState, Member, MemberTags};
+use pg_replica_protocol::control::{Command, ControlState, Member};
 use pg_replica_protocol::ids::{NodeId, StoreId};
 
 use crate::env::{Network, Peer};
 use crate::runtime::NodeEnv;
-use crate::runtime::config::{InitialMember, NodeConfig};
+use crate::runtime::config::NodeConfig;
 use crate::runtime::context::{NodeContext, NodeInput};
 use crate::runtime::raft::{Proposal, RaftNode};
 use crate::runtime::wire::{Request, Response};
@@ -108,8 +108,8 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
 }
 
 /// The first voters. The Raft leader adds the other members as learners.
-fn voters<E: NodeEnv>(context: &NodeContext<E>) -> impl Iterator<Item = (&NodeId, &InitialMember)> {
-    context.config.initial_members.iter().filter(|(_, member)| !member.no_vote)
+fn voters<E: NodeEnv>(context: &NodeContext<E>) -> impl Iterator<Item = (&NodeId, &Member)> {
+    context.config.initial_members.iter().filter(|(_, member)| !member.tags.no_vote)
 }
 
 struct HelloReply {
@@ -164,18 +164,7 @@ pub(crate) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> b
     }
     let members = context.config.initial_members.iter().map(|(node, initial)| {
         let store_id = store_ids.get(node).copied().unwrap_or_default();
-        let member = Member {
-            name: initial.name.clone(),
-            kind: initial.kind,
-            address: initial.address.clone(),
-            postgres: initial.postgres.clone(),
-            store_id,
-            priority: initial.priority,
-            no_failover: initial.no_failover,
-            tags: MemberTags { no_vote: initial.no_vote, ..MemberTags::default() },
-            zone: None,
-        };
-        (*node, member)
+        (*node, Member { store_id, ..initial.clone() })
     });
     let command = Command::Bootstrap {
         cluster: context.config.cluster.clone(),
