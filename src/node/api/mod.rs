@@ -5,9 +5,8 @@
 //! lists the endpoints and the differences.
 //!
 //! * The [`StatusBoard`] watches the node's main loop and keeps its latest state.
-//! * The pages (`health`, `status`, `patroni`, `metrics`) are pure functions of that state and the
-//!   current time.
-//! * An order is sent to the Raft leader through the [`Backend`], as a command like any other.
+//! * The `pages` are pure functions of that state and the current time.
+//! * The `orders` go to the Raft leader through the [`Backend`], as commands like any other.
 //! * Every endpoint has a row in one table, with the role that it needs (`rights`).
 //! * Clients build their orders with [`requests`], and the node decodes the same structs.
 //!
@@ -16,64 +15,49 @@
 mod access;
 mod board;
 mod cluster_client;
-mod counters;
-mod explain;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
-mod health;
-mod history;
-mod metrics;
 mod names;
 mod orders;
-mod page;
-mod patroni;
-mod received;
-mod reports;
+mod pages;
 pub mod requests;
 mod response;
 mod rights;
-mod role_change;
-mod route;
-mod schedule;
-mod settings;
-mod status;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use std::sync::Arc;
 
+use axum::Router;
 use axum::extract::{Request, State};
 use axum::handler::Handler;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::middleware::from_fn_with_state;
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
-use axum::{Extension, Router};
 
 pub use access::{Access, Caller, token_hash};
-pub use board::{BY_SNAPSHOT, Snapshot, StatusBoard};
+pub use board::{BY_SNAPSHOT, Counters, RoleChange, Snapshot, StatusBoard};
 pub use cluster_client::{
     Backend, ClusterClient, HistoryReader, LeaderReports, OrderEnd, SettingsCheck, WaitUntil,
 };
-pub use counters::Counters;
-pub use role_change::RoleChange;
-pub use route::RoutePage;
-pub use schedule::begin_scheduled_switchovers;
-pub use status::{
+pub use orders::begin_scheduled_switchovers;
+pub use pages::route::RoutePage;
+pub use pages::status::{
     ASYNC_WITHOUT_FENCE, FailoverForecast, MemberRole, MemberStatus, PostgresState, Status,
     ZoneStatus, bytes_text, duration_text,
 };
 
-use pg_replica_protocol::control::{AccessRole, Author, ControlState, OperatorRequest};
+use pg_replica_protocol::control::{AccessRole, ControlState, OperatorRequest};
 
 use crate::refusal_log::RefusalLog;
 
-use health::{HealthCheck, HealthFilter, LagKind};
-use history::HistoryCache;
-use metrics::MetricsPage;
-use received::Received;
-use reports::{ClusterReports, ReportCache};
-use response::{ApiError, ErrorCode, json_response, response};
+use orders::Received;
+use pages::health::HealthCheck;
+use pages::history::{self, HistoryCache};
+use pages::reports::{ClusterReports, ReportCache};
+use pages::{browser, health_check};
+use response::{ApiError, ErrorCode};
 
 /// What all handlers share.
 struct ApiState {
@@ -154,16 +138,16 @@ fn routes() -> Vec<EndpointRow> {
     use OperatorRequest::{Purge, Reinitialise, Reload, Restart};
     let mut routes = vec![
         route(Method::GET, "/whoami", AccessRole::None, rights::whoami),
-        route(Method::GET, "/route", AccessRole::None, route::page),
-        route(Method::GET, "/patroni", Viewer, patroni_page),
-        route(Method::GET, "/cluster", Viewer, cluster_page),
-        route(Method::GET, "/history", Viewer, history_page),
+        route(Method::GET, "/route", AccessRole::None, pages::route::page),
+        route(Method::GET, "/patroni", Viewer, pages::patroni_page),
+        route(Method::GET, "/cluster", Viewer, pages::cluster_page),
+        route(Method::GET, "/history", Viewer, pages::history_page),
         route(Method::GET, "/events", Viewer, history::events),
         route(Method::GET, "/audit", Viewer, history::audit),
-        route(Method::GET, "/orders", Viewer, orders_page),
-        route(Method::GET, "/config", Viewer, config_page),
-        route(Method::GET, "/metrics", Viewer, metrics_page),
-        route(Method::GET, "/status", Viewer, status_page),
+        route(Method::GET, "/orders", Viewer, pages::orders_page),
+        route(Method::GET, "/config", Viewer, pages::config_page),
+        route(Method::GET, "/metrics", Viewer, pages::metrics_page),
+        route(Method::GET, "/status", Viewer, pages::status_page),
         route(Method::PATCH, "/config", Operator, orders::configure),
         route(Method::POST, "/switchover", Operator, orders::switchover),
         route(Method::DELETE, "/switchover", Operator, orders::cancel_switchover),
@@ -208,8 +192,8 @@ async fn method_not_allowed(request: Request) -> ApiError {
 fn health_routes((path, check): (&'static str, HealthCheck)) -> [EndpointRow; 2] {
     let with_body = move |State(api): State<Shared>, headers: HeaderMap, uri: Uri| async move {
         let answer = health_check(&api, check, &uri).await;
-        if uri.path() == "/" && page::is_wanted(&headers) {
-            return page::page(answer.status());
+        if uri.path() == "/" && browser::is_wanted(&headers) {
+            return browser::page(answer.status());
         }
         answer
     };
@@ -223,93 +207,4 @@ fn health_routes((path, check): (&'static str, HealthCheck)) -> [EndpointRow; 2]
         route(Method::GET, path, AccessRole::None, with_body),
         route(Method::OPTIONS, path, AccessRole::None, code_only),
     ]
-}
-
-async fn health_check(api: &ApiState, check: HealthCheck, uri: &Uri) -> Response {
-    let filter = match health_filter(uri.query().unwrap_or_default()) {
-        Ok(filter) => filter,
-        Err(message) => return ApiError::bad_request(message).into_response(),
-    };
-    let reports =
-        if check.needs_reports(&filter) { api.reports().await } else { ClusterReports::default() };
-    // Read the state and the clock after everything that takes time: the answer is true when it is
-    // sent.
-    let snapshot = api.board.snapshot();
-    let now = api.backend.now();
-    let verdict = check.evaluate(&filter, &snapshot, &reports, now);
-    let mut body = patroni::member(&snapshot, &reports, now, api.backend.wall_ms());
-    match verdict {
-        Ok(()) => json_response(StatusCode::OK, &body),
-        Err(why) => {
-            body["error"] = why.into();
-            json_response(StatusCode::SERVICE_UNAVAILABLE, &body)
-        }
-    }
-}
-
-/// `lag=10MB`, `mode=apply|write`, `replication_state=streaming`. Any other filter is an error: a
-/// load balancer must not trust a filter that has no effect.
-fn health_filter(query: &str) -> Result<HealthFilter, String> {
-    let mut filter = HealthFilter::default();
-    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-        match pair.split_once('=').unwrap_or((pair, "")) {
-            ("lag", text) => {
-                let bytes = settings::bytes(text).ok_or_else(|| {
-                    format!("lag must be a number of bytes, such as 1048576 or 10MB, not {text:?}")
-                })?;
-                filter.lag_max = Some(bytes);
-            }
-            ("mode", "apply") => filter.lag_kind = LagKind::Replay,
-            ("mode", "write") => filter.lag_kind = LagKind::Flush,
-            ("replication_state", "streaming") => filter.streaming = true,
-            (key, value) => return Err(format!("unknown filter {key}={value}")),
-        }
-    }
-    Ok(filter)
-}
-
-async fn patroni_page(State(api): State<Shared>) -> Response {
-    let reports = api.reports().await;
-    let (snapshot, backend) = (api.board.snapshot(), &api.backend);
-    let body = patroni::member(&snapshot, &reports, backend.now(), backend.wall_ms());
-    json_response(StatusCode::OK, &body)
-}
-
-async fn cluster_page(State(api): State<Shared>) -> Response {
-    let reports = api.reports().await;
-    let body = patroni::cluster(&api.board.snapshot(), &reports, api.backend.now());
-    json_response(StatusCode::OK, &body)
-}
-
-async fn history_page(State(api): State<Shared>) -> Response {
-    json_response(StatusCode::OK, &patroni::history(&api.control()))
-}
-
-async fn orders_page(State(api): State<Shared>) -> Response {
-    json_response(StatusCode::OK, &orders::page(&api.control()))
-}
-
-async fn config_page(State(api): State<Shared>, by: Extension<Author>) -> Response {
-    let control = &api.control();
-    let with_values = control.role_of(&by.credential) == AccessRole::Admin;
-    json_response(StatusCode::OK, &settings::show(&control.settings, with_values))
-}
-
-async fn metrics_page(State(api): State<Shared>) -> Response {
-    let reports = api.reports().await;
-    let page = MetricsPage {
-        snapshot: &api.board.snapshot(),
-        counters: &api.board.counters(),
-        reports: &reports,
-        now: api.backend.now(),
-        wall_ms: api.backend.wall_ms(),
-    };
-    let content_type = "text/plain; version=0.0.4; charset=utf-8";
-    response(StatusCode::OK, content_type, page.text().into_bytes())
-}
-
-async fn status_page(State(api): State<Shared>) -> Response {
-    let reports = api.reports().await;
-    let status = status::status(&api.board.snapshot(), &reports, api.backend.now());
-    json_response(StatusCode::OK, &status)
 }

@@ -1,7 +1,7 @@
 //! The requests that change a cluster, as clients send them, and what their responses mean.
 //!
 //! The command line, the demo, the simulator and `chaos` send these, and the node decodes them
-//! (`received`). Members are named by text, such as `n2`, because the node checks the names.
+//! (`orders`). Members are named by text, such as `n2`, because the node checks the names.
 
 use axum::http::{Method, StatusCode};
 use pg_replica_protocol::control::{AccessRole, Member, MemberChange, MemberKind, MemberTags};

@@ -9,8 +9,7 @@ use pg_replica_protocol::control::{AccessRole, Author, Credential, Grant, Member
 use serde_json::{Value, json};
 
 use super::access::Caller;
-use super::orders::NoFields;
-use super::received::Received;
+use super::orders::{NoFields, Received};
 use super::requests::GrantRole;
 use super::response::{ApiError, ApiResult, ErrorCode, json_response};
 use super::{ApiState, Shared};

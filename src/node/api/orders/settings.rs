@@ -10,7 +10,7 @@ use pg_replica_protocol::control::{
 use serde_json::{Map, Value, json};
 
 /// The settings as JSON. The value of a parameter may contain a password.
-pub(super) fn show(settings: &Settings, with_values: bool) -> Value {
+pub(in crate::api) fn show(settings: &Settings, with_values: bool) -> Value {
     let mut parameters = settings.parameters.clone();
     if !with_values {
         parameters.values_mut().for_each(|value| HIDDEN_VALUE.clone_into(value));
@@ -118,7 +118,7 @@ fn bytes_of(key: &str, value: &Value) -> Result<u64, String> {
 }
 
 /// Reads `10MB`, `64kB` or `1048576`, with the units of PostgreSQL (powers of 1024).
-pub(super) fn bytes(text: &str) -> Option<u64> {
+pub(in crate::api) fn bytes(text: &str) -> Option<u64> {
     let text = text.trim();
     let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
     let number: u64 = text[..digits].parse().ok()?;

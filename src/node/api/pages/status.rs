@@ -11,10 +11,10 @@ use pg_replica_protocol::ids::{Lsn, Moment, NodeId};
 use pg_replica_protocol::postgres::{Details, Process, Progress};
 use serde::{Deserialize, Serialize};
 
-use super::board::Snapshot;
 use super::explain::MemberFacts;
 use super::health;
 use super::reports::{ClusterReports, REPORT_VALID};
+use crate::api::board::Snapshot;
 
 /// The document.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

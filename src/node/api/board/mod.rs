@@ -4,6 +4,9 @@
 //! short lock. It also writes the log line of every role change, feeds the counters, and announces
 //! role changes to the hooks. It judges nothing: `health` does that.
 
+mod counters;
+mod role_change;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,8 +21,9 @@ use tokio::sync::broadcast;
 
 use crate::runtime::Observer;
 
-use super::counters::Counters;
-use super::role_change::{RoleChange, reason};
+pub use counters::Counters;
+pub use role_change::RoleChange;
+use role_change::reason;
 
 /// How many role changes are kept for a slow listener. A failover changes a role a few times. A
 /// listener that is further behind loses the oldest changes and is told how many.

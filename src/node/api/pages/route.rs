@@ -12,11 +12,11 @@ use pg_replica_protocol::control::MemberKind;
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::Shared;
-use super::board::Snapshot;
 use super::health::{HealthCheck, HealthFilter};
 use super::reports::ClusterReports;
-use super::response::json_response;
+use crate::api::Shared;
+use crate::api::board::Snapshot;
+use crate::api::response::json_response;
 
 /// What one member knows about the way to the primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub struct RoutePage {
     pub apis: BTreeMap<NodeId, String>,
 }
 
-pub(super) async fn page(State(api): State<Shared>, uri: Uri) -> Response {
+pub(in crate::api) async fn page(State(api): State<Shared>, uri: Uri) -> Response {
     let with_apis = uri.query() == Some("apis");
     let reports = if with_apis { api.reports().await } else { ClusterReports::default() };
     json_response(StatusCode::OK, &route(&api.board.snapshot(), &reports, api.backend.now()))

@@ -8,9 +8,9 @@ use pg_replica_protocol::control::{Credential, Order};
 
 use crate::env::Clock;
 
-use super::board::{Snapshot, StatusBoard};
-use super::cluster_client::{Backend, OrderEnd, WaitUntil};
-use super::orders::slot_lost_by_switchover;
+use super::slot_lost_by_switchover;
+use crate::api::board::{Snapshot, StatusBoard};
+use crate::api::cluster_client::{Backend, OrderEnd, WaitUntil};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A switchover that cannot begin within this time is cancelled, so that it surprises nobody hours

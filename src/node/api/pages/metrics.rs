@@ -7,12 +7,12 @@ use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::Moment;
 use pg_replica_protocol::postgres::{Observation, Process, Side};
 
-use super::board::Snapshot;
-use super::counters::Counters;
 use super::health;
 use super::patroni::{self, PATRONI_VERSION, dcs_last_seen, own_lag};
 use super::reports::ClusterReports;
 use super::status::{forecast, is_synchronous, lease_left};
+use crate::api::board::Counters;
+use crate::api::board::Snapshot;
 
 const ROLES: [Role; 9] = [
     Role::Idle,

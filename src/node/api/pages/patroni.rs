@@ -8,10 +8,10 @@ use pg_replica_protocol::ids::{Moment, NodeId, UnixTime};
 use pg_replica_protocol::postgres::{Observation, Process, Side};
 use serde_json::{Value, json};
 
-use super::board::Snapshot;
 use super::health;
 use super::reports::ClusterReports;
 use super::status::{is_synchronous, members};
+use crate::api::board::Snapshot;
 
 /// The version of Patroni whose interface this module follows. Tools read it to find out which
 /// fields there are.

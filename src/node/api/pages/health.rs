@@ -9,9 +9,9 @@ use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::{Lsn, Moment};
 use pg_replica_protocol::postgres::{Observation, Process, Side};
 
-use super::board::Snapshot;
 use super::reports::ClusterReports;
 use super::status::{duration_text, is_synchronous, millis};
+use crate::api::board::Snapshot;
 
 /// How old an observation of PostgreSQL may be. The node observes PostgreSQL several times a
 /// second; without a result for this long, the node or PostgreSQL is stuck.
@@ -19,7 +19,7 @@ const OBSERVATION_MAX_AGE: Duration = Duration::from_secs(5);
 
 /// The health checks. The comments say when the response is 200.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HealthCheck {
+pub(in crate::api) enum HealthCheck {
     /// PostgreSQL accepts writes here.
     Primary,
     /// This member is the elected primary and has a valid lease.

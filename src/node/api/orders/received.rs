@@ -9,9 +9,9 @@ use pg_replica_protocol::ids::{CommandId, NodeId};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::cluster_client::{OrderEnd, WaitUntil};
-use super::response::{ApiError, ApiResult, ErrorCode, json_response};
-use super::{Shared, rights};
+use crate::api::cluster_client::{OrderEnd, WaitUntil};
+use crate::api::response::{ApiError, ApiResult, ErrorCode, json_response};
+use crate::api::{Shared, rights};
 
 /// The largest accepted body: enough for settings with a few hundred parameters.
 const BODY_MAX: usize = 64 << 10;
@@ -23,7 +23,7 @@ const MEMBER_FIELDS: [&str; 4] = ["node", "leader", "candidate", "to"];
 const SCHEDULE_FIELDS: [&str; 2] = ["schedule", "scheduled_at"];
 
 /// What a handler gets.
-pub(super) struct Received {
+pub(in crate::api) struct Received {
     pub(super) api: Shared,
     pub(super) by: Author,
     /// The client's ID, which lets it repeat the order safely. `None`: the node creates one.
@@ -55,7 +55,7 @@ impl FromRequest<Shared> for Received {
 
 impl Received {
     /// Decodes the body. A field that is `null` counts as left out.
-    pub(super) fn decode<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
+    pub(in crate::api) fn decode<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
         let mut fields = Map::new();
         for (key, value) in self.fields.iter().filter(|(_, value)| !value.is_null()) {
             match (MEMBER_FIELDS.contains(&key.as_str()), value.as_str()) {
@@ -95,7 +95,7 @@ impl Received {
     }
 
     /// Sends the order and responds with its outcome.
-    pub(super) async fn execute(self, order: Order) -> ApiResult {
+    pub(in crate::api) async fn execute(self, order: Order) -> ApiResult {
         let Self { api, by, id, until, .. } = self;
         rights::require(&api, order.needs(), &by)?;
         let id = id.unwrap_or_else(|| api.backend.new_order_id());

@@ -1,6 +1,10 @@
 //! The handlers of the requests that change the cluster. Each checks what only the node can know,
 //! and turns its request into an order.
 
+mod received;
+mod schedule;
+pub(super) mod settings;
+
 use std::time::Duration;
 
 use axum::extract::Path;
@@ -17,10 +21,13 @@ use serde_json::{Value, json};
 use crate::runtime::RecoverRequest;
 
 use super::cluster_client::WaitUntil;
-use super::received::{Received, take};
 use super::requests::{AddMember, Failover, Recover, Switchover};
 use super::response::{ApiError, ApiResult, ErrorCode, json_response};
-use super::{ApiState, rights, settings};
+use super::{ApiState, rights};
+
+pub(super) use received::Received;
+use received::take;
+pub use schedule::begin_scheduled_switchovers;
 
 /// The body of a request whose path says everything.
 #[derive(Deserialize)]
@@ -122,7 +129,7 @@ async fn check_slots(api: &ApiState, to: Option<NodeId>) -> Result<(), ApiError>
 }
 
 /// A standby and a slot that it lacks, if every standby that the switchover could choose lacks one.
-pub(super) fn slot_lost_by_switchover<'a>(
+fn slot_lost_by_switchover<'a>(
     control: &'a ControlState,
     reports: impl Iterator<Item = &'a Report> + Clone,
     to: Option<NodeId>,

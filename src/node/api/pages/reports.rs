@@ -14,8 +14,8 @@ use pg_replica_protocol::ids::{Lsn, Moment, NodeId, WalPosition};
 use pg_replica_protocol::postgres::Side;
 use tokio::sync::Mutex;
 
-use super::board::{Snapshot, StatusBoard};
-use super::cluster_client::{Backend, LeaderReports};
+use crate::api::board::{Snapshot, StatusBoard};
+use crate::api::cluster_client::{Backend, LeaderReports};
 
 /// Members report several times a second. A report that is older than this says nothing about the
 /// present.
@@ -25,9 +25,9 @@ const MAX_AGE: Duration = Duration::from_millis(500);
 
 /// What is known of all members.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ClusterReports {
+pub(in crate::api) struct ClusterReports {
     /// The last report of each member, and when the member sent it, on this node's clock.
-    pub(super) latest: BTreeMap<NodeId, (Report, Moment)>,
+    pub(in crate::api) latest: BTreeMap<NodeId, (Report, Moment)>,
     /// Why no primary can be elected, if the cluster needs one.
     pub(super) election_obstacle: Option<String>,
     /// The newest WAL position that a primary has reported. While no Raft leader answers, the primary
@@ -45,13 +45,17 @@ struct CachedReports {
 
 /// Gets the reports, and keeps the last ones.
 #[derive(Debug, Default)]
-pub(super) struct ReportCache {
+pub(in crate::api) struct ReportCache {
     cached: Mutex<CachedReports>,
 }
 
 impl ReportCache {
     /// The reports, at most [`MAX_AGE`] after the leader sent them.
-    pub(super) async fn get(&self, board: &StatusBoard, backend: &dyn Backend) -> ClusterReports {
+    pub(in crate::api) async fn get(
+        &self,
+        board: &StatusBoard,
+        backend: &dyn Backend,
+    ) -> ClusterReports {
         // A second caller waits here for the response to the first one, and uses it.
         let mut cached = self.cached.lock().await;
         let snapshot = board.snapshot();

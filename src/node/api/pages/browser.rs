@@ -8,7 +8,7 @@ use axum::response::Response;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use ring::digest::{SHA256, digest};
 
-use super::response::response;
+use crate::api::response::response;
 
 const PAGE: &str = include_str!("page.html");
 
@@ -30,13 +30,13 @@ static SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// Whether a browser asks, and not a load balancer.
-pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
+pub(in crate::api) fn is_wanted(headers: &HeaderMap) -> bool {
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
     accepted.is_some_and(|accepted| accepted.contains("text/html"))
 }
 
 /// The page, with the status code of the health check: some monitoring tools ask like a browser.
-pub(super) fn page(status: StatusCode) -> Response {
+pub(in crate::api) fn page(status: StatusCode) -> Response {
     let mut response = response(status, "text/html; charset=utf-8", PAGE.as_bytes().to_vec());
     let policy = HeaderValue::from_str(&SECURITY_POLICY).ok();
     let others: [(HeaderName, &str); 3] = [

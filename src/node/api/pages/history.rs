@@ -10,9 +10,9 @@ use pg_replica_protocol::ids::Moment;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, Semaphore};
 
-use super::Shared;
-use super::cluster_client::Backend;
-use super::response::{ApiError, ErrorCode, json_response};
+use crate::api::Shared;
+use crate::api::cluster_client::Backend;
+use crate::api::response::{ApiError, ErrorCode, json_response};
 
 /// How many events, outages and orders a page shows unless it is asked for more.
 const LIMIT: u32 = 100;
@@ -28,7 +28,7 @@ const WAITING_MAX: usize = 16;
 /// Keeps the last answer of PostgreSQL. Everybody may read the history, and each query needs one of
 /// the few connections that PostgreSQL keeps for the node. So there is one query at a time.
 #[derive(Debug)]
-pub(super) struct HistoryCache {
+pub(in crate::api) struct HistoryCache {
     last: Mutex<Option<CachedHistory>>,
     waiting: Semaphore,
 }
@@ -67,7 +67,10 @@ impl HistoryCache {
 
 /// `GET /events`: what happened to the cluster, oldest first. Without an event log, only the latest
 /// events are known.
-pub(super) async fn events(State(api): State<Shared>, uri: Uri) -> Result<Response, ApiError> {
+pub(in crate::api) async fn events(
+    State(api): State<Shared>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     let events = match api.history_cache.get(&*api.backend, limit(&uri)?).await {
         Ok(mut history) => history["events"].take(),
         Err(_) => latest_events(&api.board.snapshot().control),
@@ -77,7 +80,10 @@ pub(super) async fn events(State(api): State<Shared>, uri: Uri) -> Result<Respon
 
 /// `GET /audit`: the events, and what follows from them: who was primary, when clients could not
 /// write, what operators ordered, and the availability of each month.
-pub(super) async fn audit(State(api): State<Shared>, uri: Uri) -> Result<Response, ApiError> {
+pub(in crate::api) async fn audit(
+    State(api): State<Shared>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     let history = api.history_cache.get(&*api.backend, limit(&uri)?).await;
     let unavailable = |why| ApiError::new(ErrorCode::Unavailable, why);
     Ok(json_response(StatusCode::OK, &history.map_err(unavailable)?))

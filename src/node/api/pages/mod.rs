@@ -1,0 +1,116 @@
+//! What a node shows: health checks, the status, Patroni's pages, metrics and the history.
+//!
+//! The handlers here read the state and the clock, and the modules turn them into a page.
+
+pub(super) mod browser;
+mod explain;
+pub(super) mod health;
+pub(super) mod history;
+mod metrics;
+mod patroni;
+pub(super) mod reports;
+pub(super) mod route;
+pub(super) mod status;
+
+use axum::Extension;
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use pg_replica_protocol::control::{AccessRole, Author};
+
+use super::orders::{self, settings};
+use super::response::{ApiError, json_response, response};
+use super::{ApiState, Shared};
+
+use health::{HealthCheck, HealthFilter, LagKind};
+use metrics::MetricsPage;
+use reports::ClusterReports;
+
+pub(super) async fn health_check(api: &ApiState, check: HealthCheck, uri: &Uri) -> Response {
+    let filter = match health_filter(uri.query().unwrap_or_default()) {
+        Ok(filter) => filter,
+        Err(message) => return ApiError::bad_request(message).into_response(),
+    };
+    let reports =
+        if check.needs_reports(&filter) { api.reports().await } else { ClusterReports::default() };
+    // Read the state and the clock after everything that takes time: the answer is true when it is
+    // sent.
+    let snapshot = api.board.snapshot();
+    let now = api.backend.now();
+    let verdict = check.evaluate(&filter, &snapshot, &reports, now);
+    let mut body = patroni::member(&snapshot, &reports, now, api.backend.wall_ms());
+    match verdict {
+        Ok(()) => json_response(StatusCode::OK, &body),
+        Err(why) => {
+            body["error"] = why.into();
+            json_response(StatusCode::SERVICE_UNAVAILABLE, &body)
+        }
+    }
+}
+
+/// `lag=10MB`, `mode=apply|write`, `replication_state=streaming`. Any other filter is an error: a
+/// load balancer must not trust a filter that has no effect.
+fn health_filter(query: &str) -> Result<HealthFilter, String> {
+    let mut filter = HealthFilter::default();
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+        match pair.split_once('=').unwrap_or((pair, "")) {
+            ("lag", text) => {
+                let bytes = settings::bytes(text).ok_or_else(|| {
+                    format!("lag must be a number of bytes, such as 1048576 or 10MB, not {text:?}")
+                })?;
+                filter.lag_max = Some(bytes);
+            }
+            ("mode", "apply") => filter.lag_kind = LagKind::Replay,
+            ("mode", "write") => filter.lag_kind = LagKind::Flush,
+            ("replication_state", "streaming") => filter.streaming = true,
+            (key, value) => return Err(format!("unknown filter {key}={value}")),
+        }
+    }
+    Ok(filter)
+}
+
+pub(super) async fn patroni_page(State(api): State<Shared>) -> Response {
+    let reports = api.reports().await;
+    let (snapshot, backend) = (api.board.snapshot(), &api.backend);
+    let body = patroni::member(&snapshot, &reports, backend.now(), backend.wall_ms());
+    json_response(StatusCode::OK, &body)
+}
+
+pub(super) async fn cluster_page(State(api): State<Shared>) -> Response {
+    let reports = api.reports().await;
+    let body = patroni::cluster(&api.board.snapshot(), &reports, api.backend.now());
+    json_response(StatusCode::OK, &body)
+}
+
+pub(super) async fn history_page(State(api): State<Shared>) -> Response {
+    json_response(StatusCode::OK, &patroni::history(&api.control()))
+}
+
+pub(super) async fn orders_page(State(api): State<Shared>) -> Response {
+    json_response(StatusCode::OK, &orders::page(&api.control()))
+}
+
+pub(super) async fn config_page(State(api): State<Shared>, by: Extension<Author>) -> Response {
+    let control = &api.control();
+    let with_values = control.role_of(&by.credential) == AccessRole::Admin;
+    json_response(StatusCode::OK, &settings::show(&control.settings, with_values))
+}
+
+pub(super) async fn metrics_page(State(api): State<Shared>) -> Response {
+    let reports = api.reports().await;
+    let page = MetricsPage {
+        snapshot: &api.board.snapshot(),
+        counters: &api.board.counters(),
+        reports: &reports,
+        now: api.backend.now(),
+        wall_ms: api.backend.wall_ms(),
+    };
+    let content_type = "text/plain; version=0.0.4; charset=utf-8";
+    response(StatusCode::OK, content_type, page.text().into_bytes())
+}
+
+pub(super) async fn status_page(State(api): State<Shared>) -> Response {
+    let reports = api.reports().await;
+    let status = status::status(&api.board.snapshot(), &reports, api.backend.now());
+    json_response(StatusCode::OK, &status)
+}
