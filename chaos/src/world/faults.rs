@@ -356,10 +356,7 @@ impl FaultInjector for World {
             Err(why) => Err(io::Error::other(why)),
         };
         if let Err(error) = done {
-            self.laboratory_error(&format!(
-                "cannot apply the fault {} to {node}: {error}",
-                flaw.name()
-            ));
+            self.laboratory_error(&format!("cannot apply the fault {flaw} to {node}: {error}"));
         }
         true
     }

@@ -115,7 +115,7 @@ impl World {
         if !as_expected {
             self.report_violation(
                 "expect",
-                format!("the order `{order}` must be {}, but the answer is: {end}", answer.name()),
+                format!("the order `{order}` must be {answer}, but the answer is: {end}"),
             );
         }
     }

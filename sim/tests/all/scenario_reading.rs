@@ -19,6 +19,13 @@ fn error(text: &str) -> String {
     }
 }
 
+#[track_caller]
+fn assert_error(text: &str, expected: &str) {
+    let message = error(text);
+    assert!(message.contains(expected), "{text}\n=> {message}\nwithout: {expected}");
+    assert_eq!(message.lines().count(), 1, "{message}");
+}
+
 fn everything() -> Profile {
     let text = include_str!("../../../chaos/profiles/everything.toml");
     match read("everything.toml", text) {
@@ -110,10 +117,22 @@ fn errors_are_one_sentence_with_line_and_column() {
         ("claim = \"c\nduration".into(), "x.toml:2:9: key with no value"),
         (format!("version = 2\n{HEAD}"), "x.toml:1:11: the file has format 2"),
     ];
-    for (text, expected) in cases {
-        let message = error(text);
-        assert!(message.contains(expected), "{text}\n=> {message}\nwithout: {expected}");
-        assert_eq!(message.lines().count(), 1, "{message}");
+    cases.iter().for_each(|(text, expected)| assert_error(text, expected));
+}
+
+#[test]
+fn an_error_is_found_at_any_depth_and_names_its_key() {
+    let event = "[[event]]\nat = \"1s\"\nfault = \"order\"\norder = \"pause\"\n";
+    let budget = "[[swarm.fault]]\nfault = [\"loss\", \"reorder\"]\n";
+    for (text, expected) in [
+        ("[cluster]\nlease = \"1h\"", "4:9: `lease`: invalid duration"),
+        ("[cluster]\nzones = [[1], [-2]]", "4:16: `zones` must be an integer"),
+        ("[workload]\nreaders = 1\nwriter = 1", "5:1: unknown key `writer` in `[workload]`"),
+        (&format!("{event}{event}for = \"1s\""), "11:7: this fault happens once"),
+        (&format!("{budget}percent = \"1..101\""), "5:11: `percent` must be at most 100"),
+        (&format!("{budget}percent = 1\nto = \"x\""), "6:6: `to`: unknown target"),
+    ] {
+        assert_error(&format!("{HEAD}{text}"), expected);
     }
 }
 

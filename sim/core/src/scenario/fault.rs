@@ -1,31 +1,39 @@
 //! All faults that a scenario can contain.
 //!
-//! A fault says what happens. The plan says when, and the world knows how.
+//! A fault says what happens. The plan says when, and the world knows how. The names of the
+//! variants and their fields are those in a file: `format` has the rules.
 
 use std::fmt;
 use std::time::Duration;
 
+use itertools::Itertools;
 use pg_replica_protocol::ids::NodeId;
+use serde::{Deserialize, Serialize};
 
+use super::format::{values, write_duration};
 use super::order::Order;
 use super::target::{Side, Target};
-use super::text::write_duration;
 
 /// A fault or an operator's order.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Fault {
     /// Some hosts or clients cannot reach others.
     Partition {
         /// Who is separated from whom.
+        #[serde(alias = "sides")]
         shape: Shape,
         /// Which traffic is blocked.
+        #[serde(default, skip_serializing_if = "values::is_default")]
         ports: Ports,
     },
     /// Links are disturbed but not blocked.
     Link {
         /// The links.
+        #[serde(rename = "*")]
         links: Links,
         /// The disturbance.
+        #[serde(rename = "fault")]
         flaw: LinkFlaw,
     },
     /// A process is killed. It restarts after the event's `for`, if there is one. PostgreSQL
@@ -52,6 +60,7 @@ pub enum Fault {
         /// The members.
         target: Target,
         /// The monotonic clock is frozen too, as when a hypervisor pauses a virtual machine.
+        #[serde(default)]
         with_clock: bool,
     },
     /// The host loses power: writes that were not synced are lost, and the last one may be torn.
@@ -67,6 +76,7 @@ pub enum Fault {
         by: Duration,
         /// `false`: PostgreSQL and the node restart, with an older data directory. `true`: the host
         /// loses power, its Raft store is older as well, and it boots after the event's `for`.
+        #[serde(rename = "fault", with = "values::whole_host")]
         whole_host: bool,
     },
     /// A second host boots from a snapshot of this one's disks, under another address. It runs
@@ -81,6 +91,7 @@ pub enum Fault {
         /// The member.
         target: Target,
         /// Number of the new member. The old number again means that the host lost its disk only.
+        #[serde(default)]
         node: NodeId,
     },
     /// The monotonic clock runs fast or slow.
@@ -95,6 +106,7 @@ pub enum Fault {
         /// The members.
         target: Target,
         /// Length of the jump in milliseconds; negative is backwards.
+        #[serde(rename = "by", with = "values::signed_duration")]
         by_ms: i64,
     },
     /// The disk with the member's Raft store has a fault.
@@ -102,6 +114,7 @@ pub enum Fault {
         /// The members.
         target: Target,
         /// The fault.
+        #[serde(rename = "fault")]
         flaw: DiskFlaw,
     },
     /// PostgreSQL or one of its tools has a fault.
@@ -109,6 +122,7 @@ pub enum Fault {
         /// The members.
         target: Target,
         /// The fault.
+        #[serde(rename = "fault")]
         flaw: PostgresFlaw,
     },
     /// The network connections of the node have a fault. Exists in the sockets world only.
@@ -116,6 +130,7 @@ pub enum Fault {
         /// The members.
         target: Target,
         /// The fault.
+        #[serde(rename = "fault")]
         flaw: SocketFlaw,
     },
     /// An operator sends an order.
@@ -123,16 +138,27 @@ pub enum Fault {
         /// The order.
         order: Order,
         /// How the order must end.
+        #[serde(default, skip_serializing_if = "values::is_default")]
         answer: Answer,
         /// How many times the order is sent.
+        #[serde(default = "once", skip_serializing_if = "is_once")]
         times: u32,
         /// The order's ID. `None`: an ID that no other order has.
         name: Option<u32>,
     },
 }
 
+fn once() -> u32 {
+    1
+}
+
+fn is_once(times: &u32) -> bool {
+    *times == 1
+}
+
 /// Who is separated from whom.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Shape {
     /// Two random halves of the members, and of the clients.
     Halves,
@@ -143,6 +169,7 @@ pub enum Shape {
         /// The members.
         target: Target,
         /// Number of clients that stay with them.
+        #[serde(default)]
         clients: u32,
     },
     /// Every member reaches a majority, but no two members reach the same one.
@@ -164,9 +191,24 @@ pub enum Shape {
 }
 
 /// The traffic that a partition blocks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Default,
+    strum::Display,
+    Serialize,
+    Deserialize,
+)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Ports {
     /// All traffic.
+    #[default]
     All,
     /// Traffic between nodes.
     Node,
@@ -175,13 +217,17 @@ pub enum Ports {
 }
 
 /// Some network links.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display, Serialize, Deserialize)]
+#[serde(try_from = "LinkKeys", into = "LinkKeys")]
 pub enum Links {
     /// All links.
+    #[display("all links")]
     All,
     /// All links of these members.
+    #[display("the links of {_0}")]
     Of(Target),
     /// One direction.
+    #[display("the link from {from} to {to}")]
     OneWay {
         /// The sender.
         from: Target,
@@ -190,30 +236,69 @@ pub enum Links {
     },
 }
 
+/// The keys of a file that name [`Links`].
+#[derive(Serialize, Deserialize)]
+struct LinkKeys {
+    target: Option<Target>,
+    from: Option<Target>,
+    to: Option<Target>,
+}
+
+impl TryFrom<LinkKeys> for Links {
+    type Error = &'static str;
+
+    fn try_from(keys: LinkKeys) -> Result<Self, Self::Error> {
+        match (keys.target, keys.from, keys.to) {
+            (None, None, None) => Ok(Self::All),
+            (Some(target), None, None) => Ok(Self::Of(target)),
+            (None, Some(from), Some(to)) => Ok(Self::OneWay { from, to }),
+            _ => Err("give either `target`, or both `from` and `to`, or neither"),
+        }
+    }
+}
+
+impl From<Links> for LinkKeys {
+    fn from(links: Links) -> Self {
+        match links {
+            Links::All => Self { target: None, from: None, to: None },
+            Links::Of(target) => Self { target: Some(target), from: None, to: None },
+            Links::OneWay { from, to } => Self { target: None, from: Some(from), to: Some(to) },
+        }
+    }
+}
+
 /// A disturbance of a link.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum LinkFlaw {
     /// Messages are lost.
+    #[display("{percent} % message loss")]
     Loss {
         /// Percentage of the messages.
         percent: u32,
     },
     /// Messages are delayed.
+    #[display("delay of up to {}", write_duration(*delay))]
     Delay {
         /// The maximum delay. Each message has a random delay.
+        #[serde(rename = "by")]
         delay: Duration,
     },
     /// The link is long: all messages take the same time, so they stay in order.
+    #[display("latency of {}", write_duration(*delay))]
     Latency {
         /// That time.
+        #[serde(rename = "by")]
         delay: Duration,
     },
     /// Messages arrive twice.
+    #[display("{percent} % duplicated messages")]
     Duplicate {
         /// Percentage of the messages.
         percent: u32,
     },
     /// Messages arrive out of order.
+    #[display("{percent} % reordered messages")]
     Reorder {
         /// Percentage of the messages that are held back.
         percent: u32,
@@ -221,7 +306,11 @@ pub enum LinkFlaw {
 }
 
 /// A process on a member's host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, Serialize, Deserialize,
+)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Process {
     /// The node, `pg_replica` itself.
     Node,
@@ -234,42 +323,68 @@ pub enum Process {
 }
 
 /// A fault of a disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DiskFlaw {
     /// Every write and sync is slow.
+    #[serde(rename = "disk-slow")]
     Slow {
         /// How long it takes.
+        #[serde(rename = "by")]
         latency: Duration,
     },
     /// Writes and syncs wait until the fault ends.
+    #[serde(rename = "disk-stall")]
     Stall,
     /// Writes fail because the disk is full.
+    #[serde(rename = "disk-full")]
     Full,
     /// The disk reports errors.
+    #[serde(rename = "disk-error")]
     Errors {
         /// Writes fail.
+        #[serde(default)]
         writes: bool,
         /// Syncs fail.
+        #[serde(default)]
         syncs: bool,
     },
 }
 
 /// A fault of PostgreSQL or one of its tools.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    strum::Display,
+    strum::EnumString,
+    strum::VariantNames,
+)]
+#[strum(serialize_all = "kebab-case")]
 pub enum PostgresFlaw {
     /// The server's processes exist but do not respond.
+    #[strum(to_string = "postgres-hang")]
     Hang,
     /// A planned shutdown takes very long.
+    #[strum(to_string = "postgres-slow-stop")]
     SlowStop,
     /// A planned shutdown never ends.
+    #[strum(to_string = "postgres-stop-hangs")]
     StopHangs,
     /// A shutdown fails at once, and the server continues.
+    #[strum(to_string = "postgres-stop-fails")]
     StopFails,
     /// A start takes very long.
+    #[strum(to_string = "postgres-slow-start")]
     SlowStart,
     /// A start after a crash takes even longer, because much WAL must be replayed.
+    #[strum(to_string = "postgres-slow-recovery")]
     SlowRecovery,
     /// The node cannot read the server's state. The server works normally.
+    #[strum(to_string = "postgres-observation-fails")]
     ObservationFails,
     /// `initdb` fails.
     InitdbFails,
@@ -294,8 +409,10 @@ pub enum PostgresFlaw {
     /// repairs it.
     FileDamaged,
     /// The disk with the WAL is full: the server panics and cannot restart.
+    #[strum(to_string = "postgres-disk-full")]
     DiskFull,
     /// The disk with the data directory hangs: no write or sync ends. The server answers queries.
+    #[strum(to_string = "postgres-disk-stall")]
     DiskStall,
     /// Only the postmaster is stopped: sessions go on, and new connections get no answer.
     PostmasterHang,
@@ -312,7 +429,19 @@ impl PostgresFlaw {
 }
 
 /// A fault of a node's network connections.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    strum::Display,
+    strum::EnumString,
+    strum::VariantNames,
+)]
+#[strum(serialize_all = "kebab-case")]
 pub enum SocketFlaw {
     /// A firewall forgets all open connections, once: what is sent on them is lost without an
     /// error. New connections work.
@@ -322,6 +451,7 @@ pub enum SocketFlaw {
     /// The host reads incoming data slowly, a few bytes at a time.
     SlowReaders,
     /// Hostile clients keep as many connections to the host open as they can, and send nothing.
+    #[strum(to_string = "connection-flood")]
     Flood,
     /// Hostile clients connect to the host and send garbage.
     Garbage,
@@ -350,6 +480,27 @@ impl Fault {
             | Self::Postgres { target, .. } => vec![*target],
             Self::Order { order, .. } => order.target().into_iter().collect(),
         }
+    }
+
+    /// The host that the fault adds to the cluster, and whether it becomes a witness.
+    #[must_use]
+    pub fn joining(&self) -> Option<(NodeId, bool)> {
+        if let Self::Order { order: Order::Add { node, witness }, .. } = self {
+            return Some((*node, *witness));
+        }
+        if let Self::ReplaceHost { node, .. } = self { Some((*node, false)) } else { None }
+    }
+
+    /// Whether the fault has no end, so that its event has no `for`.
+    pub(super) fn happens_once(&self) -> bool {
+        matches!(self, Self::Postgres { flaw, .. } if flaw.happens_once())
+            || matches!(
+                self,
+                Self::ClockJump { .. }
+                    | Self::Older { whole_host: false, .. }
+                    | Self::Sockets { flaw: SocketFlaw::HalfOpen, .. }
+                    | Self::Order { .. }
+            )
     }
 
     /// Whether the fault has no effect on a member without PostgreSQL.
@@ -388,69 +539,30 @@ impl Shape {
 }
 
 /// How an order must end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Default,
+    strum::Display,
+    Serialize,
+    Deserialize,
+)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Answer {
     /// It is carried out, once.
     Done,
     /// It is refused with a reason.
     Refused,
     /// Any outcome is accepted.
+    #[default]
     Any,
 }
-
-/// Defines the names of an enum's variants in files, in both directions.
-macro_rules! names {
-    ($type:ty, $what:literal: $($variant:ident = $name:literal),+ $(,)?) => {
-        impl $type {
-            /// The names of all variants.
-            pub const NAMES: &[&str] = &[$($name),+];
-
-            /// The name in files.
-            #[must_use]
-            pub fn name(self) -> &'static str {
-                match self { $(Self::$variant => $name),+ }
-            }
-        }
-        impl std::str::FromStr for $type {
-            type Err = String;
-            fn from_str(text: &str) -> Result<Self, String> {
-                match text {
-                    $($name => Ok(Self::$variant),)+
-                    _ => Err(format!(
-                        concat!("unknown ", $what, " {:?}; expected one of {}"),
-                        text,
-                        Self::NAMES.join(", ")
-                    )),
-                }
-            }
-        }
-    };
-}
-
-names!(Ports, "kind of port": All = "all", Node = "node", Postgres = "postgres");
-names!(
-    Process, "process":
-    Node = "node", Postgres = "postgres", Guard = "guard", Host = "host"
-);
-names!(Answer, "answer": Done = "done", Refused = "refused", Any = "any");
-names!(
-    PostgresFlaw, "fault": Hang = "postgres-hang", SlowStop = "postgres-slow-stop",
-    StopHangs = "postgres-stop-hangs", SlowStart = "postgres-slow-start",
-    StopFails = "postgres-stop-fails", SlowRecovery = "postgres-slow-recovery",
-    ObservationFails = "postgres-observation-fails", InitdbFails = "initdb-fails",
-    WalsenderStuck = "walsender-stuck", CheckpointerStuck = "checkpointer-stuck",
-    ReplayStuck = "replay-stuck", LongTransaction = "long-transaction",
-    RewindFails = "rewind-fails", BaseBackupFails = "base-backup-fails",
-    FileDamaged = "file-damaged",
-    WalRecycled = "wal-recycled", DiskFull = "postgres-disk-full",
-    DiskStall = "postgres-disk-stall", PostmasterHang = "postmaster-hang",
-    ForeignData = "foreign-data",
-);
-
-names!(
-    SocketFlaw, "fault": HalfOpen = "half-open", CutFrames = "cut-frames",
-    SlowReaders = "slow-readers", Flood = "connection-flood", Garbage = "garbage",
-);
 
 impl Fault {
     /// What happens, without the members that it hits.
@@ -458,14 +570,14 @@ impl Fault {
     pub fn title(&self) -> String {
         match self {
             Self::Partition { ports: Ports::All, .. } => "partition".into(),
-            Self::Partition { ports, .. } => format!("partition of {} traffic", ports.name()),
+            Self::Partition { ports, .. } => format!("partition of {ports} traffic"),
             Self::Link { flaw, .. } => flaw.to_string(),
-            Self::Crash { process, .. } => format!("{} crash", process.name()),
+            Self::Crash { process, .. } => format!("{process} crash"),
             Self::CrashLoop { process, period, .. } => {
-                format!("{} crash every {}", process.name(), write_duration(*period))
+                format!("{process} crash every {}", write_duration(*period))
             }
-            Self::Freeze { process, with_clock: false, .. } => format!("{} freeze", process.name()),
-            Self::Freeze { process, .. } => format!("{} freeze with its clock", process.name()),
+            Self::Freeze { process, with_clock: false, .. } => format!("{process} freeze"),
+            Self::Freeze { process, .. } => format!("{process} freeze with its clock"),
             Self::PowerLoss { .. } => "power loss".into(),
             Self::HostCopy { .. } => "a copy of the host runs".into(),
             Self::Older { by, whole_host, .. } => {
@@ -479,8 +591,8 @@ impl Fault {
             }
             Self::ClockJump { by_ms, .. } => format!("wall clock jumps by {by_ms:+} ms"),
             Self::Disk { flaw, .. } => flaw.to_string(),
-            Self::Postgres { flaw, .. } => flaw.name().into(),
-            Self::Sockets { flaw, .. } => flaw.name().into(),
+            Self::Postgres { flaw, .. } => flaw.to_string(),
+            Self::Sockets { flaw, .. } => flaw.to_string(),
             Self::Order { order, .. } => format!("order: {order}"),
         }
     }
@@ -489,22 +601,11 @@ impl Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.title())?;
-        match self {
-            Self::Partition { shape, .. } => write!(f, " {shape}"),
-            Self::Link { links, .. } => write!(f, " on {links}"),
-            Self::Crash { target, .. }
-            | Self::CrashLoop { target, .. }
-            | Self::Freeze { target, .. }
-            | Self::PowerLoss { target }
-            | Self::HostCopy { target }
-            | Self::Older { target, .. }
-            | Self::ReplaceHost { target, .. }
-            | Self::ClockRate { target, .. }
-            | Self::ClockJump { target, .. }
-            | Self::Disk { target, .. }
-            | Self::Sockets { target, .. }
-            | Self::Postgres { target, .. } => write!(f, ": {target}"),
-            Self::Order { .. } => Ok(()),
+        match (self, self.targets().as_slice()) {
+            (Self::Partition { shape, .. }, _) => write!(f, " {shape}"),
+            (Self::Link { links, .. }, _) => write!(f, " on {links}"),
+            (Self::Order { .. }, _) | (_, []) => Ok(()),
+            (_, [target, ..]) => write!(f, ": {target}"),
         }
     }
 }
@@ -524,32 +625,7 @@ impl fmt::Display for Shape {
             Self::MajoritiesRing => f.write_str("into overlapping majorities"),
             Self::OneWay { from, to } => write!(f, "one way, from {from} to {to}"),
             Self::PeersOnly { target } => write!(f, "of {target} from the other members only"),
-            Self::Sides(sides) => {
-                let sides: Vec<String> = sides.iter().map(ToString::to_string).collect();
-                write!(f, "between {}", sides.join(" and "))
-            }
-        }
-    }
-}
-
-impl fmt::Display for Links {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::All => f.write_str("all links"),
-            Self::Of(target) => write!(f, "the links of {target}"),
-            Self::OneWay { from, to } => write!(f, "the link from {from} to {to}"),
-        }
-    }
-}
-
-impl fmt::Display for LinkFlaw {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Loss { percent } => write!(f, "{percent} % message loss"),
-            Self::Latency { delay } => write!(f, "latency of {}", write_duration(*delay)),
-            Self::Delay { delay } => write!(f, "delay of up to {}", write_duration(*delay)),
-            Self::Duplicate { percent } => write!(f, "{percent} % duplicated messages"),
-            Self::Reorder { percent } => write!(f, "{percent} % reordered messages"),
+            Self::Sides(sides) => write!(f, "between {}", sides.iter().format(" and ")),
         }
     }
 }

@@ -10,15 +10,11 @@ use pg_replica_protocol::control::{Mode, Settings};
 use crate::invariants::Exemption;
 
 use super::fault::{Fault, PostgresFlaw, Process};
-use super::order::Order;
 use super::plan::{Cluster, Plan, PlanEvent};
 
 /// Why the guarantee of one writer does not cover this plan. `None`: it covers the plan.
 #[must_use]
 pub fn outside_guarantee(plan: &Plan) -> Option<&'static str> {
-    let mode_changes = plan.events.iter().any(|event| {
-        matches!(&event.fault, Fault::Order { order: Order::SetMode(Mode::Async), .. })
-    });
     let fenced = plan.cluster.commit_fence;
     let guards_die = plan.events.iter().any(|event| hits(event, Process::Guard));
     let managers_fail = plan.events.iter().any(|event| hits(event, Process::Node));
@@ -29,7 +25,7 @@ pub fn outside_guarantee(plan: &Plan) -> Option<&'static str> {
              failed",
         );
     }
-    if plan.cluster.mode == Mode::QuorumSync && !mode_changes {
+    if !plan.is_ever_in(Mode::Async) {
         return None;
     }
     if rate_spread(&plan.events) > plan.cluster.timing.clock_rate_ppm {
@@ -57,19 +53,17 @@ fn freezes_host(event: &PlanEvent) -> bool {
 /// member loses its data. In async mode, a primary that goes back can leave every member more than
 /// `max_lag_bytes` behind, and then only an operator can decide.
 pub(super) fn survives_older_disk(plan: &Plan) -> bool {
-    let count = |is: fn(&Fault) -> bool| plan.events.iter().filter(|it| is(&it.fault)).count();
-    let losses = count(|fault| {
+    let losses = plan.events.iter().filter(|event| {
         matches!(
-            fault,
+            event.fault,
             Fault::Older { .. }
                 | Fault::ReplaceHost { .. }
                 | Fault::Postgres { flaw: PostgresFlaw::FileDamaged, .. }
         )
     });
-    let is_ever_async = plan.cluster.mode == Mode::Async
-        || count(|it| matches!(it, Fault::Order { order: Order::SetMode(Mode::Async), .. })) > 0;
-    let may_lag = !is_ever_async || plan.cluster.max_lag_bytes >= Settings::default().max_lag_bytes;
-    !has_older_disk(plan) || (losses == 1 && may_lag)
+    let may_lag = !plan.is_ever_in(Mode::Async)
+        || plan.cluster.max_lag_bytes >= Settings::default().max_lag_bytes;
+    !has_older_disk(plan) || (losses.count() == 1 && may_lag)
 }
 
 /// Whether a disk goes back in this plan.

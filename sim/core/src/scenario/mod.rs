@@ -8,24 +8,25 @@
 //! Reading is strict: unknown, unused or impossible input is an error with a line and a column. A
 //! fault that silently had no effect would prove nothing.
 
+mod check;
 mod fault;
+mod format;
 mod guarantee;
 mod order;
 mod plan;
 mod read;
-mod read_event;
 mod request;
 mod swarm;
 mod target;
-mod text;
 mod vary;
-mod write;
 
+use itertools::Itertools;
 use pg_replica_protocol::rules::Mutant;
 
 pub use fault::{
     Answer, DiskFlaw, Fault, LinkFlaw, Links, Ports, PostgresFlaw, Process, Shape, SocketFlaw,
 };
+pub use format::{BadInput, parse_duration, write_duration};
 pub use guarantee::outside_guarantee;
 pub use order::Order;
 pub use plan::{
@@ -35,7 +36,6 @@ pub use read::{Document, files_of, read, read_file};
 pub use request::wall_time;
 pub use swarm::Profile;
 pub use target::{Roles, Side, Target};
-pub use text::{BadInput, parse_duration, write_duration};
 
 /// The name of a mutant in files and on the command line, for example `guard-never-fires`.
 #[must_use]
@@ -53,7 +53,7 @@ pub fn mutant_name(mutant: Mutant) -> String {
 /// The mutant with this name.
 pub fn mutant_named(name: &str) -> Result<Mutant, String> {
     Mutant::ALL.iter().copied().find(|mutant| mutant_name(*mutant) == name).ok_or_else(|| {
-        let names: Vec<String> = Mutant::ALL.iter().copied().map(mutant_name).collect();
-        format!("unknown mutant {name:?}; expected one of {}", names.join(", "))
+        let names = Mutant::ALL.iter().copied().map(mutant_name).join(", ");
+        format!("unknown mutant {name:?}; expected one of {names}")
     })
 }

@@ -7,12 +7,14 @@ use std::time::Duration;
 use pg_replica_protocol::control::{Mode, OrderOutcome, Refusal};
 use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::NodeId;
+use serde::{Deserialize, Serialize};
 
+use super::format::{values, write_duration};
 use super::target::Target;
-use super::text::write_duration;
 
 /// An operator's order.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Order {
     /// Make another member the primary without losing data.
     Switchover {
@@ -33,6 +35,7 @@ pub enum Order {
         /// The new primary. `None`: the most advanced standby.
         to: Option<Target>,
         /// Elect it even if it lacks acknowledged rows.
+        #[serde(default)]
         accept_data_loss: bool,
     },
     /// Pause automatic failover.
@@ -44,6 +47,7 @@ pub enum Order {
         /// Its number.
         node: NodeId,
         /// It becomes a witness.
+        #[serde(default)]
         witness: bool,
     },
     /// Remove a member.
@@ -52,24 +56,46 @@ pub enum Order {
         target: Target,
     },
     /// Change the replication mode.
-    SetMode(Mode),
+    SetMode {
+        /// The new mode.
+        mode: Mode,
+    },
     /// Change the length of the lease.
-    SetLease(Duration),
-    /// Change the maximum lag of a new primary, in bytes.
-    SetMaxLag(u64),
+    SetLease {
+        /// The new length.
+        lease: Duration,
+    },
+    /// Change the maximum lag of a new primary.
+    SetMaxLag {
+        /// In bytes.
+        max_lag: u64,
+    },
     /// Set a PostgreSQL parameter on all members.
-    SetParameter(String, String),
-    /// Give the role `operator` to the certificate with this name.
-    Grant(String),
-    /// Take the role away from this name.
-    Revoke(String),
+    SetParameter {
+        /// Its name.
+        parameter: String,
+        /// Its value, as PostgreSQL shows it.
+        value: String,
+    },
+    /// Give the role `operator` to a certificate.
+    Grant {
+        /// The name in the certificate.
+        holder: String,
+    },
+    /// Take the role away again.
+    Revoke {
+        /// The name in the certificate.
+        holder: String,
+    },
     /// Change a member's tags.
     Tag {
         /// The member.
         target: Target,
         /// Its priority.
+        #[serde(default = "usual_priority")]
         priority: u32,
         /// Whether automatic failover never elects it.
+        #[serde(default)]
         no_failover: bool,
         /// Whether commits wait for it only if too few others are connected. `None`: unchanged.
         no_sync: Option<bool>,
@@ -81,6 +107,7 @@ pub enum Order {
         /// The member.
         target: Target,
         /// Whether it is to vote.
+        #[serde(rename = "order", with = "values::votes")]
         votes: bool,
     },
     /// Declare a majority lost. This does not go through Raft, and may be repeated.
@@ -94,8 +121,13 @@ pub enum Order {
         /// The member.
         target: Target,
         /// What it is to do.
+        #[serde(rename = "order", with = "values::RequestName")]
         request: OperatorRequest,
     },
+}
+
+fn usual_priority() -> u32 {
+    100
 }
 
 impl Order {
@@ -145,12 +177,12 @@ impl Order {
             | Self::Pause
             | Self::Resume
             | Self::Add { .. }
-            | Self::SetMode(_)
-            | Self::SetLease(_)
-            | Self::SetMaxLag(_)
-            | Self::Grant(_)
-            | Self::Revoke(_)
-            | Self::SetParameter(..) => None,
+            | Self::SetMode { .. }
+            | Self::SetLease { .. }
+            | Self::SetMaxLag { .. }
+            | Self::Grant { .. }
+            | Self::Revoke { .. }
+            | Self::SetParameter { .. } => None,
         }
     }
 }
@@ -174,10 +206,10 @@ impl fmt::Display for Order {
             Self::Add { node, witness: false } => write!(f, "add {node}"),
             Self::Add { node, witness: true } => write!(f, "add {node} as witness"),
             Self::Remove { target } => write!(f, "remove {target}"),
-            Self::SetMode(mode) => write!(f, "change the mode to {mode}"),
-            Self::SetLease(lease) => write!(f, "change the lease to {}", write_duration(*lease)),
-            Self::SetMaxLag(bytes) => write!(f, "change max_lag to {bytes} bytes"),
-            Self::SetParameter(name, value) => write!(f, "set {name} = {value}"),
+            Self::SetMode { mode } => write!(f, "change the mode to {mode}"),
+            Self::SetLease { lease } => write!(f, "change the lease to {}", write_duration(*lease)),
+            Self::SetMaxLag { max_lag } => write!(f, "change max_lag to {max_lag} bytes"),
+            Self::SetParameter { parameter, value } => write!(f, "set {parameter} = {value}"),
             Self::Tag { target, priority, no_failover, no_sync, no_load_balance } => {
                 let barred = if *no_failover { ", no_failover" } else { "" };
                 write!(f, "tag {target} with priority {priority}{barred}")?;
@@ -190,8 +222,8 @@ impl fmt::Display for Order {
                 f.write_str("recover without")?;
                 lost.iter().try_for_each(|node| write!(f, " {node}"))
             }
-            Self::Grant(holder) => write!(f, "grant a role to {holder}"),
-            Self::Revoke(holder) => write!(f, "revoke the role of {holder}"),
+            Self::Grant { holder } => write!(f, "grant a role to {holder}"),
+            Self::Revoke { holder } => write!(f, "revoke the role of {holder}"),
             Self::Request { target, request } => write!(f, "{request} {target}"),
         }
     }

@@ -2,54 +2,67 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Mode, Timing};
+use pg_replica_node::runtime::SNAPSHOT_EVERY;
+use pg_replica_protocol::control::{Mode, Settings, Timing};
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::rules::Mutant;
+use serde::{Deserialize, Serialize};
+use toml::Table;
 
 use crate::record::sometimes::RareState;
 
 use super::fault::Fault;
+use super::format::{parse_duration, to_table, values, write_duration};
 use super::order::Order;
 use super::read::{Document, read};
-use super::write::plan_table;
+use super::target::Target;
 
 /// The version of the file format that this program writes, and the newest that it can read.
-pub const FORMAT: u64 = 1;
+pub const FORMAT: u32 = 1;
 
 /// The complete description of one run.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     /// The name of the scenario or profile.
     pub name: String,
     /// What the run proves.
     pub claim: String,
     /// The seed of all random choices that the plan leaves open.
+    #[serde(default, with = "values::seed")]
     pub seed: u64,
     /// Whether the plan was generated from a profile. In a generated plan an event may have no
     /// effect, for example because its target does not exist. In a scenario that is an error.
+    #[serde(rename = "generated", default, skip_serializing_if = "values::is_default")]
     pub is_generated: bool,
     /// Why the plan proves nothing over real or simulated TCP, if so.
     pub messages_only: Option<String>,
     /// Why the plan proves nothing in the messages world, if so.
     pub sockets_only: Option<String>,
     /// The cluster at the start.
+    #[serde(default)]
     pub cluster: Cluster,
     /// The clients.
+    #[serde(default)]
     pub workload: Workload,
     /// The events, in order of time.
+    #[serde(rename = "event", default)]
     pub events: Vec<PlanEvent>,
     /// When all faults heal.
     pub duration: Duration,
     /// The expected result.
+    #[serde(default)]
     pub expect: Expect,
     /// The safety rule that the run breaks, to test a check.
+    #[serde(default, with = "values::mutant")]
     pub mutant: Option<Mutant>,
 }
 
 /// The cluster at the start of a run. Data members are numbered from 1, witnesses after them.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Cluster {
     /// Number of data members.
     pub nodes: u64,
@@ -63,10 +76,13 @@ pub struct Cluster {
     pub before_bootstrap: bool,
     /// The members whose hosts have an existing database, from which the cluster is bootstrapped.
     /// Only the last one has all of it; the others are standbys that were behind.
+    #[serde(rename = "existing_database")]
     pub existing: BTreeSet<NodeId>,
     /// Timeouts and intervals.
+    #[serde(rename = "*", with = "values::timing")]
     pub timing: Timing,
     /// How much WAL a new primary may lack in async mode.
+    #[serde(rename = "max_lag")]
     pub max_lag_bytes: u64,
     /// How many times larger than usual the database is. Copies, rewinds, checkpoints and
     /// recoveries take so many times longer.
@@ -74,17 +90,43 @@ pub struct Cluster {
     /// Number of Raft log entries after which a snapshot is made.
     pub snapshot_every: u64,
     /// Priorities that differ from the default.
+    #[serde(with = "values::by_member")]
     pub priorities: BTreeMap<NodeId, u32>,
     /// Members that automatic failover never elects.
     pub no_failover: BTreeSet<NodeId>,
     /// Members that do not vote.
+    #[serde(skip_serializing_if = "values::is_default")]
     pub no_vote: BTreeSet<NodeId>,
     /// The members of zone 1, zone 2, and so on.
+    #[serde(skip_serializing_if = "values::is_default")]
     pub zones: Vec<BTreeSet<NodeId>>,
 }
 
+impl Default for Cluster {
+    fn default() -> Self {
+        let Settings { timing, max_lag_bytes, .. } = Settings::default();
+        Self {
+            nodes: 3,
+            witnesses: 0,
+            mode: Mode::Async,
+            commit_fence: true,
+            before_bootstrap: false,
+            existing: BTreeSet::new(),
+            timing,
+            max_lag_bytes,
+            size: 1,
+            snapshot_every: SNAPSHOT_EVERY,
+            priorities: BTreeMap::new(),
+            no_failover: BTreeSet::new(),
+            no_vote: BTreeSet::new(),
+            zones: Vec::new(),
+        }
+    }
+}
+
 /// The clients.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Workload {
     /// Number of clients that write rows.
     pub writers: u32,
@@ -96,6 +138,12 @@ pub struct Workload {
     pub think: Duration,
 }
 
+impl Default for Workload {
+    fn default() -> Self {
+        Self { writers: 4, readers: 1, stale: 0, think: Duration::from_millis(100) }
+    }
+}
+
 impl Workload {
     /// Number of clients. They are numbered from 0, writers first.
     #[must_use]
@@ -105,7 +153,7 @@ impl Workload {
 }
 
 /// A fault or an order and its time.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanEvent {
     /// When it happens, in true time since the clients started. They start when the cluster is
     /// ready, or at once if the plan begins before the bootstrap.
@@ -113,21 +161,25 @@ pub struct PlanEvent {
     /// The fault.
     pub fault: Fault,
     /// How long it lasts. `None`: to the end of the plan, or no duration.
+    #[serde(rename = "for")]
     pub lasts: Option<Duration>,
 }
 
 /// The expected result of a run, besides the invariants, which always hold.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Expect {
     /// After the first event, the longest time without an acknowledged commit.
     pub writable_within: Option<Duration>,
     /// After all faults have healed, the longest time until a commit is acknowledged.
     pub writable_after: Option<Duration>,
     /// Spans in which no commit may be acknowledged.
+    #[serde(with = "values::spans", skip_serializing_if = "values::is_default")]
     pub silent: Vec<(Duration, Duration)>,
     /// The largest number of acknowledged rows that may be lost.
     pub lost_acknowledged: Option<u64>,
     /// How long two servers may be able to acknowledge writes at the same time.
+    #[serde(skip_serializing_if = "values::is_default")]
     pub overlap: Overlap,
     /// The primary at the end.
     pub primary: Option<EndPrimary>,
@@ -140,6 +192,7 @@ pub struct Expect {
     /// How often a running server read its configuration again, for a parameter or an operator.
     pub reloads: Option<Bounds>,
     /// Rare states that must be reached.
+    #[serde(rename = "rare_states", skip_serializing_if = "values::is_default")]
     pub sometimes: BTreeSet<RareState>,
     /// The first violation of the run must be of this kind: `I1` to `I10`, `expect`, `client`,
     /// `health`, `log` or `panic`.
@@ -148,26 +201,56 @@ pub struct Expect {
 
 /// How long two servers may acknowledge writes at the same time, if the guarantee excludes the
 /// plan.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "kebab-case")]
 pub enum Overlap {
     /// Never. The guarantee covers the plan.
     #[default]
     None,
     /// At most for this time.
+    #[display("<={}", write_duration(*_0))]
     AtMost(Duration),
     /// For any time. It is only measured.
     Reported,
 }
 
+impl FromStr for Overlap {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match (text, text.strip_prefix("<=").map(parse_duration)) {
+            ("none", _) => Ok(Self::None),
+            ("reported", _) => Ok(Self::Reported),
+            (_, Some(Ok(most))) => Ok(Self::AtMost(most)),
+            _ => Err("write \"none\", \"reported\" or a limit such as \"<=2s\""),
+        }
+    }
+}
+
 /// The expected primary at the end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "kebab-case")]
 pub enum EndPrimary {
     /// The same member as at the start.
     Same,
     /// Another member.
     Other,
     /// This member.
+    #[display("{}", Target::Node(*_0))]
     Node(NodeId),
+}
+
+impl FromStr for EndPrimary {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match (text, text.parse()) {
+            ("same", _) => Ok(Self::Same),
+            ("other", _) => Ok(Self::Other),
+            (_, Ok(Target::Node(node))) => Ok(Self::Node(node)),
+            _ => Err("write \"same\", \"other\" or \"node:N\""),
+        }
+    }
 }
 
 /// A range of numbers, including both ends.
@@ -197,6 +280,18 @@ impl fmt::Display for Bounds {
     }
 }
 
+impl FromStr for Bounds {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (least, most) = values::split_range(text).unwrap_or((text, text));
+        match (least.parse(), most.parse()) {
+            (Ok(least), Ok(most)) if least <= most => Ok(Self { least, most }),
+            _ => Err("write a number or a range such as \"1..3\""),
+        }
+    }
+}
+
 impl Cluster {
     /// The numbers of all members.
     pub fn members(&self) -> impl Iterator<Item = NodeId> {
@@ -207,6 +302,10 @@ impl Cluster {
     #[must_use]
     pub fn keeps_data(&self, node: NodeId) -> bool {
         (1..=self.nodes).contains(&node.0)
+    }
+
+    pub(super) fn is_witness(&self, node: NodeId) -> bool {
+        (self.nodes + 1..=self.nodes + self.witnesses).contains(&node.0)
     }
 
     /// The name of this member's zone; `None` if it is in none.
@@ -228,24 +327,16 @@ impl Plan {
 
     /// The hosts that the plan adds later, and whether the plan adds each as a witness.
     pub fn joining(&self) -> impl Iterator<Item = (NodeId, bool)> + '_ {
-        self.events.iter().filter_map(|event| match &event.fault {
-            Fault::ReplaceHost { node, .. } => Some((*node, false)),
-            Fault::Order { order: Order::Add { node, witness }, .. } => Some((*node, *witness)),
-            Fault::Order { .. }
-            | Fault::Partition { .. }
-            | Fault::Link { .. }
-            | Fault::Crash { .. }
-            | Fault::CrashLoop { .. }
-            | Fault::Freeze { .. }
-            | Fault::PowerLoss { .. }
-            | Fault::HostCopy { .. }
-            | Fault::Older { .. }
-            | Fault::ClockRate { .. }
-            | Fault::ClockJump { .. }
-            | Fault::Disk { .. }
-            | Fault::Postgres { .. }
-            | Fault::Sockets { .. } => None,
-        })
+        self.events.iter().filter_map(|event| event.fault.joining())
+    }
+
+    /// Whether the cluster begins in this mode, or an order changes to it.
+    #[must_use]
+    pub fn is_ever_in(&self, wanted: Mode) -> bool {
+        let order = Order::SetMode { mode: wanted };
+        let gives_it =
+            |fault: &Fault| matches!(fault, Fault::Order { order: it, .. } if *it == order);
+        self.cluster.mode == wanted || self.events.iter().any(|event| gives_it(&event.fault))
     }
 
     /// Whether the operator schedules a switchover.
@@ -259,7 +350,7 @@ impl Plan {
     /// The plan as a scenario file. Reading the file returns the same plan.
     #[must_use]
     pub fn to_toml(&self) -> String {
-        toml::to_string(&plan_table(self, true)).expect("a table of plain values is written")
+        self.table().to_string()
     }
 
     /// Whether the file of this plan can be read and contains the same plan.
@@ -272,9 +363,15 @@ impl Plan {
     /// A hash of the plan without its seed. It is the same on every computer.
     #[must_use]
     pub fn hash(&self) -> u64 {
-        let text =
-            toml::to_string(&plan_table(self, false)).expect("a table of plain values is written");
-        fnv1a(text.as_bytes())
+        let mut table = self.table();
+        table.remove("seed");
+        fnv1a(table.to_string().as_bytes())
+    }
+
+    fn table(&self) -> Table {
+        let mut table = to_table(self);
+        table.insert("version".into(), FORMAT.into());
+        table
     }
 }
 

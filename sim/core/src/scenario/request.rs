@@ -7,7 +7,7 @@ use pg_replica_node::api::requests::{
     MemberRequest, Pause, Recover, RemoveMember, RevokeRole, Switchover,
 };
 use pg_replica_protocol::control::{AccessRole, MemberChange};
-use pg_replica_protocol::ids::{NodeId, UnixTime};
+use pg_replica_protocol::ids::{NodeId, UnixTime, millis};
 use serde_json::json;
 
 use super::order::Order;
@@ -41,19 +41,19 @@ impl Order {
                 AddMember { node: node.to_string(), witness: *witness, postgres, ..host }.into()
             }
             Self::Remove { .. } => RemoveMember(node).into(),
-            Self::SetMode(mode) => Configure(json!({ "mode": mode })).into(),
-            Self::SetLease(lease) => {
-                Configure(json!({ "timing": { "lease_ms": milliseconds(*lease) } })).into()
+            Self::SetMode { mode } => Configure(json!({ "mode": mode })).into(),
+            Self::SetLease { lease } => {
+                Configure(json!({ "timing": { "lease_ms": millis(*lease) } })).into()
             }
-            Self::SetMaxLag(bytes) => Configure(json!({ "max_lag_bytes": bytes })).into(),
-            Self::SetParameter(name, value) => {
-                Configure(json!({ "parameters": { name: value } })).into()
+            Self::SetMaxLag { max_lag } => Configure(json!({ "max_lag_bytes": max_lag })).into(),
+            Self::SetParameter { parameter, value } => {
+                Configure(json!({ "parameters": { parameter: value } })).into()
             }
-            Self::Grant(holder) => {
+            Self::Grant { holder } => {
                 let (name, role) = (holder.clone(), AccessRole::Operator);
                 GrantRole { name, role, token_sha256: None }.into()
             }
-            Self::Revoke(holder) => RevokeRole(holder.clone()).into(),
+            Self::Revoke { holder } => RevokeRole(holder.clone()).into(),
             Self::Tag { priority, no_failover, no_sync, no_load_balance, .. } => {
                 let change = MemberChange {
                     priority: Some(*priority),
@@ -80,11 +80,7 @@ impl Order {
 /// The wall clock at a time of the plan. `began` is the wall clock at its time 0.
 #[must_use]
 pub fn wall_time(began: UnixTime, at: Duration) -> UnixTime {
-    UnixTime(began.0.saturating_add(milliseconds(at)))
-}
-
-fn milliseconds(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+    UnixTime(began.0.saturating_add(millis(at)))
 }
 
 fn name_of(target: Target) -> String {

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
+use itertools::Itertools;
 use pg_replica_protocol::ids::NodeId;
 
 /// One or several members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display(rename_all = "kebab-case")]
 pub enum Target {
     /// The member whose PostgreSQL accepts writes. If there is none: the last primary.
     Primary,
@@ -32,8 +34,10 @@ pub enum Target {
     /// Every member.
     All,
     /// The member with this number.
+    #[display("node:{}", _0.0)]
     Node(NodeId),
     /// All members of the zone with this number.
+    #[display("zone:{_0}")]
     Zone(usize),
 }
 
@@ -117,44 +121,6 @@ impl Target {
             }
         }
     }
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Primary => "primary",
-            Self::Leader => "leader",
-            Self::Standby => "standby",
-            Self::Standbys => "standbys",
-            Self::SyncStandby => "sync-standby",
-            Self::OldPrimary => "old-primary",
-            Self::One => "one",
-            Self::Minority => "minority",
-            Self::MajorityWithPrimary => "majority-with-primary",
-            Self::Others => "others",
-            Self::All => "all",
-            Self::Node(_) => "node",
-            Self::Zone(_) => "zone",
-        }
-    }
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Node(node) => write!(f, "node:{}", node.0),
-            Self::Zone(number) => write!(f, "zone:{number}"),
-            Self::Primary
-            | Self::Leader
-            | Self::Standby
-            | Self::Standbys
-            | Self::SyncStandby
-            | Self::OldPrimary
-            | Self::One
-            | Self::Minority
-            | Self::MajorityWithPrimary
-            | Self::Others
-            | Self::All => f.write_str(self.name()),
-        }
-    }
 }
 
 impl FromStr for Target {
@@ -168,9 +134,9 @@ impl FromStr for Target {
         if let Some(number) = text.strip_prefix("zone:") {
             return number.parse().map(Self::Zone).map_err(|_| format!("invalid zone {number:?}"));
         }
-        Self::NAMED.into_iter().find(|target| target.name() == text).ok_or_else(|| {
-            let names: Vec<&str> = Self::NAMED.iter().map(|target| target.name()).collect();
-            format!("unknown target {text:?}; expected one of {}, node:N, zone:N", names.join(", "))
+        Self::NAMED.into_iter().find(|target| target.to_string() == text).ok_or_else(|| {
+            let names = Self::NAMED.iter().join(", ");
+            format!("unknown target {text:?}; expected one of {names}, node:N, zone:N")
         })
     }
 }

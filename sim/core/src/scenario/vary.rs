@@ -10,8 +10,6 @@ use pg_replica_protocol::ids::NodeId;
 
 use crate::streams::{Concern, Stream, Streams};
 
-use super::fault::Fault;
-use super::order::Order;
 use super::plan::{Plan, PlanEvent};
 use super::swarm::{Profile, add_if_guaranteed};
 use super::target::Target;
@@ -54,34 +52,11 @@ fn moved(event: PlanEvent, duration: Duration, draw: &Stream) -> PlanEvent {
 /// Whether all members that the event names exist in the plan, and the member that it adds does
 /// not.
 fn names_members_of(event: &PlanEvent, plan: &Plan) -> bool {
-    let mut known: BTreeSet<NodeId> = plan.cluster.members().collect();
-    known.extend(plan.events.iter().filter_map(added_member));
-    let named = event.fault.targets().into_iter().all(|target| match target {
-        Target::Node(node) => known.contains(&node),
-        Target::Primary
-        | Target::Leader
-        | Target::Standby
-        | Target::Standbys
-        | Target::SyncStandby
-        | Target::OldPrimary
-        | Target::One
-        | Target::Zone(_)
-        | Target::Minority
-        | Target::MajorityWithPrimary
-        | Target::Others
-        | Target::All => true,
-    });
-    named && added_member(event).is_none_or(|node| !known.contains(&node))
-}
-
-/// The member that an event adds.
-fn added_member(event: &PlanEvent) -> Option<NodeId> {
-    if let Fault::ReplaceHost { node, .. } | Fault::Order { order: Order::Add { node, .. }, .. } =
-        &event.fault
-    {
-        return Some(*node);
-    }
-    None
+    let joining = plan.joining().map(|(node, _)| node);
+    let known: BTreeSet<NodeId> = plan.cluster.members().chain(joining).collect();
+    let is_unknown = |target: &Target| matches!(target, Target::Node(it) if !known.contains(it));
+    !event.fault.targets().iter().any(is_unknown)
+        && event.fault.joining().is_none_or(|(node, _)| !known.contains(&node))
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ impl Consistency {
             let Fault::Order { order, .. } = &event.fault else { return false };
             matches!(
                 order,
-                Order::SetMode(Mode::Async)
+                Order::SetMode { mode: Mode::Async }
                     | Order::Failover { accept_data_loss: true, .. }
                     | Order::Recover { .. }
             )

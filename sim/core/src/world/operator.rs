@@ -156,10 +156,9 @@ impl World {
         let mut orders = lock(&self.orders);
         orders.pending -= 1;
         if !right {
-            orders.unexpected.push(format!(
-                "the order `{order}` must be {}, but the answer is: {end}",
-                answer.name()
-            ));
+            orders
+                .unexpected
+                .push(format!("the order `{order}` must be {answer}, but the answer is: {end}"));
         }
     }
 
@@ -291,24 +290,24 @@ impl World {
             Order::Resume => ControlOrder::Resume,
             Order::Add { node, witness } => self.add_member_order(*node, *witness).await?,
             Order::Remove { .. } => ControlOrder::RemoveMember { node: to? },
-            Order::SetMode(mode) => change(SettingsChange { mode: Some(*mode), ..unchanged }),
-            Order::SetLease(lease) => {
+            Order::SetMode { mode } => change(SettingsChange { mode: Some(*mode), ..unchanged }),
+            Order::SetLease { lease } => {
                 let mut timing = self.oracle.newest().settings.timing.clone();
                 timing.lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
                 change(SettingsChange { timing: Some(timing), ..unchanged })
             }
-            Order::SetMaxLag(bytes) => {
+            Order::SetMaxLag { max_lag: bytes } => {
                 change(SettingsChange { max_lag_bytes: Some(*bytes), ..unchanged })
             }
-            Order::SetParameter(name, value) => {
+            Order::SetParameter { parameter: name, value } => {
                 let parameters = [(name.clone(), Some(value.clone()))].into();
                 change(SettingsChange { parameters, ..unchanged })
             }
-            Order::Grant(holder) => {
+            Order::Grant { holder } => {
                 let grant = Grant { role: AccessRole::Operator, token_hash: None };
                 ControlOrder::Grant { name: holder.clone(), grant }
             }
-            Order::Revoke(holder) => ControlOrder::Revoke { name: holder.clone() },
+            Order::Revoke { holder } => ControlOrder::Revoke { name: holder.clone() },
             &Order::Tag { priority, no_failover, no_sync, no_load_balance, .. } => {
                 let (priority, no_failover) = (Some(priority), Some(no_failover));
                 let unchanged = MemberChange::default();

@@ -1,0 +1,55 @@
+//! Writes a value as a TOML table by the rules of this folder: serde nests the tables, and this
+//! file flattens them.
+
+#![allow(clippy::wildcard_enum_match_arm, reason = "all other values stay as they are")]
+
+use std::time::Duration;
+
+use serde::Serialize;
+use toml::{Table, Value};
+
+use super::{INLINE, write_duration};
+
+/// The keys of those enums whose variants have fields.
+const ENUMS: [&str; 3] = ["fault", "shape", "order"];
+
+/// The table from which `from_table` reads the same value.
+pub(in crate::scenario) fn to_table(value: &impl Serialize) -> Table {
+    let Ok(Value::Table(nested)) = Value::try_from(value) else {
+        unreachable!("a plan is a struct, and its numbers come from TOML files");
+    };
+    flat_table(nested)
+}
+
+fn flat_table(nested: Table) -> Table {
+    let mut flat = Table::new();
+    for (key, value) in nested {
+        match value {
+            Value::Table(fields) if key == INLINE => flat.extend(flat_table(fields)),
+            Value::Table(variant) if ENUMS.contains(&key.as_str()) => {
+                let (name, content) = variant.into_iter().next().expect("an enum has a variant");
+                if let Value::Table(fields) = content {
+                    flat.insert(key, name.into());
+                    // One of the fields may replace the name.
+                    flat.extend(flat_table(fields));
+                } else {
+                    flat.insert(name, content);
+                }
+            }
+            value => flat.extend([(key, flat_value(value))]),
+        }
+    }
+    flat
+}
+
+fn flat_value(value: Value) -> Value {
+    let number = |key| value.get(key)?.as_integer().map(i64::unsigned_abs);
+    if let (Some(secs), Some(nanos)) = (number("secs"), number("nanos")) {
+        return write_duration(Duration::from_secs(secs) + Duration::from_nanos(nanos)).into();
+    }
+    match value {
+        Value::Array(list) => Value::Array(list.into_iter().map(flat_value).collect()),
+        Value::Table(table) => Value::Table(flat_table(table)),
+        other => other,
+    }
+}
