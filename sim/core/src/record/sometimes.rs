@@ -4,115 +4,94 @@
 //! The code that observes a state marks it; this file only names and counts them.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::str::FromStr;
 
-macro_rules! rare_states {
-    ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
-        /// A rare state of a cluster.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum RareState {
-            $($(#[$doc])* $name,)*
-        }
+use itertools::Itertools;
+use strum::{Display, IntoStaticStr, VariantArray};
 
-        impl RareState {
-            /// All of them.
-            pub const ALL: &'static [Self] = &[$(Self::$name,)*];
-
-            /// Its name in reports and scenario files.
-            #[must_use]
-            pub const fn name(self) -> &'static str {
-                match self {
-                    $(Self::$name => $text,)*
-                }
-            }
-        }
-    };
-}
-
-rare_states! {
+/// A rare state of a cluster.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, IntoStaticStr, VariantArray,
+)]
+#[strum(serialize_all = "kebab-case")]
+pub enum RareState {
     /// Another primary was promoted while a member's node or host was frozen.
-    FailoverDuringFreeze = "failover-during-freeze",
+    FailoverDuringFreeze,
     /// A primary lost its lease because a partition separated it from the quorum.
-    LeaseExpiredInPartition = "lease-expired-in-partition",
+    LeaseExpiredInPartition,
     /// A new primary was promoted while the old primary's PostgreSQL process still ran.
-    PromotionBeforeOldPrimaryStopped = "promotion-before-old-primary-stopped",
+    PromotionBeforeOldPrimaryStopped,
     /// A former primary had diverged and was rewound.
-    FormerPrimaryRewound = "former-primary-rewound",
+    FormerPrimaryRewound,
     /// A member could not be rewound and got a new base backup. The bootstrap does not count.
-    MemberReplacedByBaseBackup = "member-replaced-by-base-backup",
+    MemberReplacedByBaseBackup,
     /// A synchronous standby failed while a commit waited for it.
-    SyncStandbyLostDuringCommit = "sync-standby-lost-during-commit",
+    SyncStandbyLostDuringCommit,
     /// Two members were down or frozen at the same time.
-    TwoMembersFailedAtOnce = "two-members-failed-at-once",
+    TwoMembersFailedAtOnce,
     /// A member was added or removed while the cluster had no primary.
-    MembershipChangeDuringFailover = "membership-change-during-failover",
+    MembershipChangeDuringFailover,
     /// A primary's PostgreSQL stopped, and the same member became primary of the next epoch.
-    PrimaryElectedAgain = "primary-elected-again",
+    PrimaryElectedAgain,
     /// A primary's PostgreSQL shut down and restarted as primary in the same epoch.
-    PrimaryRestartedInItsEpoch = "primary-restarted-in-its-epoch",
+    PrimaryRestartedInItsEpoch,
     /// A guard killed PostgreSQL.
-    GuardKilledPostgres = "guard-killed-postgres",
+    GuardKilledPostgres,
     /// The commit fence refused a commit.
-    CommitFenceRefusedCommit = "commit-fence-refused-commit",
+    CommitFenceRefusedCommit,
     /// A node restarted within the lease and found its PostgreSQL still running.
-    NodeRestartedWhilePostgresRan = "node-restarted-while-postgres-ran",
+    NodeRestartedWhilePostgresRan,
     /// A client kept its connection to a former primary although there was a new one.
-    ClientStayedWithFormerPrimary = "client-stayed-with-former-primary",
+    ClientStayedWithFormerPrimary,
     /// No primary could be elected, because too few members had reported their WAL position.
-    ElectionRefusedTooFewReports = "election-refused-too-few-reports",
+    ElectionRefusedTooFewReports,
     /// No primary could be elected, because the best candidate lacked too much WAL.
-    ElectionRefusedTooMuchLag = "election-refused-too-much-lag",
+    ElectionRefusedTooMuchLag,
     /// The primary failed while a change of the synchronous standbys was pending.
-    FailoverDuringSyncStandbyChange = "failover-during-sync-standby-change",
+    FailoverDuringSyncStandbyChange,
     /// Raft leadership was moved away from the primary's host.
-    RaftLeaderMovedOffPrimary = "raft-leader-moved-off-primary",
+    RaftLeaderMovedOffPrimary,
     /// A lease renewal reached the Raft leader through another member.
-    LeaseRenewedThroughOtherMember = "lease-renewed-through-other-member",
+    LeaseRenewedThroughOtherMember,
     /// A majority of the voters promised a lease, because no Raft leader renewed it.
-    LeasePromisedByVoters = "lease-promised-by-voters",
+    LeasePromisedByVoters,
     /// An operator's order arrived twice and was carried out once.
-    RepeatedOrderRecognised = "repeated-order-recognised",
+    RepeatedOrderRecognised,
     /// An operator forced a failover and accepted data loss.
-    ForcedFailover = "forced-failover",
+    ForcedFailover,
     /// A switchover was completed.
-    SwitchoverCompleted = "switchover-completed",
+    SwitchoverCompleted,
     /// An elected primary was replaced by another one before it was promoted.
-    ElectedButNeverPromoted = "elected-but-never-promoted",
+    ElectedButNeverPromoted,
     /// A commit waited for standbys when its connection broke, so its client cannot know its
     /// outcome.
-    CommitOutcomeUnknown = "commit-outcome-unknown",
+    CommitOutcomeUnknown,
     /// A host lost power with writes that had not been synced.
-    PowerLossDroppedWrites = "power-loss-dropped-writes",
+    PowerLossDroppedWrites,
     /// A frozen or partitioned primary acknowledged a commit late, and no later primary lacks it.
-    CommitAcknowledgedLate = "commit-acknowledged-late",
+    CommitAcknowledgedLate,
     /// A member received a Raft snapshot, because the log entries that it needed were deleted.
-    RaftSnapshotInstalled = "raft-snapshot-installed",
+    RaftSnapshotInstalled,
 }
 
-impl fmt::Display for RareState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+impl RareState {
+    /// All of them.
+    pub const ALL: &[Self] = Self::VARIANTS;
+
+    /// Its name in reports and scenario files.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
-/// The text is not the name of a rare state.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("unknown rare state {0:?}; expected one of {names}", names = all_names())]
-pub struct UnknownState(String);
-
-fn all_names() -> String {
-    RareState::ALL.iter().map(|state| state.name()).collect::<Vec<_>>().join(", ")
-}
-
 impl FromStr for RareState {
-    type Err = UnknownState;
-    fn from_str(text: &str) -> Result<Self, UnknownState> {
-        Self::ALL
-            .iter()
-            .copied()
-            .find(|state| state.name() == text)
-            .ok_or_else(|| UnknownState(text.to_owned()))
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        Self::ALL.iter().copied().find(|state| state.name() == text).ok_or_else(|| {
+            format!("unknown rare state {text:?}; expected one of {}", Self::ALL.iter().join(", "))
+        })
     }
 }
 
@@ -166,7 +145,7 @@ mod tests {
     #[test]
     fn an_unknown_rare_state_is_an_error_with_all_names() {
         let error = "failover".parse::<RareState>().expect_err("no such state");
-        assert!(error.to_string().starts_with("unknown rare state \"failover\"; expected one of "));
+        assert!(error.starts_with("unknown rare state \"failover\"; expected one of "));
     }
 
     #[test]
