@@ -5,18 +5,13 @@ use std::time::Duration;
 
 use pg_replica_host::guard::server_processes;
 use pg_replica_node::env::Postgres;
-use pg_replica_protocol::ids::{Epoch, NodeId};
-use pg_replica_protocol::postgres::{
-    Check, CheckFailure, Process, ReplayHold, StartMode, StopMode, SyncStandbys,
-};
+use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::postgres::{Check, CheckFailure, Process, ReplayHold, StopMode};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::timeout;
 
-use super::cluster::{
-    SHORT_TIME, TestCluster, WRITE_TIMEOUT, WriteResult, bootstrap, bootstrap_pair, follow, retry,
-    upstream, wait_for_rows, wait_until,
-};
-use super::real::{RealCluster, run};
+use super::cluster::{DETACHED, SHORT_TIME, TestCluster, as_primary};
+use super::real::run;
 
 fn login_to(cluster: &impl TestCluster, node: u64) -> Check {
     Check::Login(NodeId(node), cluster.address(node))
@@ -24,31 +19,31 @@ fn login_to(cluster: &impl TestCluster, node: u64) -> Check {
 
 /// n2 has WAL that `hold` keeps it from replaying, and is told to follow n1 again.
 async fn streams_only_after_release(cluster: &impl TestCluster, hold: ReplayHold) {
-    let (server, source) = (cluster.server(2), upstream(cluster, 1, 1));
-    wait_until(cluster, 2, "holds its replay", |seen| seen.replay_hold == Some(hold)).await;
+    let (server, source) = (cluster.server(2), cluster.upstream(1, 1));
+    cluster.wait_until(2, "holds its replay", |seen| seen.replay_hold == Some(hold)).await;
     server.detach().await.unwrap();
-    retry(cluster, || server.follow(&source)).await;
+    cluster.retry(|| server.follow(&source)).await;
     cluster.sleep(SHORT_TIME).await;
     let seen = server.observe().await.unwrap();
     assert_eq!((seen.receiver, seen.replay_hold), (None, Some(hold)));
     server.release_replay().await.unwrap();
-    wait_until(cluster, 2, "streams", |seen| seen.receiver.is_some()).await;
+    cluster.wait_until(2, "streams", |seen| seen.receiver.is_some()).await;
 }
 
 pub(crate) async fn a_standby_with_paused_replay_streams_only_after_its_release(
     cluster: impl TestCluster,
 ) {
-    bootstrap_pair(&cluster).await;
+    cluster.bootstrap_pair().await;
     cluster.pause_replay(2).await;
-    assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.commit(1, 2).await;
     streams_only_after_release(&cluster, ReplayHold::Paused).await;
-    wait_for_rows(&cluster, 2, &[1, 2]).await;
+    cluster.wait_for_rows(2, &[1, 2]).await;
 }
 
 pub(crate) async fn checks_tell_a_server_that_runs_from_one_that_does_not(
     cluster: impl TestCluster,
 ) {
-    bootstrap_pair(&cluster).await;
+    cluster.bootstrap_pair().await;
     for check in [Check::Disk, Check::OwnLogin, login_to(&cluster, 1)] {
         assert_eq!(cluster.server(2).check(&check).await, Ok(()), "{check}");
     }
@@ -57,52 +52,42 @@ pub(crate) async fn checks_tell_a_server_that_runs_from_one_that_does_not(
     assert!(matches!(failed, Err(CheckFailure::Dead(_))), "{failed:?}");
 }
 
-async fn execute(cluster: &RealCluster, node: u64, statements: &[&str]) {
-    let client = cluster.client(node).await.unwrap();
-    for statement in statements {
-        client.batch_execute(statement).await.unwrap();
-    }
-}
-
 #[test]
 fn a_report_and_a_delay_give_way_to_the_wal_receiver() {
     run(2, false, async |cluster| {
-        bootstrap_pair(&cluster).await;
-        execute(&cluster, 1, &["create table sales (id int)"]).await;
-        assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-        wait_for_rows(&cluster, 2, &[1, 2]).await;
+        cluster.bootstrap_pair().await;
+        cluster.sql(1, "create table sales (id int)").await;
+        cluster.commit(1, 2).await;
+        cluster.wait_for_rows(2, &[1, 2]).await;
         let report = cluster.client(2).await.unwrap();
         report.batch_execute("begin; select from sales").await.unwrap();
-        execute(&cluster, 1, &["drop table sales"]).await;
+        cluster.sql(1, "drop table sales").await;
         streams_only_after_release(&cluster, ReplayHold::Query).await;
 
-        let delay = "alter system set recovery_min_apply_delay = '1h'";
-        execute(&cluster, 2, &[delay, "select pg_reload_conf()"]).await;
+        cluster.alter_system(2, "recovery_min_apply_delay = '1h'").await;
         cluster.sleep(SHORT_TIME).await;
-        assert_eq!(cluster.write(1, 3, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+        cluster.commit(1, 3).await;
         streams_only_after_release(&cluster, ReplayHold::Delayed).await;
-        wait_for_rows(&cluster, 2, &[1, 2, 3]).await;
+        cluster.wait_for_rows(2, &[1, 2, 3]).await;
     });
 }
 
 #[test]
 fn a_standby_whose_parameters_are_too_low_is_restarted_with_those_of_the_primary() {
     run(2, false, async |cluster| {
-        bootstrap_pair(&cluster).await;
-        execute(&cluster, 1, &["alter system set max_connections = 123"]).await;
+        cluster.bootstrap_pair().await;
+        cluster.sql(1, "alter system set max_connections = 123").await;
         let (primary, standby) = (cluster.server(1), cluster.server(2));
         primary.stop(StopMode::Fast).await.unwrap();
-        let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
-        primary.start(&mode).await.unwrap();
-        primary.accept_clients().await.unwrap();
-        wait_until(&cluster, 2, "pauses", |seen| seen.replay_hold.is_some()).await;
+        cluster.start_primary(1, &as_primary(1)).await;
+        cluster.wait_until(2, "pauses", |seen| seen.replay_hold.is_some()).await;
         // The other steps of the maintenance may find the server gone.
         let _ = standby.maintain(&[NodeId(1)].into(), &[].into()).await;
-        wait_until(&cluster, 2, "ends", |seen| matches!(seen.process, Process::Down { .. })).await;
-        standby.start(&StartMode::Standby { upstream: None }).await.unwrap();
-        follow(&cluster, 2, 1, 1).await;
-        assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-        wait_for_rows(&cluster, 2, &[1, 2]).await;
+        cluster.wait_until(2, "ends", |seen| matches!(seen.process, Process::Down { .. })).await;
+        standby.start(&DETACHED).await.unwrap();
+        cluster.follow(2, 1, 1).await;
+        cluster.commit(1, 2).await;
+        cluster.wait_for_rows(2, &[1, 2]).await;
     });
 }
 
@@ -110,7 +95,7 @@ fn a_standby_whose_parameters_are_too_low_is_restarted_with_those_of_the_primary
 #[test]
 fn a_stopped_postmaster_and_missing_database_files_show_in_a_new_login() {
     run(1, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         let (server, data) = (cluster.server(1), &cluster.instance(1).data);
         assert_eq!(server.observe().await.unwrap().process, Process::Up);
         let pid = fs::read_to_string(data.join("postmaster.pid")).unwrap();
@@ -133,9 +118,9 @@ fn a_stopped_postmaster_and_missing_database_files_show_in_a_new_login() {
 #[test]
 fn an_observation_names_the_slots_of_users() {
     run(1, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         cluster.server(1).maintain(&[NodeId(2)].into(), &[].into()).await.unwrap();
-        execute(&cluster, 1, &["select pg_create_physical_replication_slot('backup')"]).await;
+        cluster.sql(1, "select pg_create_physical_replication_slot('backup')").await;
         let seen = cluster.server(1).observe().await.unwrap();
         assert_eq!(Vec::from_iter(seen.user_slots), ["backup"]);
     });

@@ -4,30 +4,16 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use pg_replica_node::env::Postgres;
-use pg_replica_protocol::ids::{Epoch, NodeId};
-use pg_replica_protocol::postgres::{StartMode, StopMode, SyncStandbys, Unusable};
+use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::postgres::{StopMode, Unusable};
 
-use super::cluster::{
-    TestCluster, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap, bootstrap_pair,
-    bootstrap_three, change_parameters, follow, promote, retry, start_with_upstream, upstream,
-    wait_for_rows, wait_until,
-};
+use super::cluster::{DETACHED, TestCluster, as_primary};
 use super::real::{RealCluster, run};
-
-const DETACHED: StartMode = StartMode::Standby { upstream: None };
-
-/// n2 is the primary of epoch 2, and n1, which is stopped, has a row of its own.
-async fn diverge(cluster: &impl TestCluster, stop: StopMode) {
-    bootstrap_pair(cluster).await;
-    promote(cluster, 2, 2).await;
-    assert_eq!(cluster.write(1, 100, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    cluster.server(1).stop(stop).await.unwrap();
-}
 
 /// Repeats the rewind of n1 to n2 until it has left an unusable directory.
 async fn fail_to_rewind(cluster: &impl TestCluster) -> Unusable {
     for _ in 0..20 {
-        cluster.server(1).rewind(&upstream(cluster, 2, 2)).await.unwrap_err();
+        cluster.server(1).rewind(&cluster.upstream(2, 2)).await.unwrap_err();
         let seen = cluster.server(1).observe().await.unwrap();
         if let Some(unusable) = &seen.unusable {
             assert_eq!(seen.position(), None);
@@ -38,40 +24,34 @@ async fn fail_to_rewind(cluster: &impl TestCluster) -> Unusable {
 }
 
 async fn rewind_and_follow(cluster: &impl TestCluster, node: u64, source: u64, epoch: u64) {
-    let (server, source) = (cluster.server(node), upstream(cluster, source, epoch));
-    retry(cluster, || async { server.rewind(&source).await.map(drop) }).await;
-    start_with_upstream(cluster, node, &source).await;
+    let (server, source) = (cluster.server(node), cluster.upstream(source, epoch));
+    cluster.retry(|| async { server.rewind(&source).await.map(drop) }).await;
+    cluster.start_with_upstream(node, &source).await;
 }
 
-pub(crate) async fn a_rewind_that_stops_halfway_leaves_a_damaged_directory<C: TestCluster>(
-    cluster: C,
+pub(crate) async fn a_rewind_that_stops_halfway_leaves_a_damaged_directory(
+    cluster: impl TestCluster,
 ) {
-    diverge(&cluster, StopMode::Fast).await;
+    cluster.diverge(StopMode::Fast).await;
     cluster.break_rewinds(1, 2, true);
     assert!(matches!(fail_to_rewind(&cluster).await, Unusable::Damaged(_)));
     cluster.break_rewinds(1, 2, false);
     assert!(!cluster.server(1).start(&DETACHED).await.unwrap_err().is_transient());
-    add_standby(&cluster, 1, 2, 2).await;
-    wait_for_rows(&cluster, 1, &[1]).await;
+    cluster.add_standby(1, 2, 2).await;
+    cluster.wait_for_rows(1, &[1]).await;
 }
 
-pub(crate) async fn a_standby_knows_the_epoch_of_a_promotion_that_its_node_has_missed<
-    C: TestCluster,
->(
-    cluster: C,
+pub(crate) async fn a_standby_knows_the_epoch_of_a_promotion_that_its_node_has_missed(
+    cluster: impl TestCluster,
 ) {
-    bootstrap_pair(&cluster).await;
+    cluster.bootstrap_pair().await;
     cluster.server(1).stop(StopMode::Fast).await.unwrap();
-    cluster.server(1).start(&DETACHED).await.unwrap();
-    promote(&cluster, 1, 3).await;
-    assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    wait_for_rows(&cluster, 2, &[1, 2]).await;
+    cluster.start_detached(1).await;
+    cluster.promote(1, 3).await;
+    cluster.commit(1, 2).await;
+    cluster.wait_for_rows(2, &[1, 2]).await;
     let history = async |node| cluster.server(node).observe().await.unwrap().history;
     assert_eq!(history(2).await, history(1).await);
-}
-
-async fn sql(cluster: &RealCluster, node: u64, sql: &str) {
-    cluster.client(node).await.unwrap().batch_execute(sql).await.unwrap();
 }
 
 async fn text(cluster: &RealCluster, node: u64, sql: &str) -> String {
@@ -82,20 +62,20 @@ async fn text(cluster: &RealCluster, node: u64, sql: &str) -> String {
 fn a_rewind_that_has_changed_nothing_is_repeated_and_a_read_only_file_does_not_stop_it() {
     const LIST: &str = "execute on function pg_ls_dir(text, boolean, boolean)";
     run(2, false, async |cluster| {
-        diverge(&cluster, StopMode::Immediate).await;
+        cluster.diverge(StopMode::Immediate).await;
         let role = text(
             &cluster,
             2,
             "select rolname::text from pg_roles where rolreplication and not rolsuper",
         )
         .await;
-        sql(&cluster, 2, &format!("revoke {LIST} from {role}")).await;
+        cluster.sql(2, &format!("revoke {LIST} from {role}")).await;
         assert_eq!(fail_to_rewind(&cluster).await, Unusable::AwaitsRewind);
-        sql(&cluster, 2, &format!("grant {LIST} to {role}")).await;
+        cluster.sql(2, &format!("grant {LIST} to {role}")).await;
         let file = cluster.instance(1).data.join("pg_ident.conf");
         fs::set_permissions(file, fs::Permissions::from_mode(0o400)).unwrap();
         rewind_and_follow(&cluster, 1, 2, 2).await;
-        wait_for_rows(&cluster, 1, &[1]).await;
+        cluster.wait_for_rows(1, &[1]).await;
     });
 }
 
@@ -103,31 +83,31 @@ fn a_rewind_that_has_changed_nothing_is_repeated_and_a_read_only_file_does_not_s
 #[test]
 fn a_primary_that_ended_before_its_first_checkpoint_is_rewound() {
     run(3, false, async |cluster| {
-        bootstrap_three(&cluster).await;
+        cluster.bootstrap_three().await;
         cluster.server(1).stop(StopMode::Immediate).await.unwrap();
         cluster.freeze_checkpointer(2, true).await;
-        promote(&cluster, 2, 2).await;
-        follow(&cluster, 3, 2, 2).await;
-        assert_eq!(cluster.write(2, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-        wait_for_rows(&cluster, 3, &[1, 2]).await;
-        promote(&cluster, 3, 3).await;
-        assert_eq!(cluster.write(2, 100, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+        cluster.promote(2, 2).await;
+        cluster.follow(3, 2, 2).await;
+        cluster.commit(2, 2).await;
+        cluster.wait_for_rows(3, &[1, 2]).await;
+        cluster.promote(3, 3).await;
+        cluster.commit(2, 100).await;
         let server = cluster.server(2);
         server.stop(StopMode::Immediate).await.unwrap();
         // The node does this to find the end of the WAL.
         server.start(&DETACHED).await.unwrap();
-        wait_until(&cluster, 2, "has replayed its WAL", |seen| seen.flush_lsn.is_some()).await;
+        cluster.wait_until(2, "has replayed its WAL", |seen| seen.flush_lsn.is_some()).await;
         server.stop(StopMode::Fast).await.unwrap();
         rewind_and_follow(&cluster, 2, 3, 3).await;
-        wait_for_rows(&cluster, 2, &[1, 2]).await;
+        cluster.wait_for_rows(2, &[1, 2]).await;
     });
 }
 
 #[test]
 fn a_damaged_file_is_observed_and_a_missing_configuration_file_prevents_no_start() {
     run(2, false, async |cluster| {
-        bootstrap_pair(&cluster).await;
-        promote(&cluster, 2, 2).await;
+        cluster.bootstrap_pair().await;
+        cluster.promote(2, 2).await;
         let (server, instance) = (cluster.server(2), cluster.instance(2));
         server.stop(StopMode::Fast).await.unwrap();
         for name in ["pg_replica.timelines", "global/pg_control", "pg_wal/00000002.history"] {
@@ -151,7 +131,7 @@ fn a_damaged_file_is_observed_and_a_missing_configuration_file_prevents_no_start
 #[test]
 fn any_value_is_quoted_and_a_server_starts_although_its_new_parameters_prevent_that() {
     run(1, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         let server = cluster.server(1);
         // Each of the two numbers is valid alone.
         let changes = [
@@ -159,12 +139,10 @@ fn any_value_is_quoted_and_a_server_starts_although_its_new_parameters_prevent_t
             ("max_connections", "20"),
             ("superuser_reserved_connections", "30"),
         ];
-        change_parameters(&cluster, 1, &changes).await;
+        cluster.change_parameters(1, &changes).await;
         let wanted = server.observe().await.unwrap().parameters;
         server.stop(StopMode::Fast).await.unwrap();
-        let sync = SyncStandbys::default();
-        server.start(&StartMode::Primary { epoch: Epoch(1), sync }).await.unwrap();
-        server.accept_clients().await.unwrap();
+        cluster.start_primary(1, &as_primary(1)).await;
         assert_eq!(text(&cluster, 1, "show app.path").await, "a'\\");
         let why = server.set_parameters(&wanted).await.unwrap_err();
         assert!(!why.is_transient() && why.to_string().contains("max_connections"), "{why}");
@@ -175,17 +153,17 @@ fn any_value_is_quoted_and_a_server_starts_although_its_new_parameters_prevent_t
 fn the_wal_of_an_absent_member_is_given_up_when_the_disk_has_less_room_than_it_takes() {
     const OLDEST: &str = "select min(name) from pg_ls_waldir()";
     run(1, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
-        change_parameters(&cluster, 1, &[("wal_keep_size", "0")]).await;
+        cluster.bootstrap_with_standbys(&[]).await;
+        cluster.change_parameters(1, &[("wal_keep_size", "0")]).await;
         let server = cluster.server(1);
         server.maintain(&[NodeId(2)].into(), &[].into()).await.unwrap();
         let oldest = text(&cluster, 1, OLDEST).await;
         for row in 0..4 {
-            assert_eq!(cluster.write(1, row, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-            sql(&cluster, 1, "select pg_switch_wal()").await;
+            cluster.commit(1, row).await;
+            cluster.sql(1, "select pg_switch_wal()").await;
         }
         server.limit_kept_wal(100 << 20).await.unwrap();
-        sql(&cluster, 1, "checkpoint").await;
+        cluster.sql(1, "checkpoint").await;
         assert_eq!(text(&cluster, 1, OLDEST).await, oldest);
         server.limit_kept_wal(40 << 20).await.unwrap();
         assert!(text(&cluster, 1, OLDEST).await > oldest);

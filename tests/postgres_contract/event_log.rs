@@ -1,10 +1,8 @@
 //! The event log: the contract of `record_history`, and what only a real server can show.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
 use pg_replica_events::{
     Error, NewEvent, append, events_of, migrate, migration_script, read_events, run_migrations,
 };
@@ -12,14 +10,11 @@ use pg_replica_node::env::Postgres;
 use pg_replica_node::event_log::{RecentHistory, SCRIPTS};
 use pg_replica_protocol::control::{ClusterEvent, HistoryEntry};
 use pg_replica_protocol::ids::{ClusterId, Epoch, UnixTime};
-use pg_replica_protocol::postgres::{StartMode, SyncStandbys};
+use pg_replica_protocol::postgres::StartMode;
 use serde_json::json;
 use tokio_postgres::Client;
 
-use super::cluster::{
-    TestCluster, add_standby, bootstrap, bootstrap_pair, change_parameters, follow, promote, retry,
-    sync, upstream,
-};
+use super::cluster::{TestCluster, sync};
 use super::real::{RealCluster, run};
 
 /// A history with the entries of these numbers.
@@ -39,8 +34,8 @@ pub(crate) fn history(numbers: impl IntoIterator<Item = u64>) -> RecentHistory {
     RecentHistory { id: 7, entries: numbers.into_iter().map(entry).collect() }
 }
 
-pub(crate) async fn the_event_log_has_every_entry_once<C: TestCluster>(cluster: C) {
-    bootstrap_pair(&cluster).await;
+pub(crate) async fn the_event_log_has_every_entry_once(cluster: impl TestCluster) {
+    cluster.bootstrap_pair().await;
     let primary = cluster.server(1);
     primary.record_history(&history(1..=3)).await.unwrap();
     primary.record_history(&history(1..=3)).await.unwrap();
@@ -50,8 +45,8 @@ pub(crate) async fn the_event_log_has_every_entry_once<C: TestCluster>(cluster: 
     assert_eq!(cluster.events(1).await, [1, 2, 3, 4, 5]);
 }
 
-pub(crate) async fn a_new_primary_completes_the_event_log<C: TestCluster>(cluster: C) {
-    bootstrap_pair(&cluster).await;
+pub(crate) async fn a_new_primary_completes_the_event_log(cluster: impl TestCluster) {
+    cluster.bootstrap_pair().await;
     let on_standby = cluster.server(2).record_history(&history([1])).await;
     assert!(on_standby.unwrap_err().is_transient());
     cluster.server(1).record_history(&history(1..=2)).await.unwrap();
@@ -61,36 +56,31 @@ pub(crate) async fn a_new_primary_completes_the_event_log<C: TestCluster>(cluste
     cluster.server(2).detach().await.unwrap();
     // The failover loses this one.
     cluster.server(1).record_history(&history(1..=3)).await.unwrap();
-    promote(&cluster, 2, 2).await;
+    cluster.promote(2, 2).await;
     cluster.server(2).record_history(&history(1..=4)).await.unwrap();
     assert_eq!(cluster.events(2).await, [1, 2, 3, 4]);
 }
 
 /// I11 needs the standbys' confirmation. But a session that waits for it keeps its slot, and then
 /// the standby that would confirm finds none.
-pub(crate) async fn writes_of_the_event_log_that_are_given_up_keep_no_walsender_slots<
-    C: TestCluster,
->(
-    cluster: C,
+pub(crate) async fn writes_of_the_event_log_that_are_given_up_keep_no_walsender_slots(
+    cluster: impl TestCluster,
 ) {
     const SLOTS: usize = 12;
     let primary = cluster.server(1);
     primary.initdb(ClusterId(1), Epoch(1)).await.unwrap();
-    change_parameters(&cluster, 1, &[("max_wal_senders", &SLOTS.to_string())]).await;
-    primary.start(&StartMode::Primary { epoch: Epoch(1), sync: sync(1, 1, &[2]) }).await.unwrap();
-    primary.accept_clients().await.unwrap();
-    add_standby(&cluster, 2, 1, 1).await;
+    cluster.change_parameters(1, &[("max_wal_senders", &SLOTS.to_string())]).await;
+    cluster.start_primary(1, &StartMode::Primary { epoch: Epoch(1), sync: sync(1, 1, &[2]) }).await;
+    cluster.add_standby(2, 1, 1).await;
     let (first, both) = (history([1]), history(1..=2));
-    retry(&cluster, || primary.record_history(&first)).await;
+    cluster.retry(|| primary.record_history(&first)).await;
     cluster.server(2).detach().await.unwrap();
     for _ in 0..SLOTS {
-        let patience = pin!(cluster.sleep(Duration::from_millis(200)));
-        let attempt = pin!(primary.record_history(&both));
-        let is_written = matches!(select(attempt, patience).await, Either::Left((Ok(()), _)));
-        assert!(!is_written, "no standby has the event");
+        let written = cluster.within(Duration::from_millis(200), primary.record_history(&both));
+        assert_ne!(written.await, Some(Ok(())), "no standby has the event");
     }
-    follow(&cluster, 2, 1, 1).await;
-    retry(&cluster, || primary.record_history(&both)).await;
+    cluster.follow(2, 1, 1).await;
+    cluster.retry(|| primary.record_history(&both)).await;
     assert_eq!(cluster.events(1).await, [1, 2]);
 }
 
@@ -105,7 +95,7 @@ async fn positions(client: &Client) -> Vec<i64> {
 
 /// A primary whose database `postgres` has an event log, and a role that may use it.
 async fn with_event_log(cluster: &RealCluster) -> (Client, Client) {
-    bootstrap(cluster, 1, SyncStandbys::default()).await;
+    cluster.bootstrap_with_standbys(&[]).await;
     let mut superuser = cluster.client(1).await.unwrap();
     migrate(&mut superuser).await.unwrap();
     let role = "create role app login; select replica.allow_events('app'); \
@@ -270,11 +260,10 @@ fn a_position_that_a_failover_has_lost_is_not_used_again() {
         let none = BTreeMap::new();
         append(&app, &[event("a")], &none).await.unwrap();
         let standby = cluster.server(2);
-        standby.base_backup(&[upstream(&cluster, 1, 1)]).await.unwrap();
-        let mode = pg_replica_protocol::postgres::StartMode::Standby { upstream: None };
-        standby.start(&mode).await.unwrap();
+        standby.base_backup(&[cluster.upstream(1, 1)]).await.unwrap();
+        cluster.start_detached(2).await;
         let lost = append(&app, &[event("a"), event("a")], &none).await.unwrap();
-        promote(&cluster, 2, 2).await;
+        cluster.promote(2, 2).await;
         let app = cluster.client_as(2, "app").await.unwrap();
         let position = append(&app, &[event("a")], &none).await.unwrap();
         assert!(position > lost, "{position} was not after {lost}");

@@ -15,11 +15,10 @@ use pg_replica_host::postgres::OsPostgres;
 use pg_replica_host::{OsClock, OsEntropy};
 use pg_replica_node::env::{Clock, Entropy, Postgres};
 use pg_replica_protocol::ids::{Epoch, Moment};
-use pg_replica_protocol::postgres::SyncStandbys;
 use rustix::process::{Signal, kill_process};
 use tokio_postgres::Client;
 
-use super::cluster::{TestCluster, bootstrap};
+use super::cluster::TestCluster;
 use super::real::{RealCluster, run, signal_server};
 
 const CLIENTS: u64 = 64;
@@ -58,7 +57,7 @@ fn a_thawed_server_acknowledges_nothing_after_its_lease() {
 }
 
 async fn late_acknowledgements(cluster: &RealCluster, freezes: u64) -> u64 {
-    bootstrap(cluster, 1, SyncStandbys::default()).await;
+    cluster.bootstrap_with_standbys(&[]).await;
     let server = cluster.server(1);
     let prepared_until = OsClock.now() + Duration::from_secs(3);
     server.extend_lease(Epoch(1), prepared_until).await.unwrap();

@@ -10,12 +10,9 @@ use pg_replica_protocol::postgres::{
     OBSERVE_TIMEOUT, Observation, Process, Side, StartMode, StopMode, SyncStandbys, TimelineOrigin,
 };
 
-use super::cluster::{
-    SHORT_TIME, TestCluster, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap, change_parameters,
-    start_with_upstream, sync, upstream, wait_for_rows, wait_until,
-};
+use super::cluster::{SHORT_TIME, TestCluster, WRITE_TIMEOUT, WriteResult, as_primary, sync};
 
-pub(crate) async fn an_empty_host_has_no_database<C: TestCluster>(cluster: C) {
+pub(crate) async fn an_empty_host_has_no_database(cluster: impl TestCluster) {
     let seen = cluster.server(1).observe().await.unwrap();
     assert_eq!(seen.system_id, None);
     assert!(matches!(seen.process, Process::Down { .. }));
@@ -23,10 +20,8 @@ pub(crate) async fn an_empty_host_has_no_database<C: TestCluster>(cluster: C) {
     assert!(seen.history.is_empty() && !seen.accepts_clients && !seen.may_write());
 }
 
-pub(crate) async fn a_new_primary_rejects_clients_until_it_is_told_to_accept_them<
-    C: TestCluster,
->(
-    cluster: C,
+pub(crate) async fn a_new_primary_rejects_clients_until_it_is_told_to_accept_them(
+    cluster: impl TestCluster,
 ) {
     let server = cluster.server(1);
     let epoch = Epoch(3);
@@ -47,35 +42,33 @@ pub(crate) async fn a_new_primary_rejects_clients_until_it_is_told_to_accept_the
     assert_eq!(cluster.write(1, 1, WRITE_TIMEOUT).await, WriteResult::Refused);
     server.accept_clients().await.unwrap();
     assert!(server.observe().await.unwrap().accepts_clients);
-    assert_eq!(cluster.write(1, 1, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.commit(1, 1).await;
     assert_eq!(cluster.rows(1).await, [1]);
 }
 
-pub(crate) async fn initdb_refuses_a_directory_that_is_not_empty<C: TestCluster>(cluster: C) {
+pub(crate) async fn initdb_refuses_a_directory_that_is_not_empty(cluster: impl TestCluster) {
     let server = cluster.server(1);
     let system_id = server.initdb(ClusterId(1), Epoch(1)).await.unwrap();
     assert!(!server.initdb(ClusterId(1), Epoch(2)).await.unwrap_err().is_transient());
     assert_eq!(server.observe().await.unwrap().system_id, Some(system_id));
 }
 
-pub(crate) async fn stopping_a_stopped_server_does_nothing<C: TestCluster>(cluster: C) {
+pub(crate) async fn stopping_a_stopped_server_does_nothing(cluster: impl TestCluster) {
     let server = cluster.server(1);
     server.stop(StopMode::Fast).await.unwrap();
     server.stop(StopMode::Immediate).await.unwrap();
-    bootstrap(&cluster, 1, SyncStandbys::default()).await;
+    cluster.bootstrap_with_standbys(&[]).await;
     server.stop(StopMode::Fast).await.unwrap();
     server.stop(StopMode::Fast).await.unwrap();
     server.stop(StopMode::Immediate).await.unwrap();
     assert_eq!(server.observe().await.unwrap().process, Process::Down { clean: true });
 }
 
-pub(crate) async fn a_crashed_primary_restarts_on_its_timeline_and_rejects_clients<
-    C: TestCluster,
->(
-    cluster: C,
+pub(crate) async fn a_crashed_primary_restarts_on_its_timeline_and_rejects_clients(
+    cluster: impl TestCluster,
 ) {
-    bootstrap(&cluster, 1, SyncStandbys::default()).await;
-    assert_eq!(cluster.write(1, 1, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.bootstrap_with_standbys(&[]).await;
+    cluster.commit(1, 1).await;
     let server = cluster.server(1);
     let before = server.observe().await.unwrap();
     server.stop(StopMode::Immediate).await.unwrap();
@@ -93,39 +86,32 @@ pub(crate) async fn a_crashed_primary_restarts_on_its_timeline_and_rejects_clien
 }
 
 /// If it recovered by itself, clients could read rows that no standby has.
-pub(crate) async fn a_primary_does_not_restart_by_itself_after_a_session_was_killed<
-    C: TestCluster,
->(
-    cluster: C,
+pub(crate) async fn a_primary_does_not_restart_by_itself_after_a_session_was_killed(
+    cluster: impl TestCluster,
 ) {
-    bootstrap(&cluster, 1, SyncStandbys::default()).await;
-    assert_eq!(cluster.write(1, 1, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.bootstrap_with_standbys(&[]).await;
+    cluster.commit(1, 1).await;
     cluster.kill_session(1).await;
     let down = |seen: &Observation| matches!(seen.process, Process::Down { clean: false });
-    wait_until(&cluster, 1, "is down", down).await;
+    cluster.wait_until(1, "is down", down).await;
     cluster.sleep(SHORT_TIME).await;
     assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Refused);
-    let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
-    cluster.server(1).start(&mode).await.unwrap();
-    cluster.server(1).accept_clients().await.unwrap();
+    cluster.start_primary(1, &as_primary(1)).await;
     assert_eq!(cluster.rows(1).await, [1]);
 }
 
-pub(crate) async fn the_end_of_a_server_is_noticed_at_once<C: TestCluster>(mut cluster: C) {
-    bootstrap(&cluster, 1, SyncStandbys::default()).await;
+pub(crate) async fn the_end_of_a_server_is_noticed_at_once(mut cluster: impl TestCluster) {
+    cluster.bootstrap_with_standbys(&[]).await;
     cluster.restart_node(1);
     let server = cluster.server(1);
     server.observe().await.unwrap();
     cluster.kill_session(1).await;
-    match select(pin!(server.ended()), pin!(cluster.sleep(SHORT_TIME))).await {
-        Either::Left(((), _)) => {}
-        Either::Right(_) => panic!("the server has ended, and the node does not know it"),
-    }
+    cluster.within(SHORT_TIME, server.ended()).await.expect("the node notices the end");
     assert_eq!(server.observe().await.unwrap().process, Process::Down { clean: false });
 }
 
 /// It knows the settings that the previous node process wrote, and which of them have settled.
-pub(crate) async fn a_restarted_node_does_not_change_the_server<C: TestCluster>(mut cluster: C) {
+pub(crate) async fn a_restarted_node_does_not_change_the_server(mut cluster: impl TestCluster) {
     let wanted = sync(1, 1, &[2]);
     let epoch = Epoch(1);
     cluster.server(1).initdb(ClusterId(1), epoch).await.unwrap();
@@ -136,19 +122,18 @@ pub(crate) async fn a_restarted_node_does_not_change_the_server<C: TestCluster>(
     cluster.server(1).accept_clients().await.unwrap();
     assert_eq!(cluster.server(1).observe().await.unwrap().sync, wanted);
     assert_eq!(cluster.write(1, 1, SHORT_TIME).await, WriteResult::Unknown);
-    add_standby(&cluster, 2, 1, 1).await;
+    cluster.add_standby(2, 1, 1).await;
     cluster.restart_node(2);
-    change_parameters(&cluster, 2, &[("work_mem", "8MB")]).await;
-    assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    wait_until(&cluster, 1, "still has its standby", |seen| !seen.attached_standbys.is_empty())
-        .await;
+    cluster.change_parameters(2, &[("work_mem", "8MB")]).await;
+    cluster.commit(1, 2).await;
+    cluster.wait_until(1, "still has its standby", |seen| !seen.attached_standbys.is_empty()).await;
 }
 
 /// The observation must not go on until its timeout, because the next observation waits for it.
-pub(crate) async fn observing_a_frozen_server_ends_when_the_server_is_killed<C: TestCluster>(
-    cluster: C,
+pub(crate) async fn observing_a_frozen_server_ends_when_the_server_is_killed(
+    cluster: impl TestCluster,
 ) {
-    bootstrap(&cluster, 1, SyncStandbys::default()).await;
+    cluster.bootstrap_with_standbys(&[]).await;
     let server = cluster.server(1);
     cluster.freeze_server(1).await;
     assert_eq!(server.observe().await.unwrap().process, Process::Hung);
@@ -167,12 +152,10 @@ pub(crate) async fn observing_a_frozen_server_ends_when_the_server_is_killed<C: 
     assert_eq!(server.observe().await.unwrap().process, Process::Down { clean: false });
 }
 
-pub(crate) async fn parameters_take_effect_or_wait_for_a_restart_and_invalid_ones_are_refused<
-    C: TestCluster,
->(
-    cluster: C,
+pub(crate) async fn parameters_take_effect_or_wait_for_a_restart_and_invalid_ones_are_refused(
+    cluster: impl TestCluster,
 ) {
-    bootstrap(&cluster, 1, SyncStandbys::default()).await;
+    cluster.bootstrap_with_standbys(&[]).await;
     let server = cluster.server(1);
     let before = server.observe().await.unwrap().parameters;
     let parameters = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
@@ -189,12 +172,11 @@ pub(crate) async fn parameters_take_effect_or_wait_for_a_restart_and_invalid_one
     let invalid = parameters(&[("work_mem", "banana")]);
     assert!(!server.set_parameters(&invalid).await.unwrap_err().is_transient());
     assert_eq!(server.observe().await.unwrap().parameters, valid);
-    assert_eq!(cluster.write(1, 1, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.commit(1, 1).await;
     server.stop(StopMode::Fast).await.unwrap();
     let fewer = parameters(&[("work_mem", "8MB")]);
     server.set_parameters(&fewer).await.unwrap();
-    let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
-    server.start(&mode).await.unwrap();
+    server.start(&as_primary(1)).await.unwrap();
     let seen = server.observe().await.unwrap();
     assert_eq!(seen.parameters, fewer);
     assert!(seen.details.pending_restart.is_empty());
@@ -202,30 +184,25 @@ pub(crate) async fn parameters_take_effect_or_wait_for_a_restart_and_invalid_one
 
 /// PostgreSQL does not start a standby if some parameters are lower than on the primary whose WAL
 /// it replays. A lowered parameter must not keep the standbys down until the primary is restarted.
-pub(crate) async fn a_standby_starts_although_a_parameter_was_lowered_below_the_primarys_value<
-    C: TestCluster,
->(
-    cluster: C,
+pub(crate) async fn a_standby_starts_although_a_parameter_was_lowered_below_the_primarys_value(
+    cluster: impl TestCluster,
 ) {
-    bootstrap(&cluster, 1, SyncStandbys::default()).await;
-    add_standby(&cluster, 2, 1, 1).await;
+    cluster.bootstrap_with_standbys(&[2]).await;
     for node in [1, 2] {
-        change_parameters(&cluster, node, &[("max_connections", "40")]).await;
+        cluster.change_parameters(node, &[("max_connections", "40")]).await;
     }
     let (primary, standby) = (cluster.server(1), cluster.server(2));
     standby.stop(StopMode::Fast).await.unwrap();
-    start_with_upstream(&cluster, 2, &upstream(&cluster, 1, 1)).await;
-    assert_eq!(cluster.write(1, 1, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    wait_for_rows(&cluster, 2, &[1]).await;
+    cluster.start_with_upstream(2, &cluster.upstream(1, 1)).await;
+    cluster.commit(1, 1).await;
+    cluster.wait_for_rows(2, &[1]).await;
     // Once the primary was restarted with the lower value, its standby starts with it, too.
     primary.stop(StopMode::Fast).await.unwrap();
-    let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
-    primary.start(&mode).await.unwrap();
-    primary.accept_clients().await.unwrap();
-    assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    wait_for_rows(&cluster, 2, &[1, 2]).await;
+    cluster.start_primary(1, &as_primary(1)).await;
+    cluster.commit(1, 2).await;
+    cluster.wait_for_rows(2, &[1, 2]).await;
     standby.stop(StopMode::Fast).await.unwrap();
-    start_with_upstream(&cluster, 2, &upstream(&cluster, 1, 1)).await;
-    assert_eq!(cluster.write(1, 3, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    wait_for_rows(&cluster, 2, &[1, 2, 3]).await;
+    cluster.start_with_upstream(2, &cluster.upstream(1, 1)).await;
+    cluster.commit(1, 3).await;
+    cluster.wait_for_rows(2, &[1, 2, 3]).await;
 }

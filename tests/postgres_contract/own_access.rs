@@ -5,14 +5,11 @@ use std::time::Duration;
 use pg_replica_node::certificate_authority::SharedSecret;
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, NodeId};
-use pg_replica_protocol::postgres::{Check, Process, StartMode, StopMode, SyncStandbys};
+use pg_replica_protocol::postgres::{Check, Process, StopMode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::cluster::{
-    TestCluster, WRITE_TIMEOUT, WriteResult, bootstrap, bootstrap_pair, bootstrap_three, follow,
-    retry, start_with_upstream, sync, upstream, wait_for_rows, wait_until,
-};
+use super::cluster::{TestCluster, WRITE_TIMEOUT, as_primary, sync};
 use super::event_log::history;
 use super::real::{RealCluster, run};
 
@@ -26,9 +23,9 @@ async fn run_as_superuser(cluster: &RealCluster, node: u64, database: &str, stat
 
 /// n1 fails as soon as the standbys have replayed what it has done. n2 takes over, and n3 confirms.
 async fn fail_over(cluster: &RealCluster) {
-    assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.commit(1, 2).await;
     for node in [2, 3] {
-        wait_for_rows(cluster, node, &[1, 2]).await;
+        cluster.wait_for_rows(node, &[1, 2]).await;
         assert_eq!(cluster.server(node).observe().await.unwrap().process, Process::Up);
     }
     cluster.server(1).stop(StopMode::Immediate).await.unwrap();
@@ -38,15 +35,15 @@ async fn fail_over(cluster: &RealCluster) {
     server.set_sync_standbys(&sync(2, 1, &[3])).await.unwrap();
     server.promote(Epoch(2)).await.unwrap();
     server.set_sync_standbys(&sync(2, 1, &[3])).await.unwrap();
-    follow(cluster, 3, 2, 2).await;
+    cluster.follow(3, 2, 2).await;
     server.accept_clients().await.unwrap();
-    assert_eq!(cluster.write(2, 3, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.commit(2, 3).await;
 }
 
 #[test]
 fn locked_views_and_damaged_roles_stop_no_failover() {
     run(3, false, async |cluster| {
-        bootstrap_three(&cluster).await;
+        cluster.bootstrap_three().await;
         let locker = cluster.client(1).await.unwrap();
         let lock = "begin; lock pg_settings, pg_file_settings, pg_hba_file_rules";
         locker.batch_execute(lock).await.unwrap();
@@ -62,7 +59,7 @@ fn locked_views_and_damaged_roles_stop_no_failover() {
         fail_over(&cluster).await;
         // The new primary has restored everything, so new logins work again.
         cluster.server(3).stop(StopMode::Fast).await.unwrap();
-        start_with_upstream(&cluster, 3, &upstream(&cluster, 2, 2)).await;
+        cluster.start_with_upstream(3, &cluster.upstream(2, 2)).await;
         cluster.server(3).maintain(&[].into(), &[].into()).await.unwrap();
     });
 }
@@ -70,7 +67,7 @@ fn locked_views_and_damaged_roles_stop_no_failover() {
 #[test]
 fn a_role_that_a_user_has_created_under_the_nodes_name_gets_no_rights() {
     run(1, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         let planted = "drop role replica_spare; create role app createrole; set role app; \
              create role replica_spare; grant replica_spare to app";
         run_as_superuser(&cluster, 1, "postgres", &[planted]).await;
@@ -86,7 +83,7 @@ fn a_role_that_a_user_has_created_under_the_nodes_name_gets_no_rights() {
 #[test]
 fn a_server_restarts_although_roles_and_databases_were_damaged() {
     run(1, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         let server = cluster.server(1);
         let trigger = "create function refuse() returns event_trigger language plpgsql as \
              $$begin raise 'no'; end$$; \
@@ -106,11 +103,11 @@ fn a_server_restarts_although_roles_and_databases_were_damaged() {
             ),
             ("template1", &["alter database postgres allow_connections false"]),
         ];
-        let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
+        let mode = as_primary(1);
         for (database, statements) in damages {
             run_as_superuser(&cluster, 1, database, statements).await;
             server.stop(StopMode::Fast).await.unwrap();
-            retry(&cluster, || server.start(&mode)).await;
+            cluster.retry(|| server.start(&mode)).await;
             server.accept_clients().await.unwrap();
             assert_eq!(server.observe().await.unwrap().process, Process::Up, "{statements:?}");
         }
@@ -121,22 +118,22 @@ fn a_server_restarts_although_roles_and_databases_were_damaged() {
 #[test]
 fn an_invalid_line_in_pg_ident_conf_locks_nobody_out() {
     run(2, false, async |cluster| {
-        bootstrap_pair(&cluster).await;
+        cluster.bootstrap_pair().await;
         let (primary, standby) = (cluster.server(1), cluster.server(2));
         std::fs::write(cluster.instance(1).data.join("pg_ident.conf"), "half a-line\n").unwrap();
         for server in [&standby, &primary] {
             server.stop(StopMode::Fast).await.unwrap();
         }
-        let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
-        retry(&cluster, || primary.start(&mode)).await;
-        start_with_upstream(&cluster, 2, &upstream(&cluster, 1, 1)).await;
+        let mode = as_primary(1);
+        cluster.retry(|| primary.start(&mode)).await;
+        cluster.start_with_upstream(2, &cluster.upstream(1, 1)).await;
     });
 }
 
 #[test]
 fn a_certificate_of_the_ca_logs_in_only_while_it_is_that_of_a_member() {
     run(2, false, async |cluster| {
-        bootstrap_pair(&cluster).await;
+        cluster.bootstrap_pair().await;
         let (primary, login) = (cluster.server(1), Check::Login(NodeId(1), cluster.address(1)));
         cluster.server(2).check(&login).await.unwrap();
         let only_first = [NodeId(1)].into();
@@ -158,7 +155,7 @@ fn a_certificate_of_the_ca_logs_in_only_while_it_is_that_of_a_member() {
 #[test]
 fn sessions_of_members_end_when_a_ca_is_not_trusted_any_more() {
     run(2, false, async |cluster| {
-        bootstrap_pair(&cluster).await;
+        cluster.bootstrap_pair().await;
         let (primary, members) = (cluster.server(1), [NodeId(1), NodeId(2)].into());
         let client = cluster.client(1).await.unwrap();
         let sessions = async || -> Vec<i32> {
@@ -187,7 +184,7 @@ fn sessions_of_members_end_when_a_ca_is_not_trusted_any_more() {
 #[test]
 fn a_stranger_cannot_begin_a_line_of_the_server_log() {
     run(1, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         let stream = TcpStream::connect(cluster.address(1)).await.unwrap();
         let mut login = tokio_postgres::Config::new();
         login.user("\nforged user").dbname("\nforged database").password("wrong");
@@ -201,20 +198,20 @@ fn a_stranger_cannot_begin_a_line_of_the_server_log() {
 #[test]
 fn a_member_is_rewound_although_the_database_postgres_was_dropped() {
     run(2, false, async |cluster| {
-        bootstrap_pair(&cluster).await;
+        cluster.bootstrap_pair().await;
         let (old, new) = (cluster.server(1), cluster.server(2));
         new.detach().await.unwrap();
-        assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+        cluster.commit(1, 2).await;
         old.stop(StopMode::Fast).await.unwrap();
         new.promote(Epoch(2)).await.unwrap();
         new.accept_clients().await.unwrap();
         new.record_history(&history(1..=1)).await.unwrap();
         run_as_superuser(&cluster, 2, "template1", &["drop database postgres with (force)"]).await;
         assert_eq!(new.observe().await.unwrap().process, Process::Up);
-        let source = upstream(&cluster, 2, 2);
-        retry(&cluster, || async { old.rewind(&source).await.map(drop) }).await;
-        start_with_upstream(&cluster, 1, &source).await;
-        wait_until(&cluster, 1, "streams", |seen| seen.receiver.is_some()).await;
+        let source = cluster.upstream(2, 2);
+        cluster.retry(|| async { old.rewind(&source).await.map(drop) }).await;
+        cluster.start_with_upstream(1, &source).await;
+        cluster.wait_until(1, "streams", |seen| seen.receiver.is_some()).await;
     });
 }
 
@@ -234,14 +231,14 @@ async fn never_finish_logins(address: String) {
 #[test]
 fn logins_that_never_finish_stop_no_failover() {
     run(3, false, async |mut cluster| {
-        bootstrap_three(&cluster).await;
+        cluster.bootstrap_three().await;
         for node in [2, 3] {
             (0..52).for_each(|_| drop(tokio::spawn(never_finish_logins(cluster.address(node)))));
         }
         cluster.sleep(Duration::from_secs(1)).await;
         // This node has no session that it could have kept.
         cluster.restart_node(3);
-        wait_until(&cluster, 3, "answers", |seen| seen.process == Process::Up).await;
+        cluster.wait_until(3, "answers", |seen| seen.process == Process::Up).await;
         fail_over(&cluster).await;
     });
 }
@@ -249,7 +246,7 @@ fn logins_that_never_finish_stop_no_failover() {
 #[test]
 fn a_reader_of_the_event_log_cannot_stop_it() {
     run(1, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         let server = cluster.server(1);
         server.record_history(&history(1..=1)).await.unwrap();
         run_as_superuser(&cluster, 1, "postgres", &["create role app login in role pg_monitor"])
@@ -257,7 +254,7 @@ fn a_reader_of_the_event_log_cannot_stop_it() {
         let reader = cluster.client_in(1, "pg_replica", "app").await.unwrap();
         reader.batch_execute("select pg_advisory_lock(1380274255, 0)").await.unwrap();
         let history = history(1..=2);
-        retry(&cluster, || server.record_history(&history)).await;
+        cluster.retry(|| server.record_history(&history)).await;
         assert_eq!(cluster.events(1).await, [1, 2]);
     });
 }

@@ -1,22 +1,14 @@
 //! Promotions, also if they are interrupted.
 
-use std::pin::pin;
-
-use futures_util::future::{Either, select};
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, Timeline};
-use pg_replica_protocol::postgres::{
-    PostgresError, Process, Side, StartMode, StopMode, SyncStandbys,
-};
+use pg_replica_protocol::postgres::{PostgresError, Process, Side, StopMode, SyncStandbys};
 use sim_core::postgres::InterruptedPromotion;
 
-use super::cluster::{
-    SHORT_TIME, TestCluster, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap, bootstrap_pair,
-    bootstrap_three, follow, sync, upstream, wait_for_rows, wait_until,
-};
+use super::cluster::{DETACHED, SHORT_TIME, TestCluster, WRITE_TIMEOUT, WriteResult, sync};
 
-pub(crate) async fn a_promotion_creates_a_timeline_with_its_epoch<C: TestCluster>(cluster: C) {
-    bootstrap_pair(&cluster).await;
+pub(crate) async fn a_promotion_creates_a_timeline_with_its_epoch(cluster: impl TestCluster) {
+    cluster.bootstrap_pair().await;
     let server = cluster.server(2);
     server.detach().await.unwrap();
     let before = server.observe().await.unwrap();
@@ -33,51 +25,48 @@ pub(crate) async fn a_promotion_creates_a_timeline_with_its_epoch<C: TestCluster
     assert_eq!(seen.history.first(), before.history.first());
     assert_eq!(server.promote(Epoch(4)).await.unwrap(), origin, "a second call changes nothing");
     server.accept_clients().await.unwrap();
-    assert_eq!(cluster.write(2, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.commit(2, 2).await;
     assert_eq!(cluster.rows(2).await, [1, 2]);
     server.stop(StopMode::Immediate).await.unwrap();
     let down = server.observe().await.unwrap();
     assert_eq!(down.history.last(), Some(&origin), "the epoch survives a crash");
 }
 
-pub(crate) async fn a_standby_with_an_upstream_is_not_promoted<C: TestCluster>(cluster: C) {
-    bootstrap(&cluster, 1, SyncStandbys::default()).await;
-    add_standby(&cluster, 2, 1, 1).await;
+pub(crate) async fn a_standby_with_an_upstream_is_not_promoted(cluster: impl TestCluster) {
+    cluster.bootstrap_with_standbys(&[2]).await;
     assert!(cluster.server(2).promote(Epoch(2)).await.is_err());
     assert_eq!(cluster.server(2).observe().await.unwrap().side, Side::Standby);
 }
 
-pub(crate) async fn a_standby_that_is_connected_follows_the_promotion<C: TestCluster>(cluster: C) {
-    bootstrap_three(&cluster).await;
+pub(crate) async fn a_standby_that_is_connected_follows_the_promotion(cluster: impl TestCluster) {
+    cluster.bootstrap_three().await;
     cluster.server(1).stop(StopMode::Immediate).await.unwrap();
     for node in [2, 3] {
         cluster.server(node).detach().await.unwrap();
     }
-    follow(&cluster, 3, 2, 2).await;
+    cluster.follow(3, 2, 2).await;
     cluster.server(2).set_sync_standbys(&sync(2, 1, &[3])).await.unwrap();
     let origin = cluster.server(2).promote(Epoch(2)).await.unwrap();
     cluster.server(2).accept_clients().await.unwrap();
-    assert_eq!(cluster.write(2, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    wait_for_rows(&cluster, 3, &[1, 2]).await;
+    cluster.commit(2, 2).await;
+    cluster.wait_for_rows(3, &[1, 2]).await;
     let seen = cluster.server(3).observe().await.unwrap();
     assert_eq!(seen.history.last(), Some(&origin), "it knows the epoch of the new timeline");
 }
 
 /// I3: PostgreSQL would stream nevertheless, and confirm WAL of the new timeline that it does not
 /// have.
-pub(crate) async fn a_standby_with_more_wal_does_not_connect_before_the_promotion<
-    C: TestCluster,
->(
-    cluster: C,
+pub(crate) async fn a_standby_with_more_wal_does_not_connect_before_the_promotion(
+    cluster: impl TestCluster,
 ) {
-    bootstrap_three(&cluster).await;
+    cluster.bootstrap_three().await;
     cluster.server(2).detach().await.unwrap();
-    assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    wait_for_rows(&cluster, 3, &[1, 2]).await;
+    cluster.commit(1, 2).await;
+    cluster.wait_for_rows(3, &[1, 2]).await;
     cluster.server(1).stop(StopMode::Immediate).await.unwrap();
     cluster.server(3).detach().await.unwrap();
     // Either this fails, or no stream begins.
-    drop(cluster.server(3).follow(&upstream(&cluster, 2, 2)).await);
+    drop(cluster.server(3).follow(&cluster.upstream(2, 2)).await);
     cluster.sleep(SHORT_TIME).await;
     assert_eq!(cluster.server(3).observe().await.unwrap().receiver, None);
     cluster.server(2).set_sync_standbys(&sync(2, 1, &[3])).await.unwrap();
@@ -89,22 +78,21 @@ pub(crate) async fn a_standby_with_more_wal_does_not_connect_before_the_promotio
 /// Wherever a crash interrupts a promotion, the server must not be started as a primary, because it
 /// would continue the old timeline. It is a standby with all its WAL, and can be promoted again: in
 /// the same epoch only if the epoch's timeline does not exist yet.
-pub(crate) async fn an_interrupted_promotion_leaves_a_standby<C: TestCluster>(cluster: C) {
-    bootstrap(&cluster, 1, SyncStandbys::default()).await;
-    assert_eq!(cluster.write(1, 1, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+pub(crate) async fn an_interrupted_promotion_leaves_a_standby(cluster: impl TestCluster) {
+    cluster.bootstrap_with_standbys(&[]).await;
+    cluster.commit(1, 1).await;
     let server = cluster.server(2);
     for (epoch, step) in (2..).step_by(2).map(Epoch).zip(InterruptedPromotion::ALL) {
-        add_standby(&cluster, 2, 1, 1).await;
-        wait_for_rows(&cluster, 2, &[1]).await;
+        cluster.add_standby(2, 1, 1).await;
+        cluster.wait_for_rows(2, &[1]).await;
         server.detach().await.unwrap();
         let before = server.observe().await.unwrap();
         cluster.interrupt_promotion(2, epoch, step).await;
         let down = server.observe().await.unwrap();
         assert_eq!((down.side, down.system_id), (Side::Standby, before.system_id), "{step:?}");
         assert_eq!(down.process, Process::Down { clean: false }, "{step:?}");
-        server.start(&StartMode::Standby { upstream: None }).await.unwrap();
-        let seen =
-            wait_until(&cluster, 2, "knows its flush LSN", |seen| seen.flush_lsn.is_some()).await;
+        server.start(&DETACHED).await.unwrap();
+        let seen = cluster.wait_for_flush_lsn(2).await;
         assert_eq!(seen.side, Side::Standby, "{step:?}");
         assert!(seen.flush_lsn >= before.flush_lsn, "{step:?}: {seen:?}");
         let newest_epoch = seen.history.last().map(|origin| origin.epoch);
@@ -137,30 +125,25 @@ pub(crate) async fn an_interrupted_promotion_leaves_a_standby<C: TestCluster>(cl
 
 /// A promotion that was requested takes place even if the node has ended. It is not pending any
 /// more after a restart of the server.
-pub(crate) async fn a_restarted_node_sees_a_pending_promotion<C: TestCluster>(mut cluster: C) {
-    bootstrap_pair(&cluster).await;
+pub(crate) async fn a_restarted_node_sees_a_pending_promotion(mut cluster: impl TestCluster) {
+    cluster.bootstrap_pair().await;
     let server = cluster.server(2);
     server.detach().await.unwrap();
     assert_eq!(server.observe().await.unwrap().promoting, None);
     cluster.freeze_startup_process(2, true).await;
-    match select(pin!(server.promote(Epoch(2))), pin!(cluster.sleep(SHORT_TIME))).await {
-        Either::Left((outcome, _)) => {
-            panic!("promoted although its startup process is frozen: {outcome:?}")
-        }
-        Either::Right(((), _)) => {}
-    }
+    let outcome = cluster.within(SHORT_TIME, server.promote(Epoch(2))).await;
+    assert_eq!(outcome, None, "its startup process is frozen");
     cluster.restart_node(2);
     let server = cluster.server(2);
     let seen = server.observe().await.unwrap();
     let shown = (seen.process, seen.side, seen.promoting);
     assert_eq!(shown, (Process::Up, Side::Standby, Some(Epoch(2))));
     assert!(seen.may_write() && seen.position().is_none(), "{seen:?}");
-    assert!(server.follow(&upstream(&cluster, 1, 1)).await.is_err(), "it will become a primary");
+    assert!(server.follow(&cluster.upstream(1, 1)).await.is_err(), "it will become a primary");
     assert!(server.promote(Epoch(3)).await.is_err(), "it will be the primary of epoch 2");
     server.stop(StopMode::Immediate).await.unwrap();
     cluster.freeze_startup_process(2, false).await;
-    server.start(&StartMode::Standby { upstream: None }).await.unwrap();
-    let seen =
-        wait_until(&cluster, 2, "knows its flush LSN", |seen| seen.flush_lsn.is_some()).await;
+    server.start(&DETACHED).await.unwrap();
+    let seen = cluster.wait_for_flush_lsn(2).await;
     assert_eq!((seen.side, seen.promoting), (Side::Standby, None));
 }

@@ -6,16 +6,11 @@
 
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::Epoch;
-use pg_replica_protocol::postgres::{
-    Observation, Process, Side, StartMode, StopMode, SyncStandbys,
-};
+use pg_replica_protocol::postgres::{Observation, Process, Side, StopMode};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::cluster::{
-    TestCluster, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap, follow, promote,
-    start_with_upstream, upstream, wait_for_rows, wait_until,
-};
+use super::cluster::{TestCluster, WRITE_TIMEOUT, WriteResult, as_primary};
 
 const STEPS: u32 = 14;
 
@@ -44,8 +39,7 @@ struct RandomOperations<C> {
 
 impl<C: TestCluster> RandomOperations<C> {
     async fn new(cluster: C) -> Self {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
-        add_standby(&cluster, 2, 1, 1).await;
+        cluster.bootstrap_with_standbys(&[2]).await;
         let states = [ServerState::Primary, ServerState::Streaming];
         Self { cluster, epoch: 1, states, rows: Vec::new(), next_row: 1 }
     }
@@ -80,8 +74,7 @@ impl<C: TestCluster> RandomOperations<C> {
             (2, _) => self.restart_primary(primary).await,
             (3, ServerState::Streaming | ServerState::Detached) => self.stop(standby, random).await,
             (3 | 4, ServerState::StoppedStandby) => {
-                let server = self.cluster.server(standby);
-                server.start(&StartMode::Standby { upstream: None }).await.unwrap();
+                self.cluster.start_detached(standby).await;
                 self.set_state(standby, ServerState::Detached);
             }
             (4, ServerState::Streaming) => {
@@ -89,7 +82,7 @@ impl<C: TestCluster> RandomOperations<C> {
                 self.set_state(standby, ServerState::Detached);
             }
             (5 | 6, ServerState::Detached) if is_running => {
-                follow(&self.cluster, standby, primary, self.epoch).await;
+                self.cluster.follow(standby, primary, self.epoch).await;
                 self.set_state(standby, ServerState::Streaming);
             }
             (5..=7, ServerState::Diverged) if is_running => {
@@ -125,10 +118,7 @@ impl<C: TestCluster> RandomOperations<C> {
     }
 
     async fn restart_primary(&mut self, node: u64) {
-        let server = self.cluster.server(node);
-        let sync = SyncStandbys::default();
-        server.start(&StartMode::Primary { epoch: Epoch(self.epoch), sync }).await.unwrap();
-        server.accept_clients().await.unwrap();
+        self.cluster.start_primary(node, &as_primary(self.epoch)).await;
         self.set_state(node, ServerState::Primary);
     }
 
@@ -139,7 +129,7 @@ impl<C: TestCluster> RandomOperations<C> {
         self.cluster.server(old).stop(mode).await.unwrap();
         self.set_state(old, ServerState::Diverged);
         self.epoch += 1;
-        promote(&self.cluster, new, self.epoch).await;
+        self.cluster.promote(new, self.epoch).await;
         self.set_state(new, ServerState::Primary);
         let rows = self.cluster.rows(new).await;
         assert!(self.rows.starts_with(&rows), "{rows:?} is not a prefix of {:?}", self.rows);
@@ -150,15 +140,15 @@ impl<C: TestCluster> RandomOperations<C> {
     }
 
     async fn rejoin(&mut self, node: u64, primary: u64, random: &mut ChaCha8Rng) {
-        let source = upstream(&self.cluster, primary, self.epoch);
+        let source = self.cluster.upstream(primary, self.epoch);
         let server = self.cluster.server(node);
         if random.random_bool(0.7) {
             server.rewind(&source).await.unwrap();
         } else {
             server.base_backup(std::slice::from_ref(&source)).await.unwrap();
         }
-        start_with_upstream(&self.cluster, node, &source).await;
-        follow(&self.cluster, node, primary, self.epoch).await;
+        self.cluster.start_with_upstream(node, &source).await;
+        self.cluster.follow(node, primary, self.epoch).await;
         self.set_state(node, ServerState::Streaming);
     }
 
@@ -179,7 +169,7 @@ impl<C: TestCluster> RandomOperations<C> {
                     ServerState::Streaming => is_up && is_standby,
                 }
             };
-            wait_until(&self.cluster, node, &format!("is {expected:?}"), is_expected).await;
+            self.cluster.wait_until(node, &format!("is {expected:?}"), is_expected).await;
         }
         let history = self.cluster.server(self.primary()).observe().await.unwrap().history;
         assert_eq!(history.last().map(|origin| origin.epoch), Some(Epoch(self.epoch)));
@@ -195,27 +185,25 @@ impl<C: TestCluster> RandomOperations<C> {
         match self.state(standby) {
             ServerState::Diverged => self.rejoin(standby, primary, random).await,
             ServerState::StoppedStandby => {
-                let server = self.cluster.server(standby);
-                server.start(&StartMode::Standby { upstream: None }).await.unwrap();
-                follow(&self.cluster, standby, primary, self.epoch).await;
+                self.cluster.start_detached(standby).await;
+                self.cluster.follow(standby, primary, self.epoch).await;
             }
             ServerState::Primary
             | ServerState::StoppedPrimary
             | ServerState::Detached
             | ServerState::Streaming => {
-                follow(&self.cluster, standby, primary, self.epoch).await;
+                self.cluster.follow(standby, primary, self.epoch).await;
             }
         }
         let row = self.next_row;
-        let result = self.cluster.write(primary, row, WRITE_TIMEOUT).await;
-        assert_eq!(result, WriteResult::Acknowledged);
+        self.cluster.commit(primary, row).await;
         self.rows.push(row);
-        wait_for_rows(&self.cluster, standby, &self.rows).await;
+        self.cluster.wait_for_rows(standby, &self.rows).await;
         assert_eq!(self.cluster.rows(primary).await, self.rows);
     }
 }
 
-async fn run<C: TestCluster>(cluster: C, seed: u64) {
+async fn run(cluster: impl TestCluster, seed: u64) {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut operations = RandomOperations::new(cluster).await;
     for _ in 0..STEPS {
@@ -225,14 +213,14 @@ async fn run<C: TestCluster>(cluster: C, seed: u64) {
     operations.finish(&mut random).await;
 }
 
-pub(crate) async fn random_operations_with_seed_1<C: TestCluster>(cluster: C) {
+pub(crate) async fn random_operations_with_seed_1(cluster: impl TestCluster) {
     run(cluster, 1).await;
 }
 
-pub(crate) async fn random_operations_with_seed_2<C: TestCluster>(cluster: C) {
+pub(crate) async fn random_operations_with_seed_2(cluster: impl TestCluster) {
     run(cluster, 2).await;
 }
 
-pub(crate) async fn random_operations_with_seed_3<C: TestCluster>(cluster: C) {
+pub(crate) async fn random_operations_with_seed_3(cluster: impl TestCluster) {
     run(cluster, 3).await;
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::future::Future;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -125,10 +124,7 @@ pub(crate) fn signal_server(data: &Path, signal: Signal) -> Vec<Pid> {
 
 /// Runs a case with so many servers, whose commit fence may be on. Does nothing if PostgreSQL is
 /// not installed and `WITHOUT_POSTGRES` is set.
-pub(crate) fn run<F>(hosts: u64, commit_fence: bool, case: impl FnOnce(RealCluster) -> F)
-where
-    F: Future<Output = ()>,
-{
+pub(crate) fn run(hosts: u64, commit_fence: bool, case: impl AsyncFnOnce(RealCluster)) {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let Some(installation) = installation() else { return };
     assert!(!commit_fence || installation.has_extension(), "no extension: see docs/testing.md");
@@ -194,6 +190,17 @@ impl RealCluster {
     pub(crate) fn restart_node_with_hba(&mut self, node: u64, line: &str) {
         self.servers[usize::try_from(node - 1).unwrap()].0.hba = vec![line.into()];
         self.restart_node(node);
+    }
+
+    /// Runs SQL as a superuser.
+    pub(crate) async fn sql(&self, node: u64, sql: &str) {
+        self.client(node).await.unwrap().batch_execute(sql).await.unwrap();
+    }
+
+    /// Sets a parameter behind the node's back, such as `fsync = off`, and reloads.
+    pub(crate) async fn alter_system(&self, node: u64, setting: &str) {
+        self.sql(node, &format!("alter system set {setting}")).await;
+        self.sql(node, "select pg_reload_conf()").await;
     }
 
     /// Connects as a client; `None` if the server refuses.
@@ -275,8 +282,7 @@ impl TestCluster for RealCluster {
     }
 
     async fn pause_replay(&self, node: u64) {
-        let client = self.client(node).await.unwrap();
-        client.batch_execute("select pg_wal_replay_pause()").await.unwrap();
+        self.sql(node, "select pg_wal_replay_pause()").await;
     }
 
     async fn freeze_startup_process(&self, node: u64, frozen: bool) {
@@ -354,15 +360,11 @@ impl TestCluster for RealCluster {
     }
 
     async fn clear_sync_standbys(&self, node: u64) {
-        let client = self.client(node).await.unwrap();
-        client.batch_execute("alter system set synchronous_standby_names = ''").await.unwrap();
-        client.batch_execute("select pg_reload_conf()").await.unwrap();
+        self.alter_system(node, "synchronous_standby_names = ''").await;
     }
 
     async fn weaken_commits(&self, node: u64) {
-        let client = self.client(node).await.unwrap();
-        client.batch_execute("alter system set synchronous_commit = local").await.unwrap();
-        client.batch_execute("select pg_reload_conf()").await.unwrap();
+        self.alter_system(node, "synchronous_commit = local").await;
     }
 
     async fn kill_session(&self, node: u64) {

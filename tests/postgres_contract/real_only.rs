@@ -9,15 +9,11 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId};
-use pg_replica_protocol::postgres::{Process, Side, StartMode, StopMode, SyncStandbys};
+use pg_replica_protocol::postgres::{Process, Side, StartMode, StopMode};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
-use super::cluster::{
-    TestCluster, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap, bootstrap_pair,
-    change_parameters, follow, promote, retry, start_with_upstream, sync, upstream, wait_for_rows,
-    wait_until,
-};
+use super::cluster::{DETACHED, TestCluster, WriteResult, as_primary, sync};
 use super::real::{RealCluster, run};
 
 /// The error must not be permanent: the node would replace the directory by a base backup, which
@@ -25,14 +21,13 @@ use super::real::{RealCluster, run};
 #[test]
 fn a_directory_of_another_postgresql_version_is_neither_started_nor_replaced() {
     run(2, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
-        add_standby(&cluster, 2, 1, 1).await;
+        cluster.bootstrap_with_standbys(&[2]).await;
         let server = cluster.server(2);
         server.stop(StopMode::Fast).await.unwrap();
         let version = cluster.instance(2).data.join("PG_VERSION");
         let major = fs::read_to_string(&version).unwrap();
         fs::write(&version, "9\n").unwrap();
-        let source = upstream(&cluster, 1, 1);
+        let source = cluster.upstream(1, 1);
         let mode = StartMode::Standby { upstream: Some(source.clone()) };
         for failed in [server.start(&mode).await, server.rewind(&source).await.map(|_| ())] {
             let why = failed.unwrap_err();
@@ -40,14 +35,14 @@ fn a_directory_of_another_postgresql_version_is_neither_started_nor_replaced() {
             assert!(why.to_string().contains("was created by PostgreSQL 9"), "{why}");
         }
         fs::write(&version, major).unwrap();
-        start_with_upstream(&cluster, 2, &source).await;
+        cluster.start_with_upstream(2, &source).await;
     });
 }
 
 #[test]
 fn a_preloaded_library_that_is_not_installed_is_refused() {
     run(1, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         let check = async |name: &str, value: &str| {
             cluster.server(1).check_parameters(&[(name.into(), Some(value.into()))].into()).await
         };
@@ -67,13 +62,11 @@ fn a_preloaded_library_that_is_not_installed_is_refused() {
 #[test]
 fn changed_hba_lines_apply_from_the_next_start() {
     run(1, false, async |mut cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         assert!(cluster.client(1).await.is_some());
         cluster.server(1).stop(StopMode::Fast).await.unwrap();
         cluster.restart_node_with_hba(1, "local all postgres reject");
-        let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
-        cluster.server(1).start(&mode).await.unwrap();
-        cluster.server(1).accept_clients().await.unwrap();
+        cluster.start_primary(1, &as_primary(1)).await;
         assert!(cluster.client(1).await.is_none());
         cluster.restart_node_with_hba(1, "local all postgres believe");
         let why = cluster.server(1).accept_clients().await.unwrap_err();
@@ -85,10 +78,9 @@ fn changed_hba_lines_apply_from_the_next_start() {
 #[test]
 fn a_primary_that_is_not_open_says_that_it_is_starting() {
     run(1, true, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         cluster.server(1).stop(StopMode::Fast).await.unwrap();
-        let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
-        cluster.server(1).start(&mode).await.unwrap();
+        cluster.server(1).start(&as_primary(1)).await.unwrap();
         let (instance, mut config) = (cluster.instance(1), tokio_postgres::Config::new());
         config.host_path(instance.socket_folder()).port(instance.port).user("postgres");
         let refusal = config.connect(NoTls).await.err().expect("a refusal");
@@ -102,19 +94,17 @@ fn a_primary_that_is_not_open_says_that_it_is_starting() {
 #[test]
 fn a_standby_with_the_history_of_its_new_upstream_is_not_restarted() {
     run(3, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
-        add_standby(&cluster, 2, 1, 1).await;
-        add_standby(&cluster, 3, 1, 1).await;
+        cluster.bootstrap_with_standbys(&[2, 3]).await;
         cluster.server(3).detach().await.unwrap();
-        assert_eq!(cluster.write(1, 1, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-        wait_for_rows(&cluster, 2, &[1]).await;
-        promote(&cluster, 2, 2).await;
+        cluster.commit(1, 1).await;
+        cluster.wait_for_rows(2, &[1]).await;
+        cluster.promote(2, 2).await;
         cluster.receive_history(3, 2).await;
         let postmaster =
             || fs::read_to_string(cluster.instance(3).data.join("postmaster.pid")).unwrap();
         let before = postmaster();
-        follow(&cluster, 3, 2, 2).await;
-        wait_for_rows(&cluster, 3, &[1]).await;
+        cluster.follow(3, 2, 2).await;
+        cluster.wait_for_rows(3, &[1]).await;
         assert_eq!(postmaster(), before);
     });
 }
@@ -133,7 +123,7 @@ fn initdb_first_kills_programs_that_another_node_process_left_running() {
         while fs::read_to_string(&name).unwrap().trim() != "initdb" {
             cluster.sleep(Duration::from_millis(1)).await;
         }
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         assert!(leftover.try_wait().unwrap().is_some(), "the program is still running");
     });
 }
@@ -142,14 +132,14 @@ fn initdb_first_kills_programs_that_another_node_process_left_running() {
 /// contains. So n2 cannot know which transactions were running, and accepts no sessions until n1
 /// tells it. The returned client holds the transaction open.
 async fn stop_standby_during_many_subtransactions(cluster: &RealCluster) -> Client {
-    bootstrap_pair(cluster).await;
+    cluster.bootstrap_pair().await;
     let busy = cluster.client(1).await.unwrap();
     let steps: String =
         (100..200).map(|row| format!("savepoint step; insert into rows values ({row});")).collect();
     busy.batch_execute(&format!("begin; {steps}")).await.unwrap();
     cluster.recycle_wal(1).await;
-    assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    wait_for_rows(cluster, 2, &[1, 2]).await;
+    cluster.commit(1, 2).await;
+    cluster.wait_for_rows(2, &[1, 2]).await;
     cluster.server(2).stop(StopMode::Fast).await.unwrap();
     busy
 }
@@ -161,7 +151,7 @@ fn a_standby_that_is_stuck_in_startup_knows_its_flush_lsn_and_can_be_promoted() 
         let end = cluster.server(1).observe().await.unwrap().flush_lsn;
         cluster.server(1).stop(StopMode::Immediate).await.unwrap();
         let standby = cluster.server(2);
-        standby.start(&StartMode::Standby { upstream: None }).await.unwrap();
+        standby.start(&DETACHED).await.unwrap();
         assert!(cluster.client(2).await.is_none(), "the standby accepts sessions");
         let seen = standby.observe().await.unwrap();
         assert_eq!((seen.process, seen.side), (Process::Up, Side::Standby), "{seen:?}");
@@ -188,14 +178,14 @@ fn a_standby_that_is_stuck_in_startup_can_follow_and_then_accepts_sessions() {
     run(2, false, async |cluster| {
         let busy = stop_standby_during_many_subtransactions(&cluster).await;
         let standby = cluster.server(2);
-        standby.start(&StartMode::Standby { upstream: None }).await.unwrap();
+        standby.start(&DETACHED).await.unwrap();
         assert!(cluster.client(2).await.is_none(), "the standby accepts sessions");
-        retry(&cluster, || async { standby.follow(&upstream(&cluster, 1, 1)).await }).await;
+        cluster.retry(|| async { standby.follow(&cluster.upstream(1, 1)).await }).await;
         busy.batch_execute("rollback").await.unwrap();
         cluster.recycle_wal(1).await;
-        wait_until(&cluster, 2, "streams", |seen| seen.receiver.is_some()).await;
-        assert_eq!(cluster.write(1, 3, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-        wait_for_rows(&cluster, 2, &[1, 2, 3]).await;
+        cluster.wait_until(2, "streams", |seen| seen.receiver.is_some()).await;
+        cluster.commit(1, 3).await;
+        cluster.wait_for_rows(2, &[1, 2, 3]).await;
     });
 }
 
@@ -203,20 +193,19 @@ fn a_standby_that_is_stuck_in_startup_can_follow_and_then_accepts_sessions() {
 #[test]
 fn a_raised_parameter_does_not_take_effect_by_a_crash_of_the_primary() {
     run(2, false, async |cluster| {
-        bootstrap_pair(&cluster).await;
+        cluster.bootstrap_pair().await;
         let primary = cluster.server(1);
-        change_parameters(&cluster, 1, &[("max_connections", "150")]).await;
+        cluster.change_parameters(1, &[("max_connections", "150")]).await;
         primary.stop(StopMode::Immediate).await.unwrap();
         // A primary that has crashed starts as a standby, and is elected again.
-        primary.start(&StartMode::Standby { upstream: None }).await.unwrap();
-        promote(&cluster, 1, 2).await;
+        primary.start(&DETACHED).await.unwrap();
+        cluster.promote(1, 2).await;
         assert_eq!(primary.observe().await.unwrap().details.pending_restart, ["max_connections"]);
-        follow(&cluster, 2, 1, 2).await;
-        assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-        wait_for_rows(&cluster, 2, &[1, 2]).await;
+        cluster.follow(2, 1, 2).await;
+        cluster.commit(1, 2).await;
+        cluster.wait_for_rows(2, &[1, 2]).await;
         primary.stop(StopMode::Fast).await.unwrap();
-        let mode = StartMode::Primary { epoch: Epoch(2), sync: SyncStandbys::default() };
-        primary.start(&mode).await.unwrap();
+        primary.start(&as_primary(2)).await.unwrap();
         assert!(primary.observe().await.unwrap().details.pending_restart.is_empty());
     });
 }
@@ -226,7 +215,7 @@ fn a_raised_parameter_does_not_take_effect_by_a_crash_of_the_primary() {
 #[test]
 fn a_stale_lock_file_does_not_prevent_a_start() {
     run(1, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         cluster.server(1).stop(StopMode::Immediate).await.unwrap();
         let instance = cluster.instance(1);
         let mut other = std::process::Command::new("sleep").arg("60").spawn().unwrap();
@@ -234,7 +223,7 @@ fn a_stale_lock_file_does_not_prevent_a_start() {
         let stale = fs::read_to_string(&lock).unwrap_or_else(|_| "0\n/\n0\n0\n\n\n".into());
         let (_, rest) = stale.split_once('\n').unwrap();
         fs::write(&lock, format!("{}\n{rest}", other.id()).as_bytes()).unwrap();
-        let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
+        let mode = as_primary(1);
         let started = cluster.server(1).start(&mode).await;
         other.kill().unwrap();
         other.wait().unwrap();
@@ -247,12 +236,10 @@ fn a_stale_lock_file_does_not_prevent_a_start() {
 #[test]
 fn a_full_connection_table_does_not_stop_the_node() {
     run(2, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
-        change_parameters(&cluster, 1, &[("max_connections", "10")]).await;
+        cluster.bootstrap_with_standbys(&[]).await;
+        cluster.change_parameters(1, &[("max_connections", "10")]).await;
         cluster.server(1).stop(StopMode::Fast).await.unwrap();
-        let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
-        cluster.server(1).start(&mode).await.unwrap();
-        cluster.server(1).accept_clients().await.unwrap();
+        cluster.start_primary(1, &as_primary(1)).await;
         let mut clients = Vec::new();
         while let Some(client) = cluster.client(1).await {
             clients.push(client);
@@ -261,14 +248,10 @@ fn a_full_connection_table_does_not_stop_the_node() {
         let mut cluster = cluster;
         cluster.restart_node(1);
         assert_eq!(cluster.server(1).observe().await.unwrap().process, Process::Up);
-        add_standby(&cluster, 2, 1, 1).await;
+        cluster.add_standby(2, 1, 1).await;
         cluster.server(1).set_sync_standbys(&sync(1, 1, &[2])).await.unwrap();
         drop(clients);
     });
-}
-
-async fn run_sql(cluster: &RealCluster, node: u64, sql: &str) {
-    cluster.client(node).await.unwrap().batch_execute(sql).await.unwrap();
 }
 
 /// Any user may change the settings of its own role. That must not make other commits wait until
@@ -276,13 +259,13 @@ async fn run_sql(cluster: &RealCluster, node: u64, sql: &str) {
 #[test]
 fn a_role_whose_commits_do_not_wait_for_standbys_loses_that_setting() {
     run(2, false, async |mut cluster| {
-        bootstrap_pair(&cluster).await;
+        cluster.bootstrap_pair().await;
         let wanted = sync(1, 1, &[2]);
         let server = cluster.server(1);
-        retry(&cluster, || async { server.set_sync_standbys(&wanted).await }).await;
-        run_sql(&cluster, 1, "create role hasty").await;
+        cluster.retry(|| async { server.set_sync_standbys(&wanted).await }).await;
+        cluster.sql(1, "create role hasty").await;
         for of in ["role hasty", "role all", "database postgres"] {
-            run_sql(&cluster, 1, &format!("alter {of} set synchronous_commit = off")).await;
+            cluster.sql(1, &format!("alter {of} set synchronous_commit = off")).await;
         }
         cluster.restart_node(1);
         let server = cluster.server(1);
@@ -299,16 +282,16 @@ fn a_role_whose_commits_do_not_wait_for_standbys_loses_that_setting() {
 #[test]
 fn a_parameter_that_only_the_node_may_set_is_restored() {
     run(1, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         let server = cluster.server(1);
-        change_parameters(&cluster, 1, &[("work_mem", "8MB")]).await;
-        run_sql(&cluster, 1, "alter system set fsync = off").await;
-        run_sql(&cluster, 1, "alter system set work_mem = '1MB'").await;
-        run_sql(&cluster, 1, "alter system set random_page_cost = 2").await;
+        cluster.change_parameters(1, &[("work_mem", "8MB")]).await;
+        cluster.sql(1, "alter system set fsync = off").await;
+        cluster.sql(1, "alter system set work_mem = '1MB'").await;
+        cluster.sql(1, "alter system set random_page_cost = 2").await;
         let main = cluster.instance(1).data.join("postgresql.conf");
         let text = fs::read_to_string(&main).unwrap() + "full_page_writes = off\n";
         fs::write(&main, text.as_bytes()).unwrap();
-        run_sql(&cluster, 1, "select pg_reload_conf()").await;
+        cluster.sql(1, "select pg_reload_conf()").await;
         server.maintain(&[].into(), &[].into()).await.unwrap();
         let shown = async || {
             const SHOWN: &str = "select current_setting('fsync'), current_setting('work_mem'), \
@@ -329,10 +312,10 @@ fn a_parameter_that_only_the_node_may_set_is_restored() {
 #[test]
 fn commits_whose_clients_did_not_wait_for_standbys_are_counted() {
     run(1, true, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         cluster.extend_lease(1, Epoch(1), Duration::from_hours(1)).await;
         let server = cluster.server(1);
-        assert_eq!(cluster.write(1, 1, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+        cluster.commit(1, 1).await;
         server.maintain(&[].into(), &[].into()).await.unwrap();
         server.set_sync_standbys(&sync(1, 1, &[2])).await.unwrap();
         // The second statement commits twice. Its second commit does not wait for a standby.
@@ -359,10 +342,10 @@ fn commits_whose_clients_did_not_wait_for_standbys_are_counted() {
 #[test]
 fn two_commits_in_one_query_are_not_acknowledged_after_the_lease() {
     run(1, true, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         cluster.extend_lease(1, Epoch(1), Duration::from_secs(3)).await;
         let server = cluster.server(1);
-        assert_eq!(cluster.write(1, 1, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+        cluster.commit(1, 1).await;
         server.set_sync_standbys(&sync(1, 1, &[2])).await.unwrap();
         let client = cluster.client(1).await.unwrap();
         let query = "begin; set local synchronous_commit = local; insert into rows values (2); \
@@ -385,19 +368,19 @@ fn two_commits_in_one_query_are_not_acknowledged_after_the_lease() {
 #[test]
 fn a_report_on_a_standby_does_not_delay_its_promotion() {
     run(2, false, async |cluster| {
-        bootstrap_pair(&cluster).await;
+        cluster.bootstrap_pair().await;
         let patient = [("max_standby_streaming_delay", "-1"), ("hot_standby_feedback", "off")];
-        change_parameters(&cluster, 2, &patient).await;
+        cluster.change_parameters(2, &patient).await;
         let report = cluster.client(2).await.unwrap();
         let read = "begin isolation level repeatable read; select * from rows";
         report.batch_execute(read).await.unwrap();
-        run_sql(&cluster, 1, "delete from rows").await;
-        run_sql(&cluster, 1, "vacuum (freeze) rows").await;
-        assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+        cluster.sql(1, "delete from rows").await;
+        cluster.sql(1, "vacuum (freeze) rows").await;
+        cluster.commit(1, 2).await;
         cluster.sleep(Duration::from_secs(1)).await;
         cluster.server(1).stop(StopMode::Immediate).await.unwrap();
         let begun = std::time::Instant::now();
-        promote(&cluster, 2, 2).await;
+        cluster.promote(2, 2).await;
         assert!(begun.elapsed() < Duration::from_secs(3), "it took {:?}", begun.elapsed());
         assert_eq!(cluster.rows(2).await, [2]);
     });
@@ -406,11 +389,11 @@ fn a_report_on_a_standby_does_not_delay_its_promotion() {
 #[test]
 fn a_checkpoint_goes_on_in_the_background() {
     run(1, false, async |cluster| {
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
-        run_sql(&cluster, 1, "create table big as select generate_series(1, 200000)").await;
+        cluster.bootstrap_with_standbys(&[]).await;
+        cluster.sql(1, "create table big as select generate_series(1, 200000)").await;
         let server = cluster.server(1);
         server.checkpoint().await.unwrap();
-        wait_until(&cluster, 1, "has ended the checkpoint", |seen| !seen.checkpointing).await;
+        cluster.wait_until(1, "has ended the checkpoint", |seen| !seen.checkpointing).await;
     });
 }
 
@@ -419,28 +402,27 @@ fn a_checkpoint_goes_on_in_the_background() {
 #[test]
 fn a_database_with_a_tablespace_can_be_copied_again_and_purged() {
     run(2, false, async |cluster| {
-        bootstrap_pair(&cluster).await;
+        cluster.bootstrap_pair().await;
         let usual = cluster.instance(2).home.join("fast disk");
         let (primary, standby) = (cluster.instance(1).home.join("fast disk"), cluster.server(2));
         for folder in [&primary, &usual] {
             fs::create_dir(folder).unwrap();
         }
         standby.stop(StopMode::Fast).await.unwrap();
-        run_sql(&cluster, 1, &format!("create tablespace fast location '{}'", primary.display()))
-            .await;
-        run_sql(&cluster, 1, "create table quick tablespace fast as select 7 as number").await;
-        let source = [upstream(&cluster, 1, 1)];
+        cluster.sql(1, &format!("create tablespace fast location '{}'", primary.display())).await;
+        cluster.sql(1, "create table quick tablespace fast as select 7 as number").await;
+        let source = [cluster.upstream(1, 1)];
         for _ in 0..2 {
             standby.base_backup(&source).await.unwrap();
         }
-        start_with_upstream(&cluster, 2, &source[0]).await;
+        cluster.start_with_upstream(2, &source[0]).await;
         let client = cluster.client(2).await.unwrap();
         let row = client.query_one("select number from quick", &[]).await.unwrap();
         assert_eq!(row.get::<_, i32>(0), 7);
         standby.maintain(&[NodeId(1)].into(), &[].into()).await.unwrap();
         assert!(standby.observe().await.unwrap().details.moved_aside_bytes > 20 << 20);
         standby.purge().await.unwrap();
-        wait_until(&cluster, 2, "purged", |seen| seen.details.moved_aside_bytes == 0).await;
+        cluster.wait_until(2, "purged", |seen| seen.details.moved_aside_bytes == 0).await;
         let row = client.query_one("select number from quick", &[]).await.unwrap();
         assert_eq!(row.get::<_, i32>(0), 7);
     });
@@ -449,17 +431,17 @@ fn a_database_with_a_tablespace_can_be_copied_again_and_purged() {
 #[test]
 fn a_standby_is_copied_if_it_has_everything_that_the_primary_has() {
     run(3, false, async |cluster| {
-        bootstrap_pair(&cluster).await;
+        cluster.bootstrap_pair().await;
         // PostgreSQL 14 logs none by default.
-        change_parameters(&cluster, 2, &[("log_checkpoints", "on")]).await;
-        let sources = [upstream(&cluster, 2, 1), upstream(&cluster, 1, 1)];
-        assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+        cluster.change_parameters(2, &[("log_checkpoints", "on")]).await;
+        let sources = [cluster.upstream(2, 1), cluster.upstream(1, 1)];
+        cluster.commit(1, 2).await;
         cluster.server(3).base_backup(&sources).await.unwrap();
         // The copy has its WAL up to there without any upstream.
         cluster.server(1).stop(StopMode::Immediate).await.unwrap();
-        let alone = StartMode::Standby { upstream: None };
+        let alone = DETACHED;
         cluster.server(3).start(&alone).await.unwrap();
-        wait_for_rows(&cluster, 3, &[1, 2]).await;
+        cluster.wait_for_rows(3, &[1, 2]).await;
         let log = fs::read_to_string(cluster.instance(2).server_log()).unwrap();
         let from_standby = log.contains("restartpoint starting: immediate force wait")
             || log.contains("restartpoint complete");
@@ -472,7 +454,7 @@ fn a_standby_is_copied_if_it_has_everything_that_the_primary_has() {
 #[test]
 fn a_rewind_gets_connections_although_clients_have_taken_all() {
     run(2, false, async |mut cluster| {
-        bootstrap_pair(&cluster).await;
+        cluster.bootstrap_pair().await;
         let primary = cluster.server(1);
         let client = cluster.client(1).await.unwrap();
         client.batch_execute("create role app login").await.unwrap();
@@ -480,22 +462,20 @@ fn a_rewind_gets_connections_although_clients_have_taken_all() {
         primary.stop(StopMode::Fast).await.unwrap();
         cluster.server(2).stop(StopMode::Fast).await.unwrap();
         cluster.restart_node_with_hba(2, "local all all trust");
-        cluster.server(2).start(&StartMode::Standby { upstream: None }).await.unwrap();
-        promote(&cluster, 2, 2).await;
-        let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
-        primary.start(&mode).await.unwrap();
-        primary.accept_clients().await.unwrap();
-        assert_eq!(cluster.write(1, 100, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+        cluster.start_detached(2).await;
+        cluster.promote(2, 2).await;
+        cluster.start_primary(1, &as_primary(1)).await;
+        cluster.commit(1, 100).await;
         primary.stop(StopMode::Fast).await.unwrap();
         let mut clients = Vec::new();
         while let Some(client) = cluster.client_as(2, "app").await {
             clients.push(client);
         }
         assert_eq!(clients.len(), 97, "three of 100 are reserved");
-        primary.rewind(&upstream(&cluster, 2, 2)).await.unwrap();
+        primary.rewind(&cluster.upstream(2, 2)).await.unwrap();
         assert!(clients.iter().any(Client::is_closed));
-        start_with_upstream(&cluster, 1, &upstream(&cluster, 2, 2)).await;
-        wait_for_rows(&cluster, 1, &[1]).await;
+        cluster.start_with_upstream(1, &cluster.upstream(2, 2)).await;
+        cluster.wait_for_rows(1, &[1]).await;
     });
 }
 
@@ -504,7 +484,7 @@ fn a_rewind_gets_connections_although_clients_have_taken_all() {
 fn a_connection_that_is_not_a_members_may_be_silent_for_longer() {
     run(1, false, async |mut cluster| {
         cluster.restart_node_with_hba(1, "local all,replication all trust");
-        bootstrap(&cluster, 1, SyncStandbys::default()).await;
+        cluster.bootstrap_with_standbys(&[]).await;
         let instance = cluster.instance(1);
         let folder = instance.home.join("received");
         fs::create_dir(&folder).unwrap();
@@ -531,28 +511,28 @@ fn a_connection_that_is_not_a_members_may_be_silent_for_longer() {
 #[test]
 fn a_promoted_standby_archives_what_the_former_primary_did_not() {
     run(2, false, async |cluster| {
-        bootstrap_pair(&cluster).await;
+        cluster.bootstrap_pair().await;
         let folder = cluster.instance(1).home.join("../../archive");
         let archive = folder.display();
         let command = format!("test -d {archive} && cp %p {archive}/%f");
         let changes = [("archive_mode", "on"), ("archive_command", &*command)];
         for node in [1, 2] {
-            change_parameters(&cluster, node, &changes).await;
+            cluster.change_parameters(node, &changes).await;
             cluster.server(node).stop(StopMode::Fast).await.unwrap();
-            let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
+            let mode = as_primary(1);
             match node {
                 1 => cluster.server(1).start(&mode).await.unwrap(),
-                _ => start_with_upstream(&cluster, 2, &upstream(&cluster, 1, 1)).await,
+                _ => cluster.start_with_upstream(2, &cluster.upstream(1, 1)).await,
             }
         }
         cluster.server(1).accept_clients().await.unwrap();
         cluster.server(1).maintain(&[NodeId(2)].into(), &[].into()).await.unwrap();
         cluster.server(2).maintain(&[NodeId(1)].into(), &[].into()).await.unwrap();
         for row in 2..5 {
-            assert_eq!(cluster.write(1, row, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-            run_sql(&cluster, 1, "select pg_switch_wal()").await;
+            cluster.commit(1, row).await;
+            cluster.sql(1, "select pg_switch_wal()").await;
         }
-        wait_for_rows(&cluster, 2, &[1, 2, 3, 4]).await;
+        cluster.wait_for_rows(2, &[1, 2, 3, 4]).await;
         for node in [1, 2] {
             cluster.server(node).maintain(&[NodeId(3 - node)].into(), &[].into()).await.unwrap();
         }
@@ -562,9 +542,9 @@ fn a_promoted_standby_archives_what_the_former_primary_did_not() {
 
         fs::create_dir(&folder).unwrap();
         cluster.server(2).detach().await.unwrap();
-        promote(&cluster, 2, 2).await;
+        cluster.promote(2, 2).await;
         cluster.server(2).accept_clients().await.unwrap();
-        run_sql(&cluster, 2, "select pg_switch_wal()").await;
+        cluster.sql(2, "select pg_switch_wal()").await;
         let archived = || {
             let files = fs::read_dir(&folder).unwrap().map(|file| file.unwrap().file_name());
             let mut names: Vec<_> = files.map(|name| name.into_string().unwrap()).collect();
@@ -590,24 +570,24 @@ fn a_standby_that_has_lost_wal_below_its_minimum_recovery_point_streams_it_again
         if cluster.instance(2).installation.to_string() == "PostgreSQL 14" {
             return;
         }
-        bootstrap_pair(&cluster).await;
+        cluster.bootstrap_pair().await;
         let primary = cluster.client(1).await.unwrap();
         let place = "select file_name, file_offset \
              from pg_walfile_name_offset(pg_current_wal_insert_lsn() + 20000)";
         let place = primary.query_one(place, &[]).await.unwrap();
         primary.batch_execute("create table big as select generate_series(1, 5000)").await.unwrap();
-        assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-        wait_for_rows(&cluster, 2, &[1, 2]).await;
+        cluster.commit(1, 2).await;
+        cluster.wait_for_rows(2, &[1, 2]).await;
         let standby = cluster.server(2);
         standby.stop(StopMode::Fast).await.unwrap();
         let file = cluster.instance(2).data.join("pg_wal").join(place.get::<_, &str>(0));
         let file = fs::OpenOptions::new().write(true).open(file).unwrap();
         file.write_all_at(&[0; 4096], place.get::<_, i32>(1).try_into().unwrap()).unwrap();
 
-        let why = standby.start(&StartMode::Standby { upstream: None }).await.unwrap_err();
+        let why = standby.start(&DETACHED).await.unwrap_err();
         assert!(why.to_string().contains("has lost WAL"), "{why}");
         assert!(!standby.observe().await.unwrap().complete);
-        start_with_upstream(&cluster, 2, &upstream(&cluster, 1, 1)).await;
-        wait_for_rows(&cluster, 2, &[1, 2]).await;
+        cluster.start_with_upstream(2, &cluster.upstream(1, 1)).await;
+        cluster.wait_for_rows(2, &[1, 2]).await;
     });
 }

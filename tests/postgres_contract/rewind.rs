@@ -6,62 +6,54 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::ids::Epoch;
-use pg_replica_protocol::postgres::{
-    Process, RewindReport, Side, StartMode, StopMode, SyncStandbys, Upstream,
-};
+use pg_replica_protocol::postgres::{Process, RewindReport, Side, StartMode, StopMode, Upstream};
 
-use super::cluster::{
-    TestCluster, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap, bootstrap_pair,
-    bootstrap_three, follow, promote, start_with_upstream, upstream, wait_for_rows, wait_until,
-};
+use super::cluster::{TestCluster, WRITE_TIMEOUT, WriteResult};
 
-pub(crate) async fn a_diverged_former_primary_is_rewound_and_follows<C: TestCluster>(cluster: C) {
-    bootstrap_pair(&cluster).await;
-    promote(&cluster, 2, 2).await;
-    assert_eq!(cluster.write(1, 100, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    assert_eq!(cluster.write(2, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+pub(crate) async fn a_diverged_former_primary_is_rewound_and_follows(cluster: impl TestCluster) {
+    cluster.bootstrap_pair().await;
+    cluster.promote(2, 2).await;
+    cluster.commit(1, 100).await;
+    cluster.commit(2, 2).await;
     let server = cluster.server(1);
     server.stop(StopMode::Fast).await.unwrap();
-    let report = server.rewind(&upstream(&cluster, 2, 2)).await.unwrap();
+    let report = server.rewind(&cluster.upstream(2, 2)).await.unwrap();
     assert!(report.diverged_to > report.diverged_from, "{report:?}");
     // The source may have written WAL during the rewind, without which this standby cannot start.
-    start_with_upstream(&cluster, 1, &upstream(&cluster, 2, 2)).await;
-    follow(&cluster, 1, 2, 2).await;
-    wait_for_rows(&cluster, 1, &[1, 2]).await;
+    cluster.start_with_upstream(1, &cluster.upstream(2, 2)).await;
+    cluster.follow(1, 2, 2).await;
+    cluster.wait_for_rows(1, &[1, 2]).await;
     let (former, present) =
         (server.observe().await.unwrap(), cluster.server(2).observe().await.unwrap());
     assert_eq!(former.history, present.history);
 }
 
-pub(crate) async fn a_diverged_standby_is_rewound_after_a_crash<C: TestCluster>(cluster: C) {
-    bootstrap(&cluster, 1, SyncStandbys::default()).await;
-    for node in [2, 3] {
-        add_standby(&cluster, node, 1, 1).await;
-    }
+pub(crate) async fn a_diverged_standby_is_rewound_after_a_crash(cluster: impl TestCluster) {
+    cluster.bootstrap_with_standbys(&[2, 3]).await;
     cluster.server(3).detach().await.unwrap();
-    assert_eq!(cluster.write(1, 100, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    wait_for_rows(&cluster, 2, &[100]).await;
+    cluster.commit(1, 100).await;
+    cluster.wait_for_rows(2, &[100]).await;
     cluster.server(1).stop(StopMode::Immediate).await.unwrap();
-    promote(&cluster, 3, 2).await;
-    assert_eq!(cluster.write(3, 1, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.promote(3, 2).await;
+    cluster.commit(3, 1).await;
     let server = cluster.server(2);
     server.stop(StopMode::Immediate).await.unwrap();
-    server.rewind(&upstream(&cluster, 3, 2)).await.unwrap();
-    let from = Some(upstream(&cluster, 3, 2));
+    server.rewind(&cluster.upstream(3, 2)).await.unwrap();
+    let from = Some(cluster.upstream(3, 2));
     server.start(&StartMode::Standby { upstream: from }).await.unwrap();
-    wait_for_rows(&cluster, 2, &[1]).await;
+    cluster.wait_for_rows(2, &[1]).await;
 }
 
 /// `pg_rewind` first recovers a crashed directory with a server of its own. That one accepts no
 /// clients, and must not be killed.
-pub(crate) async fn a_running_rewind_is_not_reported_as_a_server<C: TestCluster>(cluster: C) {
-    bootstrap_pair(&cluster).await;
-    promote(&cluster, 2, 2).await;
-    assert_eq!(cluster.write(1, 100, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    assert_eq!(cluster.write(2, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+pub(crate) async fn a_running_rewind_is_not_reported_as_a_server(cluster: impl TestCluster) {
+    cluster.bootstrap_pair().await;
+    cluster.promote(2, 2).await;
+    cluster.commit(1, 100).await;
+    cluster.commit(2, 2).await;
     let server = cluster.server(1);
     server.stop(StopMode::Immediate).await.unwrap();
-    let source = upstream(&cluster, 2, 2);
+    let source = cluster.upstream(2, 2);
     let observing = async {
         loop {
             // Observing half-written files may fail.
@@ -85,33 +77,28 @@ pub(crate) async fn a_running_rewind_is_not_reported_as_a_server<C: TestCluster>
         Either::Left((outcome, _)) => outcome.unwrap(),
         Either::Right((never, _)) => never,
     };
-    start_with_upstream(&cluster, 1, &source).await;
-    follow(&cluster, 1, 2, 2).await;
-    wait_for_rows(&cluster, 1, &[1, 2]).await;
+    cluster.start_with_upstream(1, &source).await;
+    cluster.follow(1, 2, 2).await;
+    cluster.wait_for_rows(1, &[1, 2]).await;
 }
 
-pub(crate) async fn a_rewound_standby_needs_the_wal_that_its_source_wrote_during_the_rewind<
-    C: TestCluster,
->(
-    cluster: C,
+pub(crate) async fn a_rewound_standby_needs_the_wal_that_its_source_wrote_during_the_rewind(
+    cluster: impl TestCluster,
 ) {
-    bootstrap_pair(&cluster).await;
-    promote(&cluster, 2, 2).await;
-    assert_eq!(cluster.write(1, 100, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.diverge(StopMode::Fast).await;
     let server = cluster.server(1);
-    server.stop(StopMode::Fast).await.unwrap();
-    let source = upstream(&cluster, 2, 2);
+    let source = cluster.upstream(2, 2);
     let report = rewind_while_source_writes(&cluster, 1, &source).await;
     assert!(report.diverged_to > report.diverged_from, "{report:?}");
     let down = server.observe().await.unwrap();
     assert!(!down.complete);
     assert_eq!((down.side, down.flush_lsn), (Side::Standby, None));
-    start_with_upstream(&cluster, 1, &source).await;
+    cluster.start_with_upstream(1, &source).await;
     let seen = server.observe().await.unwrap();
     assert!(seen.complete && seen.process == Process::Up);
     let present = cluster.server(2).observe().await.unwrap();
     let end = present.flush_lsn;
-    wait_until(&cluster, 1, "has all WAL", |seen| seen.flush_lsn >= end).await;
+    cluster.wait_until(1, "has all WAL", |seen| seen.flush_lsn >= end).await;
     assert_eq!(server.observe().await.unwrap().history, present.history);
 }
 
@@ -135,22 +122,22 @@ async fn rewind_while_source_writes(
 
 /// The WAL that it needs was lost with the source. If it followed the next primary, it would wait
 /// for that WAL forever, and confirm WAL that it does not have.
-pub(crate) async fn a_rewound_standby_needs_a_base_backup_if_its_source_is_lost<C: TestCluster>(
-    cluster: C,
+pub(crate) async fn a_rewound_standby_needs_a_base_backup_if_its_source_is_lost(
+    cluster: impl TestCluster,
 ) {
-    bootstrap_three(&cluster).await;
-    promote(&cluster, 2, 2).await;
-    follow(&cluster, 3, 2, 2).await;
-    assert_eq!(cluster.write(2, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
-    wait_for_rows(&cluster, 3, &[1, 2]).await;
+    cluster.bootstrap_three().await;
+    cluster.promote(2, 2).await;
+    cluster.follow(3, 2, 2).await;
+    cluster.commit(2, 2).await;
+    cluster.wait_for_rows(3, &[1, 2]).await;
     cluster.server(3).detach().await.unwrap();
-    assert_eq!(cluster.write(1, 100, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.commit(1, 100).await;
     let server = cluster.server(1);
     server.stop(StopMode::Fast).await.unwrap();
-    rewind_while_source_writes(&cluster, 1, &upstream(&cluster, 2, 2)).await;
+    rewind_while_source_writes(&cluster, 1, &cluster.upstream(2, 2)).await;
     cluster.server(2).stop(StopMode::Immediate).await.unwrap();
     cluster.server(3).promote(Epoch(3)).await.unwrap();
-    let mode = StartMode::Standby { upstream: Some(upstream(&cluster, 3, 3)) };
+    let mode = StartMode::Standby { upstream: Some(cluster.upstream(3, 3)) };
     let mut tries = 0;
     loop {
         let why = server.start(&mode).await.unwrap_err();

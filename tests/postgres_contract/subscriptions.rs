@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use pg_replica_node::env::Postgres;
-use pg_replica_protocol::ids::{Epoch, NodeId};
-use pg_replica_protocol::postgres::{StartMode, StopMode, SyncStandbys};
+use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::postgres::{StopMode, SyncStandbys};
 use tokio::time::{sleep, timeout};
 use tokio_postgres::Client;
 
-use super::cluster::{
-    TestCluster, bootstrap, bootstrap_pair, change_parameters, retry, sync, wait_for_rows,
-};
+use super::cluster::{TestCluster, as_primary, sync};
 use super::real::run;
 
 async fn wait_for_result(client: &Client, query: &str) {
@@ -28,17 +26,15 @@ fn a_subscription_confirms_no_row_that_the_standbys_lack() {
     run(3, false, async |cluster| {
         let publisher = async {
             let server = cluster.server(3);
-            bootstrap(&cluster, 3, SyncStandbys::default()).await;
-            change_parameters(&cluster, 3, &[("wal_level", "logical")]).await;
+            cluster.bootstrap(3, SyncStandbys::default()).await;
+            cluster.change_parameters(3, &[("wal_level", "logical")]).await;
             server.stop(StopMode::Fast).await.unwrap();
-            let mode = StartMode::Primary { epoch: Epoch(1), sync: SyncStandbys::default() };
-            server.start(&mode).await.unwrap();
-            server.accept_clients().await.unwrap();
+            cluster.start_primary(3, &as_primary(1)).await;
             cluster.client(3).await.unwrap()
         };
-        let (publisher, ()) = tokio::join!(publisher, bootstrap_pair(&cluster));
+        let (publisher, ()) = tokio::join!(publisher, cluster.bootstrap_pair());
         let (server, wanted) = (cluster.server(1), sync(1, 1, &[2]));
-        retry(&cluster, || async { server.set_sync_standbys(&wanted).await }).await;
+        cluster.retry(|| async { server.set_sync_standbys(&wanted).await }).await;
         publisher.batch_execute("create table rows (number bigint primary key)").await.unwrap();
         publisher.batch_execute("create publication p for all tables").await.unwrap();
         let (folder, port) = (cluster.instance(3).socket_folder(), cluster.instance(3).port);
@@ -50,7 +46,7 @@ fn a_subscription_confirms_no_row_that_the_standbys_lack() {
         let subscriber = cluster.client(1).await.unwrap();
         subscriber.batch_execute(&subscribe).await.unwrap();
         publisher.batch_execute("insert into rows values (2)").await.unwrap();
-        wait_for_rows(&cluster, 2, &[1, 2]).await;
+        cluster.wait_for_rows(2, &[1, 2]).await;
 
         server.maintain(&[NodeId(2)].into(), &[].into()).await.unwrap();
         cluster.server(2).stop(StopMode::Immediate).await.unwrap();

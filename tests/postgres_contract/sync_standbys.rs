@@ -1,40 +1,32 @@
 //! Synchronous standbys: a change has settled only when commits really wait for them.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 
-use futures_util::future::{Either, select};
 use pg_replica_node::env::Postgres;
 use pg_replica_protocol::postgres::{StopMode, SyncStandbys};
 
-use super::cluster::{
-    SHORT_TIME, TestCluster, WRITE_TIMEOUT, WriteResult, add_standby, bootstrap, follow, sync,
-    wait_until,
-};
+use super::cluster::{SHORT_TIME, TestCluster, WriteResult, sync};
 
-pub(crate) async fn a_commit_waits_for_a_standby_that_streams_in_the_same_epoch<C: TestCluster>(
-    cluster: C,
+pub(crate) async fn a_commit_waits_for_a_standby_that_streams_in_the_same_epoch(
+    cluster: impl TestCluster,
 ) {
-    bootstrap(&cluster, 1, SyncStandbys::default()).await;
-    add_standby(&cluster, 2, 1, 1).await;
+    cluster.bootstrap_with_standbys(&[2]).await;
     let server = cluster.server(1);
     server.set_sync_standbys(&sync(2, 1, &[2])).await.unwrap();
     assert_eq!(server.observe().await.unwrap().sync, sync(2, 1, &[2]));
     // The standby streams under its name of epoch 1, which does not count in epoch 2.
     assert_eq!(cluster.write(1, 1, SHORT_TIME).await, WriteResult::Unknown);
-    follow(&cluster, 2, 1, 2).await;
-    assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.follow(2, 1, 2).await;
+    cluster.commit(1, 2).await;
     server.set_sync_standbys(&SyncStandbys::default()).await.unwrap();
     cluster.server(2).stop(StopMode::Immediate).await.unwrap();
-    assert_eq!(cluster.write(1, 3, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.commit(1, 3).await;
 }
 
 /// If the epoch were missing, the node would see a difference to the control state at every
 /// observation, and set the synchronous standbys again each time.
-pub(crate) async fn asynchronous_replication_is_reported_with_its_epoch<C: TestCluster>(
-    cluster: C,
-) {
-    bootstrap(&cluster, 1, sync(1, 0, &[])).await;
+pub(crate) async fn asynchronous_replication_is_reported_with_its_epoch(cluster: impl TestCluster) {
+    cluster.bootstrap(1, sync(1, 0, &[])).await;
     let server = cluster.server(1);
     assert_eq!(server.observe().await.unwrap().sync, sync(1, 0, &[]));
     server.set_sync_standbys(&sync(4, 0, &[])).await.unwrap();
@@ -45,39 +37,32 @@ pub(crate) async fn asynchronous_replication_is_reported_with_its_epoch<C: TestC
 
 /// Each process reads the setting for itself, and the checkpointer, which decides whether commits
 /// wait, may be late.
-pub(crate) async fn a_change_settles_only_when_commits_wait_for_the_new_standbys<C: TestCluster>(
-    cluster: C,
+pub(crate) async fn a_change_settles_only_when_commits_wait_for_the_new_standbys(
+    cluster: impl TestCluster,
 ) {
-    bootstrap(&cluster, 1, sync(1, 0, &[])).await;
-    add_standby(&cluster, 2, 1, 1).await;
+    cluster.bootstrap(1, sync(1, 0, &[])).await;
+    cluster.add_standby(2, 1, 1).await;
     cluster.server(2).stop(StopMode::Immediate).await.unwrap();
     let server = cluster.server(1);
     let wanted = sync(1, 1, &[2]);
     cluster.freeze_checkpointer(1, true).await;
-    let waiting = pin!(cluster.sleep(SHORT_TIME));
-    match select(pin!(server.set_sync_standbys(&wanted)), waiting).await {
-        Either::Left((outcome, _)) => {
-            panic!("settled although the checkpointer is frozen: {outcome:?}")
-        }
-        Either::Right(_) => {}
-    }
+    let outcome = cluster.within(SHORT_TIME, server.set_sync_standbys(&wanted)).await;
+    assert_eq!(outcome, None, "the checkpointer is frozen");
     assert_ne!(server.observe().await.unwrap().sync, wanted);
     cluster.freeze_checkpointer(1, false).await;
     server.set_sync_standbys(&wanted).await.unwrap();
     assert_eq!(server.observe().await.unwrap().sync, wanted);
     assert_eq!(cluster.write(1, 1, SHORT_TIME).await, WriteResult::Unknown);
     server.set_sync_standbys(&sync(1, 0, &[])).await.unwrap();
-    assert_eq!(cluster.write(1, 2, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.commit(1, 2).await;
 }
 
 /// Even if the checkpointer has been busy since before the change.
-pub(crate) async fn a_promoted_primary_waits_for_its_standbys_from_the_first_commit<
-    C: TestCluster,
->(
-    cluster: C,
+pub(crate) async fn a_promoted_primary_waits_for_its_standbys_from_the_first_commit(
+    cluster: impl TestCluster,
 ) {
-    bootstrap(&cluster, 1, sync(1, 1, &[2])).await;
-    add_standby(&cluster, 2, 1, 1).await;
+    cluster.bootstrap(1, sync(1, 1, &[2])).await;
+    cluster.add_standby(2, 1, 1).await;
     promote_with_frozen_checkpointer(&cluster, &sync(2, 1, &[1])).await;
     assert_eq!(cluster.server(2).observe().await.unwrap().sync, sync(2, 1, &[1]));
     assert_eq!(cluster.write(2, 1, SHORT_TIME).await, WriteResult::Unknown);
@@ -85,25 +70,23 @@ pub(crate) async fn a_promoted_primary_waits_for_its_standbys_from_the_first_com
 }
 
 /// If replication was asynchronous before, too, a busy checkpointer delays no commit.
-pub(crate) async fn a_promoted_asynchronous_primary_acknowledges_at_once<C: TestCluster>(
-    cluster: C,
+pub(crate) async fn a_promoted_asynchronous_primary_acknowledges_at_once(
+    cluster: impl TestCluster,
 ) {
-    bootstrap(&cluster, 1, sync(1, 0, &[])).await;
-    add_standby(&cluster, 2, 1, 1).await;
+    cluster.bootstrap(1, sync(1, 0, &[])).await;
+    cluster.add_standby(2, 1, 1).await;
     promote_with_frozen_checkpointer(&cluster, &sync(2, 0, &[])).await;
     assert_eq!(cluster.server(2).observe().await.unwrap().sync, sync(2, 0, &[]));
-    assert_eq!(cluster.write(2, 1, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.commit(2, 1).await;
     cluster.freeze_checkpointer(2, false).await;
 }
 
 /// Here, replication was asynchronous before the promotion.
-pub(crate) async fn a_promoted_primary_reports_synchronous_standbys_only_after_they_have_settled<
-    C: TestCluster,
->(
-    cluster: C,
+pub(crate) async fn a_promoted_primary_reports_synchronous_standbys_only_after_they_have_settled(
+    cluster: impl TestCluster,
 ) {
-    bootstrap(&cluster, 1, sync(1, 0, &[])).await;
-    add_standby(&cluster, 2, 1, 1).await;
+    cluster.bootstrap(1, sync(1, 0, &[])).await;
+    cluster.add_standby(2, 1, 1).await;
     let (server, wanted) = (cluster.server(2), sync(2, 1, &[1]));
     promote_with_frozen_checkpointer(&cluster, &wanted).await;
     if server.observe().await.unwrap().sync == wanted {
@@ -115,7 +98,7 @@ pub(crate) async fn a_promoted_primary_reports_synchronous_standbys_only_after_t
     assert_eq!(cluster.write(2, 2, SHORT_TIME).await, WriteResult::Unknown);
 }
 
-async fn promote_with_frozen_checkpointer<C: TestCluster>(cluster: &C, sync: &SyncStandbys) {
+async fn promote_with_frozen_checkpointer(cluster: &impl TestCluster, sync: &SyncStandbys) {
     let server = cluster.server(2);
     server.detach().await.unwrap();
     cluster.freeze_checkpointer(2, true).await;
@@ -124,44 +107,44 @@ async fn promote_with_frozen_checkpointer<C: TestCluster>(cluster: &C, sync: &Sy
     server.accept_clients().await.unwrap();
 }
 
-pub(crate) async fn a_standby_that_was_removed_from_the_set_does_not_count<C: TestCluster>(
-    cluster: C,
+pub(crate) async fn a_standby_that_was_removed_from_the_set_does_not_count(
+    cluster: impl TestCluster,
 ) {
-    bootstrap(&cluster, 1, sync(1, 0, &[])).await;
-    add_standby(&cluster, 2, 1, 1).await;
-    add_standby(&cluster, 3, 1, 1).await;
+    cluster.bootstrap(1, sync(1, 0, &[])).await;
+    cluster.add_standby(2, 1, 1).await;
+    cluster.add_standby(3, 1, 1).await;
     let server = cluster.server(1);
     for (row, standbys) in [(1, &[2, 3][..]), (2, &[2]), (3, &[2, 3]), (4, &[3])] {
         server.set_sync_standbys(&sync(1, 1, standbys)).await.unwrap();
         assert_eq!(server.observe().await.unwrap().sync, sync(1, 1, standbys));
-        assert_eq!(cluster.write(1, row, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+        cluster.commit(1, row).await;
     }
     cluster.server(3).stop(StopMode::Immediate).await.unwrap();
     assert_eq!(cluster.write(1, 5, SHORT_TIME).await, WriteResult::Unknown);
     server.set_sync_standbys(&sync(1, 2, &[2, 3])).await.unwrap();
     assert_eq!(cluster.write(1, 6, SHORT_TIME).await, WriteResult::Unknown);
     server.set_sync_standbys(&sync(1, 1, &[2])).await.unwrap();
-    assert_eq!(cluster.write(1, 7, WRITE_TIMEOUT).await, WriteResult::Acknowledged);
+    cluster.commit(1, 7).await;
 }
 
 /// The node must not trust what it stored about the setting.
-pub(crate) async fn synchronous_standbys_that_a_user_removed_are_restored<C: TestCluster>(
-    cluster: C,
+pub(crate) async fn synchronous_standbys_that_a_user_removed_are_restored(
+    cluster: impl TestCluster,
 ) {
     commits_wait_again_after(&cluster, async || cluster.clear_sync_standbys(1).await).await;
 }
 
-pub(crate) async fn commits_that_a_user_made_asynchronous_wait_again<C: TestCluster>(cluster: C) {
+pub(crate) async fn commits_that_a_user_made_asynchronous_wait_again(cluster: impl TestCluster) {
     commits_wait_again_after(&cluster, async || cluster.weaken_commits(1).await).await;
 }
 
-async fn commits_wait_again_after<C: TestCluster>(cluster: &C, change: impl AsyncFnOnce()) {
+async fn commits_wait_again_after(cluster: &impl TestCluster, change: impl AsyncFnOnce()) {
     let wanted = sync(1, 1, &[2]);
-    bootstrap(cluster, 1, wanted.clone()).await;
+    cluster.bootstrap(1, wanted.clone()).await;
     let server = cluster.server(1);
     assert_eq!(cluster.write(1, 1, SHORT_TIME).await, WriteResult::Unknown);
     change().await;
-    wait_until(cluster, 1, "reports the change", |seen| seen.sync != wanted).await;
+    cluster.wait_until(1, "reports the change", |seen| seen.sync != wanted).await;
     server.set_sync_standbys(&wanted).await.unwrap();
     assert_eq!(server.observe().await.unwrap().sync, wanted);
     assert_eq!(cluster.write(1, 2, SHORT_TIME).await, WriteResult::Unknown);
