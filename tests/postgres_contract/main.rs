@@ -15,6 +15,7 @@ mod frozen_server;
 mod lifecycle;
 #[path = "../machine/mod.rs"]
 mod machine;
+mod model_only;
 mod own_access;
 mod promotion;
 mod random_operations;

@@ -24,6 +24,7 @@ pub(crate) async fn a_promotion_creates_a_timeline_with_its_epoch(cluster: impl 
     assert_eq!(seen.history.last(), Some(&origin));
     assert_eq!(seen.history.first(), before.history.first());
     assert_eq!(server.promote(Epoch(4)).await.unwrap(), origin, "a second call changes nothing");
+    assert!(server.promote(Epoch(5)).await.is_err(), "it is the primary of epoch 4");
     server.accept_clients().await.unwrap();
     cluster.commit(2, 2).await;
     assert_eq!(cluster.rows(2).await, [1, 2]);

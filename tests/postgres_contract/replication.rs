@@ -69,6 +69,12 @@ pub(crate) async fn a_clean_shutdown_sends_all_wal_to_the_standby(cluster: impl 
     cluster.server(2).detach().await.unwrap();
     let standby = cluster.server(2).observe().await.unwrap();
     assert_eq!(standby.flush_lsn, Some(end));
+    // So the former primary needs no rewind.
+    cluster.promote(2, 2).await;
+    cluster.start_detached(1).await;
+    cluster.follow(1, 2, 2).await;
+    cluster.commit(2, 2).await;
+    cluster.wait_for_rows(1, &[1, 2]).await;
 }
 
 pub(crate) async fn a_restarted_standby_reports_its_flush_lsn_only_after_replaying_its_wal(

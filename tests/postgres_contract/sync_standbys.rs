@@ -114,6 +114,8 @@ pub(crate) async fn a_standby_that_was_removed_from_the_set_does_not_count(
     cluster.add_standby(2, 1, 1).await;
     cluster.add_standby(3, 1, 1).await;
     let server = cluster.server(1);
+    server.set_sync_standbys(&sync(1, 2, &[2, 3])).await.unwrap();
+    cluster.commit(1, 0).await;
     for (row, standbys) in [(1, &[2, 3][..]), (2, &[2]), (3, &[2, 3]), (4, &[3])] {
         server.set_sync_standbys(&sync(1, 1, standbys)).await.unwrap();
         assert_eq!(server.observe().await.unwrap().sync, sync(1, 1, standbys));
