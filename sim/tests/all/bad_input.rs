@@ -2,7 +2,7 @@
 //! 2. Nothing is run and no file is written.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Output;
 
 use super::house;
@@ -15,9 +15,9 @@ fn sim(arguments: &[&str]) -> Output {
     command.output().expect("the program was built with this test")
 }
 
-/// Writes a file with this name and text.
-fn file(name: &str, text: &str) -> PathBuf {
-    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+/// Writes a file with this name and text, and returns its path.
+fn file(name: &str, text: &str) -> String {
+    let path = format!("{}/{name}", env!("CARGO_TARGET_TMPDIR"));
     fs::write(&path, text).expect("the folder for tests can be written to");
     path
 }
@@ -34,11 +34,19 @@ fn assert_refused(arguments: &[&str], beginning: &str, contains: &str) {
     assert!(said.contains(contains), "{arguments:?} said {said}, without {contains}");
 }
 
+/// Expects that the parser of the command line refuses the arguments with these words.
+#[track_caller]
+fn assert_usage_refused(arguments: &[&str], contains: &str) {
+    let output = sim(arguments);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{arguments:?} said {said}");
+    assert!(said.contains(contains), "{arguments:?} said {said}, without {contains}");
+}
+
 /// Runs a scenario with this text, and expects an error at this line and column.
 #[track_caller]
 fn assert_file_refused(name: &str, text: &str, place: &str, contains: &str) {
-    let path = file(name, text);
-    let path = path.to_str().expect("a path in UTF-8");
+    let path = &file(name, text);
     assert_refused(&["run", path], &format!("{path}:{place}: "), contains);
 }
 
@@ -51,9 +59,7 @@ fn an_unknown_key_is_refused_with_a_list_of_known_keys() {
 #[test]
 fn a_time_after_the_end_is_refused() {
     let text = format!("{HEAD}[[event]]\nat = \"61s\"\nfault = \"power-loss\"\ntarget = \"one\"\n");
-    let path = file("late.toml", &text);
-    let path = path.to_str().expect("a path in UTF-8");
-    assert_refused(&["run", path], &format!("{path}:"), "the run ends at 60s");
+    assert_file_refused("late.toml", &text, "4:6", "the run ends at 60s");
 }
 
 #[test]
@@ -94,8 +100,7 @@ fn a_target_that_can_never_exist_is_refused() {
         ),
     ] {
         let text = format!("{HEAD}{cluster}[[event]]\nat = \"1s\"\n{event}\n");
-        let path = file(&format!("{name}.toml"), &text);
-        let path = path.to_str().expect("a path in UTF-8");
+        let path = &file(&format!("{name}.toml"), &text);
         assert_refused(&["run", path], &format!("{path}:"), why);
     }
 }
@@ -107,8 +112,8 @@ fn an_event_without_effect_fails_a_scenario_but_not_a_generated_plan() {
     let head = "claim = \"c\"\nduration = \"3s\"\n";
     let written = file("misses.toml", &format!("{head}{event}"));
     let drawn = file("misses-drawn.toml", &format!("{head}generated = true\n{event}"));
-    let code = |path: &PathBuf| {
-        let output = sim(&["run", path.to_str().expect("a path in UTF-8")]);
+    let code = |path: &str| {
+        let output = sim(&["run", path]);
         (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
     };
     let (failed, said) = code(&written);
@@ -120,9 +125,7 @@ fn an_event_without_effect_fails_a_scenario_but_not_a_generated_plan() {
 #[test]
 fn an_even_number_of_voters_is_refused() {
     let text = format!("{HEAD}[cluster]\nnodes = 4\n");
-    let path = file("even.toml", &text);
-    let path = path.to_str().expect("a path in UTF-8");
-    assert_refused(&["run", path], &format!("{path}:"), "must be odd");
+    assert_file_refused("even.toml", &text, "4:9", "must be odd");
 }
 
 #[test]
@@ -134,9 +137,7 @@ fn an_unknown_mutant_is_refused_in_a_file_and_on_the_command_line() {
         "4:8",
         "unknown mutant \"gremlin\"; expected one of ",
     );
-    let output = sim(&["mutants", "--only", "gremlin"]);
-    assert_eq!(output.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("unknown mutant"));
+    assert_usage_refused(&["mutants", "--only", "gremlin"], "unknown mutant");
 }
 
 #[test]
@@ -160,12 +161,7 @@ fn a_name_that_is_a_path_is_refused() {
 
 #[test]
 fn zero_jobs_are_refused() {
-    let profile = super::house::root().join("chaos/profiles/everything.toml");
-    let profile = profile.to_str().expect("a path in UTF-8");
-    let said = sim(&["sweep", profile, "--seeds", "1..2", "--jobs", "0"]);
-    assert_eq!(said.status.code(), Some(2));
-    let said = String::from_utf8_lossy(&said.stderr);
-    assert!(said.contains("'0' for '--jobs <JOBS>'"), "{said}");
+    assert_usage_refused(&["sweep", "x.toml", "--jobs", "0"], "'0' for '--jobs <JOBS>'");
 }
 
 #[test]
@@ -192,16 +188,14 @@ fn a_missing_file_is_refused_by_every_command() {
 
 #[test]
 fn one_bad_file_among_good_ones_stops_everything_before_it_begins() {
-    let good = file("good.toml", &format!("{HEAD}[workload]\nwriters = 1\n"));
-    let good = good.to_str().expect("a path in UTF-8");
+    let good = &file("good.toml", &format!("{HEAD}[workload]\nwriters = 1\n"));
     assert_refused(&["run", good, "missing.toml"], "missing.toml: cannot read this file", "");
 }
 
 #[test]
 fn commands_for_plans_refuse_a_profile() {
     let text = format!("{HEAD}[swarm]\nnodes = [3]\nmodes = [\"async\"]\nstart = \"4s..56s\"\n");
-    let path = file("profile.toml", &text);
-    let path = path.to_str().expect("a path in UTF-8");
+    let path = &file("profile.toml", &text);
     for arguments in [&["replay", path][..], &["shrink", path], &["timeline", path, "-o", "p.html"]]
     {
         assert_refused(arguments, &format!("{path}: is a profile"), "");
@@ -210,8 +204,7 @@ fn commands_for_plans_refuse_a_profile() {
 
 #[test]
 fn a_plan_of_a_newer_format_is_neither_shrunk_nor_drawn() {
-    let path = file("newer-plan.toml", &format!("version = 2\n{HEAD}"));
-    let path = path.to_str().expect("a path in UTF-8");
+    let path = &file("newer-plan.toml", &format!("version = 2\n{HEAD}"));
     for arguments in [&["shrink", path][..], &["timeline", path, "-o", "newer-plan.html"]] {
         assert_refused(arguments, &format!("{path}:1:11: "), "format 2");
     }
@@ -220,8 +213,7 @@ fn a_plan_of_a_newer_format_is_neither_shrunk_nor_drawn() {
 
 #[test]
 fn a_clean_plan_is_not_shrunk() {
-    let path = file("clean.toml", "claim = \"c\"\nduration = \"3s\"\n");
-    let path = path.to_str().expect("a path in UTF-8");
+    let path = &file("clean.toml", "claim = \"c\"\nduration = \"3s\"\n");
     let arguments = ["shrink", path, "-o", "clean-shrunk.toml"];
     assert_refused(
         &arguments,
@@ -234,8 +226,7 @@ fn a_clean_plan_is_not_shrunk() {
 #[test]
 fn an_output_file_that_cannot_be_written_is_refused_before_the_search() {
     let text = "claim = \"c\"\nduration = \"5s\"\n[expect]\nfailovers = \"3\"\n";
-    let path = file("fails.toml", text);
-    let path = path.to_str().expect("a path in UTF-8");
+    let path = &file("fails.toml", text);
     // A file is no folder.
     let place = format!("{path}/out");
     let told = format!("sim: cannot write {place}: ");
@@ -245,24 +236,16 @@ fn an_output_file_that_cannot_be_written_is_refused_before_the_search() {
 
 #[test]
 fn missing_or_invalid_options_are_refused() {
-    for (arguments, said_of) in [
-        (&["shrink", "x.toml", "--within", "soon"][..], "invalid duration"),
-        (&["mutants", "--within", "9s"], "--shrink"),
-        (&["timeline", "x.toml"], "--out <FILE>"),
-    ] {
-        let output = sim(arguments);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{arguments:?} said {said}");
-        assert!(said.contains(said_of), "{arguments:?} said {said}, without {said_of}");
-    }
+    assert_usage_refused(&["shrink", "x.toml", "--within", "soon"], "invalid duration");
+    assert_usage_refused(&["mutants", "--within", "9s"], "--shrink");
+    assert_usage_refused(&["timeline", "x.toml"], "--out <FILE>");
 }
 
 #[test]
 fn a_sweep_without_a_runnable_seed_is_refused_with_the_reason() {
     let event = "[[event]]\nat = \"1s\"\nfault = \"order\"\norder = \"failover\"\n\
                  answer = \"any\"\n";
-    let path = file("no-candidate.toml", &format!("{HEAD}{event}"));
-    let path = path.to_str().expect("a path in UTF-8");
+    let path = &file("no-candidate.toml", &format!("{HEAD}{event}"));
     let arguments = ["sweep", path, "--world", "sockets", "--seeds", "1..3", "--json"];
     let told = format!("{path}: none of these seeds can run with --world sockets: ");
     assert_refused(&arguments, &told, "needs a target for a failover");
@@ -271,8 +254,6 @@ fn a_sweep_without_a_runnable_seed_is_refused_with_the_reason() {
 #[test]
 fn invalid_seeds_are_refused() {
     for seeds in ["5..1", "many", "1..", ""] {
-        let output = sim(&["sweep", "x.toml", "--seeds", seeds]);
-        assert_eq!(output.status.code(), Some(2), "{seeds}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains("write 1..500"), "{seeds}");
+        assert_usage_refused(&["sweep", "x.toml", "--seeds", seeds], "write 1..500");
     }
 }

@@ -1,15 +1,14 @@
 //! The answers to clients alone, without a look at the servers, are enough to detect some mutants.
 
 use sim::report::{RunOptions, RunReport};
-use sim::scenario::{mutant_named, read_file};
+use sim::scenario::mutant_named;
 use sim::world::run;
 
-use super::house::root;
+use super::house::document;
 
 /// A run of the mutant's scenario.
 fn broken(name: &str, seed: u64) -> RunReport {
-    let file = root().join("scenarios/mutants").join(format!("{name}.toml"));
-    let mut plan = read_file(&file.to_string_lossy()).expect("a stage").plan(seed);
+    let mut plan = document(&format!("scenarios/mutants/{name}.toml")).plan(seed);
     plan.expect.violation = None;
     let mutant = Some(mutant_named(name).expect("a mutant"));
     sim::tools::run_in_thread(run, &plan, &RunOptions { mutant, ..RunOptions::default() })

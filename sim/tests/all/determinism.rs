@@ -1,68 +1,37 @@
 //! A seed always gives the same trace, whatever ran before it. The comparison is tested too.
 
-use std::collections::BTreeMap;
 use std::thread;
 
-use sim::report::RunOptions;
-use sim::scenario::{Document, read_file};
-use sim::world::run;
+use sim::report::{RunOptions, WorldKind};
 
-use super::house::{root, said_by_sim};
+use super::house::{assert_repeatable, report, said_by_sim};
 
 const PROFILE: &str = "chaos/profiles/everything.toml";
-const SEEDS: std::ops::RangeInclusive<u64> = 41..=46;
+const SEEDS: [u64; 6] = [41, 42, 43, 44, 45, 46];
 
-fn everything() -> Document {
-    read_file(&root().join(PROFILE).to_string_lossy()).unwrap_or_else(|bad| panic!("{bad}"))
-}
-
-/// The trace hash of a run, in a thread of its own like every run.
-fn trace_hash(profile: &Document, seed: u64, canary: bool) -> u64 {
-    let plan = profile.plan(seed);
-    let options = RunOptions { canary, ..RunOptions::default() };
-    let thread = thread::Builder::new()
-        .stack_size(16 << 20)
-        .spawn(move || run(&plan, &options).trace_hash)
-        .expect("the operating system grants a thread");
-    thread.join().expect("a run catches its panics")
+fn trace_hash(seed: u64, canary: bool) -> u64 {
+    report(PROFILE, seed, &RunOptions { canary, ..RunOptions::default() }).trace_hash
 }
 
 #[test]
 fn a_seed_has_the_same_trace_at_any_position_in_a_process() {
-    let profile = everything();
-    let first: BTreeMap<u64, u64> =
-        SEEDS.map(|seed| (seed, trace_hash(&profile, seed, false))).collect();
-    // Backwards, so that each seed has other runs before it.
-    for seed in SEEDS.rev() {
-        assert_eq!(trace_hash(&profile, seed, false), first[&seed], "seed {seed}");
-    }
-    let mut different: Vec<u64> = first.into_values().collect();
-    different.sort_unstable();
-    different.dedup();
-    assert_eq!(different.len(), SEEDS.count(), "two seeds have the same trace");
+    assert_repeatable(PROFILE, &SEEDS, WorldKind::Messages);
 }
 
 #[test]
 fn parallel_runs_do_not_influence_each_other() {
-    let alone: Vec<u64> = SEEDS.map(|seed| trace_hash(&everything(), seed, false)).collect();
-    let together: Vec<u64> = thread::scope(|scope| {
-        let threads: Vec<_> =
-            SEEDS.map(|seed| scope.spawn(move || trace_hash(&everything(), seed, false))).collect();
-        threads.into_iter().map(|thread| thread.join().expect("no panic")).collect()
+    let alone = SEEDS.map(|seed| trace_hash(seed, false));
+    let together = thread::scope(|scope| {
+        let threads = SEEDS.map(|seed| scope.spawn(move || trace_hash(seed, false)));
+        threads.map(|thread| thread.join().expect("no panic"))
     });
     assert_eq!(alone, together);
 }
 
 #[test]
 fn randomness_that_no_seed_controls_changes_the_trace() {
-    let profile = everything();
     for seed in SEEDS {
-        let honest = trace_hash(&profile, seed, false);
-        assert_ne!(
-            trace_hash(&profile, seed, true),
-            honest,
-            "the added randomness did not change seed {seed}"
-        );
+        assert_ne!(trace_hash(seed, true), trace_hash(seed, false), "seed {seed}");
     }
 }
 

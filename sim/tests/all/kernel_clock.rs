@@ -1,6 +1,5 @@
 //! How the clocks of simulated hosts behave.
 
-use std::future::Future;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -8,10 +7,7 @@ use pg_replica_protocol::ids::{Moment, NodeId};
 use sim::env::clock::{HostClock, sleep, true_now};
 use sim::streams::{Concern, Streams};
 
-fn simulate<T>(seed: u64, future: impl Future<Output = T>) -> T {
-    let config = madsim::Config::default();
-    madsim::runtime::Runtime::with_seed_and_config(seed, config).block_on(future)
-}
+use super::house::simulate;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use madsim::runtime::Runtime;
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
-use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::{EntryOf, LogIdOf};
 use pg_replica_node::env::Disk;
 use pg_replica_node::runtime::raft::{OpenError, Store, StoreOwner, TypeConfig};
@@ -20,8 +18,7 @@ use sim::streams::Stream;
 const FILE: &str = "store";
 
 fn simulate<T>(seed: u64, test: impl AsyncFnOnce(SimDisk) -> T) -> T {
-    let runtime = Runtime::with_seed_and_config(seed, madsim::Config::default());
-    runtime.block_on(test(SimDisk::new(Stream::of(seed, 1))))
+    super::house::simulate(seed, test(SimDisk::new(Stream::of(seed, 1))))
 }
 
 /// Writes `data` at `offset` and syncs it.

@@ -6,7 +6,6 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use madsim::runtime::Runtime;
 use pg_replica_node::env::{Clock, Guard, GuardError, Network, NetworkError, Peer};
 use pg_replica_protocol::ha::GuardDeadline;
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, StoreId};
@@ -16,7 +15,6 @@ use sim::env::endpoint::Endpoint;
 use sim::env::fabric::{Fabric, LinkFault};
 use sim::env::guard::SimGuard;
 use sim::env::host::{Host, ProcessKind};
-use sim::env::rt;
 use sim::env::transport::{Exchange, Request, Response, SimNetwork};
 use sim::streams::{Concern, Streams};
 
@@ -25,9 +23,7 @@ const TWO: NodeId = NodeId(2);
 const SECOND: Duration = Duration::from_secs(1);
 
 fn simulate<T>(seed: u64, test: impl AsyncFnOnce(Streams) -> T) -> T {
-    rt::unbind_all();
-    let runtime = Runtime::with_seed_and_config(seed, madsim::Config::default());
-    runtime.block_on(test(Streams::new(seed)))
+    super::house::simulate(seed, test(Streams::new(seed)))
 }
 
 fn running(node: NodeId, streams: &Streams) -> Host {

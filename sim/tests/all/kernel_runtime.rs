@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use madsim::runtime::{Handle, Runtime};
+use madsim::runtime::Handle;
+use openraft_rt::AsyncRuntime;
 use openraft_rt::testing::Suite;
-use openraft_rt::{AsyncRuntime, Instant};
 use pg_replica_protocol::ids::NodeId;
 use sim::env::clock::{HostClock, true_now};
 use sim::env::rt::{self, SimRt};
@@ -19,8 +19,7 @@ fn the_runtime_passes_the_test_suite_of_openraft() {
 fn tasks_use_the_clock_and_the_random_stream_of_their_host() {
     use rand_core::Rng;
 
-    rt::unbind_all();
-    Runtime::with_seed_and_config(1, madsim::Config::default()).block_on(async {
+    super::house::simulate(1, async {
         let streams = Streams::new(1);
         let clock = HostClock::at(Duration::from_secs(5));
         clock.set_rate_ppm(-500_000);

@@ -1,27 +1,21 @@
 //! Tests the checks: each mutant of pg_replica has a scenario, in which the named check must detect
 //! it before any other check, within a few seeds. The same run must be clean without the mutant.
 
-use std::path::PathBuf;
-
 use pg_replica_protocol::rules::Mutant;
-use sim::scenario::{mutant_name, read_file};
+use sim::scenario::mutant_name;
 use sim::tools::{SeedSearch, search_seeds};
 use sim::world::run;
 
-use super::house::root;
+use super::house::document;
 
 /// Maximum number of seeds until a mutant is detected. `sim mutants` allows more, but this test
 /// must be fast.
 const SEEDS: u64 = 150;
 
-fn stage(mutant: Mutant) -> PathBuf {
-    root().join("scenarios/mutants").join(format!("{}.toml", mutant_name(mutant)))
-}
-
 /// Why the mutant was not detected as its scenario says. `Ok`: it was.
 fn unnoticed(mutant: Mutant) -> Result<(), String> {
     let name = mutant_name(mutant);
-    let stage = read_file(&stage(mutant).to_string_lossy()).map_err(|bad| bad.to_string())?;
+    let stage = document(&format!("scenarios/mutants/{name}.toml"));
     let Some(wanted) = &stage.base().expect.violation else {
         return Err(format!("the stage of {name} names no expected violation"));
     };

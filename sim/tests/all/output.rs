@@ -1,19 +1,12 @@
 //! The output of the program `sim`: JSON for other programs, and files with plans and timelines.
 
 use serde_json::json;
-use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
 use super::house::{root, said_by_sim, sim};
 
 /// The plan of one of these seeds has a failover without a target, which `sockets` cannot run.
 const SEEDS_OF_BOTH_KINDS: &str = "4..5";
-
-fn begun(arguments: &[&str]) -> Child {
-    let mut command = sim(arguments);
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    command.spawn().expect("the program was built with this test")
-}
 
 #[track_caller]
 fn object(arguments: &[&str]) -> serde_json::Value {
@@ -95,18 +88,18 @@ fn the_failure_of_a_mutant_is_shrunk_to_six_events_and_drawn() {
     assert!(object["shrunk"][wanted[0]]["before"].as_u64() > Some(6));
 }
 
+/// Draws a run into a file with this name, and returns the file's text.
+fn drawn(name: &str) -> String {
+    let file = format!("{}/{name}", env!("CARGO_TARGET_TMPDIR"));
+    let scenario = "scenarios/quorum/quorum-partitioned-primary.toml";
+    let output = said_by_sim(&["timeline", scenario, "-o", &file]);
+    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert_eq!((output.status.code(), said), (Some(0), format!("{file}: no violation\n")));
+    std::fs::read_to_string(file).expect("the file that it wrote")
+}
+
 #[test]
 fn a_timeline_page_is_self_contained_and_reproducible() {
-    let drawn = |name: &str| {
-        let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-        let place = file.to_str().expect("a path in UTF-8");
-        let arguments =
-            ["timeline", "scenarios/quorum/quorum-partitioned-primary.toml", "-o", place];
-        let output = said_by_sim(&arguments);
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert_eq!((output.status.code(), said), (Some(0), format!("{place}: no violation\n")));
-        std::fs::read_to_string(file).expect("the page that it wrote")
-    };
     let page = drawn("page.html");
     for foreign in ["http", "<script", "<link", "<img", "@import"] {
         assert!(!page.contains(foreign), "a page that stands alone has no {foreign}");
@@ -122,11 +115,7 @@ fn a_timeline_page_is_self_contained_and_reproducible() {
 
 #[test]
 fn a_timeline_in_svg_format_is_a_self_contained_picture() {
-    let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join("overview.svg");
-    let place = file.to_str().expect("a path in UTF-8");
-    let arguments = ["timeline", "scenarios/quorum/quorum-partitioned-primary.toml", "-o", place];
-    assert_eq!(said_by_sim(&arguments).status.code(), Some(0));
-    let picture = std::fs::read_to_string(file).expect("the picture that it wrote");
+    let picture = drawn("overview.svg");
     assert!(picture.starts_with("<svg xmlns=\"http://www.w3.org/2000/svg\""), "{picture}");
     assert!(picture.ends_with("</svg>\n") && picture.matches("<svg").count() == 1);
     for foreign in ["<script", "<image", "href", "@import", "url("] {
@@ -145,7 +134,8 @@ fn a_closed_pipe_ends_the_program_without_an_error() {
         &["run", "scenarios/orders/switchover.toml", "scenarios/orders/switchover.toml"],
         &["determinism", "--profile", "scenarios/orders/switchover.toml", "--seeds", "1", "--json"],
     ] {
-        let mut child = begun(arguments);
+        let child = sim(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let mut child = child.expect("the program was built with this test");
         drop(child.stdout.take());
         let output = child.wait_with_output().expect("the program ends");
         let said = String::from_utf8_lossy(&output.stderr);

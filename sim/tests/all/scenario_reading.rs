@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use sim::scenario::{Document, Fault, Plan, Profile, outside_guarantee, read};
+use sim::scenario::{Document, Fault, Plan, outside_guarantee, read};
+
+use super::house::document;
 
 fn plan(text: &str) -> Plan {
     match read("x.toml", text) {
@@ -26,15 +28,6 @@ fn assert_error(text: &str, expected: &str) {
     assert_eq!(message.lines().count(), 1, "{message}");
 }
 
-fn everything() -> Profile {
-    let text = include_str!("../../../chaos/profiles/everything.toml");
-    match read("everything.toml", text) {
-        Ok(Document::Profile(profile)) => *profile,
-        Ok(Document::Plan(_)) => panic!("a profile was expected"),
-        Err(bad) => panic!("{bad}"),
-    }
-}
-
 const HEAD: &str = "claim = \"c\"\nduration = \"60s\"\n";
 
 #[test]
@@ -55,6 +48,9 @@ fn the_example_in_the_documentation_is_valid() {
 
 #[test]
 fn errors_are_one_sentence_with_line_and_column() {
+    let event = |keys: &str| format!("{HEAD}[[event]]\nat = \"1s\"\n{keys}\n");
+    let power_loss = event("fault = \"power-loss\"");
+    let freeze = event("fault = \"freeze\"\nprocess = \"host\"\ntarget = \"primary\"");
     let cases: &[(String, &str)] = &[
         (format!("{HEAD}colour = 1\n"), "x.toml:3:1: unknown key `colour`"),
         ("claim = \"\"\nduration = \"5s\"".into(), "x.toml:1:9: `claim` is empty"),
@@ -62,55 +58,21 @@ fn errors_are_one_sentence_with_line_and_column() {
         (format!("{HEAD}[cluster]\nnodes = 4\n"), "must be odd"),
         (format!("{HEAD}[cluster]\nmode = \"sync\"\n"), "x.toml:4:8: unknown mode \"sync\""),
         (format!("{HEAD}[cluster]\nlease = \"100ms\"\n"), "at least three heartbeats"),
+        (freeze.replace("1s", "61s"), "the run ends at 60s"),
         (
-            format!("{HEAD}[[event]]\nat = \"61s\"\nfault = \"power-loss\"\ntarget = \"one\"\n"),
-            "the run ends at 60s",
-        ),
-        (
-            format!("{HEAD}[[event]]\nat = \"1s\"\nfault = \"power-loss\"\ntarget = \"node:4\"\n"),
+            format!("{power_loss}target = \"node:4\""),
             "x.toml:6:10: unknown member 4; the members are 1, 2, 3",
         ),
+        (power_loss, "the fault `power-loss` needs `target`"),
+        (format!("{freeze}for = \"0s\""), "x.toml:8:7: `for` must be longer than 0"),
         (
-            format!("{HEAD}[[event]]\nat = \"1s\"\nfault = \"power-loss\"\n"),
-            "the fault `power-loss` needs `target`",
-        ),
-        (
-            format!(
-                "{HEAD}[[event]]\nat = \"1s\"\nfault = \"freeze\"\nprocess = \"host\"\n\
-                 target = \"one\"\nfor = \"0s\"\n"
-            ),
-            "x.toml:8:7: `for` must be longer than 0",
-        ),
-        (
-            format!(
-                "{HEAD}[[event]]\nat = \"1s\"\nfault = \"partition\"\nshape = \"halves\"\n\
-                 target = \"one\"\n"
-            ),
+            event("fault = \"partition\"\nshape = \"halves\"\ntarget = \"one\""),
             "x.toml:7:1: unknown key `target` in the fault `partition`",
         ),
-        (
-            format!("{HEAD}[[event]]\nat = \"1s\"\nfault = \"meteor\"\n"),
-            "x.toml:5:9: unknown fault \"meteor\"",
-        ),
-        (
-            format!("{HEAD}[[event]]\nat = 1\nfault = \"order\"\norder = \"pause\"\n"),
-            "`at` must be a text",
-        ),
-        (
-            format!(
-                "{HEAD}[[event]]\nat = \"1s\"\nfault = \"crash\"\nprocess = \"postgres\"\n\
-                 target = \"sync-standby\"\n"
-            ),
-            "`sync-standby` does not exist in async mode",
-        ),
-        (
-            format!(
-                "{HEAD}[cluster]\ncommit_fence = false\n[[event]]\nat = \"1s\"\n\
-                 fault = \"freeze\"\n\
-                 process = \"host\"\ntarget = \"primary\"\nfor = \"20s\"\n"
-            ),
-            "add `overlap = \"reported\"`",
-        ),
+        (event("fault = \"meteor\""), "x.toml:5:9: unknown fault \"meteor\""),
+        (freeze.replace("\"1s\"", "1"), "`at` must be a text"),
+        (freeze.replace("primary", "sync-standby"), "`sync-standby` does not exist in async mode"),
+        (format!("{freeze}[cluster]\ncommit_fence = false"), "add `overlap = \"reported\"`"),
         (format!("{HEAD}[expect]\nprimary = \"node:9\"\n"), "member 9, which never exists"),
         (format!("{HEAD}[expect]\nviolation = \"I3\"\n"), "only allowed together with a [mutant]"),
         (format!("{HEAD}[mutant]\nname = \"gremlin\"\n"), "unknown mutant"),
@@ -147,7 +109,7 @@ fn an_error_in_a_generated_plan_mentions_other_versions() {
 
 #[test]
 fn a_generated_plan_is_read_from_its_file_unchanged() {
-    let profile = everything();
+    let profile = document("chaos/profiles/everything.toml");
     for seed in 0..300 {
         let drawn = profile.plan(seed);
         assert_eq!(drawn, profile.plan(seed), "seed {seed} stands for one plan");
@@ -159,7 +121,7 @@ fn a_generated_plan_is_read_from_its_file_unchanged() {
 
 #[test]
 fn the_guarantee_covers_every_generated_plan() {
-    let profile = everything();
+    let profile = document("chaos/profiles/everything.toml");
     let mut hashes = std::collections::BTreeSet::new();
     for seed in 0..500 {
         let drawn = profile.plan(seed);

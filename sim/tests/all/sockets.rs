@@ -1,28 +1,22 @@
 //! The sockets world is deterministic too, and shows more than the messages world.
 
-use sim::report::{RunOptions, RunReport, TraceDetail, WorldKind};
+use sim::report::{RunOptions, TraceDetail, WorldKind};
 use sim::scenario::{files_of, read_file};
-use sim::tools::{run_in_thread, world_of};
-use sim::world::run;
+use sim::tools::world_of;
 
-use super::house::{root, said_by_sim};
-
-fn report(file: &str, seed: u64, trace: TraceDetail) -> RunReport {
-    let document = read_file(&root().join(file).to_string_lossy()).expect("a good file");
-    let world = WorldKind::Sockets;
-    run_in_thread(run, &document.plan(seed), &RunOptions { world, trace, ..RunOptions::default() })
-}
+use super::house::{assert_repeatable, report, root, said_by_sim};
 
 /// `tests/simulation.rs` runs all other scenarios.
 #[test]
 fn the_scenarios_that_need_sockets_are_clean() {
     let folders = ["scenarios", "chaos/corpus"].map(|it| root().join(it).display().to_string());
+    let options = RunOptions { world: WorldKind::Sockets, ..RunOptions::default() };
     let mut count = 0;
     for file in files_of(&folders).unwrap() {
         let document = read_file(&file).unwrap();
         let seed = document.base().seed;
         if world_of(&document.plan(seed)) == WorldKind::Sockets {
-            assert_eq!(report(&file, seed, TraceDetail::None).violations, [], "{file}");
+            assert_eq!(report(&file, seed, &options).violations, [], "{file}");
             count += 1;
         }
     }
@@ -31,20 +25,14 @@ fn the_scenarios_that_need_sockets_are_clean() {
 
 #[test]
 fn a_seed_always_has_the_same_trace_in_the_sockets_world() {
-    let profile = "chaos/profiles/everything.toml";
-    let hash = |seed| report(profile, seed, TraceDetail::None).trace_hash;
-    let first = [41, 42, 43].map(hash);
-    let mut again = [43, 42, 41].map(hash);
-    again.reverse();
-    assert_eq!(first, again);
-    let fresh = ["trace-hash", profile, "--seed", "42", "--world", "sockets"];
-    let printed = String::from_utf8(said_by_sim(&fresh).stdout).expect("a number");
-    assert_eq!(printed.trim(), format!("{:016x}", first[1]), "in a fresh process");
+    assert_repeatable("chaos/profiles/everything.toml", &[41, 42, 43], WorldKind::Sockets);
 }
 
 #[test]
 fn the_load_balancer_follows_a_failover() {
-    let report = report("scenarios/quorum/quorum-host-crash.toml", 0, TraceDetail::All);
+    let (world, trace) = (WorldKind::Sockets, TraceDetail::All);
+    let options = RunOptions { world, trace, ..RunOptions::default() };
+    let report = report("scenarios/quorum/quorum-host-crash.toml", 0, &options);
     assert_eq!(report.violations, []);
     let found = report.trace.iter().filter(|line| line.contains("/primary answers 200")).count();
     assert!(found > 1, "it found only the first primary");

@@ -1,16 +1,11 @@
 //! Complete nodes on the network of turmoil, a simulator that others wrote.
 
 use sim::report::{RunOptions, RunReport, WorldKind};
-use sim::scenario::read_file;
-use sim::tools::run_in_thread;
-use sim::world::run;
 
-use super::house::{root, said_by_sim};
+use super::house::{self, assert_repeatable};
 
 fn report(file: &str, seed: u64) -> RunReport {
-    let document = read_file(&root().join(file).to_string_lossy()).expect("a good file");
-    let options = RunOptions { world: WorldKind::Turmoil, ..RunOptions::default() };
-    run_in_thread(run, &document.plan(seed), &options)
+    house::report(file, seed, &RunOptions { world: WorldKind::Turmoil, ..RunOptions::default() })
 }
 
 #[test]
@@ -33,13 +28,7 @@ fn failovers_are_the_same_on_turmoils_network() {
 
 #[test]
 fn a_seed_always_has_the_same_trace_on_turmoils_network() {
-    let profile = "chaos/profiles/turmoil.toml";
-    let hash = |seed| report(profile, seed).trace_hash;
-    let first = [41, 42].map(hash);
-    assert_eq!([42, 41].map(hash), [first[1], first[0]]);
-    let fresh = ["trace-hash", profile, "--seed", "42", "--world", "turmoil"];
-    let printed = String::from_utf8(said_by_sim(&fresh).stdout).expect("a number");
-    assert_eq!(printed.trim(), format!("{:016x}", first[1]), "in a fresh process");
+    assert_repeatable("chaos/profiles/turmoil.toml", &[41, 42], WorldKind::Turmoil);
 }
 
 #[test]

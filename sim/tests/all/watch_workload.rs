@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use madsim::runtime::Runtime;
 use pg_replica_protocol::ids::NodeId;
 use sim::env::clock::{sleep, true_now};
 use sim::env::endpoint::Endpoint;
@@ -101,8 +100,7 @@ impl Session for Seat {
 /// n1 is the primary for ten seconds, then stops answering. n2 takes over, and n1 returns as a
 /// standby.
 fn takeover(seed: u64) -> (Workload, Pair) {
-    let runtime = Runtime::with_seed_and_config(seed, madsim::Config::default());
-    runtime.block_on(async move {
+    super::house::simulate(seed, async move {
         let (pair, workload) = (Pair::default(), Workload::new(Streams::new(seed)));
         let hosts = [NodeId(1), NodeId(2)];
         pair.change(|stage| stage.primary = Some(NodeId(1)));
@@ -177,8 +175,7 @@ fn the_history_of_the_clients_depends_on_the_seed() {
 #[test]
 fn a_client_that_tries_other_members_leaves_a_stalled_primary() {
     let told_by_the_second = |tries_next_member| {
-        let runtime = Runtime::with_seed_and_config(5, madsim::Config::default());
-        runtime.block_on(async move {
+        super::house::simulate(5, async move {
             let (pair, workload) = (Pair::default(), Workload::new(Streams::new(5)));
             pair.change(|stage| {
                 stage.primary = Some(NodeId(2));
