@@ -132,10 +132,7 @@ fn unsupported_over_http(fault: &Fault) -> Option<String> {
     if let Fault::Order { order: Order::Failover { to: None, .. }, .. } = fault {
         return Some("the HTTP interface needs a target for a failover".into());
     }
-    let order = if let Fault::Order { order, .. } = fault { Some(order) } else { None };
-    let added = if let Some(Order::Add { node, .. }) = order { Some(node) } else { None };
-    let new = if let Fault::ReplaceHost { node, .. } = fault { Some(node) } else { added };
-    if new.is_some_and(|node| node.0 > MEMBERS_MAX) {
+    if fault.joining().is_some_and(|(node, _)| node.0 > MEMBERS_MAX) {
         return Some(format!("--world sockets supports member numbers up to {MEMBERS_MAX} only"));
     }
     None

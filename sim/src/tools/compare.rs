@@ -16,14 +16,15 @@ use std::fmt;
 use std::num::NonZeroUsize;
 
 use clap::Args;
+use itertools::Itertools;
 use serde_json::json;
 
 use crate::report::{RunOptions, RunReport, Runner, Violation, WorldKind};
-use crate::scenario::{BadInput, Document, Plan, files_of, read_file};
+use crate::scenario::{BadInput, Plan};
 
 use super::{
-    Outcome, parse_seeds, prepare_certificates, print_skipped, run_in_thread, run_parallel,
-    tool_error, unsupported_reason,
+    Outcome, parse_seeds, prepare_certificates, print_skipped, read_all, run_in_thread,
+    run_parallel, tool_error, unsupported_reason,
 };
 
 #[derive(Args)]
@@ -56,9 +57,7 @@ const CLEAN: &str = "none";
 struct Class(BTreeMap<&'static str, String>);
 
 pub(super) fn compare(runner: Runner, args: &CompareArgs) -> Result<Outcome, BadInput> {
-    let documents: Result<Vec<Document>, BadInput> =
-        files_of(&args.files)?.iter().map(|file| read_file(file)).collect();
-    let documents = documents?;
+    let documents = read_all(&args.files)?;
     prepare_certificates(WorldKind::Sockets)?;
     let mut plans = Vec::new();
     for document in documents {
@@ -204,7 +203,7 @@ impl ObservedClasses {
             VIOLATED => self.violation_in_one_world || first.is_disjoint(second),
             _ => first.is_disjoint(second),
         };
-        let list = |values: &BTreeSet<String>| Vec::from_iter(values.iter().cloned()).join(" or ");
+        let list = |values: &BTreeSet<String>| values.iter().join(" or ");
         let different = self.values.iter().filter(|(what, worlds)| differs(what, worlds));
         different
             .map(|(what, [first, second])| Difference {

@@ -8,10 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::report::{RunOptions, RunReport, Runner, TraceDetail, WorldKind};
 use crate::scenario::{Plan, fnv1a, mutant_name};
 
-use super::shrink::{
-    DEFAULT_TIME_LIMIT, SearchLimits, Shrunk, find_smaller, first_violation,
-    without_expected_violation,
-};
+use super::shrink::{DEFAULT_TIME_LIMIT, SearchLimits, Shrunk, find_smaller, first_violation};
 use super::{run_in_thread, shrink, timeline};
 
 /// The folder for the files of failed runs.
@@ -56,10 +53,7 @@ impl Failures {
 
 fn shrink_and_draw(runner: Runner, plan: &Plan, limits: SearchLimits, no_shrink: bool) {
     let world = limits.world;
-    let options = RunOptions { world, ..RunOptions::default() };
-    let failure =
-        || first_violation(&run_in_thread(runner, &without_expected_violation(plan), &options));
-    let shrunk = if no_shrink { None } else { failure() };
+    let shrunk = if no_shrink { None } else { first_violation(runner, plan, world) };
     let shrunk = shrunk.map(|violation| find_smaller(runner, plan, violation, limits));
     let page = match save_shrunk(runner, plan, shrunk.as_ref(), world) {
         Ok(page) => page,

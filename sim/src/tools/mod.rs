@@ -23,13 +23,12 @@ mod timeline;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use pg_replica_protocol::rules::Mutant;
 use serde_json::json;
 
 use crate::certificates::certificate_folder_once;
 use crate::report::{Runner, WorldKind};
 use crate::runs::{is_run_thread, unsupported_reason};
-use crate::scenario::{BadInput, Plan, mutant_named};
+use crate::scenario::{BadInput, Document, Plan, files_of, read_file};
 
 pub use crate::runs::{Seeds, parse_seeds, run_in_thread, world_of};
 pub use mutants::{Detection, SeedSearch, search_seeds};
@@ -141,8 +140,21 @@ fn print_skipped(plan: &Plan, why: &str, as_json: bool) {
     }
 }
 
-fn parse_mutant(text: &str) -> Result<Mutant, String> {
-    mutant_named(text)
+/// Reads the scenarios and profiles that these files and folders have.
+fn read_all(paths: &[impl AsRef<str>]) -> Result<Vec<Document>, BadInput> {
+    files_of(paths)?.iter().map(|file| read_file(file)).collect()
+}
+
+/// Reads a plan, and prepares the world for it. `remedy` says what to do with a profile instead.
+fn read_plan(file: &str, world: WorldKind, remedy: &str) -> Result<Plan, BadInput> {
+    let Document::Plan(plan) = read_file(file)? else {
+        return Err(BadInput::about(file, format!("is a profile, not a plan; {remedy}")));
+    };
+    if let Some(why) = unsupported_reason(&plan, world) {
+        return Err(BadInput::about(file, why));
+    }
+    prepare_certificates(world)?;
+    Ok(*plan)
 }
 
 /// Creates the certificates that runs of this world need.

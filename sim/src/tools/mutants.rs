@@ -11,15 +11,14 @@ use clap::Args;
 use pg_replica_protocol::rules::Mutant;
 use serde_json::json;
 
-use crate::report::{RunOptions, Runner, Violation, WorldKind};
-use crate::scenario::{BadInput, Document, Plan, mutant_name, parse_duration, read_file};
+use crate::report::{Runner, Violation, WorldKind};
+use crate::scenario::{
+    BadInput, Document, Plan, mutant_name, mutant_named, parse_duration, read_file,
+};
 
 use super::shrink::{SearchLimits, first_violation};
 use super::shrunk_failure::{EVENTS_MAX, ShrunkFailure, shrink_failure, table};
-use super::{
-    EVERYTHING, Outcome, parse_mutant, prepare_certificates, run_in_thread, run_parallel,
-    tool_error, world_of,
-};
+use super::{EVERYTHING, Outcome, prepare_certificates, run_parallel, tool_error, world_of};
 
 /// The folder with scenarios written for one mutant each, named after it.
 const DIRECTED: &str = "scenarios/mutants";
@@ -33,7 +32,7 @@ pub(super) struct MutantsArgs {
     #[arg(long, default_value_t = 500)]
     max_seeds: u64,
     /// Test only this mutant. May be given several times.
-    #[arg(long, value_parser = parse_mutant)]
+    #[arg(long, value_parser = mutant_named)]
     only: Vec<Mutant>,
     /// The profile for mutants that have no scenario in scenarios/mutants.
     #[arg(long, default_value = EVERYTHING)]
@@ -138,15 +137,24 @@ pub(super) fn mutants(runner: Runner, args: &MutantsArgs) -> Result<Outcome, Bad
 
 /// Prints the summary of all mutants.
 fn conclude(results: &[MutantResult], args: &MutantsArgs) -> Outcome {
-    let survivors: Vec<String> = results
-        .iter()
-        .filter(|result| result.detected.is_none())
-        .map(|result| mutant_name(result.mutant))
-        .collect();
-    let mut seeds: Vec<u64> = results
-        .iter()
-        .filter_map(|result| result.detected.as_ref().map(|detection| detection.seeds))
-        .collect();
+    let (mut survivors, mut seeds, mut large) = (Vec::new(), Vec::new(), Vec::new());
+    let mut object =
+        json!({ "seeds_to_kill": {}, "named_check": {}, "killed_by": {}, "shrunk": {} });
+    for result in results {
+        let name = mutant_name(result.mutant);
+        object["seeds_to_kill"][&name] = json!(result.detected.as_ref().map(|it| it.seeds));
+        object["named_check"][&name] = json!(result.wanted);
+        let Some(detection) = &result.detected else {
+            survivors.push(name);
+            continue;
+        };
+        seeds.push(detection.seeds);
+        object["killed_by"][&name] = json!(detection.by.invariant);
+        if let Some(shrunk) = &result.shrunk_failure {
+            object["shrunk"][&name] = json!(shrunk);
+            large.extend((shrunk.after > EVENTS_MAX).then_some(name));
+        }
+    }
     seeds.sort_unstable();
     let median = seeds.get(seeds.len() / 2).copied().unwrap_or(0);
     eprintln!(
@@ -158,46 +166,15 @@ fn conclude(results: &[MutantResult], args: &MutantsArgs) -> Outcome {
     if args.shrink && !args.json {
         print!("{}", table(results));
     }
-    let large: Vec<&MutantResult> = results
-        .iter()
-        .filter(|result| {
-            result
-                .shrunk_failure
-                .as_ref()
-                .is_some_and(|shrunk_failure| shrunk_failure.after > EVENTS_MAX)
-        })
-        .collect();
-    for result in &large {
-        eprintln!("{}: more than {EVENTS_MAX} events left", mutant_name(result.mutant));
+    for name in &large {
+        eprintln!("{name}: more than {EVENTS_MAX} events left");
     }
     if args.json {
-        let shrunk: BTreeMap<String, &ShrunkFailure> = results
-            .iter()
-            .filter_map(|result| {
-                Some((mutant_name(result.mutant), result.shrunk_failure.as_ref()?))
-            })
-            .collect();
-        let each: BTreeMap<String, Option<u64>> = results
-            .iter()
-            .map(|result| (mutant_name(result.mutant), result.detected.as_ref().map(|k| k.seeds)))
-            .collect();
-        let by: BTreeMap<String, String> = results
-            .iter()
-            .filter_map(|result| Some((mutant_name(result.mutant), result.detected.as_ref()?)))
-            .map(|(name, detection)| (name, detection.by.invariant.clone()))
-            .collect();
-        let wanted: BTreeMap<String, Option<String>> = results
-            .iter()
-            .map(|result| (mutant_name(result.mutant), result.wanted.clone()))
-            .collect();
-        println!(
-            "{}",
-            json!({
-                "total": results.len(), "killed": seeds.len(), "median_seeds": median,
-                "survivors": survivors, "seeds_to_kill": each, "killed_by": by,
-                "named_check": wanted, "shrunk": shrunk,
-            })
-        );
+        object["total"] = json!(results.len());
+        object["killed"] = json!(seeds.len());
+        object["median_seeds"] = json!(median);
+        object["survivors"] = json!(survivors);
+        println!("{object}");
     }
     if survivors.is_empty() && large.is_empty() { Outcome::Clean } else { Outcome::Violation }
 }
@@ -218,14 +195,13 @@ pub fn search_seeds(
         kept.expect.violation = None;
         kept.mutant = None;
         let plan = Plan { mutant: Some(mutant), ..kept.clone() };
-        let options = RunOptions { world: world_of(&plan), ..RunOptions::default() };
-        let first = first_violation(&run_in_thread(runner, &plan, &options));
-        let Some(by) = first else { continue };
+        let world = world_of(&plan);
+        let Some(by) = first_violation(runner, &plan, world) else { continue };
         if wanted.is_some_and(|wanted| by.invariant != *wanted) {
             search.other_checks.insert(by.invariant);
             continue;
         }
-        if run_in_thread(runner, &kept, &options).is_clean() {
+        if first_violation(runner, &kept, world).is_none() {
             search.detection = Some(Detection { seeds: seed, by, plan });
             break;
         }

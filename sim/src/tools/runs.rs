@@ -7,12 +7,12 @@ use pg_replica_protocol::rules::Mutant;
 use serde_json::json;
 
 use crate::report::{RunOptions, RunReport, Runner, TraceDetail, WorldKind};
-use crate::scenario::{BadInput, Document, Plan, files_of, read_file};
+use crate::scenario::{BadInput, Plan, mutant_named};
 
 use super::failure::Failures;
 use super::{
-    Outcome, failure, parse_mutant, prepare_certificates, print_skipped, run_in_thread, tool_error,
-    unsupported_reason,
+    Outcome, failure, prepare_certificates, print_skipped, read_all, read_plan, run_in_thread,
+    tool_error, unsupported_reason,
 };
 
 #[derive(Args)]
@@ -35,7 +35,7 @@ pub(super) struct RunArgs {
     #[arg(long)]
     no_shrink: bool,
     /// Run pg_replica with this safety rule broken. `sim mutants` tests all of them.
-    #[arg(long, value_parser = parse_mutant)]
+    #[arg(long, value_parser = mutant_named)]
     mutant: Option<Mutant>,
     /// How the members communicate.
     #[arg(long, value_enum, default_value_t)]
@@ -69,9 +69,7 @@ pub(super) struct ListArgs {
 }
 
 pub(super) fn run(runner: Runner, args: &RunArgs) -> Result<Outcome, BadInput> {
-    let documents: Result<Vec<Document>, BadInput> =
-        files_of(&args.files)?.iter().map(|file| read_file(file)).collect();
-    let documents = documents?;
+    let documents = read_all(&args.files)?;
     prepare_certificates(args.world)?;
     let options = RunOptions {
         trace: args.trace,
@@ -118,18 +116,10 @@ pub(super) fn run(runner: Runner, args: &RunArgs) -> Result<Outcome, BadInput> {
 }
 
 pub(super) fn replay(runner: Runner, args: &ReplayArgs) -> Result<Outcome, BadInput> {
-    let Document::Plan(plan) = read_file(&args.plan)? else {
-        return Err(BadInput::about(
-            &args.plan,
-            "is a profile, not a plan; use `sim sweep` or `sim run --seed N` for a profile",
-        ));
-    };
+    let remedy = "use `sim sweep` or `sim run --seed N` for a profile";
+    let plan = read_plan(&args.plan, args.world, remedy)?;
     let trace = if args.quiet { TraceDetail::None } else { args.trace };
     let options = RunOptions { trace, world: args.world, ..RunOptions::default() };
-    if let Some(why) = unsupported_reason(&plan, args.world) {
-        return Err(BadInput::about(&args.plan, why));
-    }
-    prepare_certificates(args.world)?;
     let report = run_in_thread(runner, &plan, &options);
     if args.json {
         println!("{}", object(&plan, &report));
@@ -143,12 +133,11 @@ pub(super) fn replay(runner: Runner, args: &ReplayArgs) -> Result<Outcome, BadIn
 pub(super) fn list(args: &ListArgs) -> Result<Outcome, BadInput> {
     fs::read_dir(&args.folder)
         .map_err(|error| tool_error(format!("cannot read the folder {}: {error}", args.folder)))?;
-    let files = files_of(&[&args.folder])?;
-    for file in &files {
-        let document = read_file(file)?;
+    let documents = read_all(&[&args.folder])?;
+    for document in &documents {
         println!("{}\n    {}", document.base().name, document.base().claim);
     }
-    println!("{} scenarios", files.len());
+    println!("{} scenarios", documents.len());
     Ok(Outcome::Clean)
 }
 

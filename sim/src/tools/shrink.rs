@@ -8,15 +8,13 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use crate::report::{RunOptions, RunReport, Runner, Violation, WorldKind};
-use crate::scenario::{BadInput, Document, Plan, parse_duration, read_file, write_duration};
+use crate::report::{RunOptions, Runner, Violation, WorldKind};
+use crate::scenario::{BadInput, Plan, parse_duration, write_duration};
 use crate::shrink::{Trial, shrink};
 
 use super::failure::{SHRUNK, failure_file};
 use super::progress::Progress;
-use super::{
-    Outcome, now, prepare_certificates, run_in_thread, run_parallel, tool_error, unsupported_reason,
-};
+use super::{Outcome, now, read_plan, run_in_thread, run_parallel, tool_error};
 
 /// Time limit of the search after a failed `run` or `sweep`.
 pub(super) const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -69,31 +67,19 @@ pub(super) struct Shrunk {
 }
 
 pub(super) fn run(runner: Runner, args: &ShrinkArgs) -> Result<Outcome, BadInput> {
-    let Document::Plan(plan) = read_file(&args.plan)? else {
-        let what = "is a profile, not a plan; failing plans are saved in target/sim-failures";
-        return Err(BadInput::about(&args.plan, what));
-    };
+    let world = args.world;
+    let plan = read_plan(&args.plan, world, "failing plans are saved in target/sim-failures")?;
     let file = args.out.clone().unwrap_or_else(|| failure_file(&plan, args.world, SHRUNK));
     let save = |shrunk: &Shrunk| {
         write(&file, &plan, shrunk, args.world)
             .map_err(|error| tool_error(format!("cannot write {}: {error}", file.display())))
     };
-    let world = args.world;
-    if let Some(why) = unsupported_reason(&plan, world) {
-        return Err(BadInput::about(&args.plan, why));
-    }
-    prepare_certificates(world)?;
-    let options = RunOptions { world, ..RunOptions::default() };
-    let Some(violation) =
-        first_violation(&run_in_thread(runner, &without_expected_violation(&plan), &options))
-    else {
-        return Err(BadInput::about(
-            &args.plan,
-            "does not fail with this version, so there is nothing to shrink",
-        ));
+    let Some(violation) = first_violation(runner, &plan, world) else {
+        let what = "does not fail with this version, so there is nothing to shrink";
+        return Err(BadInput::about(&args.plan, what));
     };
     // Test that the file can be written before the search starts.
-    save(&Shrunk { plan: *plan.clone(), violation: violation.clone(), tried: 0 })?;
+    save(&Shrunk { plan: plan.clone(), violation: violation.clone(), tried: 0 })?;
     let limits = SearchLimits {
         jobs: args.jobs.get(),
         within: args.within,
@@ -128,11 +114,12 @@ pub(super) fn find_smaller(
     limits: SearchLimits,
 ) -> Shrunk {
     SEARCHES.fetch_add(1, Ordering::Relaxed);
-    let mut trial = TrialRuns::new(runner, violation.clone(), limits);
+    let (end, progress) = (now() + limits.within, Progress::new(limits.show_progress));
+    let mut trial =
+        TrialRuns { runner, wanted: violation.clone(), limits, end, tried: 0, progress };
     let best = shrink(&without_expected_violation(plan), violation.at.in_plan(), &mut trial);
     trial.progress.end_line();
-    let options = RunOptions { world: limits.world, ..RunOptions::default() };
-    let last = first_violation(&run_in_thread(runner, &best, &options));
+    let last = first_violation(runner, &best, limits.world);
     SEARCHES.fetch_sub(1, Ordering::Relaxed);
     let expect = plan.expect.clone();
     Shrunk {
@@ -172,8 +159,10 @@ pub(super) fn write(
     fs::write(file, head + &shrunk.plan.to_toml())
 }
 
-pub(super) fn first_violation(report: &RunReport) -> Option<Violation> {
-    report.violations.first().cloned()
+/// Runs the plan. A violation that its file expects counts as well.
+pub(super) fn first_violation(runner: Runner, plan: &Plan, world: WorldKind) -> Option<Violation> {
+    let options = RunOptions { world, ..RunOptions::default() };
+    run_in_thread(runner, &without_expected_violation(plan), &options).violations.into_iter().next()
 }
 
 /// The first violation of the plan, if it is of the wanted kind. A plan with a mutant must also be
@@ -184,10 +173,9 @@ fn same_failure(
     wanted: &Violation,
     world: WorldKind,
 ) -> Option<Violation> {
-    let options = RunOptions { world, ..RunOptions::default() };
-    let found = first_violation(&run_in_thread(runner, plan, &options))?;
+    let found = first_violation(runner, plan, world)?;
     let kept = plan.mutant.map(|_| Plan { mutant: None, ..plan.clone() });
-    let is_to_blame = |kept: Plan| run_in_thread(runner, &kept, &options).is_clean();
+    let is_to_blame = |kept: Plan| first_violation(runner, &kept, world).is_none();
     (found.kind() == wanted.kind() && kept.is_none_or(is_to_blame)).then_some(found)
 }
 
@@ -195,38 +183,27 @@ fn same_failure(
 struct TrialRuns {
     runner: Runner,
     wanted: Violation,
-    jobs: usize,
-    world: WorldKind,
+    limits: SearchLimits,
     end: Instant,
-    tries: u64,
     tried: u64,
     progress: Progress,
 }
 
-impl TrialRuns {
-    fn new(runner: Runner, wanted: Violation, limits: SearchLimits) -> Self {
-        let SearchLimits { jobs, within, tries, show_progress, world } = limits;
-        let (end, progress) = (now() + within, Progress::new(show_progress));
-        let tries = tries.unwrap_or(u64::MAX);
-        Self { runner, wanted, jobs, world, end, tries, tried: 0, progress }
-    }
-}
-
 impl Trial for TrialRuns {
     fn width(&self) -> usize {
-        self.jobs
+        self.limits.jobs
     }
 
     fn is_over(&self) -> bool {
-        self.tried >= self.tries || now() >= self.end
+        self.limits.tries.is_some_and(|tries| self.tried >= tries) || now() >= self.end
     }
 
     fn first_failing(&mut self, plans: &[Plan]) -> Option<(usize, Duration)> {
         self.tried += plans.len() as u64;
-        let (runner, wanted, world) = (self.runner, &self.wanted, self.world);
+        let (runner, wanted, world) = (self.runner, &self.wanted, self.limits.world);
         let run = |index: usize| (index, same_failure(runner, &plans[index], wanted, world));
         let mut failing: Option<(usize, Duration)> = None;
-        run_parallel(self.jobs.min(plans.len()), 0..plans.len(), run, |(index, found)| {
+        run_parallel(self.limits.jobs.min(plans.len()), 0..plans.len(), run, |(index, found)| {
             if let Some(found) = found
                 && failing.is_none_or(|(other, _)| index < other)
             {

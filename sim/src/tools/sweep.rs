@@ -8,19 +8,20 @@ use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use itertools::Itertools;
 use pg_replica_protocol::rules::Mutant;
 use serde_json::json;
 
 use crate::record::sometimes::RareState;
 use crate::report::{RunOptions, RunReport, Runner, WorldKind};
-use crate::scenario::{BadInput, Document, read_file};
+use crate::scenario::{BadInput, Document, mutant_named, read_file};
 
 use super::coverage::{self, ReachedStates};
 use super::failure::Failures;
 use super::progress::Progress;
 use super::threads::{InOrder, run_parallel};
 use super::{
-    Outcome, Seeds, failure, now, parse_mutant, parse_seeds, prepare_certificates, run_in_thread,
+    Outcome, Seeds, failure, now, parse_seeds, prepare_certificates, run_in_thread,
     unsupported_reason,
 };
 
@@ -56,7 +57,7 @@ pub(super) struct SweepArgs {
     #[arg(long, value_enum, default_value_t)]
     world: WorldKind,
     /// Run pg_replica with this safety rule broken. `sim mutants` tests all of them.
-    #[arg(long, value_parser = parse_mutant)]
+    #[arg(long, value_parser = mutant_named)]
     mutant: Option<Mutant>,
 }
 
@@ -151,10 +152,8 @@ fn conclude(
     failures: &Failures,
 ) -> Result<Outcome, BadInput> {
     if summary.seeds == 0 {
-        let reasons: Vec<&str> = summary.skipped.keys().map(String::as_str).collect();
-        let world = args.world.name();
-        let what =
-            format!("none of these seeds can run with --world {world}: {}", reasons.join("; "));
+        let (world, reasons) = (args.world.name(), summary.skipped.keys().join("; "));
+        let what = format!("none of these seeds can run with --world {world}: {reasons}");
         return Err(BadInput::about(&args.profile, what));
     }
     summary.print_summary();
@@ -252,12 +251,10 @@ impl SweepSummary {
             median.as_secs_f64(),
             worst.as_secs_f64()
         );
-        let new: Vec<String> =
-            self.reached_states.new_per_thousand().iter().map(ToString::to_string).collect();
         eprintln!(
             "{} different cluster states; new ones per 1000 runs: {}",
             self.reached_states.count(),
-            new.join(", ")
+            self.reached_states.new_per_thousand().iter().join(", ")
         );
         eprintln!("rare states, and how many runs reached them:");
         for (name, runs) in &self.reached {

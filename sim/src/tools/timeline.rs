@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use crate::report::{RunOptions, RunReport, Runner, TraceDetail, WorldKind};
-use crate::scenario::{BadInput, Document, Plan, read_file};
+use crate::scenario::{BadInput, Plan};
 use crate::timeline::{overview_file, page};
 
 use super::shrink::without_expected_violation;
-use super::{Outcome, prepare_certificates, run_in_thread, tool_error, unsupported_reason};
+use super::{Outcome, read_plan, run_in_thread, tool_error};
 
 #[derive(Args)]
 pub(super) struct TimelineArgs {
@@ -26,14 +26,8 @@ pub(super) struct TimelineArgs {
 }
 
 pub(super) fn run(runner: Runner, args: &TimelineArgs) -> Result<Outcome, BadInput> {
-    let Document::Plan(plan) = read_file(&args.plan)? else {
-        let what = "is a profile, not a plan; run a seed of it and draw the plan of that run";
-        return Err(BadInput::about(&args.plan, what));
-    };
-    if let Some(why) = unsupported_reason(&plan, args.world) {
-        return Err(BadInput::about(&args.plan, why));
-    }
-    prepare_certificates(args.world)?;
+    let remedy = "run a seed of it and draw the plan of that run";
+    let plan = read_plan(&args.plan, args.world, remedy)?;
     let report = draw(runner, &plan, args.world, &args.out)
         .map_err(|error| tool_error(format!("cannot write {}: {error}", args.out.display())))?;
     match report.violations.first() {

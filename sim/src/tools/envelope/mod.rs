@@ -17,12 +17,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use itertools::iproduct;
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::NodeId;
 
 use crate::report::{RunOptions, RunReport, Runner};
 use crate::scenario::{
-    BadInput, Document, Fault, Overlap, Plan, PlanEvent, Process, Target, outside_guarantee, read,
+    BadInput, Fault, Overlap, Plan, PlanEvent, Process, Target, outside_guarantee, read,
     write_duration,
 };
 
@@ -184,10 +185,7 @@ fn write(folder: &Path, name: &str, text: &str) -> Result<(), BadInput> {
 }
 
 fn base() -> Result<Plan, BadInput> {
-    match read("envelope", BASE)? {
-        Document::Plan(plan) => Ok(*plan),
-        Document::Profile(_) => Err(tool_error("base.toml of `envelope` is a profile")),
-    }
+    Ok(read("envelope", BASE)?.plan(0))
 }
 
 fn lease(base: &Plan) -> Duration {
@@ -199,11 +197,8 @@ fn cases() -> impl Iterator<Item = Case> + Clone {
 }
 
 fn runs(phases: u32) -> impl Iterator<Item = (Case, Cell, u32)> + Send {
-    cases().flat_map(move |case| {
-        let cells =
-            (0..DRIFTS_PPM.len()).flat_map(|drift| (0..FREEZES.len()).map(move |f| (drift, f)));
-        cells.flat_map(move |cell| (0..phases).map(move |phase| (case, cell, phase)))
-    })
+    let cells = iproduct!(0..DRIFTS_PPM.len(), 0..FREEZES.len());
+    iproduct!(cases(), cells, 0..phases)
 }
 
 /// The plan of one run of a cell, at phase `phase` of `phases`.
@@ -272,10 +267,7 @@ mod tests {
         let base = base().expect("a good base");
         for (case, cell, phase) in runs(3) {
             let plan = plan(&base, case, cell, (phase, 3));
-            let Ok(Document::Plan(again)) = read("envelope", &plan.to_toml()) else {
-                panic!("{}", plan.to_toml())
-            };
-            assert_eq!(*again, plan);
+            assert!(plan.reads_back(), "{}", plan.to_toml());
         }
     }
 
