@@ -11,8 +11,7 @@ use super::health;
 use super::patroni::{self, PATRONI_VERSION, dcs_last_seen, own_lag};
 use super::reports::ClusterReports;
 use super::status::{forecast, is_synchronous, lease_left};
-use crate::api::board::Counters;
-use crate::api::board::Snapshot;
+use crate::api::board::{Counters, Snapshot};
 
 const ROLES: [Role; 9] = [
     Role::Idle,

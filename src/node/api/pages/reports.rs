@@ -30,8 +30,8 @@ pub(in crate::api) struct ClusterReports {
     pub(in crate::api) latest: BTreeMap<NodeId, (Report, Moment)>,
     /// Why no primary can be elected, if the cluster needs one.
     pub(super) election_obstacle: Option<String>,
-    /// The newest WAL position that a primary has reported. While no Raft leader answers, the primary
-    /// sends it to this member, too.
+    /// The newest WAL position that a primary has reported. While no Raft leader answers, the
+    /// primary sends it to this member, too.
     pub(super) primary_position: Option<WalPosition>,
     /// Why the Raft leader could not be asked. `None`: the reports are up to date.
     pub(super) leader_unreachable: Option<String>,
