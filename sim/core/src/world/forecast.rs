@@ -94,7 +94,7 @@ fn is_visible(fault: &Fault) -> bool {
     matches!(
         fault,
         Fault::Partition { ports: Ports::Postgres, .. }
-            | Fault::Order { order: Order::SetMode(_), .. }
+            | Fault::Order { order: Order::SetMode { .. }, .. }
     )
 }
 
