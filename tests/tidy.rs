@@ -235,8 +235,8 @@ fn only_some_modules_use_the_operating_system() {
 #[test]
 fn runs_against_real_servers_are_judged_by_their_records_alone() {
     let pure = [
-        "chaos/src/world/verdict.rs",
-        "chaos/src/world/leases.rs",
+        "chaos/src/verdict/mod.rs",
+        "chaos/src/verdict/leases.rs",
         "chaos/src/world/evidence.rs",
         "chaos/src/unsupported.rs",
     ];

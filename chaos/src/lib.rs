@@ -20,4 +20,5 @@ pub mod requirements;
 pub mod runs;
 pub mod slack;
 pub mod unsupported;
+mod verdict;
 pub mod world;

@@ -7,6 +7,7 @@
 //! continued. The table is made from that file alone.
 
 mod table;
+mod trial;
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
@@ -276,7 +277,7 @@ impl Trial {
     fn run_trial(&self, number: u32, settings: &BenchSettings) -> Result<Measurements, String> {
         let plan = self.plan().map_err(|bad| bad.to_string())?;
         let options = world::Options { kind: self.kind(settings), keep: settings.keep };
-        let trial = || world::run_trial(&plan, self.fault, self.warm_up(), number, &options);
+        let trial = || trial::run_trial(&plan, self.fault, self.warm_up(), number, &options);
         catch_panic(trial).map_err(|error| error.to_string())
     }
 }

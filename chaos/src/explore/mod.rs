@@ -3,7 +3,7 @@
 //! The simulator cannot find what its model of PostgreSQL lacks. So a seed draws a layout, a mode,
 //! one to three actions and a fault of the primary, and a real cluster has to keep seven rules.
 //!
-//! Reading order: `action` (what can happen), `plan` (what happens in one run), `world/explore`
+//! Reading order: `action` (what can happen), `plan` (what happens in one run), `run`
 //! (the run), `record` (what was observed), `rules` (R1 to R7). This file runs many plans, and
 //! reports how each one ended.
 
@@ -11,6 +11,7 @@ pub mod action;
 pub mod plan;
 pub mod record;
 pub mod rules;
+mod run;
 pub mod status;
 
 use std::collections::BTreeMap;
@@ -21,8 +22,8 @@ use std::{fmt, fs, io};
 use serde_json::{Value, json};
 use sim::tools::run_parallel;
 
+use crate::requirements;
 use crate::runs::{FAILURES, catch_panic};
-use crate::{requirements, world};
 
 pub use action::Catalog;
 pub use plan::Exploration;
@@ -88,7 +89,7 @@ fn run_one(plan: Exploration, number: u32, catalog: &Catalog, program: &Path) ->
     let needs_disks = plan.everything(catalog).any(action::Action::needs_disks);
     let (ending, observed) = match needs_disks.then(requirements::missing_for_disks).flatten() {
         Some(why) => (Ending::Skipped(why), Observed::default()),
-        None => match catch_panic(|| world::explore(&plan, catalog, number, program)) {
+        None => match catch_panic(|| run::explore(&plan, catalog, number, program)) {
             Ok(observed) => (Ending::of(&observed), observed),
             Err(error) => (Ending::Broken(error.to_string()), Observed::default()),
         },

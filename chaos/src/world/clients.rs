@@ -19,7 +19,7 @@ use crate::cluster_under_test::ClusterSetup;
 use crate::lab::address;
 
 /// Clients with this number or a higher one are side writers; the plan's clients have low numbers.
-pub(super) const SIDE_WRITERS: u32 = 1_000;
+pub(crate) const SIDE_WRITERS: u32 = 1_000;
 /// How often a side writer writes.
 const SIDE_WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a side writer waits for a session, or for the answer to a query.
@@ -29,10 +29,10 @@ const EVENT_LOG_DELAY: Duration = Duration::from_secs(3);
 
 /// The servers, as seen from the clients' namespace.
 #[derive(Clone)]
-pub(super) struct Network(pub(super) Arc<World>);
+pub(crate) struct Network(pub(super) Arc<World>);
 
 /// A client's session.
-pub(super) struct ClientSession {
+pub(crate) struct ClientSession {
     world: Arc<World>,
     server: NodeId,
     writable: bool,
@@ -102,7 +102,7 @@ impl workload::Session for ClientSession {
 }
 
 impl World {
-    pub(super) fn record_ack(&self, server: NodeId, row: Row, commit: CommitInfo) {
+    pub(crate) fn record_ack(&self, server: NodeId, row: Row, commit: CommitInfo) {
         let CommitInfo { timeline, lsn, sync, found: _ } = commit;
         let ack = Ack { at: self.now(), server, timeline, lsn, row, sync };
         let mut evidence = lock(&self.evidence);
@@ -122,7 +122,7 @@ impl World {
     }
 
     /// Writes to one server through its private socket, until the run ends.
-    pub(super) async fn run_side_writer(self: Arc<Self>, server: NodeId) {
+    pub(crate) async fn run_side_writer(self: Arc<Self>, server: NodeId) {
         let client = SIDE_WRITERS + u32::try_from(server.0).unwrap_or_default();
         let mut number = 0;
         let mut session: Option<PostgresSession> = None;
@@ -198,7 +198,7 @@ impl World {
     }
 
     /// A session of the superuser in the clients' database, which no run drops.
-    pub(super) async fn superuser_session(
+    pub(crate) async fn superuser_session(
         &self,
         server: NodeId,
     ) -> Result<PostgresSession, String> {
@@ -207,7 +207,7 @@ impl World {
     }
 
     /// All rows of a server, with the timeline on which each was written.
-    pub(super) async fn rows_of(&self, server: NodeId) -> Result<Vec<(Row, Timeline)>, String> {
+    pub(crate) async fn rows_of(&self, server: NodeId) -> Result<Vec<(Row, Timeline)>, String> {
         let reading = async { self.superuser_session(server).await?.rows().await };
         let timed_out = |_| format!("{server} did not return its rows in time");
         timeout(SIDE_TIMEOUT, reading).await.map_err(timed_out)?
@@ -215,7 +215,7 @@ impl World {
 
     /// The events of the cluster's history that a server has in its event log. None if it has no
     /// event log.
-    pub(super) async fn events_of(&self, server: NodeId) -> Vec<Row> {
+    pub(crate) async fn events_of(&self, server: NodeId) -> Vec<Row> {
         // The node writes them in the background.
         sleep(EVENT_LOG_DELAY).await;
         let (socket, superuser) = (self.cluster.socket(server), &self.cluster.setup().superuser);

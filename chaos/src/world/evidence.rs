@@ -16,103 +16,103 @@ use super::clients::SIDE_WRITERS;
 
 /// A commit that was acknowledged to a client or a side writer.
 #[derive(Clone, Debug)]
-pub(super) struct Ack {
-    pub(super) at: Duration,
-    pub(super) server: NodeId,
-    pub(super) timeline: Timeline,
-    pub(super) lsn: Lsn,
-    pub(super) row: Row,
-    pub(super) sync: SyncStandbys,
+pub(crate) struct Ack {
+    pub(crate) at: Duration,
+    pub(crate) server: NodeId,
+    pub(crate) timeline: Timeline,
+    pub(crate) lsn: Lsn,
+    pub(crate) row: Row,
+    pub(crate) sync: SyncStandbys,
 }
 
 /// A time in which a whole host was frozen.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct FrozenHost {
-    pub(super) node: NodeId,
-    pub(super) since: Duration,
-    pub(super) until: Duration,
+pub(crate) struct FrozenHost {
+    pub(crate) node: NodeId,
+    pub(crate) since: Duration,
+    pub(crate) until: Duration,
 }
 
 /// Which Raft leader a member reported, and when it was asked.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LeaderReport {
-    pub(super) at: Duration,
-    pub(super) node: NodeId,
-    pub(super) term: u64,
-    pub(super) leader: NodeId,
+pub(crate) struct LeaderReport {
+    pub(crate) at: Duration,
+    pub(crate) node: NodeId,
+    pub(crate) term: u64,
+    pub(crate) leader: NodeId,
 }
 
 /// Rows that a reader saw on a primary before their commits were acknowledged.
 #[derive(Clone, Debug)]
-pub(super) struct RowsRead {
-    pub(super) at: Duration,
-    pub(super) server: NodeId,
-    pub(super) timeline: Timeline,
+pub(crate) struct RowsRead {
+    pub(crate) at: Duration,
+    pub(crate) server: NodeId,
+    pub(crate) timeline: Timeline,
     /// The synchronous standbys at that time.
-    pub(super) sync: SyncStandbys,
-    pub(super) rows: Vec<UnacknowledgedRow>,
+    pub(crate) sync: SyncStandbys,
+    pub(crate) rows: Vec<UnacknowledgedRow>,
 }
 
 /// An operator's order.
 #[derive(Clone, Debug)]
-pub(super) struct SentOrder {
-    pub(super) id: CommandId,
-    pub(super) at: Duration,
+pub(crate) struct SentOrder {
+    pub(crate) id: CommandId,
+    pub(crate) at: Duration,
     /// The answers, and when they arrived.
-    pub(super) answers: Vec<(Duration, OrderAnswer)>,
+    pub(crate) answers: Vec<(Duration, OrderAnswer)>,
 }
 
 /// All evidence of a run.
 #[derive(Debug, Default)]
-pub(super) struct Evidence {
+pub(crate) struct Evidence {
     /// In the order in which they were acknowledged.
-    pub(super) acks: Vec<Ack>,
+    pub(crate) acks: Vec<Ack>,
     /// The rows that a server had when it first acknowledged a commit on a timeline.
-    pub(super) rows_at_start: BTreeMap<(NodeId, Timeline), Vec<Row>>,
+    pub(crate) rows_at_start: BTreeMap<(NodeId, Timeline), Vec<Row>>,
     /// The Raft leader that each member reported, whenever it changed.
-    pub(super) leader_reports: Vec<LeaderReport>,
+    pub(crate) leader_reports: Vec<LeaderReport>,
     /// What readers saw before it was acknowledged.
-    pub(super) rows_read: Vec<RowsRead>,
+    pub(crate) rows_read: Vec<RowsRead>,
     acked: BTreeSet<Row>,
     recorded_reads: BTreeSet<(NodeId, Timeline, Row)>,
     /// The LSN at which a timeline starts, as its server reports.
-    pub(super) start_lsns: BTreeMap<(NodeId, Timeline), Lsn>,
+    pub(crate) start_lsns: BTreeMap<(NodeId, Timeline), Lsn>,
     /// The system identifier of the data directory, as its server reports.
-    pub(super) system_ids: BTreeMap<(NodeId, Timeline), SystemId>,
+    pub(crate) system_ids: BTreeMap<(NodeId, Timeline), SystemId>,
     /// When the last fault ended, if the plan does not say that beforehand.
-    pub(super) faults_over: Option<Duration>,
+    pub(crate) faults_over: Option<Duration>,
     /// When the rows were counted. Later acknowledgements are no evidence.
-    pub(super) counted_at: Option<Duration>,
-    pub(super) frozen: Vec<FrozenHost>,
+    pub(crate) counted_at: Option<Duration>,
+    pub(crate) frozen: Vec<FrozenHost>,
     /// When a server was seen to have ended.
-    pub(super) server_ends: Vec<(NodeId, Duration)>,
+    pub(crate) server_ends: Vec<(NodeId, Duration)>,
     /// The members whose disks were lost, and when.
-    pub(super) disks_lost: Vec<(NodeId, Duration)>,
+    pub(crate) disks_lost: Vec<(NodeId, Duration)>,
     /// The members on which the operator may have deleted what was moved aside, or whose disks
     /// went back.
-    pub(super) purged: BTreeSet<NodeId>,
-    pub(super) orders: Vec<SentOrder>,
+    pub(crate) purged: BTreeSet<NodeId>,
+    pub(crate) orders: Vec<SentOrder>,
     /// Which clients could not reach a majority of the members, from each time on.
-    pub(super) cut_off: BTreeMap<Duration, BTreeSet<u32>>,
+    pub(crate) cut_off: BTreeMap<Duration, BTreeSet<u32>>,
     /// What the nemesis did, and notes about the run.
-    pub(super) notes: Vec<(Duration, String)>,
+    pub(crate) notes: Vec<(Duration, String)>,
     /// Violations found during the run; times count from the start of the clients.
-    pub(super) violations: Vec<Violation>,
+    pub(crate) violations: Vec<Violation>,
 }
 
 impl Evidence {
-    pub(super) fn note_ack(&mut self, ack: Ack) {
+    pub(crate) fn note_ack(&mut self, ack: Ack) {
         self.acked.insert(ack.row);
         self.acks.push(ack);
     }
 
     /// A member's disk is older than it was, so the member cannot answer for what it had.
-    pub(super) fn note_gone_back(&mut self, node: NodeId) {
+    pub(crate) fn note_gone_back(&mut self, node: NodeId) {
         self.purged.insert(node);
         self.leader_reports.retain(|report| report.node != node);
     }
 
-    pub(super) fn note_leader(&mut self, at: Duration, node: NodeId, led: (u64, NodeId)) {
+    pub(crate) fn note_leader(&mut self, at: Duration, node: NodeId, led: (u64, NodeId)) {
         let (term, leader) = led;
         let last = self.leader_reports.iter().rev().find(|report| report.node == node);
         if last.is_none_or(|report| (report.term, report.leader) != led) {
@@ -120,7 +120,7 @@ impl Evidence {
         }
     }
 
-    pub(super) fn note_rows_read(&mut self, mut read: RowsRead) {
+    pub(crate) fn note_rows_read(&mut self, mut read: RowsRead) {
         let (server, timeline) = (read.server, read.timeline);
         let Self { acked, recorded_reads, .. } = self;
         // A row whose commit did not wait for a standby promises nothing yet, but may do so later,
@@ -137,20 +137,20 @@ impl Evidence {
     }
 
     /// The longest time between two acknowledgements, of which the second came after `since`.
-    pub(super) fn longest_time_without_ack(&self, since: Duration) -> Duration {
+    pub(crate) fn longest_time_without_ack(&self, since: Duration) -> Duration {
         let gaps = self.acks.windows(2).map(|two| two[1].at.saturating_sub(two[0].at.max(since)));
         gaps.max().unwrap_or_default()
     }
 
     /// The latest acknowledgement.
-    pub(super) fn last_ack(&self) -> Option<&Ack> {
+    pub(crate) fn last_ack(&self) -> Option<&Ack> {
         self.acks.last()
     }
 
     /// The evidence as JSON lines: notes, the servers' acknowledgements, the rows that readers saw,
     /// and the clients' requests and answers. The check of the clients' history can be repeated
     /// from them.
-    pub(super) fn lines(&self, clients: &History) -> Vec<Value> {
+    pub(crate) fn lines(&self, clients: &History) -> Vec<Value> {
         let ack = |ack: &Ack| {
             json!({
                 "at": ack.at.as_secs_f64(), "acknowledged": [ack.row.client, ack.row.number],
@@ -199,7 +199,7 @@ fn operation_line(operation: &Operation) -> Value {
 /// acknowledged after its server has ended. And a commit that waits for no standby is answered once
 /// it is on disk, which it was when the same server answered a later commit, unless the host was
 /// frozen in between.
-pub(super) fn correct_delayed_answers(
+pub(crate) fn correct_delayed_answers(
     acks: &mut [Ack],
     frozen: &[FrozenHost],
     ends: &[(NodeId, Duration)],

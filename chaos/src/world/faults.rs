@@ -27,7 +27,7 @@ const WAL_FILES_MAX: u32 = 16;
 
 /// The active network faults.
 #[derive(Debug, Default)]
-pub(super) struct NetworkFaults {
+pub(crate) struct NetworkFaults {
     /// How many faults cut each direction.
     blocks: BTreeMap<(Endpoint, Endpoint, Option<Port>), u32>,
     losses: BTreeMap<(Endpoint, Endpoint), u32>,
@@ -63,7 +63,7 @@ impl NetworkFaults {
 
 impl World {
     /// Tells the switch what is cut, if that has changed.
-    pub(super) fn apply_cuts(&self) {
+    pub(crate) fn apply_cuts(&self) {
         let mut network = lock(&self.network);
         let cut = network.cut();
         if cut == network.applied {
@@ -86,7 +86,7 @@ impl World {
         self.apply_cuts();
     }
 
-    pub(super) fn with_host<T: Default>(
+    pub(crate) fn with_host<T: Default>(
         &self,
         node: NodeId,
         act: impl FnOnce(&mut Host) -> T,
@@ -105,26 +105,26 @@ impl World {
 
     /// Disconnects a host before it is killed, because a host that is down does not answer, not
     /// even with a refused connection.
-    pub(super) fn kill_host(&self, node: NodeId) -> bool {
+    pub(crate) fn kill_host(&self, node: NodeId) -> bool {
         self.set_silent(node, true);
         self.kill(node, Process::Host)
     }
 
     /// Ends a run. All hosts are disconnected at one instant, or the last ones to die could decide
     /// something after the rows and the events were counted.
-    pub(super) fn kill_all_hosts(&self) {
+    pub(crate) fn kill_all_hosts(&self) {
         self.kill_hosts(&self.all_hosts());
     }
 
     /// Disconnects these hosts at one instant, and kills them.
-    pub(super) fn kill_hosts(&self, hosts: &[NodeId]) {
+    pub(crate) fn kill_hosts(&self, hosts: &[NodeId]) {
         lock(&self.network).silent.extend(hosts);
         for node in hosts {
             self.kill_host(*node);
         }
     }
 
-    pub(super) fn kill(&self, node: NodeId, process: Process) -> bool {
+    pub(crate) fn kill(&self, node: NodeId, process: Process) -> bool {
         let has_stalled_disk =
             self.with_host(node, |host| Some(host.has_stalled_disk())).unwrap_or_default();
         if has_stalled_disk && process != Process::Postgres {
@@ -172,14 +172,14 @@ impl World {
     }
 
     /// Changes the state of a host's disks.
-    pub(super) fn with_disks(&self, node: NodeId, act: impl FnOnce(&mut Disks) -> io::Result<()>) {
+    pub(crate) fn with_disks(&self, node: NodeId, act: impl FnOnce(&mut Disks) -> io::Result<()>) {
         let done = self.with_host(node, |host| Some(host.with_disks(act)));
         if let Some(Err(error)) = done {
             self.laboratory_error(&format!("cannot apply a disk fault to {node}: {error}"));
         }
     }
 
-    pub(super) fn start_host(&self, node: NodeId) {
+    pub(crate) fn start_host(&self, node: NodeId) {
         if let Some(Err(error)) = self.with_host(node, |host| Some(host.drop_unsent_data())) {
             self.laboratory_error(&format!("cannot close the connections of {node}: {error}"));
         }

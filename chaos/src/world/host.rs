@@ -36,17 +36,17 @@ impl Service {
 
 /// The memory and processor time that processes use on one host.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct ResourceUse {
+pub(crate) struct ResourceUse {
     /// Resident memory in bytes.
-    pub(super) resident_bytes: u64,
+    pub(crate) resident_bytes: u64,
     /// Processor time since the processes started.
-    pub(super) cpu_time: Duration,
+    pub(crate) cpu_time: Duration,
 }
 
 /// A host.
-pub(super) struct Host {
-    pub(super) node: NodeId,
-    pub(super) namespace: Arc<Namespace>,
+pub(crate) struct Host {
+    pub(crate) node: NodeId,
+    pub(crate) namespace: Arc<Namespace>,
     cluster: Arc<dyn ClusterUnderTest>,
     /// Its own disks, if the scenario breaks disks.
     disks: Option<Disks>,
@@ -56,14 +56,14 @@ pub(super) struct Host {
     kept_down: BTreeMap<Process, bool>,
     /// How many faults freeze each process, and since when the whole host is frozen.
     freezes: BTreeMap<Process, u32>,
-    pub(super) frozen_since: Option<Duration>,
+    pub(crate) frozen_since: Option<Duration>,
     /// The host is lost for good.
-    pub(super) destroyed: bool,
+    pub(crate) destroyed: bool,
 }
 
 impl Host {
     /// A host on which nothing runs yet.
-    pub(super) fn new(
+    pub(crate) fn new(
         node: NodeId,
         namespace: Namespace,
         disks: Option<Disks>,
@@ -83,7 +83,7 @@ impl Host {
     }
 
     /// Starts the services that do not run.
-    pub(super) fn start(&mut self) -> io::Result<()> {
+    pub(crate) fn start(&mut self) -> io::Result<()> {
         if self.destroyed {
             return Ok(());
         }
@@ -102,7 +102,7 @@ impl Host {
 
     /// Does what a service manager does: restarts services that have ended by themselves. Also
     /// kills a guard that a fault keeps down, because the node starts it again.
-    pub(super) fn supervise(&mut self, now: Duration) -> io::Result<()> {
+    pub(crate) fn supervise(&mut self, now: Duration) -> io::Result<()> {
         if self.is_kept_down(Process::Guard) {
             self.signal(Process::Guard, Signal::KILL);
         }
@@ -120,22 +120,22 @@ impl Host {
         if due { self.start() } else { Ok(()) }
     }
 
-    pub(super) fn is_kept_down(&self, process: Process) -> bool {
+    pub(crate) fn is_kept_down(&self, process: Process) -> bool {
         self.kept_down.get(&process).copied().unwrap_or_default()
     }
 
     /// Whether the node's disk stalls. The disk is released for a moment when a process is killed.
-    pub(super) fn has_stalled_disk(&self) -> bool {
+    pub(crate) fn has_stalled_disk(&self) -> bool {
         self.disks.as_ref().is_some_and(|disks| disks.store.is_stalled())
     }
 
     /// Whether the server's disk is full.
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.disks.as_ref().is_some_and(|disks| disks.data.is_full())
     }
 
     /// Kills a process, or all of them for `Host`. Returns whether there was one.
-    pub(super) fn crash(&mut self, process: Process) -> io::Result<bool> {
+    pub(crate) fn crash(&mut self, process: Process) -> io::Result<bool> {
         // A process that waits for a stalled disk cannot be killed, so the disk is released for
         // that moment. PostgreSQL has nothing on the node's disk except its server log.
         let disks = if process == Process::Postgres { None } else { self.disks.take() };
@@ -176,7 +176,7 @@ impl Host {
 
     /// Drops what the killed processes had sent and nobody has received. A host that loses power
     /// forgets it, but the shared kernel would send it again when the host is back.
-    pub(super) fn drop_unsent_data(&self) -> io::Result<()> {
+    pub(crate) fn drop_unsent_data(&self) -> io::Result<()> {
         let mut ss = Command::new("ss");
         ss.args(["--kill", "--tcp", "state", "fin-wait-1"]);
         ss.stdout(Stdio::null()).stderr(Stdio::null());
@@ -184,7 +184,7 @@ impl Host {
     }
 
     /// Ends the fault that keeps a process down, and starts the process again.
-    pub(super) fn restart(&mut self, process: Process) -> io::Result<()> {
+    pub(crate) fn restart(&mut self, process: Process) -> io::Result<()> {
         self.kept_down.insert(process, false);
         match process {
             // The node starts its guard and its PostgreSQL.
@@ -194,7 +194,7 @@ impl Host {
     }
 
     /// Freezes a process, or everything for `Host`. Returns whether there was one.
-    pub(super) fn pause(&mut self, process: Process, now: Duration) -> bool {
+    pub(crate) fn pause(&mut self, process: Process, now: Duration) -> bool {
         *self.freezes.entry(process).or_default() += 1;
         if process == Process::Host {
             self.frozen_since.get_or_insert(now);
@@ -207,7 +207,7 @@ impl Host {
     }
 
     /// Ends one freeze. If the whole host thaws with it, returns since when it was frozen.
-    pub(super) fn resume(&mut self, process: Process) -> Option<Duration> {
+    pub(crate) fn resume(&mut self, process: Process) -> Option<Duration> {
         let count = self.freezes.entry(process).or_default();
         *count = count.saturating_sub(1);
         if *count > 0 {
@@ -226,7 +226,7 @@ impl Host {
     }
 
     /// Changes the state of the host's disks.
-    pub(super) fn with_disks(
+    pub(crate) fn with_disks(
         &mut self,
         act: impl FnOnce(&mut Disks) -> io::Result<()>,
     ) -> io::Result<()> {
@@ -237,12 +237,12 @@ impl Host {
     }
 
     /// Ends all disk faults.
-    pub(super) fn heal_disks(&mut self) -> io::Result<()> {
+    pub(crate) fn heal_disks(&mut self) -> io::Result<()> {
         self.disks.as_mut().map_or(Ok(()), Disks::heal)
     }
 
     /// Ends all freezes.
-    pub(super) fn resume_all(&mut self) -> Option<Duration> {
+    pub(crate) fn resume_all(&mut self) -> Option<Duration> {
         self.freezes.clear();
         self.resume(Process::Host)
     }
@@ -261,7 +261,7 @@ impl Host {
     }
 
     /// All processes of the host, and what each one is.
-    pub(super) fn processes(&self) -> Vec<(i32, Option<Process>)> {
+    pub(crate) fn processes(&self) -> Vec<(i32, Option<Process>)> {
         let kind = |pid: &i32| {
             let line = Pid::from_raw(*pid).map(command_line).unwrap_or_default();
             let arguments: Vec<String> = line
@@ -275,7 +275,7 @@ impl Host {
     }
 
     /// What the node and its guard use, and what the node's other services use.
-    pub(super) fn resource_use(&self) -> [ResourceUse; 2] {
+    pub(crate) fn resource_use(&self) -> [ResourceUse; 2] {
         let mut resource_use = [ResourceUse::default(); 2];
         for (pid, kind) in self.processes() {
             let index = match kind {
@@ -291,7 +291,7 @@ impl Host {
     }
 
     /// PostgreSQL's first process, if it runs.
-    pub(super) fn postmaster(&self) -> Option<Pid> {
+    pub(crate) fn postmaster(&self) -> Option<Pid> {
         let file = self.cluster.data_dir(self.node).join("postmaster.pid");
         let first: i32 = fs::read_to_string(file).ok()?.lines().next()?.parse().ok()?;
         processes_in(self.namespace.inode).contains(&first).then(|| Pid::from_raw(first))?
@@ -299,7 +299,7 @@ impl Host {
 }
 
 /// What a process uses, according to `/proc`.
-pub(super) fn resource_use_of(pid: i32) -> Option<ResourceUse> {
+pub(crate) fn resource_use_of(pid: i32) -> Option<ResourceUse> {
     /// `getconf PAGESIZE` and `getconf CLK_TCK` on all hosts that this runs on.
     const PAGE: u64 = 4_096;
     const TICKS: u64 = 100;

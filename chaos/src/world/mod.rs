@@ -6,18 +6,13 @@
 //! no fault cuts off see more than any client: a writer at the private socket of every server, and
 //! the files on disk.
 
-mod bench;
-mod clients;
-mod evidence;
-mod explore;
+pub(crate) mod clients;
+pub(crate) mod evidence;
 mod faults;
-mod host;
-mod leases;
-mod lost_rows;
-mod monitor;
+pub(crate) mod host;
+pub(crate) mod monitor;
 mod operator;
-mod sql;
-mod verdict;
+pub(crate) mod sql;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -38,7 +33,7 @@ use tokio::time::sleep;
 
 use crate::cluster_under_test::{self, ClusterKind, ClusterSetup, ClusterUnderTest};
 use crate::lab::{Disks, Lab, LabName, LinkKind};
-use crate::slack;
+use crate::{slack, verdict};
 
 use clients::Network;
 use evidence::Evidence;
@@ -46,19 +41,16 @@ use faults::NetworkFaults;
 use host::Host;
 use monitor::{MonitorState, ReplayTarget};
 
-pub use bench::run_trial;
-pub use explore::explore;
-
 /// The name of the violation when the lab itself did not work.
-const LABORATORY: &str = "laboratory";
+pub(crate) const LABORATORY: &str = "laboratory";
 /// How long the cluster may take until it has a primary and all standbys stream.
 const READY_LIMIT: Duration = Duration::from_secs(60);
 /// How long the recovery may take after all faults were healed; the same as in the simulator.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
+pub(crate) const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 /// How long the cluster keeps running after it has recovered, before the rows are counted.
 const EPILOGUE: Duration = Duration::from_secs(1);
 /// How often a condition is checked again.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the nodes are checked, as a service manager does.
 const SERVICE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -92,17 +84,17 @@ pub struct Options {
 }
 
 /// The state of a run.
-struct World {
-    plan: Plan,
+pub(crate) struct World {
+    pub(crate) plan: Plan,
     started: Instant,
-    streams: Streams,
-    lab: Lab,
-    cluster: Arc<dyn ClusterUnderTest>,
-    hosts: Mutex<BTreeMap<NodeId, Host>>,
+    pub(crate) streams: Streams,
+    pub(crate) lab: Lab,
+    pub(crate) cluster: Arc<dyn ClusterUnderTest>,
+    pub(crate) hosts: Mutex<BTreeMap<NodeId, Host>>,
     network: Mutex<NetworkFaults>,
-    monitor: Mutex<MonitorState>,
-    evidence: Mutex<Evidence>,
-    clients_began: Mutex<Duration>,
+    pub(crate) monitor: Mutex<MonitorState>,
+    pub(crate) evidence: Mutex<Evidence>,
+    pub(crate) clients_began: Mutex<Duration>,
     /// The same by the wall clock. It is computed once, so that a repeated order has the same time.
     wall_began: OnceLock<UnixTime>,
     /// How many active faults hang the PostgreSQL of each member.
@@ -127,7 +119,7 @@ pub fn run(plan: &Plan, number: u32, options: &Options) -> io::Result<Outcome> {
 
 /// Removes the lab when a run ends, however it ends. Tasks that still hold the world run in one of
 /// the lab's namespaces, and end with them.
-struct OwnedWorld(Arc<World>);
+pub(crate) struct OwnedWorld(pub(crate) Arc<World>);
 
 impl Drop for OwnedWorld {
     fn drop(&mut self) {
@@ -139,7 +131,7 @@ impl Drop for OwnedWorld {
 }
 
 impl World {
-    fn build(
+    pub(crate) fn build(
         plan: &Plan,
         number: u32,
         options: &Options,
@@ -155,7 +147,12 @@ impl World {
         Ok(owned)
     }
 
-    fn without_hosts(plan: &Plan, lab: Lab, kind: &ClusterKind, registers: bool) -> OwnedWorld {
+    pub(crate) fn without_hosts(
+        plan: &Plan,
+        lab: Lab,
+        kind: &ClusterKind,
+        registers: bool,
+    ) -> OwnedWorld {
         let cluster = cluster_under_test::build(&lab.folder(), kind, plan);
         let world = Arc::new_cyclic(|weak_self| Self {
             plan: plan.clone(),
@@ -185,28 +182,28 @@ impl World {
     }
 
     /// True time: since the lab was built.
-    fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
     /// What the wall clock showed when the lab was built.
-    fn wall_at_start(&self) -> Duration {
+    pub(crate) fn wall_at_start(&self) -> Duration {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         now.saturating_sub(self.now())
     }
 
-    fn add_note(&self, line: String) {
+    pub(crate) fn add_note(&self, line: String) {
         let at = self.now();
         lock(&self.evidence).notes.push((at, line));
     }
 
-    fn report_violation(&self, invariant: &str, what: String) {
+    pub(crate) fn report_violation(&self, invariant: &str, what: String) {
         let at = PlanTime::of(self.now(), *lock(&self.clients_began));
         lock(&self.evidence).violations.push(Violation { invariant: invariant.into(), at, what });
     }
 
     /// Records that the lab itself did not work, so that the run proves nothing.
-    fn laboratory_error(&self, what: &str) {
+    pub(crate) fn laboratory_error(&self, what: &str) {
         self.report_violation(LABORATORY, what.to_owned());
     }
 
@@ -220,7 +217,12 @@ impl World {
     }
 
     /// Creates a host on which nothing runs yet, and begins to monitor it.
-    fn create_host(&self, node: NodeId, joining: bool, has_disks: bool) -> io::Result<()> {
+    pub(crate) fn create_host(
+        &self,
+        node: NodeId,
+        joining: bool,
+        has_disks: bool,
+    ) -> io::Result<()> {
         self.cluster.prepare_host(node, joining)?;
         let namespace = self.lab.host_namespace(node)?;
         let disks = has_disks.then(|| self.disks_of(node)).transpose()?;
@@ -313,7 +315,7 @@ impl World {
     }
 
     /// The log files of these hosts: name and content.
-    fn logs(&self, hosts: impl Iterator<Item = NodeId>) -> Vec<(String, Vec<u8>)> {
+    pub(crate) fn logs(&self, hosts: impl Iterator<Item = NodeId>) -> Vec<(String, Vec<u8>)> {
         let logs = hosts.flat_map(|node| {
             let folder = self.cluster.folder(node);
             let files = [
@@ -329,11 +331,11 @@ impl World {
         logs.collect()
     }
 
-    fn all_hosts(&self) -> Vec<NodeId> {
+    pub(crate) fn all_hosts(&self) -> Vec<NodeId> {
         lock(&self.hosts).keys().copied().collect()
     }
 
-    async fn restart_services(self: Arc<Self>) {
+    pub(crate) async fn restart_services(self: Arc<Self>) {
         loop {
             sleep(SERVICE_POLL_INTERVAL).await;
             let now = self.now();
@@ -353,7 +355,7 @@ impl World {
     }
 
     /// Waits until there is a primary with the clients' tables, and all standbys stream from it.
-    async fn wait_until_ready(&self) -> Result<(), String> {
+    pub(crate) async fn wait_until_ready(&self) -> Result<(), String> {
         let limit = self.now() + READY_LIMIT;
         let mut why = String::from("no member became primary");
         let (mut tables_exist, mut target) = (false, ReplayTarget::default());
@@ -397,7 +399,7 @@ impl World {
         session.ask(tables).await.map(|_| ())
     }
 
-    fn start_clients(self: &Arc<Self>, clients: &Workload, tries_next_member: bool) {
+    pub(crate) fn start_clients(self: &Arc<Self>, clients: &Workload, tries_next_member: bool) {
         let hosts = self.plan.servers_of_clients();
         let delayed = LinkKind::of(&self.plan) == LinkKind::Relayed;
         for mut plan in ClientPlan::all(&self.plan.workload) {
@@ -434,7 +436,7 @@ impl World {
     }
 
     /// Waits until the cluster has recovered. Returns what is still missing when the time is over.
-    async fn wait_for_recovery(&self, limit: Duration) -> Option<String> {
+    pub(crate) async fn wait_for_recovery(&self, limit: Duration) -> Option<String> {
         let until = self.now() + limit;
         let mut target = ReplayTarget::default();
         loop {
@@ -449,7 +451,7 @@ impl World {
         }
     }
 
-    async fn wait_for_orders(&self) {
+    pub(crate) async fn wait_for_orders(&self) {
         while self.has_pending_orders() {
             sleep(POLL_INTERVAL).await;
         }

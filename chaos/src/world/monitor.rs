@@ -27,13 +27,13 @@ const ACK_VALID_FOR: Duration = Duration::from_millis(800);
 
 /// The latest observations.
 #[derive(Debug, Default)]
-pub(super) struct MonitorState {
+pub(crate) struct MonitorState {
     views: BTreeMap<NodeId, (Duration, ClusterView)>,
     replication: Option<ReplicationStatus>,
     /// Monitoring has ended.
     stopped: bool,
     /// The cluster has recovered from all faults.
-    pub(super) recovered: bool,
+    pub(crate) recovered: bool,
 }
 
 /// The standbys that stream from a primary, and their replay LSNs.
@@ -54,7 +54,7 @@ struct ReplayPositions {
 /// The LSN up to which all standbys have to replay: the end of the primary's WAL when it was first
 /// asked. A new primary gets a new target.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ReplayTarget(Option<(NodeId, Lsn)>);
+pub(crate) struct ReplayTarget(Option<(NodeId, Lsn)>);
 
 impl ReplayTarget {
     fn with(&mut self, replication: &ReplicationStatus) -> Lsn {
@@ -68,26 +68,26 @@ impl ReplayTarget {
 
 /// The final primary, with all its rows.
 #[derive(Clone, Debug)]
-pub(super) struct FinalRows {
-    pub(super) node: NodeId,
-    pub(super) rows: Vec<(Row, Timeline)>,
+pub(crate) struct FinalRows {
+    pub(crate) node: NodeId,
+    pub(crate) rows: Vec<(Row, Timeline)>,
     /// The cluster's history in the event log.
-    pub(super) events: Vec<Row>,
+    pub(crate) events: Vec<Row>,
 }
 
 impl World {
     /// Ends all monitoring queries and side writes, so that only the cluster's own work is
     /// measured.
-    pub(super) fn stop_monitoring(&self) {
+    pub(crate) fn stop_monitoring(&self) {
         lock(&self.monitor).stopped = true;
     }
 
-    pub(super) fn is_monitoring_stopped(&self) -> bool {
+    pub(crate) fn is_monitoring_stopped(&self) -> bool {
         lock(&self.monitor).stopped
     }
 
     /// Asks a member for its view of the cluster again and again.
-    pub(super) async fn poll_member(self: Arc<Self>, node: NodeId) {
+    pub(crate) async fn poll_member(self: Arc<Self>, node: NodeId) {
         loop {
             sleep(POLL_INTERVAL).await;
             if self.is_monitoring_stopped() {
@@ -106,7 +106,7 @@ impl World {
     }
 
     /// Asks the primary which standbys stream from it, again and again.
-    pub(super) async fn poll_replication(self: Arc<Self>) {
+    pub(crate) async fn poll_replication(self: Arc<Self>) {
         let mut kept = None;
         loop {
             sleep(POLL_INTERVAL).await;
@@ -183,12 +183,12 @@ impl World {
     }
 
     /// The primary according to the members.
-    pub(super) fn reported_primary(&self) -> Option<NodeId> {
+    pub(crate) fn reported_primary(&self) -> Option<NodeId> {
         self.view()?.primary
     }
 
     /// The server that acknowledged the latest commit, to a client or a side writer.
-    pub(super) fn primary(&self) -> Option<NodeId> {
+    pub(crate) fn primary(&self) -> Option<NodeId> {
         let evidence = lock(&self.evidence);
         let newest_ack =
             evidence.acks.iter().rev().take(64).max_by_key(|ack| (ack.timeline, ack.at));
@@ -198,7 +198,7 @@ impl World {
     }
 
     /// The Raft leader.
-    pub(super) fn leader(&self) -> Option<NodeId> {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
         let now = self.now();
         let monitor = lock(&self.monitor);
         let recent = monitor.views.values().filter(|(at, _)| *at + VIEW_VALID_FOR > now);
@@ -208,20 +208,20 @@ impl World {
     }
 
     /// The members that were last reported, and whether each keeps data.
-    pub(super) fn members(&self) -> BTreeMap<NodeId, bool> {
+    pub(crate) fn members(&self) -> BTreeMap<NodeId, bool> {
         let monitor = lock(&self.monitor);
         let newest = monitor.views.values().max_by_key(|(at, view)| (view.epoch, *at));
         newest.map(|(_, view)| view.members.clone()).unwrap_or_default()
     }
 
-    pub(super) fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused(&self) -> bool {
         self.view().is_some_and(|view| view.paused)
     }
 
     /// Why the cluster has not recovered yet. It has once one server acknowledges writes, all
     /// others stream from it and have replayed the WAL that existed when this was first asked, and
     /// the Raft leader is another member.
-    pub(super) fn recovery_obstacle(&self, target: &mut ReplayTarget) -> Option<String> {
+    pub(crate) fn recovery_obstacle(&self, target: &mut ReplayTarget) -> Option<String> {
         let now = self.now();
         let Some(primary) = self.primary() else {
             return Some("no server acknowledges writes".into());
@@ -276,7 +276,7 @@ impl World {
     }
 
     /// Which server has other parameters than the members agreed on.
-    pub(super) async fn parameter_mismatch(&self) -> Option<String> {
+    pub(crate) async fn parameter_mismatch(&self) -> Option<String> {
         // No other member has applied more of the Raft log than the leader.
         let Some(leader) = self.leader().or_else(|| self.primary()) else {
             return Some("there is no Raft leader".into());
@@ -320,7 +320,7 @@ impl World {
     }
 
     /// The number of rewinds and base backups on all hosts.
-    pub(super) fn program_counts(&self) -> ProgramCounts {
+    pub(crate) fn program_counts(&self) -> ProgramCounts {
         let hosts = self.all_hosts().into_iter();
         hosts.fold(ProgramCounts::default(), |sum, node| {
             let counts = Programs::of(&self.cluster.folder(node)).counts();
@@ -332,7 +332,7 @@ impl World {
     }
 
     /// Counts the rows of the final primary.
-    pub(super) async fn final_rows(&self) -> Option<FinalRows> {
+    pub(crate) async fn final_rows(&self) -> Option<FinalRows> {
         if !lock(&self.monitor).recovered {
             return None;
         }

@@ -23,12 +23,12 @@ const ASK_INTERVAL: Duration = Duration::from_millis(400);
 const ORDER_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl World {
-    pub(super) fn has_pending_orders(&self) -> bool {
+    pub(crate) fn has_pending_orders(&self) -> bool {
         *lock(&self.pending_orders) > 0
     }
 
     /// Sends an order this many times under one ID, and follows each of them in a task of its own.
-    pub(super) fn give_order(
+    pub(crate) fn give_order(
         self: Arc<Self>,
         order: Order,
         answer: Answer,
@@ -58,7 +58,7 @@ impl World {
     }
 
     /// Adds the new member, and then removes the old one that it replaces.
-    pub(super) fn replace_member(self: Arc<Self>, old: NodeId, new: NodeId) {
+    pub(crate) fn replace_member(self: Arc<Self>, old: NodeId, new: NodeId) {
         if old == new {
             let back = self.with_host(old, |_| Some(()));
             debug_assert!(back.is_none(), "a destroyed host has no processes");

@@ -28,7 +28,7 @@ const READ_QUERY: &str = "select case when pg_is_in_recovery() then null \
 
 /// An open session. Dropping it closes the connection, whatever is running.
 #[derive(Debug)]
-pub(super) struct PostgresSession {
+pub(crate) struct PostgresSession {
     client: Client,
     connection_task: AbortHandle,
 }
@@ -41,27 +41,27 @@ impl Drop for PostgresSession {
 
 /// What a server returned for a committed row.
 #[derive(Clone, Debug)]
-pub(super) struct CommitInfo {
-    pub(super) timeline: Timeline,
-    pub(super) lsn: Lsn,
-    pub(super) sync: SyncStandbys,
+pub(crate) struct CommitInfo {
+    pub(crate) timeline: Timeline,
+    pub(crate) lsn: Lsn,
+    pub(crate) sync: SyncStandbys,
     /// The previous content of the register, if it was asked for and there was any.
-    pub(super) found: Option<Row>,
+    pub(crate) found: Option<Row>,
 }
 
 /// The newest rows that a primary returned to a reader.
 #[derive(Clone, Debug)]
-pub(super) struct NewestRows {
-    pub(super) timeline: Timeline,
+pub(crate) struct NewestRows {
+    pub(crate) timeline: Timeline,
     /// The current synchronous standbys.
-    pub(super) sync: SyncStandbys,
+    pub(crate) sync: SyncStandbys,
     /// The newest rows, and whether the commit of each one waited for a standby.
-    pub(super) rows: Vec<UnacknowledgedRow>,
+    pub(crate) rows: Vec<UnacknowledgedRow>,
 }
 
 /// Why a commit was not acknowledged.
 #[derive(Clone, Debug)]
-pub(super) enum WriteError {
+pub(crate) enum WriteError {
     /// The server refused the write.
     Refused,
     /// The outcome is unknown.
@@ -71,7 +71,7 @@ pub(super) enum WriteError {
 impl PostgresSession {
     /// Connects from one address of the lab to a server at another one. With `notices_lost_host`,
     /// the session ends when the server's host has been silent for a few seconds.
-    pub(super) async fn over_network(
+    pub(crate) async fn over_network(
         from: Ipv4Addr,
         to: Ipv4Addr,
         port: u16,
@@ -90,7 +90,7 @@ impl PostgresSession {
     }
 
     /// Connects through the private socket, which no network fault cuts.
-    pub(super) async fn at(
+    pub(crate) async fn at(
         socket: &(std::path::PathBuf, u16),
         who: &Credentials,
         database: &str,
@@ -113,17 +113,17 @@ impl PostgresSession {
         Ok(Self { client, connection_task: connection_task.abort_handle() })
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.client.is_closed()
     }
 
     /// Commits a row.
-    pub(super) async fn write(&self, row: Row) -> Result<CommitInfo, WriteError> {
+    pub(crate) async fn write(&self, row: Row) -> Result<CommitInfo, WriteError> {
         self.commit("", row).await
     }
 
     /// Commits a row, and writes it into the register in the same transaction.
-    pub(super) async fn swap(&self, row: Row) -> Result<CommitInfo, WriteError> {
+    pub(crate) async fn swap(&self, row: Row) -> Result<CommitInfo, WriteError> {
         let Row { client, number } = row;
         let swap = format!(
             "select writer, number from register for update; \
@@ -161,7 +161,7 @@ impl PostgresSession {
     }
 
     /// The rows of an answer, as texts.
-    pub(super) async fn ask(&self, question: &str) -> Result<Vec<Vec<Option<String>>>, String> {
+    pub(crate) async fn ask(&self, question: &str) -> Result<Vec<Vec<Option<String>>>, String> {
         let messages =
             self.client.simple_query(question).await.map_err(|error| error.to_string())?;
         let texts = |row: &SimpleQueryRow| {
@@ -172,7 +172,7 @@ impl PostgresSession {
 
     /// The newest rows of a primary. `None` on any other server, whose rows are not promised to
     /// anyone.
-    pub(super) async fn read(&self) -> Result<Option<NewestRows>, String> {
+    pub(crate) async fn read(&self) -> Result<Option<NewestRows>, String> {
         let answer = self.ask(READ_QUERY).await?;
         let mut newest = None;
         for row in answer {
@@ -197,13 +197,13 @@ impl PostgresSession {
     }
 
     /// Whether the server accepts writes, checked as `target_session_attrs=read-write` does.
-    pub(super) async fn is_writable(&self) -> bool {
+    pub(crate) async fn is_writable(&self) -> bool {
         let answer = self.ask("show transaction_read_only").await.unwrap_or_default();
         answer.first().and_then(|row| row.first()).is_some_and(|it| it.as_deref() == Some("off"))
     }
 
     /// All rows, with the timeline on which each was written.
-    pub(super) async fn rows(&self) -> Result<Vec<(Row, Timeline)>, String> {
+    pub(crate) async fn rows(&self) -> Result<Vec<(Row, Timeline)>, String> {
         let answer = self.ask("select writer, number, wal from written").await?;
         let rows = answer.into_iter().map(|row| {
             let mut columns = row.iter().flatten();
@@ -253,11 +253,11 @@ fn write_error(error: &tokio_postgres::Error) -> WriteError {
 }
 
 /// The timeline in the name of a WAL segment.
-pub(super) fn timeline_of(wal: &str) -> Option<Timeline> {
+pub(crate) fn timeline_of(wal: &str) -> Option<Timeline> {
     u32::from_str_radix(wal.get(..8)?, 16).ok().map(Timeline)
 }
 
-pub(super) fn parse_lsn(text: &str) -> Option<Lsn> {
+pub(crate) fn parse_lsn(text: &str) -> Option<Lsn> {
     let (high, low) = text.split_once('/')?;
     let part = |text| u64::from_str_radix(text, 16).ok();
     Some(Lsn((part(high)? << 32) | part(low)?))

@@ -1,5 +1,5 @@
 //! **R3 the invariants hold**: one writer, no acknowledged row lost in `quorum-sync` mode, nothing
-//! destroyed. The simulator's oracle checks them, as in a scenario (`world/verdict.rs`).
+//! destroyed. The simulator's oracle checks them, as in a scenario (`verdict`).
 
 use crate::explore::action::Effect;
 use crate::explore::record::Record;

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::super::monitor::ReplayTarget;
 use super::Explorer;
 use super::scripts::Context;
 use crate::explore::action::Actor;
 use crate::explore::status::{self, Promise};
+use crate::world::monitor::ReplayTarget;
 
 /// How long the cluster has to heal, and again after each command; as long as in a scenario.
-const HEAL_LIMIT: Duration = super::super::RECOVERY_LIMIT;
+const HEAL_LIMIT: Duration = crate::world::RECOVERY_LIMIT;
 /// How long a person would let the cluster try by itself before running a command.
 const PATIENCE: Duration = Duration::from_secs(15);
 /// More commands than these are no help to a person.

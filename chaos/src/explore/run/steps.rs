@@ -9,7 +9,6 @@ use sim::scenario::Process;
 use sim::streams::lock;
 use tokio::time::sleep;
 
-use super::super::host::Host;
 use super::Explorer;
 use super::copies::boot_copy;
 use super::scripts::{Context, Script};
@@ -17,6 +16,7 @@ use crate::explore::action::{Action, Effect, Injection, Place};
 use crate::explore::plan::Step;
 use crate::explore::record::FailedCheck;
 use crate::lab::DiskSpeed;
+use crate::world::host::Host;
 
 /// An action that was done to one member.
 pub(super) struct Done<'a> {

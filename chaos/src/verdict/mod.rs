@@ -6,6 +6,9 @@
 //! rows, and what was acknowledged. Leases cannot be seen from outside; `leases` derives when they
 //! ended.
 
+mod leases;
+mod lost_rows;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,13 +26,13 @@ use sim::scenario::{Overlap, Plan};
 use sim::streams::lock;
 use sim::workload::{Anomaly, Consistency, Workload, check_final_rows, find_anomalies};
 
-use super::evidence::{Ack, FrozenHost, LeaderReport, RowsRead, correct_delayed_answers};
-use super::monitor::FinalRows;
-use super::{World, leases, lost_rows};
 use crate::cluster_under_test::{AppliedEntry, RaftHistory};
 use crate::lab::LinkKind;
 use crate::requirements::has_commit_fence;
 use crate::slack;
+use crate::world::evidence::{Ack, FrozenHost, LeaderReport, RowsRead, correct_delayed_answers};
+use crate::world::monitor::FinalRows;
+use crate::world::{LABORATORY, World};
 
 /// Something that happened. Of two events at the same time the earlier variant comes first.
 #[derive(Clone, Debug)]
@@ -48,18 +51,18 @@ enum Event {
 
 /// An epoch whose elected primary was promoted.
 #[derive(Clone, Debug)]
-pub(super) struct PrimaryEpoch {
-    pub(super) epoch: Epoch,
-    pub(super) primary: NodeId,
-    pub(super) origin: TimelineOrigin,
-    pub(super) elected_at: Duration,
-    pub(super) promoted_at: Duration,
-    pub(super) history: Vec<TimelineOrigin>,
-    pub(super) system_id: SystemId,
+pub(crate) struct PrimaryEpoch {
+    pub(crate) epoch: Epoch,
+    pub(crate) primary: NodeId,
+    pub(crate) origin: TimelineOrigin,
+    pub(crate) elected_at: Duration,
+    pub(crate) promoted_at: Duration,
+    pub(crate) history: Vec<TimelineOrigin>,
+    pub(crate) system_id: SystemId,
 }
 
 /// The plan with the tolerances for a real host.
-pub(super) fn with_slack(plan: &Plan) -> Plan {
+pub(crate) fn with_slack(plan: &Plan) -> Plan {
     let mut plan = plan.clone();
     let expect = &mut plan.expect;
     for bound in [&mut expect.writable_within, &mut expect.writable_after].into_iter().flatten() {
@@ -76,7 +79,7 @@ pub(super) fn with_slack(plan: &Plan) -> Plan {
 }
 
 /// Judges the run, and completes the measured values.
-pub(super) async fn judge(
+pub(crate) async fn judge(
     world: &World,
     clients: &Workload,
     measured: &mut Measured,
@@ -95,7 +98,7 @@ pub(super) async fn judge(
     let RaftHistory { entries, violations } = match recorded.await {
         Ok(record) => record,
         Err(why) => {
-            report(super::LABORATORY, why);
+            report(LABORATORY, why);
             return found;
         }
     };

@@ -18,11 +18,11 @@ use sim::scenario::Process;
 use sim::streams::lock;
 use tokio::time::{sleep, timeout};
 
-use super::super::World;
-use super::super::host::resource_use_of;
-use super::super::sql::{PostgresSession, WriteError};
 use crate::explore::record::{Span, Usage};
 use crate::lab::address;
+use crate::world::World;
+use crate::world::host::resource_use_of;
+use crate::world::sql::{PostgresSession, WriteError};
 
 /// These two intervals make up `record::RESOLUTION`.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);

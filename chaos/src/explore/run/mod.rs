@@ -23,7 +23,6 @@ use sim::streams::lock;
 use sim::workload::Workload;
 use tokio::time::sleep;
 
-use super::{LABORATORY, POLL_INTERVAL, World, verdict};
 use crate::cluster_under_test::{ClusterKind, LogDetail};
 use crate::explore::action::{Action, Effect};
 use crate::explore::plan::{CHANCES, Step};
@@ -31,6 +30,8 @@ use crate::explore::record::{Record, Round, Span, longest_gap};
 use crate::explore::status::Promise;
 use crate::explore::{Catalog, Exploration, Observed, rules};
 use crate::lab::{Lab, LabName, LinkKind, Namespace};
+use crate::verdict;
+use crate::world::{LABORATORY, POLL_INTERVAL, World};
 
 use gauges::Gauges;
 use scripts::Context;
@@ -70,7 +71,7 @@ struct Explorer<'a> {
 }
 
 /// Runs a plan with this program of a node. `number` distinguishes the runs of this process.
-pub fn explore(
+pub(super) fn explore(
     plan: &Exploration,
     catalog: &Catalog,
     number: u32,

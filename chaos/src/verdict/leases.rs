@@ -12,9 +12,9 @@ use pg_replica_protocol::control::{Applied, Command, FencingProof};
 use pg_replica_protocol::ids::{Epoch, NodeId};
 use sim::record::facts::{Acknowledged, Row};
 
-use super::evidence::FrozenHost;
-use super::verdict::PrimaryEpoch;
+use super::PrimaryEpoch;
 use crate::cluster_under_test::AppliedEntry;
+use crate::world::evidence::FrozenHost;
 
 /// For each epoch: when its primary was elected, which member it was, and what proved that the
 /// previous primary could do no harm.

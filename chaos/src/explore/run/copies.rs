@@ -10,10 +10,10 @@ use sim::env::endpoint::Endpoint;
 use sim::record::facts::Row;
 use tokio::time::{sleep, timeout};
 
-use super::super::World;
-use super::super::host::Host;
-use super::super::sql::PostgresSession;
 use crate::lab::address;
+use crate::world::World;
+use crate::world::host::Host;
+use crate::world::sql::PostgresSession;
 
 /// The number of the first copy's host, and of its client.
 const COPIES: u32 = 100;

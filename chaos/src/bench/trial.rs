@@ -19,12 +19,12 @@ use sim::streams::lock;
 use sim::workload::Workload;
 use tokio::time::sleep;
 
-use super::clients::SIDE_WRITERS;
-use super::evidence::Ack;
-use super::host::ResourceUse;
-use super::{Options, POLL_INTERVAL, World};
 use crate::bench::{Fault, Measurements, Phases};
 use crate::cluster_under_test::{AppliedEntry, ClusterKind};
+use crate::world::clients::SIDE_WRITERS;
+use crate::world::evidence::Ack;
+use crate::world::host::ResourceUse;
+use crate::world::{Options, POLL_INTERVAL, World};
 
 /// The result of a fault is known once the server that took over has served clients for this long,
 /// and no other server has acknowledged anything meanwhile. Then the fault is healed.
@@ -45,7 +45,7 @@ const INTERRUPTED: Duration = Duration::from_millis(300);
 
 /// Runs a trial. Clients write for `warm_up` before the fault. `number` distinguishes the trials of
 /// this process.
-pub fn run_trial(
+pub(super) fn run_trial(
     plan: &Plan,
     fault: Fault,
     warm_up: Duration,

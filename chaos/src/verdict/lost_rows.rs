@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use pg_replica_protocol::ids::{Lsn, NodeId, Timeline};
 use sim::record::facts::Row;
 
-use super::evidence::Ack;
-use super::sql::parse_lsn;
 use crate::cluster_under_test::ClusterUnderTest;
+use crate::world::evidence::Ack;
+use crate::world::sql::parse_lsn;
 
 /// The size of a WAL segment.
 const SEGMENT: u64 = 16 << 20;

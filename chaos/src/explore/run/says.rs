@@ -9,10 +9,10 @@ use serde_json::Value;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::super::World;
 use super::Explorer;
 use super::copies::copy_of;
 use crate::explore::record::FailedCheck;
+use crate::world::World;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
