@@ -15,7 +15,6 @@ use sim::nemesis::FaultInjector;
 use sim::record::facts::Row;
 use sim::report::CLUSTER_NOT_READY;
 use sim::scenario::{Answer, Order, Plan, Process};
-use sim::streams::lock;
 use sim::workload::Workload;
 use tokio::time::sleep;
 
@@ -65,7 +64,7 @@ pub(super) fn run_trial(
             let (members, began) = (world.all_hosts(), world.wall_at_start());
             let history = world.cluster.raft_history(members, BTreeSet::new(), began).await;
             let entries = history.map_err(io::Error::other)?.entries;
-            measurements.phases = phases(&entries, &lock(&world.evidence).acks, fault_at);
+            measurements.phases = phases(&entries, &world.evidence.lock().acks, fault_at);
         }
         Ok(measurements)
     })
@@ -82,7 +81,7 @@ impl World {
         service_task.abort();
         replication_task.abort();
         let measured = measured.map_err(io::Error::other)?;
-        match lock(&self.evidence).violations.first() {
+        match self.evidence.lock().violations.first() {
             Some(broken) => Err(io::Error::other(format!("the lab failed: {}", broken.what))),
             None => Ok(measured),
         }
@@ -94,7 +93,7 @@ impl World {
         warm_up: Duration,
     ) -> Result<Measured, String> {
         self.wait_until_ready().await.map_err(|why| format!("{CLUSTER_NOT_READY}: {why}"))?;
-        *lock(&self.clients_began) = self.now();
+        *self.clients_began.lock() = self.now();
         if fault == Fault::Idle {
             return Ok((self.idle().await?, None));
         }
@@ -118,13 +117,13 @@ impl World {
         self.wait_for_orders().await;
         clients.stop();
         let counted_at = self.now();
-        lock(&self.evidence).counted_at = Some(counted_at);
+        self.evidence.lock().counted_at = Some(counted_at);
         let last = self.primary().ok_or("there is no primary in the end")?;
         let counting = self.rows_of(last).await;
         let rows = counting.map_err(|why| format!("cannot count the rows of {last}: {why}"))?;
         let rows: BTreeSet<Row> = rows.into_iter().map(|(row, _)| row).collect();
         let [node_use, needed] = self.resource_use();
-        let acks = lock(&self.evidence).acks.clone();
+        let acks = self.evidence.lock().acks.clone();
         let (lost, lost_beside) = lost(&acks, &rows);
         let (silent_from, silent_to) = outage(&acks, &rows, fault_at, counted_at);
         let (overlap, late) = overlap(&acks, &rows);
@@ -170,7 +169,7 @@ impl World {
 
     /// The average use per host: of node and guard, and of the node's other services.
     fn resource_use(&self) -> [ResourceUse; 2] {
-        let hosts = lock(&self.hosts);
+        let hosts = self.hosts.lock();
         let mut sum = [ResourceUse::default(); 2];
         for host in hosts.values() {
             for (total, one) in sum.iter_mut().zip(host.resource_use()) {
@@ -239,7 +238,7 @@ impl World {
             if self.serves_again(primary, fault_at, in_place) {
                 let taken_over = self.now();
                 while self.now() < taken_over + AFTERMATH
-                    && !is_settled(&lock(&self.evidence).acks, taken_over)
+                    && !is_settled(&self.evidence.lock().acks, taken_over)
                 {
                     sleep(POLL_INTERVAL).await;
                 }
@@ -249,7 +248,7 @@ impl World {
     }
 
     fn serves_again(&self, primary: NodeId, fault_at: Duration, in_place: bool) -> bool {
-        let evidence = lock(&self.evidence);
+        let evidence = self.evidence.lock();
         let after = || evidence.acks.iter().filter(|ack| ack.at > fault_at);
         let other = after().any(|ack| ack.server != primary);
         let clients = after().filter(|ack| ack.row.client < SIDE_WRITERS).map(|ack| ack.at);

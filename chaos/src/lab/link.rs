@@ -7,15 +7,16 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::future::pending;
 use std::io;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_host::{OsEntropy, priority};
 use pg_replica_node::env::Entropy;
 use sim::env::fabric::LinkFault;
 use sim::scenario::{Fault, LinkFlaw, Plan};
-use sim::streams::{Stream, lock};
+use sim::streams::Stream;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
@@ -152,7 +153,7 @@ impl Relay {
 
     fn delay(&mut self, packet: &[u8]) {
         let fault =
-            direction_of(packet).and_then(|direction| lock(&self.faults).get(&direction).copied());
+            direction_of(packet).and_then(|direction| self.faults.lock().get(&direction).copied());
         let fault = fault.unwrap_or_default();
         let times = if self.random.chance(fault.duplicate) { 2 } else { 1 };
         for _ in 0..times {

@@ -9,11 +9,11 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Child, Command};
-use std::sync::{Mutex, mpsc};
+use std::sync::mpsc;
 use std::thread;
 
+use parking_lot::Mutex;
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
-use sim::streams::lock;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -82,7 +82,7 @@ impl Namespace {
 
     /// Ends the thread, and all its tasks.
     pub fn stop_thread(&self) {
-        drop(lock(&self.stop).take());
+        drop(self.stop.lock().take());
     }
 
     /// Starts a program in the namespace.

@@ -9,10 +9,9 @@ use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use sim::env::fabric::LinkFault;
-use sim::streams::lock;
 
 use super::link::{Faults, LinkKind, RelayedLink};
 use super::namespace::Namespace;
@@ -103,7 +102,7 @@ impl Switch {
         run("ip", &["netns", "add", namespace])?;
         if let Some(faults) = &self.link_faults {
             let link = RelayedLink::create((namespace, "eth0"), (switch, port), faults.clone())?;
-            lock(&self.relayed_links).push(link);
+            self.relayed_links.lock().push(link);
         } else {
             let link =
                 ["-n", switch, "link", "add", "name", port, "type", "veth", "peer", "name", "eth0"];
@@ -122,20 +121,20 @@ impl Switch {
     /// Sets the faults of a direction other than packet loss. The default is none.
     pub fn set_link_fault(&self, direction: Direction, fault: LinkFault) {
         if let Some(faults) = &self.link_faults {
-            lock(faults).insert(direction, fault);
+            faults.lock().insert(direction, fault);
         }
     }
 
     /// Removes these faults from all directions.
     pub fn clear_link_faults(&self) {
         if let Some(faults) = &self.link_faults {
-            lock(faults).clear();
+            faults.lock().clear();
         }
     }
 
     /// Removes the links that this process relays.
     pub(super) fn close_relayed_links(&self) {
-        lock(&self.relayed_links).clear();
+        self.relayed_links.lock().clear();
     }
 
     /// Cuts exactly this from now on.

@@ -23,7 +23,6 @@ use sim::record::facts::{Acknowledged, Fact, FactSink, Row};
 use sim::record::plan_time::PlanTime;
 use sim::report::{Measured, Violation};
 use sim::scenario::{Overlap, Plan};
-use sim::streams::lock;
 use sim::workload::{Anomaly, Consistency, Workload, check_final_rows, find_anomalies};
 
 use crate::cluster_under_test::{AppliedEntry, RaftHistory};
@@ -85,7 +84,7 @@ pub(crate) async fn judge(
     measured: &mut Measured,
     last: Option<FinalRows>,
 ) -> Vec<Violation> {
-    let clients_began = *lock(&world.clients_began);
+    let clients_began = *world.clients_began.lock();
     let mut found = Vec::new();
     let mut report = |invariant: &str, what: String| {
         found.push(Violation { invariant: invariant.into(), at: measured.ended.into(), what });
@@ -93,7 +92,7 @@ pub(crate) async fn judge(
     for line in world.cluster.panics(&world.all_hosts()) {
         report("panic", line);
     }
-    let lost_disks = lock(&world.evidence).disks_lost.iter().map(|(node, _)| *node).collect();
+    let lost_disks = world.evidence.lock().disks_lost.iter().map(|(node, _)| *node).collect();
     let recorded = world.cluster.raft_history(world.all_hosts(), lost_disks, world.wall_at_start());
     let RaftHistory { entries, violations } = match recorded.await {
         Ok(record) => record,
@@ -120,7 +119,7 @@ pub(crate) async fn judge(
     let starts = rows_at_start(world, &primaries, last.as_ref());
     measured.acknowledged = acknowledged.len() as u64;
     let first_acknowledgements = first_acknowledgements(&acknowledged);
-    let frozen = lock(&world.evidence).frozen.clone();
+    let frozen = world.evidence.lock().frozen.clone();
     measured.overlap = overlap(&acknowledged, &starts, &frozen);
     let newest = entries.iter().max_by_key(|entry| entry.state.version);
     let newest = newest.map(|entry| entry.state.clone()).unwrap_or_default();
@@ -193,7 +192,7 @@ fn wrong_answers(
     first_acknowledgements: &[Duration],
 ) -> Vec<Anomaly> {
     let consistency = Consistency::of(&world.plan);
-    let counted_at = lock(&world.evidence).counted_at;
+    let counted_at = world.evidence.lock().counted_at;
     // Which server acknowledged was not recorded after the count.
     let first_acknowledgements: Vec<Duration> =
         first_acknowledgements.iter().copied().chain(counted_at).collect();
@@ -220,7 +219,7 @@ fn first_acknowledgements(acknowledged: &[Acknowledged]) -> Vec<Duration> {
 /// operator purged, is not responsible for its rows.
 fn lost(world: &World, rows: &[Row]) -> Vec<Ack> {
     let rows: BTreeSet<&Row> = rows.iter().collect();
-    let evidence = lock(&world.evidence);
+    let evidence = world.evidence.lock();
     let is_responsible = |server| {
         !evidence.purged.contains(&server)
             && evidence.disks_lost.iter().all(|(node, _)| *node != server)
@@ -239,8 +238,8 @@ fn in_order(
     frozen: &[FrozenHost],
     newest: &ControlState,
 ) -> Vec<(Duration, Event)> {
-    let planned = *lock(&world.clients_began) + world.plan.duration;
-    let faults_over = lock(&world.evidence).faults_over.unwrap_or(planned);
+    let planned = *world.clients_began.lock() + world.plan.duration;
+    let faults_over = world.evidence.lock().faults_over.unwrap_or(planned);
     let mut events = vec![(faults_over, Event::FaultsOver)];
     for (elected, rows) in starts {
         // The promotion itself is not observed, but it is before the first commit.
@@ -254,7 +253,7 @@ fn in_order(
             .into_iter()
             .map(|(epoch, rows_read)| (rows_read.at, Event::RowsRead(epoch, rows_read))),
     );
-    let evidence = lock(&world.evidence);
+    let evidence = world.evidence.lock();
     events.extend(evidence.leader_reports.iter().map(|led| (led.at, Event::LeaderReported(*led))));
     events.extend(evidence.disks_lost.iter().map(|(node, at)| (*at, Event::StoreLost(*node))));
     drop(evidence);
@@ -279,7 +278,7 @@ fn run_oracle(
         tell_oracle(&oracle, event, lease_ends);
     }
     clock.store(nanos(world.now()), Ordering::Relaxed);
-    oracle.finish(final_state, lock(&world.monitor).recovered);
+    oracle.finish(final_state, world.monitor.lock().recovered);
     oracle
 }
 
@@ -387,7 +386,7 @@ fn unrecorded_primaries(
     for entry in entries {
         elections.entry(entry.state.elected.epoch).or_insert(entry);
     }
-    let evidence = lock(&world.evidence);
+    let evidence = world.evidence.lock();
     let belongs = |(server, timeline): (NodeId, Timeline)| {
         let known = |p: &PrimaryEpoch| p.primary == server && p.origin.timeline == timeline;
         if recorded.iter().any(known) {
@@ -425,9 +424,9 @@ fn acknowledgements(
     world: &World,
     primaries: &[PrimaryEpoch],
 ) -> (Vec<Acknowledged>, Option<(Ack, usize)>) {
-    let mut acks = lock(&world.evidence).acks.clone();
+    let mut acks = world.evidence.lock().acks.clone();
     if LinkKind::of(&world.plan) == LinkKind::Relayed {
-        let evidence = lock(&world.evidence);
+        let evidence = world.evidence.lock();
         correct_delayed_answers(&mut acks, &evidence.frozen, &evidence.server_ends);
     }
     acks.sort_by_key(|ack| ack.at);
@@ -454,7 +453,7 @@ fn acknowledgements(
 
 /// What readers saw on primaries, with the epochs of the timelines.
 fn rows_read(world: &World, primaries: &[PrimaryEpoch]) -> Vec<(Epoch, RowsRead)> {
-    let all = lock(&world.evidence).rows_read.clone();
+    let all = world.evidence.lock().rows_read.clone();
     let with_epoch = |rows_read: RowsRead| {
         let mut belongs = primaries.iter().rev().filter(|p| {
             p.primary == rows_read.server
@@ -493,7 +492,7 @@ fn rows_at_start(
     primaries: &[PrimaryEpoch],
     last: Option<&FinalRows>,
 ) -> Vec<(PrimaryEpoch, Vec<Row>)> {
-    let observed = lock(&world.evidence).rows_at_start.clone();
+    let observed = world.evidence.lock().rows_at_start.clone();
     let timeline_history: BTreeSet<(Timeline, Epoch)> = primaries
         .last()
         .map(|p| p.history.iter().map(|origin| (origin.timeline, origin.epoch)).collect())
@@ -507,7 +506,7 @@ fn rows_at_start(
         let older = last.rows.iter().filter(|(_, written)| *written < timeline);
         Some(older.map(|(row, _)| *row).collect())
     };
-    let systems = lock(&world.evidence).system_ids.clone();
+    let systems = world.evidence.lock().system_ids.clone();
     let as_seen = |elected: &PrimaryEpoch| {
         let observed = systems.get(&(elected.primary, elected.origin.timeline));
         PrimaryEpoch {
@@ -559,7 +558,7 @@ fn thaws(frozen: FrozenHost) -> Vec<(Duration, Event)> {
 /// of an order in different words, so a matching outcome is taken from the control state.
 fn orders(world: &World, newest: &ControlState) -> Vec<(Duration, Event)> {
     let mut events = Vec::new();
-    for order in &lock(&world.evidence).orders {
+    for order in &world.evidence.lock().orders {
         events.push((order.at, Event::OrderSent(order.id)));
         for (at, answer) in &order.answers {
             let recorded = newest.outcome_of(order.id);

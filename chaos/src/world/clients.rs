@@ -8,7 +8,6 @@ use pg_replica_node::event_log::{self, entry_number};
 use pg_replica_protocol::ids::{Lsn, NodeId, SystemId, Timeline};
 use sim::env::endpoint::Endpoint;
 use sim::record::facts::Row;
-use sim::streams::lock;
 use sim::workload::{self, Servers, Written};
 use tokio::time::{sleep, timeout};
 
@@ -105,7 +104,7 @@ impl World {
     pub(crate) fn record_ack(&self, server: NodeId, row: Row, commit: CommitInfo) {
         let CommitInfo { timeline, lsn, sync, found: _ } = commit;
         let ack = Ack { at: self.now(), server, timeline, lsn, row, sync };
-        let mut evidence = lock(&self.evidence);
+        let mut evidence = self.evidence.lock();
         if evidence.counted_at.is_none() {
             evidence.note_ack(ack);
         }
@@ -115,7 +114,7 @@ impl World {
     fn record_rows_read(&self, server: NodeId, newest: NewestRows) {
         let NewestRows { timeline, sync, rows } = newest;
         let read = RowsRead { at: self.now(), server, timeline, sync, rows };
-        let mut evidence = lock(&self.evidence);
+        let mut evidence = self.evidence.lock();
         if evidence.counted_at.is_none() {
             evidence.note_rows_read(read);
         }
@@ -135,7 +134,7 @@ impl World {
             let socket = self.cluster.socket(server);
             if session.as_ref().is_some_and(PostgresSession::is_closed) {
                 // There is no network in between, so the server has ended.
-                lock(&self.evidence).server_ends.push((server, self.now()));
+                self.evidence.lock().server_ends.push((server, self.now()));
             }
             if session.as_ref().is_none_or(PostgresSession::is_closed) {
                 let writer = &self.cluster.setup().writer;
@@ -161,7 +160,7 @@ impl World {
 
     /// Records with which rows a server starts, when it first acknowledges a commit on a timeline.
     async fn note_timeline_start(&self, server: NodeId, timeline: Timeline) {
-        if lock(&self.evidence).rows_at_start.contains_key(&(server, timeline)) {
+        if self.evidence.lock().rows_at_start.contains_key(&(server, timeline)) {
             return;
         }
         // If this fails, the next acknowledgement tries again.
@@ -170,7 +169,7 @@ impl World {
         let old = old.map(|(row, _)| row).collect();
         let origin = timeout(SIDE_TIMEOUT, self.timeline_origin(server, timeline)).await;
         let (system_id, start_lsn) = origin.ok().flatten().unwrap_or_default();
-        let mut evidence = lock(&self.evidence);
+        let mut evidence = self.evidence.lock();
         evidence.rows_at_start.insert((server, timeline), old);
         evidence.system_ids.extend(system_id.map(|system_id| ((server, timeline), system_id)));
         evidence.start_lsns.extend(start_lsn.map(|at| ((server, timeline), at)));

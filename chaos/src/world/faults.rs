@@ -11,7 +11,6 @@ use sim::env::endpoint::Endpoint;
 use sim::env::fabric::{LinkFault, Port};
 use sim::nemesis::{DiskFlaws, FaultInjector};
 use sim::scenario::{Answer, Order, PostgresFlaw, Process, Roles, SocketFlaw};
-use sim::streams::lock;
 use tokio::time::{Instant, sleep_until};
 
 use super::World;
@@ -64,7 +63,7 @@ impl NetworkFaults {
 impl World {
     /// Tells the switch what is cut, if that has changed.
     pub(crate) fn apply_cuts(&self) {
-        let mut network = lock(&self.network);
+        let mut network = self.network.lock();
         let cut = network.cut();
         if cut == network.applied {
             return;
@@ -76,7 +75,7 @@ impl World {
     }
 
     fn set_silent(&self, node: NodeId, silent: bool) {
-        let mut network = lock(&self.network);
+        let mut network = self.network.lock();
         if silent {
             network.silent.insert(node);
         } else {
@@ -91,7 +90,7 @@ impl World {
         node: NodeId,
         act: impl FnOnce(&mut Host) -> T,
     ) -> T {
-        let mut hosts = lock(&self.hosts);
+        let mut hosts = self.hosts.lock();
         let host = hosts.get_mut(&node).filter(|host| !host.destroyed);
         host.map(act).unwrap_or_default()
     }
@@ -99,7 +98,7 @@ impl World {
     /// Records that a frozen host thaws. `until` is the time right before that.
     fn record_thaw(&self, node: NodeId, since: Option<Duration>, until: Duration) {
         if let Some(since) = since {
-            lock(&self.evidence).frozen.push(FrozenHost { node, since, until });
+            self.evidence.lock().frozen.push(FrozenHost { node, since, until });
         }
     }
 
@@ -118,7 +117,7 @@ impl World {
 
     /// Disconnects these hosts at one instant, and kills them.
     pub(crate) fn kill_hosts(&self, hosts: &[NodeId]) {
-        lock(&self.network).silent.extend(hosts);
+        self.network.lock().silent.extend(hosts);
         for node in hosts {
             self.kill_host(*node);
         }
@@ -202,7 +201,7 @@ impl FaultInjector for World {
         let exists = |node: &NodeId| hosts.contains(node);
         let members = self.members();
         let primary = self.primary().filter(exists);
-        let evidence = lock(&self.evidence);
+        let evidence = self.evidence.lock();
         let mut former = evidence.acks.iter().rev().map(|ack| ack.server);
         let old_primary = former.find(|server| Some(*server) != primary).filter(exists);
         let newest = evidence.last_ack().map(|ack| ack.sync.standbys.clone()).unwrap_or_default();
@@ -228,7 +227,7 @@ impl FaultInjector for World {
     }
 
     fn hosts(&self) -> Vec<NodeId> {
-        let hosts = lock(&self.hosts);
+        let hosts = self.hosts.lock();
         hosts.iter().filter(|(_, m)| !m.destroyed).map(|(node, _)| *node).collect()
     }
 
@@ -237,11 +236,11 @@ impl FaultInjector for World {
     }
 
     fn block(&self, from: Endpoint, to: Endpoint, port: Option<Port>) {
-        *lock(&self.network).blocks.entry((from, to, port)).or_default() += 1;
+        *self.network.lock().blocks.entry((from, to, port)).or_default() += 1;
     }
 
     fn unblock(&self, from: Endpoint, to: Endpoint, port: Option<Port>) {
-        let mut network = lock(&self.network);
+        let mut network = self.network.lock();
         let count = network.blocks.entry((from, to, port)).or_default();
         *count = count.saturating_sub(1);
     }
@@ -253,12 +252,12 @@ impl FaultInjector for World {
             reason = "a number from 0 to 1000"
         )]
         let per_mille = (fault.loss * 1_000.0).round() as u32;
-        lock(&self.network).losses.insert((from, to), per_mille);
+        self.network.lock().losses.insert((from, to), per_mille);
         self.lab.switch.set_link_fault((address(from), address(to)), fault);
     }
 
     fn clear_link(&self, from: Endpoint, to: Endpoint) {
-        lock(&self.network).losses.remove(&(from, to));
+        self.network.lock().losses.remove(&(from, to));
         self.lab.switch.set_link_fault((address(from), address(to)), LinkFault::default());
     }
 
@@ -297,7 +296,7 @@ impl FaultInjector for World {
     fn destroy(&self, node: NodeId) -> bool {
         self.kill_host(node);
         self.heal_disks(node);
-        lock(&self.evidence).disks_lost.push((node, self.now()));
+        self.evidence.lock().disks_lost.push((node, self.now()));
         if let Err(error) = self.cluster.wipe(node) {
             self.laboratory_error(&format!("cannot delete the files of {node}: {error}"));
         }
@@ -329,12 +328,12 @@ impl FaultInjector for World {
     fn set_postgres(&self, node: NodeId, flaw: PostgresFlaw, on: bool) -> bool {
         let done = match fault_method(flaw) {
             Ok(FaultMethod::Hang) if on => {
-                *lock(&self.hangs).entry(node).or_default() += 1;
+                *self.hangs.lock().entry(node).or_default() += 1;
                 return self.pause(node, Process::Postgres, false);
             }
             Ok(FaultMethod::Hang) => {
                 // One healing ends all of them, however many there were.
-                let hangs = lock(&self.hangs).remove(&node).unwrap_or_default();
+                let hangs = self.hangs.lock().remove(&node).unwrap_or_default();
                 (0..hangs).for_each(|_| self.resume(node, Process::Postgres));
                 return true;
             }
@@ -381,12 +380,12 @@ impl FaultInjector for World {
     }
 
     fn cut_off(&self, clients: BTreeSet<u32>) {
-        lock(&self.evidence).cut_off.insert(self.now(), clients);
+        self.evidence.lock().cut_off.insert(self.now(), clients);
     }
 
     fn heal_everything(&self) {
-        lock(&self.hangs).clear();
-        let mut network = lock(&self.network);
+        self.hangs.lock().clear();
+        let mut network = self.network.lock();
         let were_down = std::mem::take(&mut network.silent);
         (network.blocks, network.losses) = (BTreeMap::new(), BTreeMap::new());
         drop(network);

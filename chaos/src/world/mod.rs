@@ -17,9 +17,10 @@ pub(crate) mod sql;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::chown;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use pg_replica_cli::demo::create_demo_database;
 use pg_replica_host::account::Account;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
@@ -27,7 +28,7 @@ use sim::nemesis;
 use sim::record::plan_time::PlanTime;
 use sim::report::{CLUSTER_NOT_READY, Measured, Violation};
 use sim::scenario::{Answer, Order, Plan};
-use sim::streams::{Streams, lock};
+use sim::streams::Streams;
 use sim::workload::{ClientPlan, Workload};
 use tokio::time::sleep;
 
@@ -123,7 +124,7 @@ pub(crate) struct OwnedWorld(pub(crate) Arc<World>);
 
 impl Drop for OwnedWorld {
     fn drop(&mut self) {
-        for host in lock(&self.0.hosts).values() {
+        for host in self.0.hosts.lock().values() {
             host.namespace.stop_thread();
         }
         self.0.lab.clear();
@@ -194,12 +195,12 @@ impl World {
 
     pub(crate) fn add_note(&self, line: String) {
         let at = self.now();
-        lock(&self.evidence).notes.push((at, line));
+        self.evidence.lock().notes.push((at, line));
     }
 
     pub(crate) fn report_violation(&self, invariant: &str, what: String) {
-        let at = PlanTime::of(self.now(), *lock(&self.clients_began));
-        lock(&self.evidence).violations.push(Violation { invariant: invariant.into(), at, what });
+        let at = PlanTime::of(self.now(), *self.clients_began.lock());
+        self.evidence.lock().violations.push(Violation { invariant: invariant.into(), at, what });
     }
 
     /// Records that the lab itself did not work, so that the run proves nothing.
@@ -209,7 +210,7 @@ impl World {
 
     /// Creates a host, starts its services, and begins to monitor it.
     fn add_host(&self, node: NodeId, joining: bool) -> io::Result<()> {
-        if lock(&self.hosts).contains_key(&node) {
+        if self.hosts.lock().contains_key(&node) {
             return Ok(());
         }
         self.create_host(node, joining, Disks::are_for(&self.plan))?;
@@ -228,7 +229,7 @@ impl World {
         let disks = has_disks.then(|| self.disks_of(node)).transpose()?;
         let host = Host::new(node, namespace, disks, self.cluster.clone());
         let namespace = host.namespace.clone();
-        lock(&self.hosts).insert(node, host);
+        self.hosts.lock().insert(node, host);
         drop(namespace.spawn(self.shared().poll_member(node)));
         let side_writer = self.shared().run_side_writer(node);
         if joining {
@@ -257,7 +258,7 @@ impl World {
         let replication_task = tokio::spawn(self.clone().poll_replication());
         let ready = self.wait_until_ready().await;
         let clients_began = self.now();
-        *lock(&self.clients_began) = clients_began;
+        *self.clients_began.lock() = clients_began;
         let counts_at_start = self.program_counts();
         let mut measured = Measured { first_primary: self.primary(), ..Measured::default() };
         let clients = Workload::new(self.streams.clone());
@@ -271,7 +272,7 @@ impl World {
         clients.stop();
         measured.ended = self.now().saturating_sub(clients_began);
         // Rows that are acknowledged from here on may be missing in the count.
-        lock(&self.evidence).counted_at = Some(self.now());
+        self.evidence.lock().counted_at = Some(self.now());
         let last = self.final_rows().await;
         service_task.abort();
         replication_task.abort();
@@ -289,12 +290,12 @@ impl World {
         mut measured: Measured,
         last: Option<monitor::FinalRows>,
     ) -> Outcome {
-        let clients_began = *lock(&self.clients_began);
-        let cut_off = lock(&self.evidence).cut_off.clone();
+        let clients_began = *self.clients_began.lock();
+        let cut_off = self.evidence.lock().cut_off.clone();
         clients.history(|history| measured.hear(history, &cut_off, clients_began));
         let mut violations = verdict::judge(self, clients, &mut measured, last).await;
         let plan = verdict::with_slack(&self.plan);
-        let evidence = lock(&self.evidence);
+        let evidence = self.evidence.lock();
         violations.extend(evidence.violations.iter().cloned());
         // If the lab failed, the measured values say nothing.
         let lab_failed = violations.iter().any(|violation| violation.invariant == LABORATORY);
@@ -307,7 +308,7 @@ impl World {
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
-            orders: lock(&self.order_log).clone(),
+            orders: self.order_log.lock().clone(),
             logs: self.logs(self.all_hosts().into_iter()),
             violations,
             measured,
@@ -332,14 +333,14 @@ impl World {
     }
 
     pub(crate) fn all_hosts(&self) -> Vec<NodeId> {
-        lock(&self.hosts).keys().copied().collect()
+        self.hosts.lock().keys().copied().collect()
     }
 
     pub(crate) async fn restart_services(self: Arc<Self>) {
         loop {
             sleep(SERVICE_POLL_INTERVAL).await;
             let now = self.now();
-            let mut hosts = lock(&self.hosts);
+            let mut hosts = self.hosts.lock();
             let ended: Vec<String> = hosts
                 .values_mut()
                 .filter_map(|host| {
@@ -425,9 +426,9 @@ impl World {
             let within = RECOVERY_LIMIT.as_secs();
             self.report_violation("I9", format!("{within} s after the faults ended, {obstacle}"));
         }
-        lock(&self.monitor).recovered =
-            lock(&self.evidence).violations.iter().all(|f| f.invariant != "I9");
-        let faults_over = *lock(&self.clients_began) + self.plan.duration;
+        self.monitor.lock().recovered =
+            self.evidence.lock().violations.iter().all(|f| f.invariant != "I9");
+        let faults_over = *self.clients_began.lock() + self.plan.duration;
         let patience = self.plan.expect.writable_after.unwrap_or_default();
         while self.now() < faults_over + patience && !clients.acknowledged_since(faults_over) {
             sleep(POLL_INTERVAL).await;

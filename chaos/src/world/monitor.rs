@@ -9,7 +9,6 @@ use pg_replica_protocol::ids::{Lsn, NodeId, Timeline};
 use sim::env::endpoint::Endpoint;
 use sim::nemesis::FaultInjector;
 use sim::record::facts::Row;
-use sim::streams::lock;
 use tokio::time::{sleep, timeout};
 
 use super::World;
@@ -79,11 +78,11 @@ impl World {
     /// Ends all monitoring queries and side writes, so that only the cluster's own work is
     /// measured.
     pub(crate) fn stop_monitoring(&self) {
-        lock(&self.monitor).stopped = true;
+        self.monitor.lock().stopped = true;
     }
 
     pub(crate) fn is_monitoring_stopped(&self) -> bool {
-        lock(&self.monitor).stopped
+        self.monitor.lock().stopped
     }
 
     /// Asks a member for its view of the cluster again and again.
@@ -98,9 +97,9 @@ impl World {
                 let now = self.now();
                 if let Some(leader) = view.leader {
                     // If the host dies before it answers, the answer is about the time before that.
-                    lock(&self.evidence).note_leader(asked_at, node, leader);
+                    self.evidence.lock().note_leader(asked_at, node, leader);
                 }
-                lock(&self.monitor).views.insert(node, (now, view));
+                self.monitor.lock().views.insert(node, (now, view));
             }
         }
     }
@@ -128,7 +127,7 @@ impl World {
             };
             kept = Some((primary, session));
             let at = self.now();
-            lock(&self.monitor).replication = Some(ReplicationStatus { at, primary, positions });
+            self.monitor.lock().replication = Some(ReplicationStatus { at, primary, positions });
         }
     }
 
@@ -174,7 +173,7 @@ impl World {
     /// The most recent view, of the latest epoch.
     fn view(&self) -> Option<ClusterView> {
         let now = self.now();
-        let monitor = lock(&self.monitor);
+        let monitor = self.monitor.lock();
         let recent = monitor.views.values().filter(|(at, _)| *at + VIEW_VALID_FOR > now);
         let rank = |(at, view): &&(Duration, ClusterView)| {
             (view.epoch, !view.raft_leader_unreachable, *at)
@@ -189,7 +188,7 @@ impl World {
 
     /// The server that acknowledged the latest commit, to a client or a side writer.
     pub(crate) fn primary(&self) -> Option<NodeId> {
-        let evidence = lock(&self.evidence);
+        let evidence = self.evidence.lock();
         let newest_ack =
             evidence.acks.iter().rev().take(64).max_by_key(|ack| (ack.timeline, ack.at));
         let newest_ack = newest_ack.map(|ack| ack.server);
@@ -200,7 +199,7 @@ impl World {
     /// The Raft leader.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let now = self.now();
-        let monitor = lock(&self.monitor);
+        let monitor = self.monitor.lock();
         let recent = monitor.views.values().filter(|(at, _)| *at + VIEW_VALID_FOR > now);
         let leader =
             recent.filter_map(|(at, view)| view.leader.map(|(term, who)| (term, *at, who)));
@@ -209,7 +208,7 @@ impl World {
 
     /// The members that were last reported, and whether each keeps data.
     pub(crate) fn members(&self) -> BTreeMap<NodeId, bool> {
-        let monitor = lock(&self.monitor);
+        let monitor = self.monitor.lock();
         let newest = monitor.views.values().max_by_key(|(at, view)| (view.epoch, *at));
         newest.map(|(_, view)| view.members.clone()).unwrap_or_default()
     }
@@ -226,7 +225,7 @@ impl World {
         let Some(primary) = self.primary() else {
             return Some("no server acknowledges writes".into());
         };
-        let evidence = lock(&self.evidence);
+        let evidence = self.evidence.lock();
         let recent_ack = evidence.acks.iter().rev().take(256).find(|ack| {
             ack.server == primary && ack.row.client >= SIDE_WRITERS && ack.at + ACK_VALID_FOR > now
         });
@@ -241,7 +240,7 @@ impl World {
             .map(|(n, _)| n)
             .filter(|n| *n != primary)
             .collect();
-        let monitor = lock(&self.monitor);
+        let monitor = self.monitor.lock();
         let replication = monitor
             .replication
             .clone()
@@ -333,7 +332,7 @@ impl World {
 
     /// Counts the rows of the final primary.
     pub(crate) async fn final_rows(&self) -> Option<FinalRows> {
-        if !lock(&self.monitor).recovered {
+        if !self.monitor.lock().recovered {
             return None;
         }
         let node = self.primary()?;

@@ -11,7 +11,6 @@ use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use sim::invariants::OrderAnswer;
 use sim::nemesis::FaultInjector;
 use sim::scenario::{Answer, Order, Target, wall_time};
-use sim::streams::lock;
 use tokio::time::sleep;
 
 use super::World;
@@ -24,7 +23,7 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl World {
     pub(crate) fn has_pending_orders(&self) -> bool {
-        *lock(&self.pending_orders) > 0
+        *self.pending_orders.lock() > 0
     }
 
     /// Sends an order this many times under one ID, and follows each of them in a task of its own.
@@ -37,22 +36,22 @@ impl World {
     ) {
         let id = match name {
             None => new_order_id(),
-            Some(name) => *lock(&self.order_ids).entry(name).or_insert_with(new_order_id),
+            Some(name) => *self.order_ids.lock().entry(name).or_insert_with(new_order_id),
         };
         // If a plan uses one name for two different orders, the second one is refused. That answer
         // says nothing about the first order.
         let is_first = name.is_none() || {
-            let mut named = lock(&self.orders_by_id);
+            let mut named = self.orders_by_id.lock();
             *named.entry(id).or_insert_with(|| order.clone()) == order
         };
         self.add_host_for(&order);
         for _ in 0..times.max(1) {
-            *lock(&self.pending_orders) += 1;
+            *self.pending_orders.lock() += 1;
             let (world, order) = (self.clone(), order.clone());
             drop(self.lab.client_namespace.spawn(async move {
                 let end = world.carry_out(id, &order, is_first).await;
                 world.record_outcome(&order, answer, &end);
-                *lock(&world.pending_orders) -= 1;
+                *world.pending_orders.lock() -= 1;
             }));
         }
     }
@@ -62,14 +61,14 @@ impl World {
         if old == new {
             let back = self.with_host(old, |_| Some(()));
             debug_assert!(back.is_none(), "a destroyed host has no processes");
-            if let Some(host) = lock(&self.hosts).get_mut(&old) {
+            if let Some(host) = self.hosts.lock().get_mut(&old) {
                 host.destroyed = false;
             }
             return self.start_host(old);
         }
         let add = Order::Add { node: new, witness: !self.plan.cluster.keeps_data(old) };
         self.add_host_for(&add);
-        *lock(&self.pending_orders) += 1;
+        *self.pending_orders.lock() += 1;
         let world = self.clone();
         drop(self.lab.client_namespace.spawn(async move {
             let limit = world.now() + ORDER_TIMEOUT;
@@ -99,14 +98,14 @@ impl World {
                 }
                 sleep(ASK_INTERVAL * 5).await;
             }
-            *lock(&world.pending_orders) -= 1;
+            *world.pending_orders.lock() -= 1;
         }));
     }
 
     fn record_outcome(&self, order: &Order, answer: Answer, end: &OrderAnswer) {
         let line = format!("{order} -> {end}");
         self.add_note(line.clone());
-        lock(&self.order_log).push(line);
+        self.order_log.lock().push(line);
         let as_expected = match answer {
             Answer::Any => true,
             Answer::Done => matches!(end, OrderAnswer::Known(OrderOutcome::Done(_))),
@@ -136,7 +135,7 @@ impl World {
             if let (Target::Node(node), OperatorRequest::Purge) = (target, request)
                 && !matches!(end, OrderAnswer::Known(OrderOutcome::Refused(_)))
             {
-                lock(&self.evidence).purged.insert(*node);
+                self.evidence.lock().purged.insert(*node);
             }
             return end;
         }
@@ -148,10 +147,10 @@ impl World {
             return self.ask_until_known(id, order).await;
         }
         let at = self.now();
-        lock(&self.evidence).orders.push(SentOrder { id, at, answers: Vec::new() });
+        self.evidence.lock().orders.push(SentOrder { id, at, answers: Vec::new() });
         let end = self.ask_until_known(id, order).await;
         let now = self.now();
-        let mut evidence = lock(&self.evidence);
+        let mut evidence = self.evidence.lock();
         if let Some(sent) = evidence.orders.iter_mut().find(|sent| sent.id == id && sent.at == at) {
             sent.answers.push((now, end.clone()));
         }
@@ -163,7 +162,7 @@ impl World {
     async fn ask_until_known(&self, id: CommandId, order: &Order) -> OrderAnswer {
         let limit = self.now() + ORDER_TIMEOUT;
         let began = *self.wall_began.get_or_init(|| {
-            wall_time(UnixTime(0), self.wall_at_start() + *lock(&self.clients_began))
+            wall_time(UnixTime(0), self.wall_at_start() + *self.clients_began.lock())
         });
         let may_repeat = !matches!(order, Order::Request { .. });
         let mut last = OrderAnswer::Unknown;

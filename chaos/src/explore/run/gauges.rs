@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pg_replica_host::guard::command_line;
 use pg_replica_protocol::ids::NodeId;
 use rustix::process::Pid;
 use sim::env::endpoint::Endpoint;
 use sim::record::facts::Row;
 use sim::scenario::Process;
-use sim::streams::lock;
 use tokio::time::{sleep, timeout};
 
 use crate::explore::record::{Span, Usage};
@@ -76,7 +76,7 @@ impl Gauges {
                 let row = Row { client, number };
                 match session.write(row).await {
                     Ok(commit) => {
-                        lock(&self.commits).push(world.now());
+                        self.commits.lock().push(world.now());
                         world.record_ack(server, row, commit);
                     }
                     Err(WriteError::Refused) => {}
@@ -93,7 +93,7 @@ impl Gauges {
             sleep(TICK).await;
             let late = Span { from, to: world.now() };
             if late.length() >= STALL_MIN {
-                lock(&self.stalls).push(late);
+                self.stalls.lock().push(late);
             }
         }
     }
@@ -104,7 +104,7 @@ impl Gauges {
             for node in world.all_hosts() {
                 let log_lines = logs.entry(node).or_default().count(&world.cluster.node_log(node));
                 if let Some(usage) = usage_of(&world, node) {
-                    lock(&self.usage).entry(node).or_default().push(Usage { log_lines, ..usage });
+                    self.usage.lock().entry(node).or_default().push(Usage { log_lines, ..usage });
                 }
             }
             sleep(USAGE_INTERVAL).await;

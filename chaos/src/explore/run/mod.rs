@@ -19,7 +19,6 @@ use pg_replica_protocol::ids::{NodeId, UnixTime};
 use rustix::process::Pid;
 use serde_json::Value;
 use sim::report::Measured;
-use sim::streams::lock;
 use sim::workload::Workload;
 use tokio::time::sleep;
 
@@ -170,7 +169,7 @@ impl<'a> Explorer<'a> {
             return if is_hindered { Ok(false) } else { Err(why) };
         }
         self.note("the cluster is ready".into());
-        *lock(&self.world.clients_began) = self.world.now();
+        *self.world.clients_began.lock() = self.world.now();
         self.gauges.start(&self.world);
         let limit = self.world.now() + FIRST_PROMISE;
         while !self.record.prelude.could_fail_over && self.world.now() < limit {
@@ -246,7 +245,7 @@ impl<'a> Explorer<'a> {
         let failed = self.failed_checks(|action| action.check_in_fault.as_ref()).await;
         self.record.failed_checks.extend(failed);
         let fault_span = Span { from, to: self.world.now() };
-        let outage = longest_gap(&lock(&self.gauges.commits), fault_span);
+        let outage = longest_gap(&self.gauges.commits.lock(), fault_span);
         self.note(format!("no commit from {:.3?} to {:.3?}", outage.from, outage.to));
         self.record.unhealed = self.heal(first).await;
         let (fault, ended) = (fault.to_owned(), self.world.now());
@@ -266,9 +265,9 @@ impl<'a> Explorer<'a> {
         self.release(0);
         let world = self.world.clone();
         let has_healed = trouble.is_none() && self.record.unhealed.is_none();
-        lock(&world.monitor).recovered = has_healed;
-        lock(&world.evidence).faults_over = Some(world.now());
-        lock(&world.evidence).counted_at = Some(world.now());
+        world.monitor.lock().recovered = has_healed;
+        world.evidence.lock().faults_over = Some(world.now());
+        world.evidence.lock().counted_at = Some(world.now());
         let last = world.final_rows().await;
         if has_healed {
             self.record.history = Some(self.reported_outages().await);
@@ -276,16 +275,16 @@ impl<'a> Explorer<'a> {
         world.kill_all_hosts();
         let no_clients = Workload::new(world.streams.clone());
         let mut found = verdict::judge(&world, &no_clients, &mut Measured::default(), last).await;
-        found.extend(lock(&world.evidence).violations.iter().cloned());
+        found.extend(world.evidence.lock().violations.iter().cloned());
         let (of_lab, invariants): (Vec<_>, Vec<_>) =
             found.into_iter().partition(|found| found.invariant == LABORATORY);
         let hosts = world.all_hosts();
         let mut logs = world.logs(hosts.iter().flat_map(|node| [*node, copies::copy_of(*node)]));
         logs.push(("story".into(), self.story().into_bytes()));
         let Gauges { commits, stalls, usage, .. } = &*self.gauges;
-        let (commits, stalls) = (lock(commits).clone(), lock(stalls).clone());
-        let usage = lock(usage).clone();
-        let mut all_commits: Vec<_> = lock(&world.evidence).acks.iter().map(|it| it.at).collect();
+        let (commits, stalls) = (commits.lock().clone(), stalls.lock().clone());
+        let usage = usage.lock().clone();
+        let mut all_commits: Vec<_> = world.evidence.lock().acks.iter().map(|it| it.at).collect();
         all_commits.sort();
         Observed {
             record: Record { commits, all_commits, stalls, usage, invariants, ..self.record },
@@ -317,9 +316,9 @@ impl<'a> Explorer<'a> {
     /// What was done and seen, with the time of day that the members' logs have.
     fn story(&self) -> String {
         let began = self.world.wall_at_start();
-        let mut notes = lock(&self.world.evidence).notes.clone();
+        let mut notes = self.world.evidence.lock().notes.clone();
         let stall = |it: &Span| (it.from, format!("the machine stalled for {:.0?}", it.length()));
-        notes.extend(lock(&self.gauges.stalls).iter().map(stall));
+        notes.extend(self.gauges.stalls.lock().iter().map(stall));
         notes.sort_by_key(|(at, _)| *at);
         notes.into_iter().fold(String::new(), |mut story, (at, note)| {
             let ms = u64::try_from((began + at).as_millis()).unwrap_or_default();
@@ -361,7 +360,7 @@ impl<'a> Explorer<'a> {
     fn is_writable(&self) -> bool {
         let to = self.world.now();
         let lately = Span { from: to.saturating_sub(STEADY), to };
-        longest_gap(&lock(&self.gauges.commits), lately).length() < GAP_MAX
+        longest_gap(&self.gauges.commits.lock(), lately).length() < GAP_MAX
     }
 
     fn unresponsive(&self) -> Duration {
@@ -379,7 +378,7 @@ impl<'a> Explorer<'a> {
     }
 
     fn namespace_of(&self, node: NodeId) -> Arc<Namespace> {
-        lock(&self.world.hosts)[&node].namespace.clone()
+        self.world.hosts.lock()[&node].namespace.clone()
     }
 
     fn note(&self, line: String) {

@@ -6,7 +6,6 @@ use pg_replica_protocol::ids::NodeId;
 use sim::env::endpoint::Endpoint;
 use sim::nemesis::FaultInjector;
 use sim::scenario::Process;
-use sim::streams::lock;
 use tokio::time::sleep;
 
 use super::Explorer;
@@ -95,7 +94,7 @@ impl<'a> Explorer<'a> {
             let context = Context { actor: action.actor, node, chance };
             ran = ran.and(self.run_script(script, context).await.map(drop));
             if action.may.contains(&Effect::GoBack) {
-                lock(&self.world.evidence).note_gone_back(node);
+                self.world.evidence.lock().note_gone_back(node);
             }
         }
         let boot = |node: &NodeId| self.boot(*node);
