@@ -115,6 +115,7 @@ impl World {
         // recovered in time is still counted, and marked.
         let whole = self.wait_for_recovery(WHOLE_LIMIT).await.is_none();
         self.wait_for_orders().await;
+        sim::streams::lock(&self.orders).unexpected.pop().map_or(Ok(()), Err)?;
         clients.stop();
         let counted_at = self.now();
         self.evidence.lock().counted_at = Some(counted_at);
@@ -206,7 +207,7 @@ impl World {
             Fault::Switchover => {
                 let order = Order::Switchover { to: None };
                 // A switchover that is not carried out makes the trial invalid.
-                self.clone().give_order(order, Answer::Done, 1, None);
+                self.order(order, Answer::Done, 1, None);
             }
             Fault::Idle => {}
         }

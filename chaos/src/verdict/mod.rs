@@ -10,11 +10,12 @@ mod leases;
 mod lost_rows;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Applied, Command, ControlState, OrderOutcome};
+use pg_replica_protocol::control::{Applied, Command, ControlState};
 use pg_replica_protocol::ha::RaftView;
 use pg_replica_protocol::ids::{CommandId, Epoch, Lsn, NodeId, SystemId, Term, Timeline};
 use pg_replica_protocol::postgres::{SyncStandbys, TimelineOrigin};
@@ -559,27 +560,16 @@ fn thaws(frozen: FrozenHost) -> Vec<(Duration, Event)> {
 fn orders(world: &World, newest: &ControlState) -> Vec<(Duration, Event)> {
     let mut events = Vec::new();
     for order in &world.evidence.lock().orders {
-        events.push((order.at, Event::OrderSent(order.id)));
-        for (at, answer) in &order.answers {
-            let recorded = newest.outcome_of(order.id);
-            let same = |recorded: &&OrderOutcome| match (recorded, answer) {
-                (OrderOutcome::Done(_), OrderAnswer::Known(OrderOutcome::Done(_)))
-                | (OrderOutcome::Refused(_), OrderAnswer::Known(OrderOutcome::Refused(_)))
-                | (OrderOutcome::Unknown(_), OrderAnswer::Known(OrderOutcome::Unknown(_))) => true,
-                (
-                    OrderOutcome::Pending
-                    | OrderOutcome::Done(_)
-                    | OrderOutcome::Refused(_)
-                    | OrderOutcome::Unknown(_),
-                    OrderAnswer::Known(_) | OrderAnswer::Unknown,
-                ) => false,
-            };
-            let answer = match recorded.filter(same) {
-                Some(recorded) => OrderAnswer::Known(recorded.clone()),
-                None => answer.clone(),
-            };
-            events.push((*at, Event::OrderAnswered(order.id, answer)));
-        }
+        let same = |recorded: &OrderAnswer| match (recorded, &order.answer) {
+            (OrderAnswer::Known(one), OrderAnswer::Known(other)) => {
+                discriminant(one) == discriminant(other)
+            }
+            (OrderAnswer::Unknown, _) | (_, OrderAnswer::Unknown) => false,
+        };
+        let recorded = newest.outcome_of(order.id).cloned().map(OrderAnswer::Known).filter(same);
+        let answer = recorded.unwrap_or_else(|| order.answer.clone());
+        events.push((order.sent_at, Event::OrderSent(order.id)));
+        events.push((order.answered_at, Event::OrderAnswered(order.id, answer)));
     }
     events
 }

@@ -53,13 +53,13 @@ pub(crate) struct RowsRead {
     pub(crate) rows: Vec<UnacknowledgedRow>,
 }
 
-/// An operator's order.
+/// An operator's order, and its answer.
 #[derive(Clone, Debug)]
 pub(crate) struct SentOrder {
     pub(crate) id: CommandId,
-    pub(crate) at: Duration,
-    /// The answers, and when they arrived.
-    pub(crate) answers: Vec<(Duration, OrderAnswer)>,
+    pub(crate) sent_at: Duration,
+    pub(crate) answered_at: Duration,
+    pub(crate) answer: OrderAnswer,
 }
 
 /// All evidence of a run.

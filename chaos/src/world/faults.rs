@@ -9,6 +9,7 @@ use std::time::Duration;
 use pg_replica_protocol::ids::NodeId;
 use sim::env::endpoint::Endpoint;
 use sim::env::fabric::{LinkFault, Port};
+use sim::nemesis::operator::{give_order, replace_member};
 use sim::nemesis::{DiskFlaws, FaultInjector};
 use sim::scenario::{Answer, Order, PostgresFlaw, Process, Roles, SocketFlaw};
 use tokio::time::{Instant, sleep_until};
@@ -178,6 +179,13 @@ impl World {
         }
     }
 
+    /// Creates the host of a new member, before the order to add it is sent.
+    fn add_joining_host(&self, node: NodeId) {
+        if let Err(error) = self.add_host(node, true) {
+            self.laboratory_error(&format!("cannot create the host {node}: {error}"));
+        }
+    }
+
     pub(crate) fn start_host(&self, node: NodeId) {
         if let Some(Err(error)) = self.with_host(node, |host| Some(host.drop_unsent_data())) {
             self.laboratory_error(&format!("cannot close the connections of {node}: {error}"));
@@ -305,7 +313,12 @@ impl FaultInjector for World {
     }
 
     fn replace(&self, old: NodeId, new: NodeId) {
-        self.shared().replace_member(old, new);
+        if old != new {
+            self.add_joining_host(new);
+            return replace_member(&self.shared(), old, new, !self.plan.cluster.keeps_data(old));
+        }
+        self.hosts.lock().entry(old).and_modify(|host| host.destroyed = false);
+        self.start_host(old);
     }
 
     fn set_clock_rate(&self, _node: NodeId, _ppm: i64) {
@@ -366,7 +379,10 @@ impl FaultInjector for World {
     }
 
     fn order(&self, order: Order, answer: Answer, times: u32, name: Option<u32>) {
-        self.shared().give_order(order, answer, times, name);
+        if let Order::Add { node, .. } = order {
+            self.add_joining_host(node);
+        }
+        give_order(&self.shared(), &order, answer, times, name);
     }
 
     fn note(&self, line: String) {

@@ -23,12 +23,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use pg_replica_cli::demo::create_demo_database;
 use pg_replica_host::account::Account;
-use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
-use sim::nemesis;
+use pg_replica_protocol::ids::{NodeId, UnixTime};
+use sim::nemesis::operator::Orders;
+use sim::nemesis::{self, FaultInjector};
 use sim::record::plan_time::PlanTime;
 use sim::report::{CLUSTER_NOT_READY, Measured, Violation};
 use sim::scenario::{Answer, Order, Plan};
-use sim::streams::Streams;
+use sim::streams::{Streams, lock};
 use sim::workload::{ClientPlan, Workload};
 use tokio::time::sleep;
 
@@ -100,10 +101,7 @@ pub(crate) struct World {
     wall_began: OnceLock<UnixTime>,
     /// How many active faults hang the PostgreSQL of each member.
     hangs: Mutex<BTreeMap<NodeId, u32>>,
-    pending_orders: Mutex<u32>,
-    order_ids: Mutex<BTreeMap<u32, CommandId>>,
-    orders_by_id: Mutex<BTreeMap<CommandId, Order>>,
-    order_log: Mutex<Vec<String>>,
+    pub(crate) orders: std::sync::Mutex<Orders>,
     /// Whether clients also write to the shared register row, one after the other.
     registers: bool,
     weak_self: Weak<World>,
@@ -168,10 +166,7 @@ impl World {
             clients_began: Mutex::default(),
             wall_began: OnceLock::new(),
             hangs: Mutex::default(),
-            pending_orders: Mutex::default(),
-            order_ids: Mutex::default(),
-            orders_by_id: Mutex::default(),
-            order_log: Mutex::default(),
+            orders: std::sync::Mutex::default(),
             registers,
             weak_self: weak_self.clone(),
         });
@@ -294,6 +289,7 @@ impl World {
         let cut_off = self.evidence.lock().cut_off.clone();
         clients.history(|history| measured.hear(history, &cut_off, clients_began));
         let mut violations = verdict::judge(self, clients, &mut measured, last).await;
+        measured.wrong_answers = lock(&self.orders).unexpected.clone();
         let plan = verdict::with_slack(&self.plan);
         let evidence = self.evidence.lock();
         violations.extend(evidence.violations.iter().cloned());
@@ -308,7 +304,7 @@ impl World {
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
-            orders: self.order_log.lock().clone(),
+            orders: lock(&self.orders).lines.clone(),
             logs: self.logs(self.all_hosts().into_iter()),
             violations,
             measured,
@@ -419,7 +415,7 @@ impl World {
         self.wait_for_orders().await;
         if self.is_paused() {
             // The order that began the pause arrived after the one that ended it.
-            self.clone().give_order(Order::Resume, Answer::Any, 1, None);
+            self.order(Order::Resume, Answer::Any, 1, None);
             self.wait_for_orders().await;
         }
         if let Some(obstacle) = self.wait_for_recovery(RECOVERY_LIMIT).await {
@@ -453,7 +449,7 @@ impl World {
     }
 
     pub(crate) async fn wait_for_orders(&self) {
-        while self.has_pending_orders() {
+        while lock(&self.orders).pending > 0 {
             sleep(POLL_INTERVAL).await;
         }
     }

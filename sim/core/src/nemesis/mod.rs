@@ -5,6 +5,7 @@
 //! broken heals when the last of them ends.
 
 mod cuts;
+pub mod operator;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -20,6 +20,7 @@ use crate::env::guard::SimGuard;
 use crate::env::host::{Host, ProcessKind};
 use crate::env::transport::Exchange;
 use crate::invariants::{Oracle, Promise, ServerView, WorldView};
+use crate::nemesis::operator::Orders;
 use crate::postgres::{FOREIGN_SYSTEM_ID, Registry, Server, ServerConfig};
 use crate::record::facts::Row;
 use crate::record::plan_time::PlanTime;
@@ -36,7 +37,7 @@ use super::forecast::ForecastCheck;
 use super::http_clients::HealthChecks;
 use super::node::{FullNodes, run_node};
 use super::observer::{Counters, MemberObserver};
-use super::operator::Orders;
+use super::operator::Turns;
 use super::server_facts::WorldFacts;
 use super::state_tracker::StateTracker;
 
@@ -86,6 +87,7 @@ pub(super) struct World {
     pub(super) last_boot: Mutex<Option<Duration>>,
     pub(super) began: Mutex<Duration>,
     pub(super) orders: Mutex<Orders>,
+    pub(super) turns: Mutex<Turns>,
     pub(super) counters: Arc<Mutex<Counters>>,
     /// The check of rule R1, if it applies to this run.
     pub(super) forecast: Arc<Mutex<Option<ForecastCheck>>>,
@@ -147,6 +149,7 @@ impl World {
             last_boot: Mutex::default(),
             began: Mutex::default(),
             orders: Mutex::default(),
+            turns: Mutex::default(),
             counters: Arc::default(),
             forecast: Arc::default(),
             clients: Workload::new(streams.clone()),

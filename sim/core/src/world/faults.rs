@@ -9,6 +9,7 @@ use crate::env::clock::{sleep_until_true, true_now};
 use crate::env::endpoint::Endpoint;
 use crate::env::fabric::{LinkFault, Port};
 use crate::env::host::ProcessKind;
+use crate::nemesis::operator::{give_order, replace_member};
 use crate::nemesis::{DiskFlaws, FaultInjector};
 use crate::postgres::Directory;
 use crate::record::sometimes::RareState;
@@ -305,7 +306,7 @@ impl FaultInjector for World {
     }
 
     fn replace(&self, old: NodeId, new: NodeId) {
-        self.replace_member(old, new);
+        replace_member(&self.shared_self(), old, new, !self.oracle.newest().keeps_data(old));
     }
 
     fn set_clock_rate(&self, node: NodeId, ppm: i64) {
@@ -357,7 +358,7 @@ impl FaultInjector for World {
     }
 
     fn order(&self, order: Order, answer: Answer, times: u32, name: Option<u32>) {
-        self.send_order(order, answer, times, name);
+        give_order(&self.shared_self(), &order, answer, times, name);
     }
 
     fn note(&self, line: String) {

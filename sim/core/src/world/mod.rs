@@ -242,7 +242,7 @@ async fn recover(world: &Arc<World>, clients: &Workload, measured: &mut Measured
     wait_for_orders(world).await;
     if world.oracle.newest().settings.paused {
         // The order to pause was carried out after the order to resume.
-        world.send_order(Order::Resume, Answer::Any, 1, None);
+        world.order(Order::Resume, Answer::Any, 1, None);
         wait_for_orders(world).await;
     }
     let healed = true_now();
@@ -288,7 +288,7 @@ async fn wait_for_orders(world: &Arc<World>) {
             sleep(CHECK_INTERVAL).await;
         }
         // An order that is refused again and again still gets its last answer.
-        world.give_no_more_orders();
+        lock(&world.orders).ending = true;
     }
 }
 
@@ -386,7 +386,7 @@ fn count(world: &World, clients: &Workload, began: Duration, measured: &mut Meas
     measured.rewinds = counters.rewinds;
     measured.base_backups = counters.base_backups;
     measured.reloads = lock(&world.members).values().map(|member| member.server.reloads()).sum();
-    measured.wrong_answers = world.unexpected_outcomes();
+    measured.wrong_answers = lock(&world.orders).unexpected.clone();
     measured.sometimes = world.oracle.reached().iter().map(|(state, _)| state).collect();
     let cut_off = lock(&world.cut_off);
     clients.history(|history| measured.hear(history, &cut_off, began));
@@ -405,6 +405,7 @@ fn report(world: &World, measured: &Measured, logged: Vec<Violation>) -> RunRepo
         primaries.into_iter().map(|(at, node)| (PlanTime::of(at, began), node.0)).collect();
     let violations = measured.judge(plan, found);
     let trace_hash = lock(&world.trace).hash();
+    let orders = lock(&world.orders).lines.clone();
     let states = lock(&world.state_tracker).states();
     RunReport {
         seed: plan.seed,
@@ -423,7 +424,7 @@ fn report(world: &World, measured: &Measured, logged: Vec<Violation>) -> RunRepo
         base_backups: measured.base_backups,
         primaries,
         primary: measured.last_primary.map(|node| node.0),
-        orders: world.order_lines(),
+        orders,
         trace: world.trace_lines(),
         important: lock(&world.event_log).events(began),
         states,

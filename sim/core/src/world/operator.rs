@@ -1,6 +1,7 @@
-//! The simulated operator: sends orders to any member, and repeats them until the outcome is known.
+//! How the operator's orders reach the simulated cluster: as messages, or over HTTP.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use pg_replica_node::api::OrderEnd;
@@ -19,6 +20,7 @@ use crate::env::engine;
 use crate::env::rt::SimRt;
 use crate::invariants::OrderAnswer;
 use crate::nemesis::FaultInjector;
+use crate::nemesis::operator::{ASK_INTERVAL, OrderChannel, Orders};
 use crate::scenario::{Answer, Order, Target, wall_time};
 use crate::streams::lock;
 
@@ -28,23 +30,12 @@ use super::cluster::World;
 const ASK_DEADLINE: Duration = Duration::from_secs(2);
 /// The same for a recovery.
 const RECOVER_DEADLINE: Duration = Duration::from_secs(10);
-/// Interval between two requests.
-const ASK_INTERVAL: Duration = Duration::from_millis(400);
-/// How long an order is repeated before its outcome counts as unknown.
-const ORDER_LIMIT: Duration = Duration::from_secs(90);
 
-/// The operator's orders and their outcomes.
+/// What the operator has used up.
 #[derive(Debug, Default)]
-pub(super) struct Orders {
-    next: u64,
-    next_member: usize,
-    pending: u32,
-    /// The order IDs that the plan chose, with the first order that used each.
-    named: BTreeMap<CommandId, Order>,
-    /// The run is about to end, so a refused order is not given again.
-    ending: bool,
-    lines: Vec<String>,
-    unexpected: Vec<String>,
+pub(super) struct Turns {
+    order_id: u64,
+    member: usize,
 }
 
 /// How an order reaches the cluster.
@@ -57,112 +48,38 @@ enum Delivery {
     Direct(NodeId, Request<SimRt>),
 }
 
-impl World {
-    /// Whether an order has no answer yet, or a scheduled switchover has not ended.
-    pub(super) fn orders_pending(&self) -> bool {
-        let control = self.oracle.newest();
-        let is_switching = control.scheduled_switchover.is_some() || control.handover.is_some();
-        lock(&self.orders).pending > 0 || (is_switching && self.plan.schedules_switchover())
+impl OrderChannel for World {
+    const ORDER_LIMIT: Duration = Duration::from_secs(90);
+    const REPEATS_ADD: bool = false;
+
+    fn orders(&self) -> &Mutex<Orders> {
+        &self.orders
     }
 
-    pub(super) fn give_no_more_orders(&self) {
-        lock(&self.orders).ending = true;
+    fn true_time(&self) -> Duration {
+        true_now()
     }
 
-    pub(super) fn order_lines(&self) -> Vec<String> {
-        lock(&self.orders).lines.clone()
+    async fn wait(span: Duration) {
+        sleep(span).await;
     }
 
-    pub(super) fn unexpected_outcomes(&self) -> Vec<String> {
-        lock(&self.orders).unexpected.clone()
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        engine::spawn(task);
     }
 
-    /// Sends an order `times` times with the same ID, each in a task of its own.
-    pub(super) fn send_order(&self, order: Order, answer: Answer, times: u32, name: Option<u32>) {
-        let id = name.map_or_else(|| self.next_order(), named);
-        // If two different orders use one ID, the second gets an error that says nothing about the
-        // first.
-        let first = name.is_none() || {
-            let mut orders = lock(&self.orders);
-            *orders.named.entry(id).or_insert_with(|| order.clone()) == order
-        };
-        for _ in 0..times.max(1) {
-            let world = self.shared_self();
-            let order = order.clone();
-            lock(&self.orders).pending += 1;
-            engine::spawn(async move {
-                let end = world.send_until_known(id, &order, first).await;
-                world.record_end(&order, answer, end);
-            });
-        }
+    fn new_id(&self, name: Option<u32>) -> CommandId {
+        let mut turns = lock(&self.turns);
+        turns.order_id += u64::from(name.is_none());
+        // An ID of the plan cannot collide with the counted ones.
+        CommandId(name.map_or(turns.order_id, |name| u64::from(name) << 32))
     }
 
-    /// Adds the host `new` to the cluster and then removes `old`, which it replaces.
-    pub(super) fn replace_member(&self, old: NodeId, new: NodeId) {
-        let world = self.shared_self();
-        let keeps_data = self.oracle.newest().keeps_data(old);
-        lock(&self.orders).pending += 1;
-        engine::spawn(async move {
-            let add = Order::Add { node: new, witness: !keeps_data };
-            let added = world.send_until_known(world.next_order(), &add, true).await;
-            world.record_line(&add, &added);
-            let limit = true_now() + ORDER_LIMIT;
-            let remove = Order::Remove { target: Target::Node(old) };
-            while true_now() < limit && !lock(&world.orders).ending {
-                let end = world.send_until_known(world.next_order(), &remove, true).await;
-                world.record_line(&remove, &end);
-                let gone = !world.oracle.newest().members.contains_key(&old);
-                if gone || matches!(end, OrderAnswer::Known(OrderOutcome::Done(_))) {
-                    break;
-                }
-                if let OrderAnswer::Known(end) = &end
-                    && let Some(tag) = Order::instead_of_removal(new, end)
-                {
-                    let tagged = world.send_until_known(world.next_order(), &tag, true).await;
-                    world.record_line(&tag, &tagged);
-                }
-                sleep(ASK_INTERVAL * 5).await;
-            }
-            lock(&world.orders).pending -= 1;
-        });
+    fn is_member(&self, node: NodeId) -> bool {
+        self.oracle.newest().members.contains_key(&node)
     }
 
-    /// Does what the election asks for if only a member with `no_failover` has the commits.
-    pub(super) fn remove_barring_tag(&self) {
-        if let Some(node) = self.oracle.barred().filter(|_| !self.orders_pending()) {
-            self.send_order(Order::allow_failover(node), Answer::Any, 1, None);
-        }
-    }
-
-    fn next_order(&self) -> CommandId {
-        let mut orders = lock(&self.orders);
-        orders.next += 1;
-        CommandId(orders.next)
-    }
-
-    fn record_line(&self, order: &Order, end: &OrderAnswer) {
-        let line = format!("{order} -> {end}");
-        self.note(line.clone());
-        lock(&self.orders).lines.push(line);
-    }
-
-    fn record_end(&self, order: &Order, answer: Answer, end: OrderAnswer) {
-        self.record_line(order, &end);
-        let right = match answer {
-            Answer::Any => true,
-            Answer::Done => matches!(end, OrderAnswer::Known(OrderOutcome::Done(_))),
-            Answer::Refused => matches!(end, OrderAnswer::Known(OrderOutcome::Refused(_))),
-        };
-        let mut orders = lock(&self.orders);
-        orders.pending -= 1;
-        if !right {
-            orders
-                .unexpected
-                .push(format!("the order `{order}` must be {answer}, but the answer is: {end}"));
-        }
-    }
-
-    async fn send_until_known(&self, id: CommandId, order: &Order, first: bool) -> OrderAnswer {
+    async fn deliver(&self, id: CommandId, order: &Order, is_checked: bool) -> OrderAnswer {
         if let Order::Add { node, .. } = order
             && self.member(*node).is_none()
         {
@@ -170,7 +87,6 @@ impl World {
             self.start_host(*node);
         }
         let Some(delivery) = self.delivery(order).await else { return OrderAnswer::Unknown };
-        let is_checked = first && order.is_proposed();
         if is_checked {
             self.oracle.order_sent(id);
         }
@@ -184,6 +100,22 @@ impl World {
         }
         end
     }
+}
+
+impl World {
+    /// Whether an order has no answer yet, or a scheduled switchover has not ended.
+    pub(super) fn orders_pending(&self) -> bool {
+        let control = self.oracle.newest();
+        let is_switching = control.scheduled_switchover.is_some() || control.handover.is_some();
+        lock(&self.orders).pending > 0 || (is_switching && self.plan.schedules_switchover())
+    }
+
+    /// Does what the election asks for if only a member with `no_failover` has the commits.
+    pub(super) fn remove_barring_tag(&self) {
+        if let Some(node) = self.oracle.barred().filter(|_| !self.orders_pending()) {
+            self.order(Order::allow_failover(node), Answer::Any, 1, None);
+        }
+    }
 
     /// I10: repeats an order with the same ID, which must be carried out once.
     async fn ask_over_http(
@@ -194,7 +126,7 @@ impl World {
     ) -> OrderAnswer {
         // Nobody sends `recover` to a host that it declares lost.
         let remains = |to: &NodeId| !matches!(order, Order::Recover { lost } if lost.contains(to));
-        let limit = true_now() + ORDER_LIMIT;
+        let limit = true_now() + Self::ORDER_LIMIT;
         while true_now() < limit {
             let mut one_round = self.hosts_in_order().into_iter().filter_map(|_| self.next_host());
             let Some(to) = one_round.find(remains).or_else(|| self.next_host()) else { break };
@@ -226,7 +158,7 @@ impl World {
 
     /// I10: repeats an order with the same ID, which must be carried out once.
     async fn propose_until_known(&self, id: CommandId, order: ControlOrder) -> OrderAnswer {
-        let limit = true_now() + ORDER_LIMIT;
+        let limit = true_now() + Self::ORDER_LIMIT;
         let command = Command::Operate { id, order, by: None };
         let mut last = OrderAnswer::Unknown;
         while true_now() < limit {
@@ -260,11 +192,11 @@ impl World {
 
     fn next_host(&self) -> Option<NodeId> {
         let hosts = self.hosts_in_order();
-        let mut orders = lock(&self.orders);
+        let mut turns = lock(&self.turns);
         // Round robin instead of a random choice: the number of requests depends on pg_replica, and
         // must not change the random numbers that the faults use.
-        orders.next_member = orders.next_member.wrapping_add(1);
-        hosts.get(orders.next_member % hosts.len().max(1)).copied()
+        turns.member = turns.member.wrapping_add(1);
+        hosts.get(turns.member % hosts.len().max(1)).copied()
     }
 
     /// Converts an order of the plan into what this world sends. `None`: the node of a new member
@@ -342,7 +274,7 @@ impl World {
     }
 
     async fn ask_store_id(&self, node: NodeId) -> Option<StoreId> {
-        let limit = true_now() + ORDER_LIMIT;
+        let limit = true_now() + Self::ORDER_LIMIT;
         while true_now() < limit {
             let hello =
                 self.exchange.operator_call(Endpoint::Operator, node, Request::Hello, ASK_DEADLINE);
@@ -359,9 +291,4 @@ impl World {
 fn new_host(node: NodeId) -> AddMember {
     let (address, postgres) = (node.to_string(), Some(format!("{node}-postgres:5432")));
     AddMember { address, postgres, priority: Some(1), ..AddMember::default() }
-}
-
-/// The command ID for an order ID of the plan. It cannot collide with automatic IDs.
-fn named(name: u32) -> CommandId {
-    CommandId(u64::from(name) << 32)
 }
