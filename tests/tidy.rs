@@ -237,6 +237,7 @@ fn runs_against_real_servers_are_judged_by_their_records_alone() {
     let pure = [
         "chaos/src/verdict/mod.rs",
         "chaos/src/verdict/leases.rs",
+        "chaos/src/verdict/primaries.rs",
         "chaos/src/world/evidence.rs",
         "chaos/src/unsupported.rs",
     ];

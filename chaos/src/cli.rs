@@ -1,20 +1,19 @@
 //! The command line.
 
+use std::error::Error;
 use std::io;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
-use serde_json::json;
-use sim::scenario::{BadInput, Plan, files_of, read_file};
+use clap::{ArgGroup, Args, Parser, Subcommand};
+use itertools::Itertools;
+use sim::scenario::{files_of, read_file};
 use sim::tools::{Seeds, parse_seeds};
 
-use crate::bench::{self, BenchSettings, Fault, Replication, Runner};
-use crate::cluster_under_test::{ClusterKind, LogDetail};
-use crate::explore::{self, Catalog, Counts, Exploration};
-use crate::runs::{self, Run, Verdict};
-use crate::world::Options;
+use crate::bench::{Manager, ResultFolder, Selection, TrialRun};
+use crate::explore::{self, Catalog, Exploration, PlannedRun};
+use crate::runner::{self, Experiment, Report, RunnerOptions};
 use crate::{lab, requirements};
 
 /// The exit codes are the same as the simulator's.
@@ -24,6 +23,9 @@ const BAD_INPUT: u8 = 2;
 /// This machine cannot run it: nothing was proven, and nothing failed.
 const NOT_HERE: u8 = 3;
 
+/// An exit code, or what is wrong with the input.
+type Exit = Result<u8, Box<dyn Error>>;
+
 /// Run the simulator's scenarios against real nodes and real PostgreSQL, and compare pg_replica
 /// with Patroni. Needs root.
 #[derive(Parser)]
@@ -31,6 +33,9 @@ const NOT_HERE: u8 = 3;
 struct Cli {
     #[command(subcommand)]
     subcommand: CliCommand,
+    /// The program of a node. Default: `node` in the folder of this program.
+    #[arg(long, global = true, value_name = "PROGRAM", value_parser = absolute)]
+    node: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
@@ -42,10 +47,15 @@ enum CliCommand {
     /// Compare pg_replica with Patroni under the same faults, one cluster at a time.
     Bench(BenchArgs),
     /// Check whether this machine can run scenarios, and print what is missing.
-    Check(CheckArgs),
+    Check(PatroniArgs),
     /// Wait for the end of a program and remove its lab. `run` starts this automatically.
     #[command(hide = true)]
-    Reap(ReapArgs),
+    Reap {
+        process: u32,
+        number: u32,
+        #[arg(long)]
+        keep: bool,
+    },
 }
 
 #[derive(Args)]
@@ -53,22 +63,12 @@ struct RunArgs {
     /// Scenarios or plans: TOML files, or folders with such files.
     #[arg(required = true)]
     files: Vec<String>,
-    /// Print one JSON object per file, and nothing else, on standard output.
-    #[arg(long)]
-    json: bool,
-    /// Keep the folders of the runs.
-    #[arg(long)]
-    keep: bool,
-    /// How many clusters run at the same time.
-    #[arg(long, default_value_t = NonZeroUsize::MIN)]
-    jobs: NonZeroUsize,
+    #[command(flatten)]
+    options: RunnerOptions,
     /// The seed for everything that the file leaves open, such as which standby or client. Default:
     /// the seed in the file.
     #[arg(long)]
     seed: Option<u64>,
-    /// The program of a node. Default: `node` in the folder of this program.
-    #[arg(long, value_name = "PROGRAM")]
-    node: Option<PathBuf>,
 }
 
 #[derive(Args)]
@@ -84,21 +84,11 @@ struct ExploreArgs {
     /// Print the plans, and run nothing.
     #[arg(long, conflicts_with = "json")]
     print: bool,
-    /// Print one JSON object per run, and nothing else, on standard output.
-    #[arg(long)]
-    json: bool,
-    /// Save the logs of clean runs, too.
-    #[arg(long)]
-    keep: bool,
-    /// How many clusters run at the same time.
-    #[arg(long, default_value_t = NonZeroUsize::MIN)]
-    jobs: NonZeroUsize,
+    #[command(flatten)]
+    options: RunnerOptions,
     /// The folder with the actions. Default: `chaos/actions` in the source code of this program.
     #[arg(long, value_name = "FOLDER", default_value = explore::ACTIONS, hide_default_value = true)]
     actions: PathBuf,
-    /// The program of a node. Default: `node` in the folder of this program.
-    #[arg(long, value_name = "PROGRAM")]
-    node: Option<PathBuf>,
 }
 
 #[derive(Args)]
@@ -107,75 +97,52 @@ struct BenchArgs {
     /// there are not run again. The published results are in `docs/bench`.
     #[arg(short, long, default_value = "target/bench")]
     output: PathBuf,
-    /// How often each fault is tested on each cluster.
-    #[arg(long, default_value_t = bench::RUNS, value_parser = clap::value_parser!(u32).range(1..))]
-    runs: u32,
-    /// The clusters to compare. Default: all that are installed here.
-    #[arg(long, value_enum, value_delimiter = ',')]
-    runners: Vec<Runner>,
-    /// The replication modes. Default: all.
-    #[arg(long, value_enum, value_delimiter = ',')]
-    replications: Vec<Replication>,
-    /// The faults. Default: all.
-    #[arg(long, value_enum, value_delimiter = ',')]
-    faults: Vec<Fault>,
+    #[command(flatten)]
+    selection: Selection,
     /// Run nothing, and write the table of the existing results.
     #[arg(long)]
     table: bool,
-    /// Keep the folders of the trials.
+    /// Keep the folders and the logs of the trials.
     #[arg(long)]
     keep: bool,
-    /// The program of a node. Default: `node` in the folder of this program.
-    #[arg(long, value_name = "PROGRAM")]
-    node: Option<PathBuf>,
-    /// Patroni's program, as installed by `ci/install-patroni`.
-    #[arg(long, value_name = "PROGRAM", default_value = requirements::PATRONI)]
-    patroni: PathBuf,
+    #[command(flatten)]
+    patroni: PatroniArgs,
 }
 
 #[derive(Args)]
-struct CheckArgs {
-    /// The program of a node. Default: `node` in the folder of this program.
-    #[arg(long, value_name = "PROGRAM")]
-    node: Option<PathBuf>,
+struct PatroniArgs {
     /// Patroni's program, as installed by `ci/install-patroni`.
-    #[arg(long, value_name = "PROGRAM", default_value = requirements::PATRONI)]
-    patroni: PathBuf,
-}
-
-#[derive(Args)]
-struct ReapArgs {
-    process: u32,
-    number: u32,
-    #[arg(long)]
-    keep: bool,
+    #[arg(long = "patroni", default_value = requirements::PATRONI, value_parser = absolute)]
+    program: PathBuf,
 }
 
 /// Runs the command line, and returns the exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    let code = match Cli::parse().subcommand {
-        CliCommand::Run(args) => run(&args),
-        CliCommand::Explore(args) => explore(&args),
-        CliCommand::Bench(args) => bench(&args),
-        CliCommand::Check(args) => check(&args),
-        CliCommand::Reap(args) => {
-            lab::reap(args.process, args.number, args.keep);
-            CLEAN
+    let Cli { subcommand, node } = Cli::parse();
+    let node = node.unwrap_or_else(requirements::program);
+    let code = match subcommand {
+        CliCommand::Run(args) => run(&args, &node),
+        CliCommand::Explore(args) => explore(&args, &node),
+        CliCommand::Bench(args) => bench(args, &node),
+        CliCommand::Check(patroni) => Ok(check(&patroni.program, &node)),
+        CliCommand::Reap { process, number, keep } => {
+            lab::reap(process, number, keep);
+            Ok(CLEAN)
         }
     };
-    ExitCode::from(code)
+    ExitCode::from(code.inspect_err(|error| eprintln!("{error}")).unwrap_or(BAD_INPUT))
 }
 
-fn check(args: &CheckArgs) -> u8 {
+fn check(patroni: &Path, node: &Path) -> u8 {
     lab::remove_abandoned();
-    let missing = requirements::missing(&node_program(args.node.as_deref()));
+    let missing = requirements::missing(node);
     missing.iter().for_each(|sentence| println!("{sentence}"));
     if !missing.is_empty() {
         return NOT_HERE;
     }
     let some = requirements::missing_for_some();
-    let bench = requirements::missing_for_patroni(&absolute(&args.patroni));
+    let bench = requirements::missing_for_patroni(patroni);
     some.iter().for_each(|sentence| println!("for some scenarios only: {sentence}"));
     bench.iter().for_each(|sentence| println!("for the benchmark only: {sentence}"));
     if some.is_empty() && bench.is_empty() {
@@ -184,216 +151,93 @@ fn check(args: &CheckArgs) -> u8 {
     CLEAN
 }
 
-fn run(args: &RunArgs) -> u8 {
-    let plans: Result<Vec<Plan>, BadInput> =
-        files_of(&args.files).and_then(|files| files.iter().map(|it| plan(it, args)).collect());
-    let plans = match plans {
-        Ok(plans) => plans,
-        Err(bad) => {
-            eprintln!("{bad}");
-            return BAD_INPUT;
-        }
-    };
-    let program = node_program(args.node.as_deref());
-    let missing = requirements::missing(&program);
-    if !missing.is_empty() {
-        missing.iter().for_each(|sentence| eprintln!("{sentence}"));
-        return NOT_HERE;
+fn run(args: &RunArgs, node: &Path) -> Exit {
+    let mut plans = Vec::new();
+    for file in files_of(&args.files)? {
+        let document = read_file(&file)?;
+        plans.push(document.plan(args.seed.unwrap_or(document.base().seed)));
     }
-    lab::remove_abandoned();
-    let options = Options {
-        kind: ClusterKind::PgReplica(program, LogDetail::EveryRaftEntry),
-        keep: args.keep,
-    };
-    let (mut ok, mut failed, mut broken, mut skipped) = (0, 0, 0, 0);
-    let count = plans.len();
-    runs::all(plans, args.jobs.get(), &options, |run| {
-        match &run.verdict {
-            Verdict::Skipped(_) => skipped += 1,
-            Verdict::Broken(_) => broken += 1,
-            Verdict::Ran(_) if run.failed() => failed += 1,
-            Verdict::Ran(_) => ok += 1,
-        }
-        print_run(run, args.json);
-    });
-    if count > 1 && !args.json {
-        println!("{count} scenarios: {ok} ok, {failed} failed, {broken} broken, {skipped} skipped");
-    }
-    if failed > 0 || broken > 0 {
-        return VIOLATION;
-    }
-    // If all files were skipped, nothing was proven.
-    if ok == 0 { NOT_HERE } else { CLEAN }
+    run_all(plans.into_iter(), node, args.options, Vec::new(), |_, _| Ok(()))
 }
 
-fn explore(args: &ExploreArgs) -> u8 {
-    let read = Catalog::read(&args.actions).and_then(|catalog| {
-        let files = files_of(&args.plans)?;
-        let saved = files.iter().map(|file| Exploration::read_file(file, &catalog));
-        Ok((saved.collect::<Result<Vec<_>, _>>()?, catalog))
-    });
-    let (saved, catalog) = match read {
-        Ok(read) => read,
-        Err(bad) => {
-            eprintln!("{bad}");
-            return BAD_INPUT;
-        }
-    };
+fn explore(args: &ExploreArgs, node: &Path) -> Exit {
+    let catalog = Catalog::read(&args.actions)?;
+    let files = files_of(&args.plans)?;
+    let saved: Vec<_> =
+        files.iter().map(|it| Exploration::read_file(it, &catalog)).try_collect()?;
     if args.choice.clusters(&catalog).is_empty() {
-        eprintln!("--only names no action that fits this layout and mode; see chaos/actions");
-        return BAD_INPUT;
+        return Err(
+            "--only names no action that fits this layout and mode; see chaos/actions".into()
+        );
     }
     let seeds = args.seeds.into_iter().flat_map(Seeds::iter);
     let plans = seeds.map(|seed| Exploration::draw(seed, &args.choice, &catalog)).chain(saved);
     if args.print {
         plans.for_each(|plan| println!("# {}\n{}", plan.name, plan.to_toml()));
-        return CLEAN;
+        return Ok(CLEAN);
     }
-    let program = node_program(args.node.as_deref());
-    let missing = [requirements::missing(&program), requirements::missing_for_actions()].concat();
-    if !missing.is_empty() {
-        missing.iter().for_each(|sentence| eprintln!("{sentence}"));
-        return NOT_HERE;
-    }
-    lab::remove_abandoned();
-    let mut counts = Counts::default();
-    explore::run_all(plans, args.jobs.get(), &catalog, &program, |mut run| {
-        counts.add(&run);
-        if run.failed() || args.keep {
-            run.save();
-        }
-        println!("{}", if args.json { run.object().to_string() } else { run.to_string() });
-    });
-    if !args.json {
-        println!("{counts}");
-    }
-    if counts.failed > 0 || counts.broken > 0 {
-        return VIOLATION;
-    }
-    if counts.ok == 0 { NOT_HERE } else { CLEAN }
+    let runs = plans.map(|plan| PlannedRun { plan, catalog: &catalog });
+    run_all(runs, node, args.options, requirements::missing_for_actions(), |_, _| Ok(()))
 }
 
-fn bench(args: &BenchArgs) -> u8 {
-    if args.table {
-        return bench_exit_code(write_table(&args.output).map(|()| 0));
-    }
-    let mut settings = BenchSettings {
-        node: node_program(args.node.as_deref()),
-        patroni: absolute(&args.patroni),
-        runners: chosen_or_all(&args.runners),
-        replications: chosen_or_all(&args.replications),
-        faults: chosen_or_all(&args.faults),
-        runs: args.runs,
-        keep: args.keep,
-    };
-    let mut missing = requirements::missing(&settings.node);
-    if settings.runners.iter().any(|runner| *runner != Runner::PgReplica) {
-        let patroni = requirements::missing_for_patroni(&settings.patroni);
-        if args.runners.is_empty() && missing.is_empty() && !patroni.is_empty() {
-            patroni.iter().for_each(|sentence| eprintln!("{sentence}"));
-            eprintln!("measuring pg_replica only");
-            settings.runners = vec![Runner::PgReplica];
+fn bench(args: BenchArgs, node: &Path) -> Exit {
+    let BenchArgs { output, mut selection, table, keep, patroni } = args;
+    let results = ResultFolder::new(output);
+    if !table {
+        let mut missing = requirements::missing_for_patroni(&patroni.program);
+        if selection.runners.is_empty() && !missing.is_empty() {
+            eprintln!("{}\nmeasuring pg_replica only", missing.join("\n"));
+            selection.runners = vec![Manager::PgReplica];
+        }
+        missing.retain(|_| selection.runners.iter().any(|it| *it != Manager::PgReplica));
+        let trials = results.missing(&selection)?;
+        let runs = trials.iter().map(|trial| TrialRun { trial: *trial, patroni: &patroni.program });
+        let options = RunnerOptions { json: false, keep, jobs: NonZeroUsize::MIN };
+        if trials.is_empty() {
+            println!("{results} already has all results; measure again in another folder with -o");
         } else {
-            missing.extend(patroni);
+            let code = run_all(runs, node, options, missing, |run, it| results.add(run.trial, it))?;
+            if code == VIOLATION {
+                println!("run the same command again to repeat the broken trials");
+            }
+            if code != CLEAN {
+                return Ok(code);
+            }
         }
     }
-    if !missing.is_empty() {
-        missing.iter().for_each(|sentence| eprintln!("{sentence}"));
-        return NOT_HERE;
-    }
+    let (count, file) = results.write_table()?.ok_or_else(|| {
+        format!("{results} has no results of this version: run the benchmark without --table")
+    })?;
+    println!("wrote the table of {count} results to {}", file.display());
+    Ok(CLEAN)
+}
+
+/// Runs experiments, unless this machine lacks something: what every run needs, or `also_missing`.
+fn run_all<E: Experiment>(
+    experiments: impl Iterator<Item = E> + Send,
+    node: &Path,
+    options: RunnerOptions,
+    also_missing: Vec<String>,
+    each: impl FnMut(&E, &Report) -> io::Result<()>,
+) -> Exit {
+    // First, because an abandoned lab can have the name that the next one gets.
     lab::remove_abandoned();
-    bench_exit_code(run_bench(&settings, &args.output))
-}
-
-/// The exit code of a benchmark in which this many trials failed.
-fn bench_exit_code(broken: io::Result<u32>) -> u8 {
-    match broken {
-        Ok(0) => CLEAN,
-        Ok(broken) => {
-            println!("{broken} trials failed; run the same command again to repeat them");
-            VIOLATION
-        }
-        Err(error) => {
-            eprintln!("{error}");
-            BAD_INPUT
-        }
+    let missing = [requirements::missing(node), also_missing].concat();
+    if !missing.is_empty() {
+        eprintln!("{}", missing.join("\n"));
+        return Ok(NOT_HERE);
     }
-}
-
-/// The given program of a node, or the one in the folder of this program.
-fn node_program(named: Option<&Path>) -> PathBuf {
-    absolute(&named.map_or_else(requirements::program, Path::to_owned))
+    let totals = runner::run_all(experiments, node, options, each)?;
+    if totals.failed > 0 || totals.broken > 0 {
+        return Ok(VIOLATION);
+    }
+    // If all were skipped, nothing was proven.
+    Ok(if totals.ok == 0 { NOT_HERE } else { CLEAN })
 }
 
 /// Makes a path absolute, because the programs are started in another folder.
-fn absolute(program: &Path) -> PathBuf {
-    std::path::absolute(program).unwrap_or_else(|_| program.to_owned())
-}
-
-fn run_bench(settings: &BenchSettings, folder: &Path) -> io::Result<u32> {
-    std::fs::create_dir_all(folder)?;
-    let trials = bench::missing(settings, folder)?;
-    if trials.is_empty() {
-        let known = folder.join(bench::RESULTS);
-        println!(
-            "{} already has all results; choose another folder with -o to measure again",
-            known.display()
-        );
-    }
-    let broken = bench::run(settings, trials, folder, |trial, outcome, took| {
-        let took = took.as_secs_f64();
-        match outcome {
-            Ok(measurements) => println!("{trial}  took {took:>5.1}s  {measurements}"),
-            Err(why) => println!("{trial}  took {took:>5.1}s  BROKEN: {why}"),
-        }
-    })?;
-    if broken == 0 {
-        write_table(folder)?;
-    }
-    Ok(broken)
-}
-
-/// Writes the table of the existing results, and says so.
-fn write_table(folder: &Path) -> io::Result<()> {
-    let count = bench::write_table(folder)?;
-    if count == 0 {
-        return Err(io::Error::other(format!(
-            "{} has no results of this version of the benchmark: run it without --table first",
-            folder.join(bench::RESULTS).display()
-        )));
-    }
-    println!("wrote the table of {count} results to {}", folder.join(bench::TABLE).display());
-    Ok(())
-}
-
-fn chosen_or_all<T: ValueEnum>(chosen: &[T]) -> Vec<T> {
-    if chosen.is_empty() { T::value_variants().to_vec() } else { chosen.to_vec() }
-}
-
-fn plan(file: &str, args: &RunArgs) -> Result<Plan, BadInput> {
-    let document = read_file(file)?;
-    Ok(document.plan(args.seed.unwrap_or(document.base().seed)))
-}
-
-fn print_run(run: &Run, as_json: bool) {
-    let kept = if run.failed() { run.keep() } else { Ok(None) };
-    if as_json {
-        let mut object = run.object();
-        if let Ok(Some(folder)) = &kept {
-            object["kept"] = json!(folder);
-        }
-        println!("{object}");
-        return;
-    }
-    println!("{}", run.line());
-    for violation in run.violations() {
-        println!("          {violation}");
-    }
-    match kept {
-        Ok(Some(folder)) => println!("          logs: {}", folder.display()),
-        Ok(None) => {}
-        Err(error) => println!("          cannot save its logs: {error}"),
-    }
+fn absolute(program: &str) -> io::Result<PathBuf> {
+    std::path::absolute(program)
 }
 
 #[cfg(test)]

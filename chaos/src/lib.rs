@@ -6,9 +6,10 @@
 //! tolerances for a real host (`slack`).
 //!
 //! Reading order: `lab` (the namespaces, the switch between them, and their removal),
-//! `cluster_under_test`, `unsupported` (what cannot be done on one kernel), `world` (a run, from
-//! the start of the cluster to the verdict), `slack`, `runs`, `explore` (random runs with what
-//! people and platforms do to real servers), `bench` (the comparison with Patroni) and `cli`.
+//! `cluster_under_test`, `unsupported` (what cannot be done on one kernel), `world` (a cluster with
+//! its faults and clients), `verdict` and `slack`. `runner` runs three kinds of experiments in such
+//! worlds: `scenario`, `explore` (random runs with what people and platforms do to real servers)
+//! and `bench` (the comparison with Patroni). `cli` chooses them.
 #![allow(clippy::disallowed_methods, reason = "it uses the real clock and real tasks")]
 
 pub mod bench;
@@ -17,8 +18,9 @@ pub mod cluster_under_test;
 pub mod explore;
 pub mod lab;
 pub mod requirements;
-pub mod runs;
+pub mod runner;
+mod scenario;
 pub mod slack;
 pub mod unsupported;
 mod verdict;
-pub mod world;
+mod world;

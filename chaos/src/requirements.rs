@@ -17,11 +17,7 @@ pub fn missing(program: &Path) -> Vec<String> {
     if !geteuid().is_root() {
         missing.push("creating network namespaces needs root: run this program as root".to_owned());
     }
-    for (tool, package) in [("ip", "iproute2"), ("nft", "nftables")] {
-        if !runs(tool, "-V") {
-            missing.push(format!("`{tool}` is not installed: run `apt-get install {package}`"));
-        }
-    }
+    missing.extend(not_installed(&[("ip", "iproute2"), ("nft", "nftables")], "-V"));
     if missing.is_empty()
         && let Err(error) = lab::probe()
     {
@@ -86,12 +82,7 @@ pub fn missing_for_actions() -> Vec<String> {
         ("prlimit", "util-linux"),
         ("unshare", "util-linux"),
     ];
-    let missing = tools.into_iter().filter(|(tool, _)| !runs(tool, "--version"));
-    missing
-        .map(|(tool, package)| {
-            format!("`{tool}` is not installed: run `apt-get install {package}`")
-        })
-        .collect()
+    not_installed(&tools, "--version")
 }
 
 /// Why this machine cannot give hosts disks of their own; `None` if it can.
@@ -131,6 +122,14 @@ pub fn missing_for_patroni(program: &Path) -> Vec<String> {
 pub fn program() -> PathBuf {
     let own = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("chaos"));
     own.with_file_name("node")
+}
+
+/// A sentence for each of these tools, with its package, that does not run with this argument.
+fn not_installed(tools: &[(&str, &str)], argument: &str) -> Vec<String> {
+    let sentence = |(tool, package): &(&str, &str)| {
+        format!("`{tool}` is not installed: run `apt-get install {package}`")
+    };
+    tools.iter().filter(|(tool, _)| !runs(tool, argument)).map(sentence).collect()
 }
 
 fn runs(tool: &str, argument: &str) -> bool {

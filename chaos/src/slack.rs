@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use sim::scenario::{Fault, LinkFlaw, Plan, PlanEvent};
+use sim::scenario::{Fault, LinkFlaw, Overlap, Plan, PlanEvent};
 use sim::workload::ClientPlan;
 
 use crate::lab::LinkKind;
@@ -15,7 +15,7 @@ use crate::lab::LinkKind;
 /// Added to `writable_within` and `writable_after`, because an election, a promotion and a client's
 /// next attempt may wait for a core. It is the longest delay that was seen with two clusters at the
 /// same time, and is enough for the four clusters of the gate, too.
-pub const WRITABLE: Duration = Duration::from_millis(1_500);
+const WRITABLE: Duration = Duration::from_millis(1_500);
 
 /// How late a guard may react after a thaw. The host's processes wake up one after the other, and
 /// each one then waits for a core.
@@ -36,8 +36,25 @@ pub fn answer_delay(plan: &Plan) -> Duration {
 }
 
 /// Added to the allowed length of an overlap, if the scenario limits it.
-pub const OVERLAP: Duration = Duration::from_millis(200);
+const OVERLAP: Duration = Duration::from_millis(200);
 
 /// How many times longer clients wait if packets are delayed. Opening a connection takes seven
 /// round trips here, and one in the simulator.
 pub const WAITS: u32 = 7;
+
+/// The plan with the tolerances for a real host.
+pub fn added_to(plan: &Plan) -> Plan {
+    let mut plan = plan.clone();
+    let expect = &mut plan.expect;
+    for bound in [&mut expect.writable_within, &mut expect.writable_after].into_iter().flatten() {
+        *bound += WRITABLE;
+    }
+    if let Overlap::AtMost(most) = &mut expect.overlap {
+        *most += OVERLAP;
+    }
+    // Most rare states can only be seen inside the simulator's models.
+    expect.sometimes.clear();
+    // A real server also reloads for a new upstream or new synchronous standbys.
+    expect.reloads = None;
+    plan
+}

@@ -5,30 +5,30 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use clap::ValueEnum;
+use itertools::Itertools;
 
-use super::{
-    FailedTrial, Fault, Measurements, Phases, Replication, Runner, Trial, TrialResult, name,
-};
+use super::figures::{Measurements, Phases};
+use super::results::{Failure, Line};
+use super::{Incident, Manager, Replication, Trial, name};
 
 /// The results, by the cell that they belong to.
-type Cells<'a> = BTreeMap<(Replication, Fault, Runner), Vec<&'a Measurements>>;
+type Cells<'a> = BTreeMap<(Replication, Incident, Manager), Vec<&'a Measurements>>;
 
 /// The tables, in Markdown, of the results that are in this folder.
-#[must_use]
 pub(super) fn write(
-    trials: &[TrialResult],
-    failed_trials: &[FailedTrial],
+    trials: &[Line<Measurements>],
+    failed_trials: &[Line<Failure>],
     folder: &Path,
 ) -> String {
     let mut cells = Cells::new();
     let mut commits = BTreeMap::<&str, usize>::new();
     for result in trials {
         let Trial { replication, fault, runner, .. } = result.trial;
-        cells.entry((replication, fault, runner)).or_default().push(&result.measurements);
+        cells.entry((replication, fault, runner)).or_default().push(&result.outcome);
         *commits.entry(&result.commit).or_default() += 1;
     }
     let all = trials.len();
-    let commits = commits.iter().map(|(commit, count)| format!("{commit} ({count} of {all})"));
+    let mut commits = commits.iter().map(|(commit, count)| format!("{commit} ({count} of {all})"));
     let runs = cells.values().map(Vec::len).max().unwrap_or_default();
     let mut text = format!(
         "# Benchmark results\n\n\
@@ -37,22 +37,19 @@ pub(super) fn write(
          Runs for each cell, unless a row says otherwise: {runs}. Times are the median and, in \
          brackets, the worst.\n\n",
         folder.display(),
-        commits.collect::<Vec<_>>().join(" and ")
+        commits.join(" and ")
     );
-    for (replication, title) in [
-        (Replication::Async, "Asynchronous"),
-        (
-            Replication::Quorum,
-            "Synchronous: one of two standbys (`quorum-sync`; Patroni's `quorum`)",
-        ),
-    ] {
-        if cells.keys().any(|(how, fault, _)| *how == replication && *fault != Fault::Idle) {
+    let quorum = "Synchronous: one of two standbys (`quorum-sync`; Patroni's `quorum`)";
+    for (replication, title) in
+        [(Replication::Async, "Asynchronous"), (Replication::Quorum, quorum)]
+    {
+        if cells.keys().any(|(how, fault, _)| *how == replication && *fault != Incident::Idle) {
             let _ = write!(text, "## {title}\n\n");
             write_faults(&mut text, &cells, replication, runs);
         }
     }
     write_phases(&mut text, &cells);
-    if cells.keys().any(|(_, fault, _)| *fault == Fault::Idle) {
+    if cells.keys().any(|(_, fault, _)| *fault == Incident::Idle) {
         text += "## Idle\n\n";
         write_idle(&mut text, &cells);
     }
@@ -62,10 +59,10 @@ pub(super) fn write(
 }
 
 fn write_faults(text: &mut String, cells: &Cells<'_>, replication: Replication, runs: usize) {
-    let runners = runners_with(cells, |how, fault| how == replication && fault != Fault::Idle);
+    let runners = runners_with(cells, |how, fault| how == replication && fault != Incident::Idle);
     let (names, lines) = heading(&runners);
     let _ = writeln!(text, "| fault | | {names} | fastest ÷ ours |\n|---|---|{lines}---|");
-    let other_faults = Fault::value_variants().iter().filter(|fault| **fault != Fault::Idle);
+    let other_faults = Incident::value_variants().iter().filter(|fault| **fault != Incident::Idle);
     for fault in other_faults.copied() {
         let of = |runner| cells.get(&(replication, fault, runner)).map_or(&[][..], Vec::as_slice);
         let columns: Vec<_> = runners.iter().copied().map(of).collect();
@@ -75,23 +72,22 @@ fn write_faults(text: &mut String, cells: &Cells<'_>, replication: Replication, 
         let row = |show: &dyn Fn(&[&Measurements]) -> String| {
             let cell =
                 |all: &&[&Measurements]| if all.is_empty() { "–".into() } else { show(all) };
-            columns.iter().map(cell).collect::<Vec<_>>().join(" | ")
+            columns.iter().map(cell).join(" | ")
         };
-        let cut = |yes: bool| if yes { "≥ " } else { "" };
-        let outage = row(&|all| {
-            let ended = all.iter().any(|one| one.outage_cut_short);
-            cut(ended).to_owned() + &seconds(all, |one| one.outage)
-        });
+        let times = |of: fn(&Measurements) -> (f64, bool)| {
+            row(&|all| {
+                let cut_short = if all.iter().any(|one| of(one).1) { "≥ " } else { "" };
+                format!("{cut_short}{}", seconds(all, |one| of(one).0))
+            })
+        };
+        let outage = times(|one| (one.outage, one.outage_cut_short));
         let median = |runner| median_of(of(runner), |one| one.outage);
-        let ratio = match (median(Runner::PgReplica), median(Runner::PatroniFastest)) {
+        let ratio = match (median(Manager::PgReplica), median(Manager::PatroniFastest)) {
             (Some(ours), Some(theirs)) if ours > 0.0 => format!("{:.1}", theirs / ours),
             _ => "–".to_owned(),
         };
         let _ = writeln!(text, "| {} | outage | {outage} | {ratio} |", fault_name(fault));
-        let overlap = row(&|all| {
-            let ended = all.iter().any(|one| one.overlap_cut_short);
-            cut(ended).to_owned() + &seconds(all, |one| one.overlap)
-        });
+        let overlap = times(|one| (one.overlap, one.overlap_cut_short));
         let _ = writeln!(text, "| | two servers acknowledge | {overlap} | |");
         let _ = writeln!(text, "| | rows lost | {} | |", row(&rows));
         if columns.iter().any(|all| all.iter().any(|one| !one.whole)) {
@@ -111,19 +107,19 @@ fn write_faults(text: &mut String, cells: &Cells<'_>, replication: Replication, 
 /// The clusters that have a result in the chosen cells. The others get no column.
 fn runners_with(
     cells: &Cells<'_>,
-    chosen: impl Fn(Replication, Fault) -> bool,
-) -> BTreeSet<Runner> {
+    chosen: impl Fn(Replication, Incident) -> bool,
+) -> BTreeSet<Manager> {
     cells.keys().filter(|(how, fault, _)| chosen(*how, *fault)).map(|key| key.2).collect()
 }
 
 /// The names of these columns, and the line below them.
-fn heading(runners: &BTreeSet<Runner>) -> (String, String) {
-    let names = runners.iter().map(|runner| match runner {
-        Runner::PgReplica => "pg_replica",
-        Runner::PatroniFastest => "Patroni, fastest",
-        Runner::Patroni => "Patroni, default",
+fn heading(runners: &BTreeSet<Manager>) -> (String, String) {
+    let mut names = runners.iter().map(|runner| match runner {
+        Manager::PgReplica => "pg_replica",
+        Manager::PatroniFastest => "Patroni, fastest",
+        Manager::Patroni => "Patroni, default",
     });
-    (names.collect::<Vec<_>>().join(" | "), "---|".repeat(runners.len()))
+    (names.join(" | "), "---|".repeat(runners.len()))
 }
 
 /// The median of each phase, over the runs that had a failover.
@@ -131,16 +127,12 @@ fn write_phases(text: &mut String, cells: &Cells<'_>) {
     let mut lines = String::new();
     for ((replication, fault, _), all) in cells {
         let failovers: Vec<Phases> = all.iter().filter_map(|one| one.phases).collect();
-        let median = |phase: fn(&Phases) -> f64| {
-            median_of(&failovers, phase).map(|seconds| format!("{:.0}", seconds * 1e3))
+        let median = |phase: usize| {
+            let of =
+                |it: &Phases| [it.detection, it.election, it.promotion, it.first_commit][phase];
+            median_of(&failovers, of).map(|seconds| format!("{:.0}", seconds * 1e3))
         };
-        let medians = [
-            median(|one| one.detection),
-            median(|one| one.election),
-            median(|one| one.promotion),
-            median(|one| one.first_commit),
-        ];
-        let Some(medians) = medians.into_iter().collect::<Option<Vec<_>>>() else { continue };
+        let Some(medians) = (0..4).map(median).collect::<Option<Vec<_>>>() else { continue };
         let (fault, mode, count) = (fault_name(*fault), replication.mode(), failovers.len());
         let _ = writeln!(lines, "| {fault} | `{mode}` | {count} | {} |", medians.join(" | "));
     }
@@ -155,23 +147,22 @@ fn write_phases(text: &mut String, cells: &Cells<'_>) {
 }
 
 fn write_idle(text: &mut String, cells: &Cells<'_>) {
-    let runners = runners_with(cells, |_, fault| fault == Fault::Idle);
+    let runners = runners_with(cells, |_, fault| fault == Incident::Idle);
     let (names, lines) = heading(&runners);
     let _ = writeln!(text, "| | {names} |\n|---|{lines}");
     let of = |runner| {
         let both = [Replication::Async, Replication::Quorum];
-        let all = both.into_iter().filter_map(|how| cells.get(&(how, Fault::Idle, runner)));
+        let all = both.into_iter().filter_map(|how| cells.get(&(how, Incident::Idle, runner)));
         all.flatten().copied().collect::<Vec<_>>()
     };
     let columns: Vec<_> = runners.iter().copied().map(of).collect();
-    let counts: Vec<_> = columns.iter().map(|all| all.len().to_string()).collect();
-    let _ = writeln!(text, "| runs | {} |", counts.join(" | "));
+    let _ = writeln!(text, "| runs | {} |", columns.iter().map(Vec::len).join(" | "));
     let mut row = |title: &str, show: &dyn Fn(&Measurements) -> Option<f64>, unit: &str| {
-        let values = columns.iter().map(|all| {
+        let mut values = columns.iter().map(|all| {
             let median = median_of(all, |one| show(one).unwrap_or_default());
             median.map_or("–".to_owned(), |median| format!("{median:.1} {unit}"))
         });
-        let _ = writeln!(text, "| {title} | {} |", values.collect::<Vec<_>>().join(" | "));
+        let _ = writeln!(text, "| {title} | {} |", values.join(" | "));
     };
     row("node and guard, memory", &|one| Some(one.node_mb), "MB");
     row("node and guard, of one core", &|one| one.node_cpu, "%");
@@ -180,43 +171,37 @@ fn write_idle(text: &mut String, cells: &Cells<'_>) {
 }
 
 /// The trials that failed, and why.
-fn write_failed_trials(text: &mut String, failed_trials: &[FailedTrial]) {
+fn write_failed_trials(text: &mut String, failed_trials: &[Line<Failure>]) {
     if failed_trials.is_empty() {
         return;
     }
     *text += "\n## Failed trials, to be run again\n\n| | | fault | why |\n|---|---|---|---|\n";
-    for FailedTrial { trial: Trial { runner, replication, fault, .. }, why, .. } in failed_trials {
-        let [runner, replication] = [name(runner), name(replication)];
-        let why = why.replace('|', "/").replace('\n', " ");
+    for Line { trial: Trial { runner, replication, fault, .. }, outcome, .. } in failed_trials {
+        let [runner, replication] = [name(*runner), name(*replication)];
+        let why = outcome.why.replace('|', "/").replace('\n', " ");
         let _ = writeln!(text, "| {runner} | {replication} | {} | {why} |", fault_name(*fault));
     }
 }
 
-fn fault_name(fault: Fault) -> &'static str {
+fn fault_name(fault: Incident) -> &'static str {
     match fault {
-        Fault::HostLost => "host lost",
-        Fault::AllKilled => "all processes killed",
-        Fault::PostgresKilled => "PostgreSQL killed",
-        Fault::NodeKilled => "node killed",
-        Fault::NodeFrozen => "node frozen",
-        Fault::PostgresFrozen => "PostgreSQL frozen",
-        Fault::HostFrozen => "host frozen and thawed",
-        Fault::Isolated => "isolated",
-        Fault::IsolatedWithClients => "isolated with half of the clients",
-        Fault::OneWay => "can receive from the other members, but not send",
-        Fault::Switchover => "planned switchover",
-        Fault::Idle => "nothing",
+        Incident::HostLost => "host lost",
+        Incident::AllKilled => "all processes killed",
+        Incident::PostgresKilled => "PostgreSQL killed",
+        Incident::NodeKilled => "node killed",
+        Incident::NodeFrozen => "node frozen",
+        Incident::PostgresFrozen => "PostgreSQL frozen",
+        Incident::HostFrozen => "host frozen and thawed",
+        Incident::Isolated => "isolated",
+        Incident::IsolatedWithClients => "isolated with half of the clients",
+        Incident::OneWay => "can receive from the other members, but not send",
+        Incident::Switchover => "planned switchover",
+        Incident::Idle => "nothing",
     }
 }
 
-fn sorted<T>(all: &[T], what: impl Fn(&T) -> f64) -> Vec<f64> {
-    let mut values: Vec<f64> = all.iter().map(what).collect();
-    values.sort_by(f64::total_cmp);
-    values
-}
-
 fn median_of<T>(all: &[T], what: impl Fn(&T) -> f64) -> Option<f64> {
-    let values = sorted(all, what);
+    let values = all.iter().map(what).sorted_by(f64::total_cmp).collect_vec();
     let upper = *values.get(values.len() / 2)?;
     let lower = values[(values.len() - 1) / 2];
     Some(f64::midpoint(lower, upper))
@@ -224,8 +209,8 @@ fn median_of<T>(all: &[T], what: impl Fn(&T) -> f64) -> Option<f64> {
 
 /// Median and maximum.
 fn seconds(all: &[&Measurements], what: impl Fn(&&Measurements) -> f64 + Copy) -> String {
-    match (median_of(all, what), sorted(all, what).last()) {
-        (Some(_), Some(maximum)) if *maximum == 0.0 => "0".to_owned(),
+    match (median_of(all, what), all.iter().map(what).reduce(f64::max)) {
+        (Some(_), Some(0.0)) => "0".to_owned(),
         (Some(median), Some(maximum)) => format!("{median:.2} s ({maximum:.2})"),
         _ => "–".to_owned(),
     }
@@ -240,7 +225,6 @@ fn rows(all: &[&Measurements]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::HARNESS_VERSION;
     use super::*;
 
     #[test]
@@ -260,35 +244,30 @@ mod tests {
 
     #[test]
     fn the_table_has_rows_only_for_faults_that_were_measured() {
-        let (replication, fault) = (Replication::Async, Fault::HostLost);
-        let result = |runner, outage| TrialResult {
-            trial: Trial { runner, replication, fault, run: 1 },
-            harness: HARNESS_VERSION,
-            commit: "7accb67".into(),
-            measurements: Measurements {
+        let (replication, fault) = (Replication::Async, Incident::HostLost);
+        let result = |runner, outage: f64| {
+            let phases = Phases {
+                detection: outage / 4.0,
+                election: 0.025,
+                promotion: 0.1,
+                first_commit: 0.0,
+            };
+            let measurements = Measurements {
                 outage,
                 outage_cut_short: outage > 20.0,
                 acknowledged: 10,
-                phases: (runner == Runner::PgReplica).then_some(Phases {
-                    detection: outage / 4.0,
-                    election: 0.025,
-                    promotion: 0.1,
-                    first_commit: 0.0,
-                }),
+                phases: (runner == Manager::PgReplica).then_some(phases),
                 ..Measurements::default()
-            },
+            };
+            Line::new(Trial { runner, replication, fault, run: 1 }, "7accb67", measurements)
         };
         let trials = [
-            result(Runner::PgReplica, 1.0),
-            result(Runner::PatroniFastest, 21.0),
-            result(Runner::PgReplica, 3.0),
+            result(Manager::PgReplica, 1.0),
+            result(Manager::PatroniFastest, 21.0),
+            result(Manager::PgReplica, 3.0),
         ];
-        let failed_trial = FailedTrial {
-            trial: trials[0].trial,
-            harness: HARNESS_VERSION,
-            commit: "7accb67".into(),
-            why: "no server | acknowledges".into(),
-        };
+        let why = "no server | acknowledges".into();
+        let failed_trial = Line::new(trials[0].trial, "7accb67", Failure { why });
         let table = write(&trials, &[failed_trial], Path::new("there"));
         assert!(table.contains("--table -o there`; measured with the builds of 7accb67 (3 of 3)."));
         assert!(

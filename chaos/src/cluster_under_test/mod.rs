@@ -3,29 +3,37 @@
 //! Everything that differs between kinds of clusters is behind [`ClusterUnderTest`]. The faults of
 //! a run, and how the run is judged, are the same for all.
 
-mod node;
+pub mod node;
 mod patroni;
 mod programs;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
+use std::collections::BTreeMap;
+use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
 use std::{fs, io};
 
-use pg_replica_protocol::control::{self, Applied, ControlState, OrderOutcome};
+use pg_replica_host::OsEntropy;
+use pg_replica_host::account::Account;
+use pg_replica_node::env::Entropy;
+use pg_replica_protocol::control::OrderOutcome;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
-use serde_json::Value;
 use sim::scenario::{Order, Plan, Process};
 
-pub use patroni::PatroniTiming;
-pub use programs::{ProgramCounts, Programs, WrappedProgram};
+use crate::lab::host_address;
 
-/// A boxed future.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub use patroni::PatroniTiming;
+pub use programs::{Programs, WrappedProgram};
+
+/// The port of a member's HTTP interface.
+const API: u16 = 8008;
+/// The port of PostgreSQL.
+pub const POSTGRES: u16 = 5432;
+
+/// The answer of a member. `None`: it does not answer.
+pub type Reply<'a, T> = Pin<Box<dyn Future<Output = Option<T>> + Send + 'a>>;
 
 /// A database role and its password.
 #[derive(Clone, Debug)]
@@ -37,7 +45,7 @@ pub struct Credentials {
 }
 
 /// A member's view of its cluster.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ClusterView {
     /// The epoch. Of two views the one with the higher epoch is newer.
     pub epoch: u64,
@@ -55,37 +63,9 @@ pub struct ClusterView {
     pub paused: bool,
     /// Whether a switchover is scheduled or in progress.
     pub is_switching: bool,
-    /// Whether all standbys that should confirm commits do so, according to the cluster's own
-    /// record.
-    pub sync_standbys_complete: bool,
-}
-
-/// What the members agreed on through Raft.
-#[derive(Debug, Default)]
-pub struct RaftHistory {
-    /// The applied entries, in the order of time.
-    pub entries: Vec<AppliedEntry>,
-    /// Violations found in the history itself: the invariant and the reason.
-    pub violations: Vec<(&'static str, String)>,
-}
-
-/// A Raft log entry, as one member applied it.
-#[derive(Clone, Debug)]
-pub struct AppliedEntry {
-    /// When it was applied, since the run began.
-    pub at: Duration,
-    /// The member.
-    pub node: NodeId,
-    /// The index in the Raft log.
-    pub index: u64,
-    /// The command.
-    pub command: control::Command,
-    /// The result of applying it.
-    pub applied: Applied,
-    /// What the member's log says about the entry, if that contradicts the command or its result.
-    pub contradicting_log: Option<String>,
-    /// The control state after it.
-    pub state: Arc<ControlState>,
+    /// Whether a standby that should confirm commits does not do so yet, according to the cluster's
+    /// own record.
+    pub lacks_sync_standby: bool,
 }
 
 /// What every kind of cluster is built from.
@@ -103,18 +83,16 @@ pub struct ClusterSetup {
 
 /// A kind of cluster, with its files in the folder of a lab.
 pub trait ClusterUnderTest: Send + Sync {
-    /// Writes the files that a host needs before it can start. A `joining` member joins an existing
-    /// cluster.
+    /// Writes the files that a host needs in its folder before it can start. A `joining` member
+    /// joins an existing cluster.
     fn prepare_host(&self, node: NodeId, joining: bool) -> io::Result<()>;
-    /// Deletes everything that a host has stored.
-    fn wipe(&self, node: NodeId) -> io::Result<()>;
     /// The services that a host starts at boot: the node first, then the services that it needs.
     fn services(&self, node: NodeId) -> io::Result<Vec<Command>>;
     /// What a process is, judging by its command line. `None` for a service that the node needs:
     /// only faults of the whole host affect it.
-    fn process_kind(&self, command_line: &[String]) -> Option<Process>;
-    /// The folder and the port of a server's private socket.
-    fn socket(&self, node: NodeId) -> (PathBuf, u16);
+    fn process_kind(&self, command_line: &[&str]) -> Option<Process>;
+    /// The folder with a server's private socket.
+    fn socket(&self, node: NodeId) -> PathBuf;
     /// The data directory of a host. Its parent belongs to the same server.
     fn data_dir(&self, node: NodeId) -> PathBuf;
     /// What the cluster was built from.
@@ -131,52 +109,23 @@ pub trait ClusterUnderTest: Send + Sync {
     fn node_log(&self, node: NodeId) -> PathBuf {
         self.folder(node).join("log")
     }
-    /// The panics in the logs of these members. Each one is a violation.
-    fn panics(&self, members: &[NodeId]) -> Vec<String> {
-        let mut panics = BTreeSet::new();
-        for node in members {
-            let log = fs::read_to_string(self.node_log(*node)).unwrap_or_default();
-            let lines = log.lines().filter(|line| line.contains("panicked at"));
-            panics.extend(lines.map(|line| format!("{node}: {line}")));
-        }
-        panics.into_iter().collect()
+    /// The programs of PostgreSQL on a host.
+    fn programs(&self, node: NodeId) -> Programs {
+        Programs(self.folder(node).join("bin"))
     }
-    /// Asks a member for its view of the cluster. `None` if it does not answer.
-    fn view(&self, node: NodeId) -> BoxFuture<'_, Option<ClusterView>>;
-    /// Asks a member for a page of pg_replica's HTTP interface. `None` if it does not answer.
-    fn page<'a>(&'a self, _node: NodeId, _path: &'a str) -> BoxFuture<'a, Option<Value>> {
-        Box::pin(async { None })
-    }
-    /// The environment in which `$PROGRAM` is the command line of an operator of these members.
-    fn command_line_variables(&self, _members: &[NodeId]) -> Vec<(&'static str, String)> {
-        Vec::new()
-    }
+    /// Asks a member for its view of the cluster.
+    fn view(&self, node: NodeId) -> Reply<'_, ClusterView>;
     /// Asks a member for the PostgreSQL parameters that are set for the cluster.
-    fn parameters(&self, node: NodeId) -> BoxFuture<'_, Option<BTreeMap<String, String>>>;
+    fn parameters(&self, node: NodeId) -> Reply<'_, BTreeMap<String, String>>;
     /// Sends an order with this ID to a member. `Pending` and `None` mean: ask again. `began` is
     /// the wall clock at the plan's time 0.
-    fn send_order<'a>(
-        &'a self,
+    fn send_order(
+        &self,
         to: NodeId,
         id: CommandId,
-        order: &'a Order,
+        order: Order,
         began: UnixTime,
-    ) -> BoxFuture<'a, Option<OrderOutcome>>;
-    /// Keeps a copy of a member's Raft log for `raft_history`, because a snapshot will shorten it.
-    fn keep_raft_log(&self, _node: NodeId) -> io::Result<()> {
-        Ok(())
-    }
-    /// Reads what the members agreed on, in the order of time, after all of them have ended.
-    /// `began` is the wall clock time at which the run began. Only members that lost their disk
-    /// (`lost`) may have no Raft store.
-    fn raft_history(
-        &self,
-        _members: Vec<NodeId>,
-        _lost: BTreeSet<NodeId>,
-        _began: Duration,
-    ) -> BoxFuture<'_, Result<RaftHistory, String>> {
-        Box::pin(async { Err("this kind of cluster has no Raft log to read".into()) })
-    }
+    ) -> Reply<'_, OrderOutcome>;
 }
 
 /// How much a node logs.
@@ -198,14 +147,41 @@ pub enum ClusterKind {
 }
 
 /// Builds the cluster that a plan asks for.
-#[must_use]
-pub fn build(folder: &Path, kind: &ClusterKind, plan: &Plan) -> Arc<dyn ClusterUnderTest> {
+pub fn build(folder: PathBuf, kind: ClusterKind, plan: Plan) -> Arc<dyn ClusterUnderTest> {
+    let login = |role: &str| Credentials { role: role.into(), password: secret() };
+    // The superuser is not the node's role, so that a run can break the node's login and still look
+    // inside.
+    let setup = ClusterSetup { plan, folder, writer: login("chaos"), superuser: login("postgres") };
     match kind {
         ClusterKind::PgReplica(program, log) => {
-            Arc::new(node::NodeCluster::new(program, *log, folder, plan))
+            Arc::new(node::NodeCluster { program, log, setup, token: secret() })
         }
         ClusterKind::Patroni(program, timing) => {
-            Arc::new(patroni::PatroniCluster::new(program, *timing, folder, plan))
+            Arc::new(patroni::PatroniCluster { program, timing, setup })
         }
     }
+}
+
+/// Creates a folder that only PostgreSQL's account can use, or gives it an existing one.
+pub fn create_server_folder(folder: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    give_to_server(folder)
+}
+
+fn give_to_server(path: &Path) -> io::Result<()> {
+    let account = server_account()?;
+    chown(path, Some(account.user), Some(account.group))
+}
+
+fn server_account() -> io::Result<Account> {
+    Account::named("postgres").ok_or(io::Error::other("the account `postgres` does not exist"))
+}
+
+fn secret() -> String {
+    format!("{:016x}{:016x}", OsEntropy.next_u64(), OsEntropy.next_u64())
+}
+
+/// The address of a member's HTTP interface.
+fn api(node: NodeId) -> String {
+    format!("{}:{API}", host_address(node))
 }

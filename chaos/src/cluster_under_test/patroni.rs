@@ -4,30 +4,28 @@
 //! manages itself. The three etcd members use the defaults of later etcd versions.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, chown};
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use axum::http::Method;
-use pg_replica_host::account::Account;
+use itertools::Itertools;
 use pg_replica_node::http::HttpRequest;
 use pg_replica_protocol::control::{Mode, OrderOutcome};
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use serde_json::{Value, json};
-use sim::env::endpoint::Endpoint;
-use sim::scenario::{Order, Plan, Process, Target};
+use sim::scenario::{Order, Process, Target};
 
-use super::{BoxFuture, ClusterSetup, ClusterUnderTest, ClusterView, Credentials, Programs};
-use crate::lab::address;
+use super::{
+    ClusterSetup, ClusterUnderTest, ClusterView, POSTGRES, Reply, api, create_server_folder,
+    give_to_server, server_account,
+};
+use crate::lab::host_address;
 
-/// The port of Patroni's REST API.
-const API: u16 = 8008;
-/// The port of PostgreSQL.
-const POSTGRES: u16 = 5432;
 /// The ports of etcd, for clients and for its other members.
 const ETCD: (u16, u16) = (2379, 2380);
 /// The timeout for a GET request.
@@ -56,47 +54,28 @@ impl PatroniTiming {
 /// The cluster of a plan.
 #[derive(Debug)]
 pub(super) struct PatroniCluster {
-    program: PathBuf,
-    timing: PatroniTiming,
-    setup: ClusterSetup,
-    /// The user and the group that run Patroni.
-    account: (u32, u32),
+    pub(super) program: PathBuf,
+    pub(super) timing: PatroniTiming,
+    pub(super) setup: ClusterSetup,
 }
 
 impl PatroniCluster {
-    /// The cluster of `plan`, in `folder`.
-    pub(super) fn new(program: &Path, timing: PatroniTiming, folder: &Path, plan: &Plan) -> Self {
-        let person =
-            |role: &str| Credentials { role: role.into(), password: format!("the{role}s") };
-        let setup = ClusterSetup {
-            plan: plan.clone(),
-            folder: folder.to_owned(),
-            writer: person("chaos"),
-            superuser: person("postgres"),
-        };
-        let account = Account::named("postgres").map_or((0, 0), |it| (it.user, it.group));
-        Self { program: program.to_owned(), timing, setup, account }
-    }
-
     fn configuration(&self, node: NodeId) -> Value {
         let (state, superuser) = (self.state_dir(node), &self.setup.superuser);
-        let host_address = address(Endpoint::Host(node));
-        let members: Vec<NodeId> = self.setup.plan.cluster.members().collect();
-        let api = format!("{host_address}:{API}");
-        let etcd = |member: &NodeId| format!("{}:{}", address(Endpoint::Host(*member)), ETCD.0);
+        let members = self.setup.plan.cluster.members();
+        let etcd = members.map(|member| format!("{}:{}", host_address(member), ETCD.0));
+        let postgres = format!("{}:{POSTGRES}", host_address(node));
         let PatroniTiming { ttl, loop_wait, retry_timeout } = self.timing;
         let synchronous = match self.setup.plan.cluster.mode {
             Mode::Async => json!("off"),
             Mode::QuorumSync => json!("quorum"),
         };
-        let access = ["local all all trust", "host all all 10.77.0.0/16 trust"];
-        let streaming = "host replication all 10.77.0.0/16 trust";
-        let access: Vec<&str> = access.into_iter().chain([streaming]).collect();
+        let access = ["local all all trust", "host all,replication all 10.77.0.0/16 trust"];
         json!({
             "scope": "race",
             "name": node.to_string(),
-            "restapi": { "listen": api, "connect_address": api },
-            "etcd3": { "hosts": members.iter().map(etcd).collect::<Vec<_>>() },
+            "restapi": { "listen": api(node), "connect_address": api(node) },
+            "etcd3": { "hosts": etcd.collect_vec() },
             "log": { "level": "INFO" },
             "bootstrap": {
                 "dcs": {
@@ -110,10 +89,10 @@ impl PatroniCluster {
                 "initdb": [{ "encoding": "UTF8" }, "data-checksums"],
             },
             "postgresql": {
-                "listen": format!("{host_address}:{POSTGRES}"),
-                "connect_address": format!("{host_address}:{POSTGRES}"),
+                "listen": postgres,
+                "connect_address": postgres,
                 "data_dir": state.join("data"),
-                "bin_dir": Programs::of(&self.folder(node)).folder(),
+                "bin_dir": self.programs(node).0,
                 "pgpass": state.join("pgpass"),
                 "pg_hba": access,
                 // As in a pg_replica cluster. It has no effect on a failover.
@@ -140,12 +119,10 @@ impl PatroniCluster {
     /// The etcd member of a host, with etcd's defaults for three hosts in one network. `--pre-vote`
     /// is the default of later versions: a member that returns does not end the current term.
     fn etcd(&self, node: NodeId) -> Command {
-        let at = |member: NodeId, port: u16| {
-            format!("http://{}:{port}", address(Endpoint::Host(member)))
-        };
+        let at = |member: NodeId, port: u16| format!("http://{}:{port}", host_address(member));
         let (clients, peers) = (at(node, ETCD.0), at(node, ETCD.1));
         let members = self.setup.plan.cluster.members();
-        let all: Vec<String> = members.map(|one| format!("{one}={}", at(one, ETCD.1))).collect();
+        let all = members.map(|one| format!("{one}={}", at(one, ETCD.1))).join(",");
         let mut command = Command::new("etcd");
         command
             .args(["--name", &node.to_string(), "--log-level", "warn", "--pre-vote"])
@@ -153,49 +130,37 @@ impl PatroniCluster {
             .arg(self.state_dir(node).join("etcd"))
             .args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients])
             .args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers])
-            .args(["--initial-cluster", &all.join(","), "--initial-cluster-state", "new"]);
+            .args(["--initial-cluster", &all, "--initial-cluster-state", "new"]);
         command
     }
 
     /// Sets up a command the way a host's service manager would.
     fn as_service(&self, mut command: Command, log: &Path) -> io::Result<Command> {
+        let account = server_account()?;
         let log = OpenOptions::new().create(true).append(true).mode(0o644).open(log)?;
         command
             .current_dir("/")
             .env("HOME", "/")
-            .uid(self.account.0)
-            .gid(self.account.1)
+            .uid(account.user)
+            .gid(account.group)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
             .process_group(0);
         Ok(command)
     }
-
-    fn chown_to_server(&self, path: &Path) -> io::Result<()> {
-        chown(path, Some(self.account.0), Some(self.account.1))
-    }
 }
 
 impl ClusterUnderTest for PatroniCluster {
     fn prepare_host(&self, node: NodeId, _joining: bool) -> io::Result<()> {
-        let (folder, state) = (self.folder(node), self.state_dir(node));
-        DirBuilder::new().recursive(true).mode(0o711).create(&folder)?;
-        Programs::of(&folder).install()?;
-        for part in [state.clone(), state.join("socket"), state.join("etcd")] {
-            DirBuilder::new().recursive(true).mode(0o700).create(&part)?;
-            self.chown_to_server(&part)?;
+        let state = self.state_dir(node);
+        for part in [&state, &state.join("socket"), &state.join("etcd")] {
+            create_server_folder(part)?;
         }
-        let file = folder.join("patroni.yml");
+        let file = self.folder(node).join("patroni.yml");
         // JSON is valid YAML.
-        let text = serde_json::to_string_pretty(&self.configuration(node))?;
-        fs::write(&file, text)?;
-        self.chown_to_server(&file)
-    }
-
-    fn wipe(&self, node: NodeId) -> io::Result<()> {
-        fs::remove_dir_all(self.state_dir(node))?;
-        self.prepare_host(node, true)
+        fs::write(&file, serde_json::to_string_pretty(&self.configuration(node))?)?;
+        give_to_server(&file)
     }
 
     fn services(&self, node: NodeId) -> io::Result<Vec<Command>> {
@@ -208,17 +173,14 @@ impl ClusterUnderTest for PatroniCluster {
         ])
     }
 
-    fn process_kind(&self, command_line: &[String]) -> Option<Process> {
-        let is = |word: &String| word.ends_with("/patroni");
-        match command_line.first().map(String::as_str) {
-            Some("etcd") => None,
-            _ if command_line.iter().take(2).any(is) => Some(Process::Node),
-            Some(_) | None => Some(Process::Postgres),
-        }
+    fn process_kind(&self, command_line: &[&str]) -> Option<Process> {
+        let is_patroni = command_line.iter().take(2).any(|word| word.ends_with("/patroni"));
+        let kind = if is_patroni { Process::Node } else { Process::Postgres };
+        (command_line.first() != Some(&"etcd")).then_some(kind)
     }
 
-    fn socket(&self, node: NodeId) -> (PathBuf, u16) {
-        (self.state_dir(node).join("socket"), POSTGRES)
+    fn socket(&self, node: NodeId) -> PathBuf {
+        self.state_dir(node).join("socket")
     }
 
     fn data_dir(&self, node: NodeId) -> PathBuf {
@@ -229,7 +191,7 @@ impl ClusterUnderTest for PatroniCluster {
         &self.setup
     }
 
-    fn view(&self, node: NodeId) -> BoxFuture<'_, Option<ClusterView>> {
+    fn view(&self, node: NodeId) -> Reply<'_, ClusterView> {
         let synchronous = self.setup.plan.cluster.mode == Mode::QuorumSync;
         Box::pin(async move {
             let page = request_json(node, Method::GET, "/cluster", json!(null)).await?.1;
@@ -237,18 +199,18 @@ impl ClusterUnderTest for PatroniCluster {
         })
     }
 
-    fn parameters(&self, _node: NodeId) -> BoxFuture<'_, Option<BTreeMap<String, String>>> {
+    fn parameters(&self, _node: NodeId) -> Reply<'_, BTreeMap<String, String>> {
         // No plan sets parameters here.
         Box::pin(async { Some(BTreeMap::new()) })
     }
 
-    fn send_order<'a>(
-        &'a self,
+    fn send_order(
+        &self,
         to: NodeId,
-        _id: CommandId,
-        order: &'a Order,
-        _began: UnixTime,
-    ) -> BoxFuture<'a, Option<OrderOutcome>> {
+        _: CommandId,
+        order: Order,
+        _: UnixTime,
+    ) -> Reply<'_, OrderOutcome> {
         Box::pin(async move {
             let Order::Switchover { to: wanted } = order else {
                 return Some(OrderOutcome::Refused("only switchovers are supported here".into()));
@@ -260,11 +222,8 @@ impl ClusterUnderTest for PatroniCluster {
             }
             let (status, reply) = request_json(to, Method::POST, "/switchover", body).await?;
             let reply = reply.as_str().unwrap_or_default().to_owned();
-            Some(if status == 200 {
-                OrderOutcome::Done(reply)
-            } else {
-                OrderOutcome::refused(reply)
-            })
+            let outcome = if status == 200 { OrderOutcome::Done } else { OrderOutcome::refused };
+            Some(outcome(reply))
         })
     }
 }
@@ -280,8 +239,7 @@ async fn request_json(
     let within = if method == Method::GET { GET_TIMEOUT } else { ORDER_TIMEOUT };
     let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
     let request = HttpRequest { method, path, token: None, from: None, body };
-    let address = format!("{}:{API}", address(Endpoint::Host(node)));
-    let answer = request.send(&address, None, within).await.ok()?;
+    let answer = request.send(&api(node), None, within).await.ok()?;
     let as_text = || String::from_utf8_lossy(&answer.body).into_owned().into();
     Some((answer.status, serde_json::from_slice(&answer.body).unwrap_or_else(|_| as_text())))
 }
@@ -298,15 +256,11 @@ fn parse_view(page: &Value, all: &[NodeId], synchronous: bool) -> Option<Cluster
     let leader = members.iter().find(|member| member["role"] == "leader");
     Some(ClusterView {
         epoch: leader.and_then(|one| one["timeline"].as_u64()).unwrap_or_default(),
-        raft_leader_unreachable: false,
-        has_one_voter: false,
         primary: leader.and_then(node_of),
-        leader: None,
         members: all.iter().map(|node| (*node, true)).collect(),
         paused: page["pause"].as_bool().unwrap_or_default(),
-        is_switching: false,
-        sync_standbys_complete: !synchronous
-            || members.iter().filter(confirms).count() == all.len(),
+        lacks_sync_standby: synchronous && members.iter().filter(confirms).count() != all.len(),
+        ..ClusterView::default()
     })
 }
 
@@ -327,8 +281,7 @@ mod tests {
         assert!(!view.paused && parse_view(&json!("no such page"), &all, true).is_none());
         // A standby that commits do not wait for yet cannot take over without loss.
         assert!(
-            view.sync_standbys_complete
-                && !parse_view(&page, &all, true).unwrap().sync_standbys_complete
+            !view.lacks_sync_standby && parse_view(&page, &all, true).unwrap().lacks_sync_standby
         );
     }
 
@@ -339,8 +292,8 @@ mod tests {
             { "name": "n2", "role": "leader", "timeline": 3 },
         ]});
         let all = [1, 2, 3].map(NodeId);
-        assert!(parse_view(&page, &all[..2], true).unwrap().sync_standbys_complete);
+        assert!(!parse_view(&page, &all[..2], true).unwrap().lacks_sync_standby);
         let view = parse_view(&page, &all, true).unwrap();
-        assert!(view.members.contains_key(&NodeId(3)) && !view.sync_standbys_complete);
+        assert!(view.members.contains_key(&NodeId(3)) && view.lacks_sync_standby);
     }
 }

@@ -32,54 +32,22 @@ impl WrappedProgram {
             Self::Initdb => "initdb",
         }
     }
-
-    /// The file with one line per success.
-    fn count_file(self) -> &'static str {
-        match self {
-            Self::Rewind => "rewinds",
-            Self::BaseBackup => "base-backups",
-            Self::Initdb => "initdbs",
-        }
-    }
 }
 
-/// How often programs succeeded on a host.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ProgramCounts {
-    /// Rewinds.
-    pub rewinds: u64,
-    /// Base backups.
-    pub base_backups: u64,
-}
-
-/// The programs of one host.
+/// The folder with the programs of one host.
 #[derive(Clone, Debug)]
-pub struct Programs {
-    folder: PathBuf,
-}
+pub struct Programs(pub PathBuf);
 
 impl Programs {
-    /// The programs in the folder of this host.
-    #[must_use]
-    pub fn of(host: &Path) -> Self {
-        Self { folder: host.join("bin") }
-    }
-
-    /// The folder with the programs.
-    #[must_use]
-    pub fn folder(&self) -> &Path {
-        &self.folder
-    }
-
     /// Writes the links and the wrappers.
-    pub(super) fn install(&self) -> io::Result<()> {
+    pub fn install(&self) -> io::Result<()> {
         let installed = Installation::find_any().map_err(io::Error::other)?;
         let real = installed.program("postgres");
         let real = real.parent().unwrap_or(Path::new("/"));
-        fs::create_dir_all(&self.folder)?;
+        fs::create_dir_all(&self.0)?;
         for entry in fs::read_dir(real)? {
             let name = entry?.file_name();
-            let link = self.folder.join(&name);
+            let link = self.0.join(&name);
             match WrappedProgram::ALL.iter().find(|program| name == program.file_name()) {
                 Some(program) => self.wrap(&real.join(&name), &link, *program)?,
                 None if !link.exists() => symlink(real.join(&name), link)?,
@@ -93,12 +61,12 @@ impl Programs {
     }
 
     fn wrap(&self, real: &Path, link: &Path, program: WrappedProgram) -> io::Result<()> {
-        let (name, count_file) = (program.file_name(), program.count_file());
+        let name = program.file_name();
         let (real, state_dir) = (real.display(), self.state_dir().display().to_string());
         let script = format!(
             "#!/bin/sh\n\
              case \"$*\" in *--version*) exec {real} \"$@\";; esac\n\
-             if [ -e {state_dir}/{count_file}-fail ]; then\n\
+             if [ -e {state_dir}/{name}.fails ]; then\n\
              echo 'failing on purpose' >&2\n\
              exit 1\n\
              fi\n\
@@ -109,7 +77,7 @@ impl Programs {
              {real} \"$@\"\n\
              fi\n\
              code=$?\n\
-             [ $code -eq 0 ] && echo done >>{state_dir}/{count_file}\n\
+             [ $code -eq 0 ] && echo done >>{state_dir}/{name}.done\n\
              exit $code\n"
         );
         fs::write(link, script)?;
@@ -117,26 +85,18 @@ impl Programs {
     }
 
     fn state_dir(&self) -> PathBuf {
-        self.folder.join("notes")
+        self.0.join("notes")
     }
 
     /// Makes a program fail, or work again.
     pub fn fail(&self, program: WrappedProgram, on: bool) -> io::Result<()> {
-        let flag = self.state_dir().join(format!("{}-fail", program.count_file()));
+        let flag = self.state_dir().join(format!("{}.fails", program.file_name()));
         if on { fs::write(flag, "") } else { fs::remove_file(flag) }
     }
 
-    /// How often the programs succeeded so far.
-    #[must_use]
-    pub fn counts(&self) -> ProgramCounts {
-        let count = |program: WrappedProgram| {
-            let count_file = self.state_dir().join(program.count_file());
-            let lines = fs::read_to_string(count_file).unwrap_or_default();
-            lines.lines().count() as u64
-        };
-        ProgramCounts {
-            rewinds: count(WrappedProgram::Rewind),
-            base_backups: count(WrappedProgram::BaseBackup),
-        }
+    /// How often a program has succeeded so far.
+    pub fn successes(&self, program: WrappedProgram) -> u64 {
+        let file = self.state_dir().join(format!("{}.done", program.file_name()));
+        fs::read_to_string(file).unwrap_or_default().lines().count() as u64
     }
 }

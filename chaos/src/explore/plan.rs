@@ -6,12 +6,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use itertools::Itertools;
 use pg_replica_protocol::control::Mode;
 use serde::{Deserialize, Serialize};
-use sim::scenario::{self, BadInput, Plan};
+use sim::scenario::{BadInput, Plan};
 use sim::streams::{Concern, Stream, Streams};
 
 use super::action::{Action, Catalog, Effect, Place, parse_toml, read_text};
+use crate::world::plan_without_events;
 
 /// A step's `chance` is below this number.
 pub const CHANCES: u64 = 1_000;
@@ -201,8 +203,8 @@ impl Exploration {
             return Some("a plan needs at least one fault and one round".into());
         }
         if let Some(fault) = self.faults.iter().find(|it| !catalog.faults.contains_key(*it)) {
-            let known: Vec<&str> = catalog.faults.keys().map(String::as_str).collect();
-            return Some(format!("unknown fault `{fault}`; expected one of {}", known.join(", ")));
+            let known = catalog.faults.keys().join(", ");
+            return Some(format!("unknown fault `{fault}`; expected one of {known}"));
         }
         self.steps.iter().find_map(|Step { name, on, chance, power_failure }| {
             let Some(action) = catalog.actions.get(name) else {
@@ -257,13 +259,7 @@ impl Exploration {
             Layout::Five => (5, 0),
             Layout::TwoAndWitness => (2, 1),
         };
-        let text = format!(
-            "claim = \"R1 to R7 hold.\"\nduration = \"1s\"\n\
-             [cluster]\nnodes = {nodes}\nwitnesses = {witnesses}\nmode = \"{}\"\n\
-             [workload]\nwriters = {nodes}\nreaders = 0\nstale = 0\n",
-            self.mode
-        );
-        scenario::read(&self.name, &text).expect("every layout is a valid cluster").plan(0)
+        plan_without_events(nodes, witnesses, self.mode, nodes)
     }
 }
 

@@ -114,6 +114,10 @@ pub struct Record {
     pub all_commits: Vec<Duration>,
     /// When the machine was too busy to let the clients run.
     pub stalls: Vec<Span>,
+    /// Why the run proves nothing, if the lab or a script did not work.
+    pub trouble: Option<String>,
+    /// The drawn actions that an earlier action had made impossible.
+    pub impossible: Vec<String>,
     /// What happened before the first fault.
     pub prelude: Prelude,
     /// The faults.

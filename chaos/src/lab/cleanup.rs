@@ -6,18 +6,18 @@
 //! appear after that, so the reaper checks again for a second. If the reaper is killed as well, the
 //! next start of the program finds the abandoned lab by its name.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
+use itertools::Itertools;
 use rustix::mount::{UnmountFlags, unmount};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Signal, kill_process};
 
 use super::namespace::NAMESPACES;
 use super::{LabName, disk, processes_in, run};
@@ -36,11 +36,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(300);
 
 /// The process that waits for the end of this one.
 #[derive(Debug)]
-pub struct Reaper {
-    process: Child,
-    /// The pipe, closed last.
-    pipe: Option<ChildStdin>,
-}
+pub(super) struct Reaper(Child);
 
 impl Reaper {
     pub(super) fn start(name: &LabName, keep: bool) -> io::Result<Self> {
@@ -50,19 +46,14 @@ impl Reaper {
             command.arg("--keep");
         }
         // Ctrl-C at the terminal must not end the reaper.
-        let command = command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
-        let mut process = command.spawn()?;
-        let pipe = process.stdin.take();
-        Ok(Self { process, pipe })
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0).spawn().map(Self)
     }
 }
 
 impl Drop for Reaper {
     fn drop(&mut self) {
-        if let Some(mut pipe) = self.pipe.take() {
-            let _ = pipe.write_all(&[DONE]);
-        }
-        let _ = self.process.wait();
+        let _ = self.0.stdin.take().map(|mut pipe| pipe.write_all(&[DONE]));
+        let _ = self.0.wait();
     }
 }
 
@@ -103,18 +94,11 @@ fn is_abandoned(name: &LabName) -> bool {
 
 /// Removes the labs of programs that have ended.
 pub fn remove_abandoned() {
-    let names_in = |folder: &Path| -> Vec<LabName> {
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-        entries.filter_map(|entry| LabName::parse(entry.file_name().to_str()?)).collect()
-    };
-    let mut found = names_in(Path::new(NAMESPACES));
-    found.extend(names_in(&std::env::temp_dir()));
-    found.retain(is_abandoned);
-    let mut seen = BTreeSet::new();
-    for name in found {
-        if seen.insert(name.stem()) {
-            remove(&name, false);
-        }
+    let folders = [fs::read_dir(NAMESPACES), fs::read_dir(std::env::temp_dir())];
+    let entries = folders.into_iter().flatten().flatten().flatten();
+    let names = entries.filter_map(|entry| LabName::parse(entry.file_name().to_str()?));
+    for name in names.filter(is_abandoned).sorted().dedup() {
+        remove(&name, false);
     }
 }
 
@@ -169,7 +153,7 @@ pub(crate) fn kill_all(inode: u64) -> bool {
         if processes.is_empty() {
             return true;
         }
-        for pid in processes.into_iter().filter_map(Pid::from_raw) {
+        for pid in processes {
             let _ = kill_process(pid, Signal::KILL);
         }
         sleep(KILL_AGAIN);

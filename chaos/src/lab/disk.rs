@@ -16,7 +16,7 @@ use std::time::Duration;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use sim::scenario::{Fault, Plan, PostgresFlaw};
 
-use super::{Lab, LabName, LinkKind, Probe, run};
+use super::{Lab, LinkKind, run};
 
 /// The size of the disk with the node's state.
 const STORE_BYTES: u64 = 512 << 20;
@@ -220,7 +220,7 @@ pub(super) fn freeze(at: &Path, frozen: bool) -> io::Result<()> {
 
 /// Checks whether this machine can break disks: creates disks, applies each fault and removes them.
 pub fn probe_disks() -> io::Result<()> {
-    let lab = Lab::build(LabName::for_probe(Probe::Disks), 0, LinkKind::Kernel, false)?;
+    let lab = Lab::build(0, LinkKind::Kernel, false)?;
     let mut disks = Disks::make(&lab.folder().join("store"), &lab.folder().join("data"))?;
     disks.store.set_full(true)?;
     disks.store.set_speed(DiskSpeed::Slow(THAWED_FOR))?;

@@ -3,7 +3,7 @@
 //! others, and sends some of them twice. The switch behind the link handles cuts and packet loss.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BinaryHeap;
 use std::future::pending;
 use std::io;
 use std::net::Ipv4Addr;
@@ -14,7 +14,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pg_replica_host::{OsEntropy, priority};
 use pg_replica_node::env::Entropy;
-use sim::env::fabric::LinkFault;
 use sim::scenario::{Fault, LinkFlaw, Plan};
 use sim::streams::Stream;
 use tokio::runtime::{Builder, Handle};
@@ -23,15 +22,16 @@ use tokio::time::{Instant, sleep_until};
 use tokio_tun::Tun;
 
 use super::namespace::run_inside;
-use super::{Direction, Lab, LabName, Probe};
+use super::{Lab, NetworkFaults};
 
 /// More than the size of any packet.
 const PACKET_MAX: usize = 1 << 16;
 /// Each packet costs this program two system calls. With the usual 1,500 bytes, it would pass on
 /// too few megabytes per second for a base backup.
 const MTU: i32 = 32_000;
-/// The current faults of each direction.
-pub(super) type Faults = Arc<Mutex<BTreeMap<Direction, LinkFault>>>;
+
+/// The source and the destination of a packet.
+pub(super) type Direction = (Ipv4Addr, Ipv4Addr);
 
 /// How hosts are connected to the switch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl LinkKind {
 
 /// Checks whether this machine can delay packets: creates such links and removes them.
 pub fn probe_links() -> io::Result<()> {
-    Lab::build(LabName::for_probe(Probe::Links), 0, LinkKind::Relayed, false).map(drop)
+    Lab::build(0, LinkKind::Relayed, false).map(drop)
 }
 
 /// A link through this process.
@@ -73,7 +73,7 @@ impl RelayedLink {
     pub(super) fn create(
         host: (&str, &str),
         switch: (&str, &str),
-        faults: Faults,
+        faults: Arc<Mutex<NetworkFaults>>,
     ) -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let mut relay = Relay {
@@ -125,7 +125,7 @@ type DelayedPacket = Reverse<(Instant, u64, Vec<u8>)>;
 struct Relay {
     host: Tun,
     switch: Tun,
-    faults: Faults,
+    faults: Arc<Mutex<NetworkFaults>>,
     random: Stream,
     delayed: BinaryHeap<DelayedPacket>,
     sequence: u64,
@@ -152,8 +152,7 @@ impl Relay {
     }
 
     fn delay(&mut self, packet: &[u8]) {
-        let fault =
-            direction_of(packet).and_then(|direction| self.faults.lock().get(&direction).copied());
+        let fault = direction_of(packet).and_then(|it| self.faults.lock().links.get(&it).copied());
         let fault = fault.unwrap_or_default();
         let times = if self.random.chance(fault.duplicate) { 2 } else { 1 };
         for _ in 0..times {

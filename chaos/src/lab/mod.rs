@@ -12,21 +12,23 @@ mod namespace;
 mod switch;
 
 use std::fs::{self, DirBuilder, File};
-use std::io;
+use std::io::{self, Write};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use pg_replica_protocol::ids::NodeId;
+use rustix::process::Pid;
 use sim::env::endpoint::Endpoint;
 
 pub(crate) use cleanup::kill_all;
-pub use cleanup::{Reaper, reap, remove_abandoned};
+pub use cleanup::{reap, remove_abandoned};
 pub use disk::{DiskSpeed, Disks, probe_disks};
 pub use link::{LinkKind, probe_links};
 pub use namespace::Namespace;
-pub use switch::{Cut, Loss, Switch};
+pub use switch::{NetworkFaults, Switch};
 
 /// The prefix of all labs' names.
 const PREFIX: &str = "pgc";
@@ -35,32 +37,18 @@ const SWITCH: &str = "sw";
 /// The namespace of clients and operators.
 const CLIENTS: &str = "out";
 
-/// What is tested to find out whether this machine can do it.
-#[derive(Clone, Copy, Debug)]
-enum Probe {
-    Network,
-    Disks,
-    Links,
-}
-
 /// The name of a lab: the process ID of the program that built it, and a number.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LabName {
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct LabName {
     process: u32,
     number: u32,
 }
 
 impl LabName {
-    /// The lab of this process with this number.
-    #[must_use]
-    pub fn of_this_process(number: u32) -> Self {
-        Self { process: std::process::id(), number }
-    }
-
-    /// The name for a probe of this process. Each kind of probe has its own, because several may
-    /// run at the same time.
-    fn for_probe(probe: Probe) -> Self {
-        Self::of_this_process(u32::MAX - probe as u32)
+    /// A name that no other lab has.
+    fn unused() -> Self {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        Self { process: std::process::id(), number: NEXT.fetch_add(1, Ordering::Relaxed) }
     }
 
     /// The name of one of its namespaces.
@@ -88,25 +76,19 @@ impl LabName {
 /// The IP address of a member, a client or the operator. It is the same in every lab.
 #[must_use]
 pub fn address(place: Endpoint) -> Ipv4Addr {
-    match place {
-        Endpoint::Host(node) => Ipv4Addr::new(
-            10,
-            77,
-            0,
-            u8::try_from(node.0).expect("a member's number is at most 255"),
-        ),
-        Endpoint::Client(number) => Ipv4Addr::new(
-            10,
-            77,
-            1,
-            u8::try_from(number + 1).expect("there are at most 255 clients"),
-        ),
-        Endpoint::Operator => Ipv4Addr::new(10, 77, 2, 1),
-    }
+    let (network, number) = match place {
+        Endpoint::Host(node) => (0, node.0),
+        Endpoint::Client(number) => (1, u64::from(number) + 1),
+        Endpoint::Operator => (2, 1),
+    };
+    let number = u8::try_from(number).expect("there are at most 255 members and 255 clients");
+    Ipv4Addr::new(10, 77, network, number)
 }
 
-/// A direction: source and destination.
-pub type Direction = (Ipv4Addr, Ipv4Addr);
+/// The IP address of a member.
+pub fn host_address(node: NodeId) -> Ipv4Addr {
+    address(Endpoint::Host(node))
+}
 
 /// A lab: the namespaces of the members, the clients and the operator, and a folder.
 #[derive(Debug)]
@@ -118,32 +100,24 @@ pub struct Lab {
     pub client_namespace: Namespace,
     name: LabName,
     /// Removes the lab if this program ends without doing it.
-    _reaper: Reaper,
+    _reaper: cleanup::Reaper,
     /// Shows that this program runs, and not another one with the same process ID.
     alive_locks: Vec<File>,
-    kept: bool,
+    keep: bool,
 }
 
 impl Lab {
     /// Builds a lab with this kind of links.
-    pub fn build(name: LabName, clients: u32, link_kind: LinkKind, keep: bool) -> io::Result<Self> {
-        let reaper = Reaper::start(&name, keep)?;
+    pub fn build(clients: u32, link_kind: LinkKind, keep: bool) -> io::Result<Self> {
+        let name = LabName::unused();
+        let reaper = cleanup::Reaper::start(&name, keep)?;
         // The servers run under their own account, and need access to the folder.
         DirBuilder::new().mode(0o711).create(name.folder())?;
-        let alive = cleanup::lock_alive_file(&name)?;
+        let alive_locks = vec![cleanup::lock_alive_file(&name)?];
         let switch = Switch::build(name.namespace(SWITCH), link_kind)?;
-        let places: Vec<Endpoint> =
-            [Endpoint::Operator].into_iter().chain((0..clients).map(Endpoint::Client)).collect();
-        let addresses: Vec<Ipv4Addr> = places.into_iter().map(address).collect();
-        let client_namespace = switch.connect(&name.namespace(CLIENTS), CLIENTS, &addresses)?;
-        Ok(Self {
-            switch,
-            client_namespace,
-            name,
-            _reaper: reaper,
-            alive_locks: vec![alive],
-            kept: keep,
-        })
+        let places = [Endpoint::Operator].into_iter().chain((0..clients).map(Endpoint::Client));
+        let client_namespace = switch.connect(&name.namespace(CLIENTS), CLIENTS, places)?;
+        Ok(Self { switch, client_namespace, name, _reaper: reaper, alive_locks, keep })
     }
 
     /// Puts the lab's folder, which is still empty, into memory. Then a sync in one lab does not
@@ -159,7 +133,7 @@ impl Lab {
     /// Creates the namespace of one member.
     pub fn host_namespace(&self, node: NodeId) -> io::Result<Namespace> {
         let part = node.to_string();
-        self.switch.connect(&self.name.namespace(&part), &part, &[address(Endpoint::Host(node))])
+        self.switch.connect(&self.name.namespace(&part), &part, [Endpoint::Host(node)])
     }
 
     /// The folder with all files of the lab.
@@ -172,7 +146,7 @@ impl Lab {
     pub fn clear(&self) {
         self.client_namespace.stop_thread();
         self.switch.close_relayed_links();
-        cleanup::remove(&self.name, self.kept);
+        cleanup::remove(&self.name, self.keep);
     }
 }
 
@@ -184,33 +158,36 @@ impl Drop for Lab {
 
 /// Checks whether this machine can build a lab: builds the smallest one and removes it.
 pub fn probe() -> io::Result<()> {
-    let lab = Lab::build(LabName::for_probe(Probe::Network), 0, LinkKind::Kernel, false)?;
-    lab.switch.cut(&Cut { silent: [address(Endpoint::Operator)].into(), ..Cut::default() })
+    let lab = Lab::build(0, LinkKind::Kernel, false)?;
+    lab.switch.faults.lock().silent.insert(NodeId(1));
+    lab.switch.apply_faults()
 }
 
 /// Runs a system program, and returns an error if it fails.
 fn run(program: &str, arguments: &[&str]) -> io::Result<()> {
-    let output = Command::new(program).args(arguments).output();
-    check_output(program, arguments, output)
+    run_with_input(program, arguments, "")
 }
 
-fn check_output(program: &str, arguments: &[&str], output: io::Result<Output>) -> io::Result<()> {
-    let command_line = format!("{program} {}", arguments.join(" "));
-    let output = output.map_err(|error| io::Error::other(format!("{command_line}: {error}")))?;
+fn run_with_input(program: &str, arguments: &[&str], input: &str) -> io::Result<()> {
+    let failed = |why: &str| io::Error::other(format!("{program} {}: {why}", arguments.join(" ")));
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut child = command.spawn().map_err(|error| failed(&error.to_string()))?;
+    child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(input.as_bytes()))?;
+    let output = child.wait_with_output()?;
     if output.status.success() {
         return Ok(());
     }
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!("{command_line}: {}", stderr.trim())))
+    Err(failed(String::from_utf8_lossy(&output.stderr).trim()))
 }
 
 /// All processes in the network namespace with this inode.
 #[must_use]
-pub fn processes_in(inode: u64) -> Vec<i32> {
+pub fn processes_in(inode: u64) -> Vec<Pid> {
     let link = format!("net:[{inode}]");
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let numbers = entries.flatten().filter_map(|entry| {
-        let pid: i32 = entry.file_name().to_str()?.parse().ok()?;
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
         let network = fs::read_link(entry.path().join("ns/net")).ok()?;
         (network == Path::new(&link)).then_some(pid)
     });

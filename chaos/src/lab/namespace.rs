@@ -3,7 +3,6 @@
 //! last process.
 
 use std::fs::File;
-use std::future::Future;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;

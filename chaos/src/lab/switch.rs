@@ -4,18 +4,19 @@
 //! cannot reach whom, so a partition of any shape begins and ends for all hosts at the same
 //! instant. The hosts notice nothing except missing packets, as with a broken link.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::io::{self, Write as _};
-use std::net::Ipv4Addr;
-use std::process::{Command, Stdio};
+use std::io;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sim::env::fabric::LinkFault;
+use pg_replica_protocol::ids::NodeId;
+use sim::env::endpoint::Endpoint;
+use sim::env::fabric::{LinkFault, Port};
 
-use super::link::{Faults, LinkKind, RelayedLink};
+use super::link::{Direction, LinkKind, RelayedLink};
 use super::namespace::Namespace;
-use super::{Direction, check_output, run};
+use super::{address, host_address, run, run_with_input};
 
 /// The ports of the nodes, for other nodes and for operators.
 const NODE_PORTS: &str = "{ 7400, 8008 }";
@@ -45,36 +46,63 @@ table bridge lab {
 }
 ";
 
-/// What is cut.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Cut {
+/// Ends all faults.
+const FLUSH: &str = "
+flush chain bridge lab lossy
+flush set bridge lab silent
+flush set bridge lab cut_all
+flush set bridge lab cut_node
+flush set bridge lab cut_postgres
+";
+
+/// The active faults of the network.
+#[derive(Debug, Default)]
+pub struct NetworkFaults {
     /// Hosts that can neither send nor receive.
-    pub silent: BTreeSet<Ipv4Addr>,
-    /// Directions on which all packets are dropped.
-    pub all: BTreeSet<Direction>,
-    /// Directions on which packets from and to the nodes' ports are dropped.
-    pub node: BTreeSet<Direction>,
-    /// Directions on which packets from and to PostgreSQL's port are dropped.
-    pub postgres: BTreeSet<Direction>,
-    /// Directions that lose some packets.
-    pub lossy: BTreeSet<Loss>,
+    pub silent: BTreeSet<NodeId>,
+    /// How many faults cut each direction, for one kind of port or for all.
+    pub blocks: BTreeMap<(Endpoint, Endpoint, Option<Port>), u32>,
+    /// How each direction is disturbed. The switch only loses packets; `link` does the rest.
+    pub links: BTreeMap<Direction, LinkFault>,
 }
 
-/// A direction that loses packets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Loss {
-    /// The direction.
-    pub direction: Direction,
-    /// How many of a thousand packets are lost.
-    pub per_mille: u32,
+impl NetworkFaults {
+    /// The commands for nftables that replace all earlier faults by these.
+    fn rules(&self) -> String {
+        let mut rules = FLUSH.to_owned();
+        for node in &self.silent {
+            let _ = writeln!(rules, "add element bridge lab silent {{ {} }}", host_address(*node));
+        }
+        for ((from, to, port), _) in self.blocks.iter().filter(|(_, count)| **count > 0) {
+            let set = match port {
+                None => "cut_all",
+                Some(Port::Node) => "cut_node",
+                Some(Port::Postgres) => "cut_postgres",
+            };
+            let (from, to) = (address(*from), address(*to));
+            let _ = writeln!(rules, "add element bridge lab {set} {{ {from} . {to} }}");
+        }
+        for ((from, to), fault) in &self.links {
+            let _ = writeln!(
+                rules,
+                "add rule bridge lab lossy ip saddr {from} ip daddr {to} \
+                 numgen random mod 1000 < {:.0} drop",
+                fault.loss * 1_000.0
+            );
+        }
+        rules
+    }
 }
 
 /// The switch of a lab.
 #[derive(Debug)]
 pub struct Switch {
+    /// The faults. Cuts and packet loss take effect with `apply_faults`, delays at once.
+    pub faults: Arc<Mutex<NetworkFaults>>,
+    /// The rules that are in force.
+    applied: Mutex<String>,
     namespace: String,
-    /// The faults of each direction, if this process relays the links.
-    link_faults: Option<Faults>,
+    link_kind: LinkKind,
     relayed_links: Mutex<Vec<RelayedLink>>,
 }
 
@@ -84,24 +112,26 @@ impl Switch {
         run("ip", &["netns", "add", &namespace])?;
         run("ip", &["-n", &namespace, "link", "add", "name", "hub", "type", "bridge"])?;
         run("ip", &["-n", &namespace, "link", "set", "hub", "up"])?;
-        let link_faults = (link_kind == LinkKind::Relayed).then(Faults::default);
-        let switch = Self { namespace, link_faults, relayed_links: Mutex::default() };
-        switch.apply(&TABLE.replace("NODE", NODE_PORTS).replace("POSTGRES", POSTGRES_PORTS))?;
+        let (faults, relayed_links) = Default::default();
+        let applied = Mutex::new(FLUSH.to_owned());
+        let switch = Self { faults, applied, namespace, link_kind, relayed_links };
+        switch.nft(&TABLE.replace("NODE", NODE_PORTS).replace("POSTGRES", POSTGRES_PORTS))?;
         Ok(switch)
     }
 
-    /// Creates a namespace with these addresses, and connects it to the switch under the name
+    /// Creates a namespace for these places, and connects it to the switch under the name
     /// `port`.
     pub(super) fn connect(
         &self,
         namespace: &str,
         port: &str,
-        addresses: &[Ipv4Addr],
+        places: impl IntoIterator<Item = Endpoint>,
     ) -> io::Result<Namespace> {
         let switch = self.namespace.as_str();
         run("ip", &["netns", "add", namespace])?;
-        if let Some(faults) = &self.link_faults {
-            let link = RelayedLink::create((namespace, "eth0"), (switch, port), faults.clone())?;
+        if self.link_kind == LinkKind::Relayed {
+            let link =
+                RelayedLink::create((namespace, "eth0"), (switch, port), self.faults.clone())?;
             self.relayed_links.lock().push(link);
         } else {
             let link =
@@ -110,26 +140,12 @@ impl Switch {
         }
         run("ip", &["-n", switch, "link", "set", port, "master", "hub", "up"])?;
         run("ip", &["-n", namespace, "link", "set", "lo", "up"])?;
-        for address in addresses {
-            let address = format!("{address}/16");
+        for place in places {
+            let address = format!("{}/16", address(place));
             run("ip", &["-n", namespace, "address", "add", &address, "dev", "eth0"])?;
         }
         run("ip", &["-n", namespace, "link", "set", "eth0", "up"])?;
         Namespace::enter(namespace)
-    }
-
-    /// Sets the faults of a direction other than packet loss. The default is none.
-    pub fn set_link_fault(&self, direction: Direction, fault: LinkFault) {
-        if let Some(faults) = &self.link_faults {
-            faults.lock().insert(direction, fault);
-        }
-    }
-
-    /// Removes these faults from all directions.
-    pub fn clear_link_faults(&self) {
-        if let Some(faults) = &self.link_faults {
-            faults.lock().clear();
-        }
     }
 
     /// Removes the links that this process relays.
@@ -137,47 +153,19 @@ impl Switch {
         self.relayed_links.lock().clear();
     }
 
-    /// Cuts exactly this from now on.
-    pub fn cut(&self, cut: &Cut) -> io::Result<()> {
-        let mut rules = String::from("flush chain bridge lab lossy\n");
-        let silent: Vec<String> = cut.silent.iter().map(ToString::to_string).collect();
-        write_set(&mut rules, "silent", &silent);
-        for (set, directions) in
-            [("cut_all", &cut.all), ("cut_node", &cut.node), ("cut_postgres", &cut.postgres)]
-        {
-            let directions: Vec<String> =
-                directions.iter().map(|(from, to)| format!("{from} . {to}")).collect();
-            write_set(&mut rules, set, &directions);
+    /// Lets all changes of `faults` take effect, at one instant.
+    pub fn apply_faults(&self) -> io::Result<()> {
+        let mut applied = self.applied.lock();
+        let rules = self.faults.lock().rules();
+        if rules != *applied {
+            self.nft(&rules)?;
+            *applied = rules;
         }
-        for Loss { direction: (from, to), per_mille } in &cut.lossy {
-            let _ = writeln!(
-                rules,
-                "add rule bridge lab lossy ip saddr {from} ip daddr {to} \
-                 numgen random mod 1000 < {per_mille} drop"
-            );
-        }
-        self.apply(&rules)
+        Ok(())
     }
 
     /// Applies all rules at once, or none.
-    fn apply(&self, rules: &str) -> io::Result<()> {
-        let arguments = ["netns", "exec", &self.namespace, "nft", "-f", "-"];
-        let mut nft = Command::new("ip")
-            .args(arguments)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()?;
-        if let Some(mut input) = nft.stdin.take() {
-            input.write_all(rules.as_bytes())?;
-        }
-        check_output("ip", &arguments, nft.wait_with_output())
-    }
-}
-
-fn write_set(rules: &mut String, set: &str, elements: &[String]) {
-    let _ = writeln!(rules, "flush set bridge lab {set}");
-    if !elements.is_empty() {
-        let _ = writeln!(rules, "add element bridge lab {set} {{ {} }}", elements.join(", "));
+    fn nft(&self, rules: &str) -> io::Result<()> {
+        run_with_input("ip", &["netns", "exec", &self.namespace, "nft", "-f", "-"], rules)
     }
 }

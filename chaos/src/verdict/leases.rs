@@ -5,15 +5,15 @@
 //! later at most. If the primary's host was frozen and the primary lost its epoch meanwhile, the
 //! lease ended one lease after the freeze began.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pg_replica_protocol::control::{Applied, Command, FencingProof};
 use pg_replica_protocol::ids::{Epoch, NodeId};
-use sim::record::facts::{Acknowledged, Row};
+use sim::record::facts::Acknowledged;
 
-use super::PrimaryEpoch;
-use crate::cluster_under_test::AppliedEntry;
+use super::primaries::RowsAtStart;
+use crate::cluster_under_test::node::raft_history::AppliedEntry;
 use crate::world::evidence::FrozenHost;
 
 /// For each epoch: when its primary was elected, which member it was, and what proved that the
@@ -61,10 +61,8 @@ pub(super) fn latest_ends(
 pub(super) fn extend_for_late_answers(
     leases: &mut BTreeMap<Epoch, Duration>,
     acknowledged: &[Acknowledged],
-    starts: &[(PrimaryEpoch, Vec<Row>)],
+    starts: &[RowsAtStart],
 ) {
-    let starts: Vec<(Epoch, BTreeSet<Row>)> =
-        starts.iter().map(|(p, rows)| (p.epoch, rows.iter().copied().collect())).collect();
     for ack in acknowledged {
         let mut later = starts.iter().filter(|(epoch, _)| *epoch > ack.epoch);
         if let Some(end) = leases.get_mut(&ack.epoch)
@@ -77,24 +75,11 @@ pub(super) fn extend_for_late_answers(
 
 #[cfg(test)]
 mod tests {
-    use pg_replica_protocol::ids::{Lsn, SystemId, Timeline};
+    use pg_replica_protocol::ids::{Lsn, Timeline};
     use pg_replica_protocol::postgres::{SyncStandbys, TimelineOrigin};
+    use sim::record::facts::Row;
 
     use super::*;
-
-    fn promoted_epoch(number: u64, elected: u64) -> PrimaryEpoch {
-        let (epoch, elected) = (Epoch(number), Duration::from_millis(elected));
-        let timeline = Timeline(u32::try_from(number).unwrap_or_default());
-        PrimaryEpoch {
-            epoch,
-            primary: NodeId(number),
-            origin: TimelineOrigin { timeline, epoch, start_lsn: Lsn(0) },
-            elected_at: elected,
-            promoted_at: elected,
-            history: Vec::new(),
-            system_id: SystemId(1),
-        }
-    }
 
     #[test]
     fn a_lease_has_ended_when_the_next_election_waited_for_its_end() {
@@ -123,7 +108,7 @@ mod tests {
             row: Row { client: 1, number },
             sync: SyncStandbys::default(),
         };
-        let starts = [(promoted_epoch(2, 5_000), vec![Row { client: 1, number: 7 }])];
+        let starts = [(Epoch(2), [Row { client: 1, number: 7 }].into())];
         extend_for_late_answers(&mut ends, &[late(7_000, 7), late(8_000, 8)], &starts);
         assert_eq!(ends[&Epoch(1)], ms(7_000), "the other row is not there: it was too late");
     }

@@ -2,7 +2,7 @@
 //! the WAL on the host that acknowledged it. That WAL is either in use, or was moved aside after
 //! the operator was told.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -12,7 +12,7 @@ use pg_replica_protocol::ids::{Lsn, NodeId, Timeline};
 use sim::record::facts::Row;
 
 use crate::cluster_under_test::ClusterUnderTest;
-use crate::world::evidence::Ack;
+use crate::world::evidence::{Evidence, FinalRows};
 use crate::world::sql::parse_lsn;
 
 /// The size of a WAL segment.
@@ -38,17 +38,22 @@ struct WalFiles {
     announced: Vec<(Lsn, Option<Lsn>)>,
 }
 
-/// Describes the first of these lost rows that its host has not preserved.
-pub(super) fn destroyed(cluster: &dyn ClusterUnderTest, lost: &[Ack]) -> Option<String> {
+/// Describes the first lost row that its host has not preserved. A host whose disk was lost, or
+/// that the operator purged, is not responsible for its rows.
+pub(super) fn destroyed(
+    cluster: &dyn ClusterUnderTest,
+    evidence: &Evidence,
+    last: &FinalRows,
+) -> Option<String> {
+    let rows: BTreeSet<Row> = last.rows.iter().map(|(row, _)| *row).collect();
+    let mut excused = evidence.purged.clone();
+    excused.extend(evidence.disks_lost.iter().map(|(node, _)| *node));
     let mut hosts: BTreeMap<NodeId, WalFiles> = BTreeMap::new();
-    for ack in lost {
-        let wal_files =
-            hosts.entry(ack.server).or_insert_with(|| WalFiles::of(cluster, ack.server));
-        if let Err(why) = wal_files.check(ack.row, ack.timeline, ack.lsn) {
-            return Some(why);
-        }
-    }
-    None
+    let lost = evidence.acks.iter().filter(|ack| !rows.contains(&ack.row));
+    lost.filter(|ack| !excused.contains(&ack.server)).find_map(|ack| {
+        let files = hosts.entry(ack.server).or_insert_with(|| WalFiles::of(cluster, ack.server));
+        files.check(ack.row, ack.timeline, ack.lsn).err()
+    })
 }
 
 impl WalFiles {
@@ -68,8 +73,10 @@ impl WalFiles {
         let Self { node, .. } = self;
         let name = segment(timeline, lsn.0.saturating_sub(1));
         let segments = self.files.get(&name).map_or(&[][..], Vec::as_slice);
-        let mut containing =
-            segments.iter().filter(|file| contains_row(file, timeline, lsn, row)).peekable();
+        let mut containing = segments
+            .iter()
+            .filter(|file| contains_row(file, timeline, lsn, row).unwrap_or(false))
+            .peekable();
         if containing.peek().is_none() {
             return Err(format!(
                 "{node} acknowledged {row:?} at {lsn} of {timeline}. The row is lost, and none of \
@@ -114,51 +121,33 @@ fn segment(timeline: Timeline, byte: u64) -> String {
     format!("{:08X}{:08X}{:08X}", timeline.0, number / of_one, number % of_one)
 }
 
-/// Whether a segment contains the row shortly before this LSN.
-fn contains_row(file: &Path, timeline: Timeline, lsn: Lsn, row: Row) -> bool {
-    let Ok(before) = PrecedingWal::read(file, timeline, lsn.0) else { return false };
-    let bytes = [u64::from(row.client).to_le_bytes(), row.number.to_le_bytes()].concat();
-    // The record may begin in the previous segment, which was kept together with this one.
-    before.is_cut || before.bytes.windows(bytes.len()).any(|window| window == bytes)
-}
-
-/// The WAL before an LSN, as far as one segment contains it.
-struct PrecedingWal {
-    bytes: Vec<u8>,
-    /// The segment begins too late to contain all of it.
-    is_cut: bool,
-}
-
-impl PrecedingWal {
-    /// The pages belong to this timeline or to an earlier one, because a new timeline begins with a
-    /// copy of the last segment before it.
-    fn read(file: &Path, timeline: Timeline, lsn: u64) -> io::Result<Self> {
-        let file = File::open(file)?;
-        let mut bytes = Vec::new();
-        let mut end = lsn;
-        while bytes.len() < BEHIND {
-            let last = end.saturating_sub(1);
-            let begin = last - last % PAGE;
-            let mut page = vec![0; usize::try_from(end - begin).unwrap_or_default()];
-            file.read_exact_at(&mut page, begin % SEGMENT)?;
-            let number = |at: usize, length: usize| {
-                let bytes = page.get(at..at + length).unwrap_or_default();
-                bytes.iter().rev().fold(0_u64, |sum, byte| (sum << 8) | u64::from(*byte))
-            };
-            let belongs = number(8, 8) == begin && (1..=timeline.0.into()).contains(&number(4, 4));
-            if !belongs {
-                break;
-            }
-            let is_first = begin.is_multiple_of(SEGMENT);
-            let header = if is_first { LONG_HEADER } else { HEADER };
-            bytes.splice(0..0, page.get(header..).unwrap_or_default().iter().copied());
-            if is_first {
-                return Ok(Self { is_cut: bytes.len() < BEHIND, bytes });
-            }
-            end = begin;
+/// Whether a segment contains the row shortly before this LSN. The pages belong to this timeline or
+/// to an earlier one, because a new timeline begins with a copy of the last segment before it.
+fn contains_row(file: &Path, timeline: Timeline, lsn: Lsn, row: Row) -> io::Result<bool> {
+    let file = File::open(file)?;
+    let (mut bytes, mut end) = (Vec::new(), lsn.0);
+    while bytes.len() < BEHIND {
+        let begin = end.saturating_sub(1) / PAGE * PAGE;
+        let mut page = vec![0; usize::try_from(end - begin).unwrap_or_default()];
+        file.read_exact_at(&mut page, begin % SEGMENT)?;
+        let number = |at: usize, length: usize| {
+            let bytes = page.get(at..at + length).unwrap_or_default();
+            bytes.iter().rev().fold(0_u64, |sum, byte| (sum << 8) | u64::from(*byte))
+        };
+        if number(8, 8) != begin || !(1..=timeline.0.into()).contains(&number(4, 4)) {
+            break;
         }
-        Ok(Self { bytes, is_cut: false })
+        let is_first = begin.is_multiple_of(SEGMENT);
+        let header = if is_first { LONG_HEADER } else { HEADER };
+        bytes.splice(0..0, page.get(header..).unwrap_or_default().iter().copied());
+        if is_first && bytes.len() < BEHIND {
+            // The record may begin in the previous segment, which was kept together with this one.
+            return Ok(true);
+        }
+        end = begin;
     }
+    let wanted = [u64::from(row.client).to_le_bytes(), row.number.to_le_bytes()].concat();
+    Ok(bytes.windows(wanted.len()).any(|window| window == wanted))
 }
 
 /// Reads the WAL range from the log line that announces it to the operator.

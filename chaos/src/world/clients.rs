@@ -4,18 +4,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pg_replica_cli::demo::create_demo_database;
 use pg_replica_node::event_log::{self, entry_number};
-use pg_replica_protocol::ids::{Lsn, NodeId, SystemId, Timeline};
+use pg_replica_protocol::ids::{NodeId, SystemId, Timeline};
 use sim::env::endpoint::Endpoint;
 use sim::record::facts::Row;
-use sim::workload::{self, Servers, Written};
+use sim::workload::{self, ClientPlan, Servers, Written};
 use tokio::time::{sleep, timeout};
 
 use super::World;
-use super::evidence::{Ack, RowsRead};
-use super::sql::{CommitInfo, NewestRows, PostgresSession, WriteError, parse_lsn};
-use crate::cluster_under_test::ClusterSetup;
-use crate::lab::address;
+use super::evidence::{Ack, FinalRows, RowsRead, TimelineStart};
+use super::sql::{CommitInfo, PostgresSession, WriteError, parse_lsn};
+use crate::cluster_under_test::{ClusterSetup, POSTGRES};
+use crate::lab::LinkKind;
+use crate::slack;
 
 /// Clients with this number or a higher one are side writers; the plan's clients have low numbers.
 pub(crate) const SIDE_WRITERS: u32 = 1_000;
@@ -26,13 +28,23 @@ const SIDE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a primary may take to write the latest events to the event log.
 const EVENT_LOG_DELAY: Duration = Duration::from_secs(3);
 
+/// What the clients of a run are for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// They also write to the shared register row, one after the other, so that what they are told
+    /// can be checked.
+    Check,
+    /// They only insert rows, and leave a server that does not answer for the next one.
+    Measure,
+}
+
 /// The servers, as seen from the clients' namespace.
 #[derive(Clone)]
-pub(crate) struct Network(pub(super) Arc<World>);
+struct Network(Arc<World>, Purpose);
 
 /// A client's session.
-pub(crate) struct ClientSession {
-    world: Arc<World>,
+struct ClientSession {
+    network: Network,
     server: NodeId,
     writable: bool,
     session: PostgresSession,
@@ -50,33 +62,25 @@ impl Servers for Network {
     }
 
     async fn connect(&self, from: Endpoint, to: NodeId) -> Result<ClientSession, String> {
-        let (_, port) = self.0.cluster.socket(to);
-        let (client_address, server) = (address(from), address(Endpoint::Host(to)));
-        let session = PostgresSession::over_network(
-            client_address,
-            server,
-            port,
-            &self.0.cluster.setup().writer,
-            false,
-        )
-        .await?;
-        let writable = session.is_writable().await;
-        Ok(ClientSession { world: self.0.clone(), server: to, writable, session })
+        let writer = &self.0.cluster.setup().writer;
+        let session = PostgresSession::over_network(from, to, writer, false).await?;
+        // That is what `target_session_attrs=read-write` asks.
+        let writable =
+            session.value("show transaction_read_only").await.is_ok_and(|it| it == "off");
+        Ok(ClientSession { network: self.clone(), server: to, writable, session })
     }
 }
 
 impl workload::Session for ClientSession {
     async fn write(&self, row: Row) -> Written {
-        let result = if self.world.registers {
-            self.session.swap(row).await
-        } else {
-            self.session.write(row).await
+        let result = match self.network.1 {
+            Purpose::Check => self.session.swap(row).await,
+            Purpose::Measure => self.session.write(row).await,
         };
         match result {
             Ok(commit) => {
-                let found = commit.found;
-                self.world.record_ack(self.server, row, commit);
-                Written::Acknowledged { found }
+                self.network.0.record_ack(self.server, row, &commit);
+                Written::Acknowledged { found: commit.found }
             }
             Err(WriteError::Refused) => Written::Refused,
             Err(WriteError::Unknown) => Written::Broken,
@@ -86,7 +90,8 @@ impl workload::Session for ClientSession {
     async fn read(&self) -> bool {
         let Ok(newest) = self.session.read().await else { return false };
         if let Some(newest) = newest {
-            self.world.record_rows_read(self.server, newest);
+            let (world, server) = (&self.network.0, self.server);
+            world.evidence.lock().note_rows_read(RowsRead { at: world.now(), server, newest });
         }
         true
     }
@@ -101,23 +106,39 @@ impl workload::Session for ClientSession {
 }
 
 impl World {
-    pub(crate) fn record_ack(&self, server: NodeId, row: Row, commit: CommitInfo) {
-        let CommitInfo { timeline, lsn, sync, found: _ } = commit;
-        let ack = Ack { at: self.now(), server, timeline, lsn, row, sync };
-        let mut evidence = self.evidence.lock();
-        if evidence.counted_at.is_none() {
-            evidence.note_ack(ack);
+    /// Creates the role, the database and the tables that clients write to.
+    pub(super) async fn create_tables(&self, primary: NodeId) -> Result<(), String> {
+        let ClusterSetup { writer, superuser, .. } = self.cluster.setup();
+        let (socket, client) = (self.cluster.socket(primary), (&*writer.role, &*writer.password));
+        create_demo_database(&socket, POSTGRES, (&superuser.role, None), client).await?;
+        let tables = "alter table written add column if not exists \
+                      wal text not null default pg_walfile_name(pg_current_wal_insert_lsn()), \
+                      add column if not exists \
+                      waited_for text not null \
+                      default current_setting('synchronous_standby_names'); \
+                      create table if not exists register (writer bigint, number bigint); \
+                      insert into register select null, null \
+                      where not exists (select from register); \
+                      grant select, update on register to public";
+        self.superuser_session(primary).await?.ask(tables).await.map(drop)
+    }
+
+    pub(crate) fn start_clients(&self, purpose: Purpose) {
+        let (network, hosts) = (Network(self.shared(), purpose), self.plan.servers_of_clients());
+        for mut plan in ClientPlan::all(&self.plan.workload) {
+            plan.tries_next_member = purpose == Purpose::Measure;
+            if LinkKind::of(&self.plan) == LinkKind::Relayed {
+                plan.timeout *= slack::WAITS;
+                plan.connect_timeout *= slack::WAITS;
+            }
+            self.lab.client_namespace.spawn(self.workload.client_task(&network, plan, &hosts));
         }
     }
 
-    /// Records the rows that a reader saw on a primary.
-    fn record_rows_read(&self, server: NodeId, newest: NewestRows) {
-        let NewestRows { timeline, sync, rows } = newest;
-        let read = RowsRead { at: self.now(), server, timeline, sync, rows };
-        let mut evidence = self.evidence.lock();
-        if evidence.counted_at.is_none() {
-            evidence.note_rows_read(read);
-        }
+    pub(crate) fn record_ack(&self, server: NodeId, row: Row, commit: &CommitInfo) {
+        let CommitInfo { timeline, lsn, sync, found: _ } = commit.clone();
+        let ack = Ack { at: self.now(), server, timeline, lsn, row, sync };
+        self.evidence.lock().note_ack(ack);
     }
 
     /// Writes to one server through its private socket, until the run ends.
@@ -148,9 +169,8 @@ impl World {
             // time, and its late acknowledgement is evidence.
             match open.write(row).await {
                 Ok(commit) => {
-                    let timeline = commit.timeline;
-                    self.record_ack(server, row, commit);
-                    self.note_timeline_start(server, timeline).await;
+                    self.record_ack(server, row, &commit);
+                    self.note_timeline_start(server, commit.timeline).await;
                 }
                 Err(WriteError::Refused) => {}
                 Err(WriteError::Unknown) => session = None,
@@ -160,40 +180,27 @@ impl World {
 
     /// Records with which rows a server starts, when it first acknowledges a commit on a timeline.
     async fn note_timeline_start(&self, server: NodeId, timeline: Timeline) {
-        if self.evidence.lock().rows_at_start.contains_key(&(server, timeline)) {
+        if self.evidence.lock().starts.contains_key(&(server, timeline)) {
             return;
         }
         // If this fails, the next acknowledgement tries again.
         let Ok(rows) = self.rows_of(server).await else { return };
         let old = rows.into_iter().filter(|(_, written)| *written < timeline);
-        let old = old.map(|(row, _)| row).collect();
-        let origin = timeout(SIDE_TIMEOUT, self.timeline_origin(server, timeline)).await;
-        let (system_id, start_lsn) = origin.ok().flatten().unwrap_or_default();
-        let mut evidence = self.evidence.lock();
-        evidence.rows_at_start.insert((server, timeline), old);
-        evidence.system_ids.extend(system_id.map(|system_id| ((server, timeline), system_id)));
-        evidence.start_lsns.extend(start_lsn.map(|at| ((server, timeline), at)));
-    }
-
-    /// The system identifier of a server's data directory, and the LSN at which this timeline
-    /// starts. The first timeline has no history file.
-    async fn timeline_origin(
-        &self,
-        server: NodeId,
-        timeline: Timeline,
-    ) -> Option<(Option<SystemId>, Option<Lsn>)> {
-        let session = self.superuser_session(server).await.ok()?;
-        let query_value = async |question: &str| {
-            let rows = session.ask(question).await.ok()?;
-            rows.into_iter().flatten().flatten().next()
+        let mut start =
+            TimelineStart { rows: old.map(|(row, _)| row).collect(), system_id: None, lsn: None };
+        let asking = async {
+            let session = self.superuser_session(server).await?;
+            let id = session.value("select system_identifier from pg_control_system()").await;
+            start.system_id = id.ok().and_then(|id| id.parse().ok()).map(SystemId);
+            // The first timeline has no history file.
+            let question = format!("select pg_read_file('pg_wal/{:08X}.history')", timeline.0);
+            let history = session.value(&question).await?;
+            let last = history.lines().rfind(|line| !line.trim().is_empty());
+            start.lsn = last.and_then(|line| parse_lsn(line.split_whitespace().nth(1)?));
+            Ok::<_, String>(())
         };
-        let system_id = query_value("select system_identifier from pg_control_system()").await;
-        let file = format!("pg_wal/{:08X}.history", timeline.0);
-        let history_file =
-            query_value(&format!("select pg_read_file('{file}')")).await.unwrap_or_default();
-        let last = history_file.lines().rfind(|line| !line.trim().is_empty());
-        let start_lsn = last.and_then(|line| parse_lsn(line.split_whitespace().nth(1)?));
-        Some((system_id.and_then(|system_id| system_id.parse().ok()).map(SystemId), start_lsn))
+        let _ = timeout(SIDE_TIMEOUT, asking).await;
+        self.evidence.lock().starts.insert((server, timeline), start);
     }
 
     /// A session of the superuser in the clients' database, which no run drops.
@@ -212,9 +219,16 @@ impl World {
         timeout(SIDE_TIMEOUT, reading).await.map_err(timed_out)?
     }
 
+    /// Counts the rows of the final primary, if the cluster has recovered.
+    pub(crate) async fn final_rows(&self) -> Option<FinalRows> {
+        let node = self.primary().filter(|_| self.evidence.lock().recovered)?;
+        let rows = self.check("count the rows", self.rows_of(node).await.map(Some))?;
+        Some(FinalRows { node, rows, events: self.events_of(node).await })
+    }
+
     /// The events of the cluster's history that a server has in its event log. None if it has no
     /// event log.
-    pub(crate) async fn events_of(&self, server: NodeId) -> Vec<Row> {
+    async fn events_of(&self, server: NodeId) -> Vec<Row> {
         // The node writes them in the background.
         sleep(EVENT_LOG_DELAY).await;
         let (socket, superuser) = (self.cluster.socket(server), &self.cluster.setup().superuser);
@@ -223,7 +237,7 @@ impl World {
             session.ask("select id from replica.events order by position").await
         };
         let rows = timeout(SIDE_TIMEOUT, reading).await.ok().and_then(Result::ok);
-        let ids = rows.into_iter().flatten().flatten().flatten();
+        let ids = rows.into_iter().flatten().flatten();
         ids.filter_map(|id| Some(Row::event(entry_number(id.parse().ok()?)))).collect()
     }
 }

@@ -13,6 +13,7 @@ use sim::report::Violation;
 use sim::workload::{Ended, History, Operation};
 
 use super::clients::SIDE_WRITERS;
+use super::sql::NewestRows;
 
 /// A commit that was acknowledged to a client or a side writer.
 #[derive(Clone, Debug)]
@@ -23,6 +24,22 @@ pub(crate) struct Ack {
     pub(crate) lsn: Lsn,
     pub(crate) row: Row,
     pub(crate) sync: SyncStandbys,
+}
+
+impl Ack {
+    /// Whether a client on the network got it, and not a side writer.
+    pub(crate) fn is_for_client(&self) -> bool {
+        self.row.client < SIDE_WRITERS
+    }
+
+    /// For tests: a commit that waited for no standby. Its LSN is the number of its row.
+    #[cfg(test)]
+    pub(crate) fn of(ms: u64, server: u64, timeline: u32, client: u32, number: u64) -> Self {
+        let (at, server, timeline) =
+            (Duration::from_millis(ms), NodeId(server), Timeline(timeline));
+        let (row, sync) = (Row { client, number }, SyncStandbys::default());
+        Self { at, server, timeline, lsn: Lsn(number), row, sync }
+    }
 }
 
 /// A time in which a whole host was frozen.
@@ -47,10 +64,27 @@ pub(crate) struct LeaderReport {
 pub(crate) struct RowsRead {
     pub(crate) at: Duration,
     pub(crate) server: NodeId,
-    pub(crate) timeline: Timeline,
-    /// The synchronous standbys at that time.
-    pub(crate) sync: SyncStandbys,
-    pub(crate) rows: Vec<UnacknowledgedRow>,
+    pub(crate) newest: NewestRows,
+}
+
+/// What a server had when it first acknowledged a commit on a timeline.
+#[derive(Clone, Debug)]
+pub(crate) struct TimelineStart {
+    /// The rows of earlier timelines.
+    pub(crate) rows: Vec<Row>,
+    /// The system identifier of its data directory. `None`: the server did not tell.
+    pub(crate) system_id: Option<SystemId>,
+    /// Where the timeline starts. `None`: the server did not tell.
+    pub(crate) lsn: Option<Lsn>,
+}
+
+/// The final primary, with all its rows.
+#[derive(Clone, Debug)]
+pub(crate) struct FinalRows {
+    pub(crate) node: NodeId,
+    pub(crate) rows: Vec<(Row, Timeline)>,
+    /// The cluster's history in the event log.
+    pub(crate) events: Vec<Row>,
 }
 
 /// An operator's order, and its answer.
@@ -63,24 +97,25 @@ pub(crate) struct SentOrder {
 }
 
 /// All evidence of a run.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Evidence {
     /// In the order in which they were acknowledged.
     pub(crate) acks: Vec<Ack>,
-    /// The rows that a server had when it first acknowledged a commit on a timeline.
-    pub(crate) rows_at_start: BTreeMap<(NodeId, Timeline), Vec<Row>>,
+    pub(crate) starts: BTreeMap<(NodeId, Timeline), TimelineStart>,
     /// The Raft leader that each member reported, whenever it changed.
     pub(crate) leader_reports: Vec<LeaderReport>,
     /// What readers saw before it was acknowledged.
     pub(crate) rows_read: Vec<RowsRead>,
     acked: BTreeSet<Row>,
     recorded_reads: BTreeSet<(NodeId, Timeline, Row)>,
-    /// The LSN at which a timeline starts, as its server reports.
-    pub(crate) start_lsns: BTreeMap<(NodeId, Timeline), Lsn>,
-    /// The system identifier of the data directory, as its server reports.
-    pub(crate) system_ids: BTreeMap<(NodeId, Timeline), SystemId>,
-    /// When the last fault ended, if the plan does not say that beforehand.
-    pub(crate) faults_over: Option<Duration>,
+    /// When the clients began. The times of the plan count from then.
+    pub(crate) clients_began: Duration,
+    /// When the latest event of the plan took effect.
+    pub(crate) last_fault_at: Duration,
+    /// When the last fault ended.
+    pub(crate) faults_over: Duration,
+    /// Whether the cluster has recovered from all faults.
+    pub(crate) recovered: bool,
     /// When the rows were counted. Later acknowledgements are no evidence.
     pub(crate) counted_at: Option<Duration>,
     pub(crate) frozen: Vec<FrozenHost>,
@@ -102,8 +137,10 @@ pub(crate) struct Evidence {
 
 impl Evidence {
     pub(crate) fn note_ack(&mut self, ack: Ack) {
-        self.acked.insert(ack.row);
-        self.acks.push(ack);
+        if self.counted_at.is_none() {
+            self.acked.insert(ack.row);
+            self.acks.push(ack);
+        }
     }
 
     /// A member's disk is older than it was, so the member cannot answer for what it had.
@@ -121,36 +158,33 @@ impl Evidence {
     }
 
     pub(crate) fn note_rows_read(&mut self, mut read: RowsRead) {
-        let (server, timeline) = (read.server, read.timeline);
+        let (server, timeline) = (read.server, read.newest.timeline);
         let Self { acked, recorded_reads, .. } = self;
         // A row whose commit did not wait for a standby promises nothing yet, but may do so later,
         // once the server waits for standbys. So it is recorded each time that it is seen.
-        let waits_for_standbys = read.sync.confirmations > 0;
-        read.rows.retain(|one| {
+        let waits_for_standbys = read.newest.sync.confirmations > 0;
+        read.newest.rows.retain(|one| {
             let promised = waits_for_standbys && one.confirmations > 0;
             !acked.contains(&one.row)
                 && (!promised || recorded_reads.insert((server, timeline, one.row)))
         });
-        if !read.rows.is_empty() {
+        if !read.newest.rows.is_empty() && self.counted_at.is_none() {
             self.rows_read.push(read);
         }
     }
 
-    /// The longest time between two acknowledgements, of which the second came after `since`.
-    pub(crate) fn longest_time_without_ack(&self, since: Duration) -> Duration {
+    /// The longest time between two acknowledgements, of which the second came after the clients
+    /// began.
+    pub(crate) fn longest_time_without_ack(&self) -> Duration {
+        let since = self.clients_began;
         let gaps = self.acks.windows(2).map(|two| two[1].at.saturating_sub(two[0].at.max(since)));
         gaps.max().unwrap_or_default()
-    }
-
-    /// The latest acknowledgement.
-    pub(crate) fn last_ack(&self) -> Option<&Ack> {
-        self.acks.last()
     }
 
     /// The evidence as JSON lines: notes, the servers' acknowledgements, the rows that readers saw,
     /// and the clients' requests and answers. The check of the clients' history can be repeated
     /// from them.
-    pub(crate) fn lines(&self, clients: &History) -> Vec<Value> {
+    pub(crate) fn lines(&self, clients: &History) -> String {
         let ack = |ack: &Ack| {
             json!({
                 "at": ack.at.as_secs_f64(), "acknowledged": [ack.row.client, ack.row.number],
@@ -163,10 +197,10 @@ impl Evidence {
         lines.extend(self.acks.iter().map(ack));
         lines.extend(self.rows_read.iter().map(|read| {
             let row = |one: &UnacknowledgedRow| [u64::from(one.row.client), one.row.number];
-            let rows: Vec<[u64; 2]> = read.rows.iter().map(row).collect();
+            let rows: Vec<[u64; 2]> = read.newest.rows.iter().map(row).collect();
             json!({
                 "at": read.at.as_secs_f64(), "shown": rows, "by": read.server.0,
-                "timeline": read.timeline.0,
+                "timeline": read.newest.timeline.0,
             })
         }));
         lines.extend(clients.operations().iter().map(operation_line));
@@ -176,7 +210,7 @@ impl Evidence {
         }));
         let at = |line: &Value| line["at"].as_f64().unwrap_or_default();
         lines.sort_by(|a, b| at(a).total_cmp(&at(b)));
-        lines
+        lines.iter().map(|line| format!("{line}\n")).collect()
     }
 }
 
@@ -207,7 +241,7 @@ pub(crate) fn correct_delayed_answers(
     // The side writer uses the private socket, so it hears every answer at once until the server
     // ends.
     let mut last_heard: BTreeMap<(NodeId, Timeline), Duration> = BTreeMap::new();
-    for ack in acks.iter().filter(|ack| ack.row.client >= SIDE_WRITERS) {
+    for ack in acks.iter().filter(|ack| !ack.is_for_client()) {
         let last = last_heard.entry((ack.server, ack.timeline)).or_default();
         *last = ack.at.max(*last);
     }
@@ -236,12 +270,8 @@ mod tests {
     #[test]
     fn a_delayed_acknowledgement_is_as_old_as_the_next_one() {
         let ack = |lsn, at, confirmations| Ack {
-            at: Duration::from_millis(at),
-            server: NodeId(1),
-            timeline: Timeline(1),
-            lsn: Lsn(lsn),
-            row: Row { client: 1, number: lsn },
             sync: SyncStandbys { confirmations, ..SyncStandbys::default() },
+            ..Ack::of(at, 1, 1, 1, lsn)
         };
         let last_heard = |acks: &mut [Ack], frozen: &[FrozenHost]| -> Vec<u128> {
             correct_delayed_answers(acks, frozen, &[]);

@@ -1,10 +1,10 @@
 //! Applies the nemesis' faults to real hosts.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::net::Ipv4Addr;
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use pg_replica_protocol::ids::NodeId;
 use sim::env::endpoint::Endpoint;
@@ -17,75 +17,20 @@ use tokio::time::{Instant, sleep_until};
 use super::World;
 use super::evidence::FrozenHost;
 use super::host::Host;
-use super::sql::PostgresSession;
-use crate::cluster_under_test::{Programs, WrappedProgram};
-use crate::lab::{Cut, DiskSpeed, Disks, Loss, address};
+use crate::cluster_under_test::WrappedProgram;
+use crate::lab::{DiskSpeed, Disks, address};
 use crate::unsupported::{FaultMethod, fault_method};
 
 /// More WAL segments than a server of this size keeps for reuse.
 const WAL_FILES_MAX: u32 = 16;
 
-/// The active network faults.
-#[derive(Debug, Default)]
-pub(crate) struct NetworkFaults {
-    /// How many faults cut each direction.
-    blocks: BTreeMap<(Endpoint, Endpoint, Option<Port>), u32>,
-    losses: BTreeMap<(Endpoint, Endpoint), u32>,
-    /// Hosts that are down.
-    silent: BTreeSet<NodeId>,
-    /// The cuts that the switch applies now.
-    applied: Cut,
-}
-
-impl NetworkFaults {
-    fn cut(&self) -> Cut {
-        let mut cut = Cut {
-            silent: self.silent.iter().map(|node| address(Endpoint::Host(*node))).collect(),
-            ..Cut::default()
-        };
-        let direction =
-            |from: Endpoint, to: Endpoint| -> (Ipv4Addr, Ipv4Addr) { (address(from), address(to)) };
-        for ((from, to, port), _) in self.blocks.iter().filter(|(_, count)| **count > 0) {
-            let set = match port {
-                None => &mut cut.all,
-                Some(Port::Node) => &mut cut.node,
-                Some(Port::Postgres) => &mut cut.postgres,
-            };
-            set.insert(direction(*from, *to));
-        }
-        let losses = self.losses.iter();
-        cut.lossy = losses
-            .map(|((from, to), n)| Loss { direction: direction(*from, *to), per_mille: *n })
-            .collect();
-        cut
-    }
-}
-
 impl World {
     /// Tells the switch what is cut, if that has changed.
     pub(crate) fn apply_cuts(&self) {
-        let mut network = self.network.lock();
-        let cut = network.cut();
-        if cut == network.applied {
-            return;
-        }
-        match self.lab.switch.cut(&cut) {
-            Ok(()) => network.applied = cut,
-            Err(error) => self.laboratory_error(&format!("cannot cut the network: {error}")),
-        }
+        self.check("cut the network", self.lab.switch.apply_faults());
     }
 
-    fn set_silent(&self, node: NodeId, silent: bool) {
-        let mut network = self.network.lock();
-        if silent {
-            network.silent.insert(node);
-        } else {
-            network.silent.remove(&node);
-        }
-        drop(network);
-        self.apply_cuts();
-    }
-
+    /// Does something with a host. A host that is lost for good gives the default.
     pub(crate) fn with_host<T: Default>(
         &self,
         node: NodeId,
@@ -96,58 +41,65 @@ impl World {
         host.map(act).unwrap_or_default()
     }
 
-    /// Records that a frozen host thaws. `until` is the time right before that.
-    fn record_thaw(&self, node: NodeId, since: Option<Duration>, until: Duration) {
-        if let Some(since) = since {
+    /// The same, where an error means that the lab cannot do `what` to the host.
+    pub(super) fn try_host<T: Default>(
+        &self,
+        what: &str,
+        node: NodeId,
+        act: impl FnOnce(&mut Host) -> io::Result<T>,
+    ) -> T {
+        let done = self.with_host(node, |host| Some(act(host)));
+        done.map(|done| self.check(&format!("{what} {node}"), done)).unwrap_or_default()
+    }
+
+    /// Changes the state of a host's disks.
+    pub(crate) fn with_disks(&self, node: NodeId, act: impl FnOnce(&mut Disks) -> io::Result<()>) {
+        self.try_host("apply a disk fault to", node, |host| {
+            act(host.disks.as_mut().ok_or(io::Error::other("the host has no disks of its own"))?)
+        });
+    }
+
+    fn heal_disks(&self, node: NodeId) {
+        self.try_host("end the disk faults of", node, |host| {
+            host.disks.as_mut().map_or(Ok(()), Disks::heal)
+        });
+    }
+
+    pub(crate) fn start_host(&self, node: NodeId) {
+        self.try_host("close the connections of", node, |host| host.drop_unsent_data());
+        self.lab.switch.faults.lock().silent.remove(&node);
+        self.apply_cuts();
+        self.try_host("start", node, |host| host.restart(Process::Host));
+    }
+
+    /// Disconnects these hosts at one instant, and kills them. Otherwise the last ones to die could
+    /// decide something, even after the rows and the events were counted.
+    pub(crate) fn kill_hosts(&self, hosts: &[NodeId]) {
+        self.lab.switch.faults.lock().silent.extend(hosts);
+        hosts.iter().for_each(|node| _ = self.crash(*node, Process::Host));
+    }
+
+    /// Ends freezes of a host, and records it if the whole host thaws.
+    fn thaw(&self, node: NodeId, resume: impl FnOnce(&mut Host) -> Option<Duration>) {
+        let until = self.now();
+        if let Some(since) = self.with_host(node, resume) {
             self.evidence.lock().frozen.push(FrozenHost { node, since, until });
         }
     }
 
-    /// Disconnects a host before it is killed, because a host that is down does not answer, not
-    /// even with a refused connection.
-    pub(crate) fn kill_host(&self, node: NodeId) -> bool {
-        self.set_silent(node, true);
-        self.kill(node, Process::Host)
-    }
-
-    /// Ends a run. All hosts are disconnected at one instant, or the last ones to die could decide
-    /// something after the rows and the events were counted.
-    pub(crate) fn kill_all_hosts(&self) {
-        self.kill_hosts(&self.all_hosts());
-    }
-
-    /// Disconnects these hosts at one instant, and kills them.
-    pub(crate) fn kill_hosts(&self, hosts: &[NodeId]) {
-        self.network.lock().silent.extend(hosts);
-        for node in hosts {
-            self.kill_host(*node);
+    /// Creates and starts the host of a new member, before the order to add it is sent.
+    fn add_joining_host(&self, node: NodeId) {
+        if !self.hosts.lock().contains_key(&node) {
+            self.check(&format!("create the host {node}"), self.create_host(node, true));
+            self.try_host("start", node, Host::start);
         }
-    }
-
-    pub(crate) fn kill(&self, node: NodeId, process: Process) -> bool {
-        let has_stalled_disk =
-            self.with_host(node, |host| Some(host.has_stalled_disk())).unwrap_or_default();
-        if has_stalled_disk && process != Process::Postgres {
-            self.add_note(format!(
-                "the stalled disk of {node} is released while its {process:?} is killed"
-            ));
-        }
-        let ended = self.with_host(node, |host| Some(host.crash(process)));
-        ended.is_some_and(|ended| {
-            ended.unwrap_or_else(|error| {
-                self.laboratory_error(&format!("cannot kill processes of {node}: {error}"));
-                false
-            })
-        })
     }
 
     /// Makes PostgreSQL need space for WAL. It reuses its existing segments, so a full disk stops
     /// it only once it has to create a new segment.
     async fn fill_wal(self: Arc<Self>, node: NodeId) {
-        let (socket, superuser) = (self.cluster.socket(node), &self.cluster.setup().superuser);
-        let Ok(session) = PostgresSession::at(&socket, superuser, "postgres").await else {
-            return self
-                .add_note(format!("{node} has no running PostgreSQL whose WAL could be filled"));
+        let Ok(session) = self.superuser_session(node).await else {
+            return self.note(format!("{node} has no PostgreSQL whose WAL could be filled"));
         };
         let next = "select pg_logical_emit_message(false, 'chaos', 'a new segment'), \
                     pg_switch_wal()";
@@ -158,42 +110,9 @@ impl World {
                 return;
             }
         }
-        if self.with_host(node, |host| Some(host.is_full())).unwrap_or_default() {
-            self.laboratory_error(&format!(
-                "{node} created {WAL_FILES_MAX} more WAL segments on a full disk"
-            ));
-        }
-    }
-
-    fn heal_disks(&self, node: NodeId) {
-        if let Some(Err(error)) = self.with_host(node, |host| Some(host.heal_disks())) {
-            self.laboratory_error(&format!("cannot end the disk faults of {node}: {error}"));
-        }
-    }
-
-    /// Changes the state of a host's disks.
-    pub(crate) fn with_disks(&self, node: NodeId, act: impl FnOnce(&mut Disks) -> io::Result<()>) {
-        let done = self.with_host(node, |host| Some(host.with_disks(act)));
-        if let Some(Err(error)) = done {
-            self.laboratory_error(&format!("cannot apply a disk fault to {node}: {error}"));
-        }
-    }
-
-    /// Creates the host of a new member, before the order to add it is sent.
-    fn add_joining_host(&self, node: NodeId) {
-        if let Err(error) = self.add_host(node, true) {
-            self.laboratory_error(&format!("cannot create the host {node}: {error}"));
-        }
-    }
-
-    pub(crate) fn start_host(&self, node: NodeId) {
-        if let Some(Err(error)) = self.with_host(node, |host| Some(host.drop_unsent_data())) {
-            self.laboratory_error(&format!("cannot close the connections of {node}: {error}"));
-        }
-        self.set_silent(node, false);
-        let started = self.with_host(node, |host| Some(host.restart(Process::Host)));
-        if let Some(Err(error)) = started {
-            self.laboratory_error(&format!("cannot start {node}: {error}"));
+        if self.with_host(node, |host| host.disks.as_ref().is_some_and(|it| it.data.is_full())) {
+            let what = format!("{node} created {WAL_FILES_MAX} more WAL segments on a full disk");
+            self.laboratory_error(&what);
         }
     }
 }
@@ -207,16 +126,15 @@ impl FaultInjector for World {
     fn roles(&self) -> Roles {
         let hosts = self.hosts();
         let exists = |node: &NodeId| hosts.contains(node);
-        let members = self.members();
         let primary = self.primary().filter(exists);
         let evidence = self.evidence.lock();
         let mut former = evidence.acks.iter().rev().map(|ack| ack.server);
         let old_primary = former.find(|server| Some(*server) != primary).filter(exists);
-        let newest = evidence.last_ack().map(|ack| ack.sync.standbys.clone()).unwrap_or_default();
+        let newest = evidence.acks.last().map(|ack| ack.sync.standbys.clone()).unwrap_or_default();
         Roles {
             zones: self.plan.cluster.zones.clone(),
-            members: members.keys().copied().filter(exists).collect(),
-            data: members.iter().filter(|(_, data)| **data).map(|(node, _)| *node).collect(),
+            members: self.members().into_keys().filter(exists).collect(),
+            data: self.data_members(),
             primary,
             old_primary,
             leader: self.leader().filter(exists),
@@ -244,36 +162,32 @@ impl FaultInjector for World {
     }
 
     fn block(&self, from: Endpoint, to: Endpoint, port: Option<Port>) {
-        *self.network.lock().blocks.entry((from, to, port)).or_default() += 1;
+        *self.lab.switch.faults.lock().blocks.entry((from, to, port)).or_default() += 1;
     }
 
     fn unblock(&self, from: Endpoint, to: Endpoint, port: Option<Port>) {
-        let mut network = self.network.lock();
-        let count = network.blocks.entry((from, to, port)).or_default();
-        *count = count.saturating_sub(1);
+        let mut faults = self.lab.switch.faults.lock();
+        faults.blocks.entry((from, to, port)).and_modify(|count| *count = count.saturating_sub(1));
     }
 
     fn set_link(&self, from: Endpoint, to: Endpoint, fault: LinkFault) {
-        #[allow(
-            clippy::cast_possible_truncation,
-            clippy::cast_sign_loss,
-            reason = "a number from 0 to 1000"
-        )]
-        let per_mille = (fault.loss * 1_000.0).round() as u32;
-        self.network.lock().losses.insert((from, to), per_mille);
-        self.lab.switch.set_link_fault((address(from), address(to)), fault);
+        self.lab.switch.faults.lock().links.insert((address(from), address(to)), fault);
     }
 
     fn clear_link(&self, from: Endpoint, to: Endpoint) {
-        self.network.lock().losses.remove(&(from, to));
-        self.lab.switch.set_link_fault((address(from), address(to)), LinkFault::default());
+        self.lab.switch.faults.lock().links.remove(&(address(from), address(to)));
     }
 
     fn crash(&self, node: NodeId, process: Process) -> bool {
-        if process == Process::Host {
-            return self.kill_host(node);
+        if process == Process::Host && !self.options.crashed_hosts_answer {
+            // A host that is down does not answer, not even with a refused connection.
+            self.lab.switch.faults.lock().silent.insert(node);
+            self.apply_cuts();
         }
-        self.kill(node, process)
+        if process != Process::Postgres && self.with_host(node, |host| host.has_stalled_disk()) {
+            self.note(format!("{node}: its stalled disk is released while {process:?} is killed"));
+        }
+        self.try_host("kill processes of", node, |host| host.crash(process))
     }
 
     fn power_loss(&self, _node: NodeId) {
@@ -284,10 +198,7 @@ impl FaultInjector for World {
         if process == Process::Host {
             return self.start_host(node);
         }
-        let started = self.with_host(node, |host| Some(host.restart(process)));
-        if let Some(Err(error)) = started {
-            self.laboratory_error(&format!("cannot start {node}: {error}"));
-        }
+        self.try_host("start", node, |host| host.restart(process));
     }
 
     fn pause(&self, node: NodeId, process: Process, _with_clock: bool) -> bool {
@@ -296,18 +207,15 @@ impl FaultInjector for World {
     }
 
     fn resume(&self, node: NodeId, process: Process) {
-        let until = self.now();
-        let since = self.with_host(node, |host| host.resume(process));
-        self.record_thaw(node, since, until);
+        self.thaw(node, |host| host.resume(process));
     }
 
     fn destroy(&self, node: NodeId) -> bool {
-        self.kill_host(node);
+        self.crash(node, Process::Host);
         self.heal_disks(node);
         self.evidence.lock().disks_lost.push((node, self.now()));
-        if let Err(error) = self.cluster.wipe(node) {
-            self.laboratory_error(&format!("cannot delete the files of {node}: {error}"));
-        }
+        let emptied = self.disk_folders(node).iter().try_for_each(|folder| empty(folder));
+        self.check(&format!("delete the files of {node}"), emptied);
         self.with_host(node, |host| host.destroyed = true);
         true
     }
@@ -339,36 +247,31 @@ impl FaultInjector for World {
     }
 
     fn set_postgres(&self, node: NodeId, flaw: PostgresFlaw, on: bool) -> bool {
-        let done = match fault_method(flaw) {
+        let what = format!("apply the fault {flaw} to {node}");
+        match fault_method(flaw) {
             Ok(FaultMethod::Hang) if on => {
-                *self.hangs.lock().entry(node).or_default() += 1;
+                self.with_host(node, |host| host.hangs += 1);
                 return self.pause(node, Process::Postgres, false);
             }
             Ok(FaultMethod::Hang) => {
                 // One healing ends all of them, however many there were.
-                let hangs = self.hangs.lock().remove(&node).unwrap_or_default();
+                let hangs = self.with_host(node, |host| std::mem::take(&mut host.hangs));
                 (0..hangs).for_each(|_| self.resume(node, Process::Postgres));
-                return true;
             }
             Ok(FaultMethod::Fill) => {
                 self.with_disks(node, |disks| disks.data.set_full(on));
                 if on {
-                    drop(tokio::spawn(self.shared().fill_wal(node)));
+                    tokio::spawn(self.shared().fill_wal(node));
                 }
-                return true;
             }
             Ok(FaultMethod::Stall) => {
                 let speed = if on { DiskSpeed::Stalled } else { DiskSpeed::Normal };
                 self.with_disks(node, |disks| disks.data.set_speed(speed));
-                return true;
             }
             Ok(FaultMethod::Fail(program)) => {
-                Programs::of(&self.cluster.folder(node)).fail(program, on)
+                self.check(&what, self.cluster.programs(node).fail(program, on));
             }
-            Err(why) => Err(io::Error::other(why)),
-        };
-        if let Err(error) = done {
-            self.laboratory_error(&format!("cannot apply the fault {flaw} to {node}: {error}"));
+            Err(why) => self.check(&what, Err(why)),
         }
         true
     }
@@ -386,7 +289,11 @@ impl FaultInjector for World {
     }
 
     fn note(&self, line: String) {
-        self.add_note(line);
+        self.evidence.lock().notes.push((self.now(), line));
+    }
+
+    fn struck(&self, _event: usize, _nodes: &[NodeId], _ways: &[(Endpoint, Endpoint)]) {
+        self.evidence.lock().last_fault_at = self.now();
     }
 
     fn missed(&self, what: String) {
@@ -400,21 +307,13 @@ impl FaultInjector for World {
     }
 
     fn heal_everything(&self) {
-        self.hangs.lock().clear();
-        let mut network = self.network.lock();
-        let were_down = std::mem::take(&mut network.silent);
-        (network.blocks, network.losses) = (BTreeMap::new(), BTreeMap::new());
-        drop(network);
+        let were_down = std::mem::take(&mut *self.lab.switch.faults.lock()).silent;
         self.apply_cuts();
-        self.lab.switch.clear_link_faults();
         for node in self.hosts() {
             self.heal_disks(node);
-            let until = self.now();
-            let since = self.with_host(node, Host::resume_all);
-            self.record_thaw(node, since, until);
-            let programs = Programs::of(&self.cluster.folder(node));
+            self.thaw(node, Host::resume_all);
             for program in WrappedProgram::ALL {
-                let _ = programs.fail(program, false);
+                let _ = self.cluster.programs(node).fail(program, false);
             }
             let was_down = self.with_host(node, |host| host.is_kept_down(Process::Node));
             self.with_host(node, |host| host.restart(Process::Guard).ok());
@@ -424,4 +323,12 @@ impl FaultInjector for World {
             }
         }
     }
+}
+
+/// Deletes everything in a folder, which may be the root of a disk.
+fn empty(folder: &Path) -> io::Result<()> {
+    fs::read_dir(folder)?.try_for_each(|entry| {
+        let path = entry?.path();
+        if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+    })
 }

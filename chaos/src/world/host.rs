@@ -1,6 +1,6 @@
 //! One host: its namespace, its processes, and the faults that stop them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,29 +34,31 @@ impl Service {
     }
 }
 
-/// The memory and processor time that processes use on one host.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+/// The memory and processor time that a process uses.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct ResourceUse {
     /// Resident memory in bytes.
     pub(crate) resident_bytes: u64,
-    /// Processor time since the processes started.
+    /// Processor time since its start.
     pub(crate) cpu_time: Duration,
 }
 
 /// A host.
 pub(crate) struct Host {
-    pub(crate) node: NodeId,
-    pub(crate) namespace: Arc<Namespace>,
+    node: NodeId,
+    pub(crate) namespace: Namespace,
     cluster: Arc<dyn ClusterUnderTest>,
     /// Its own disks, if the scenario breaks disks.
-    disks: Option<Disks>,
+    pub(crate) disks: Option<Disks>,
     /// The node first, then the services that it needs.
     services: Vec<Service>,
     /// The processes that a fault keeps down.
-    kept_down: BTreeMap<Process, bool>,
+    kept_down: BTreeSet<Process>,
     /// How many faults freeze each process, and since when the whole host is frozen.
     freezes: BTreeMap<Process, u32>,
-    pub(crate) frozen_since: Option<Duration>,
+    frozen_since: Option<Duration>,
+    /// How many of the freezes of PostgreSQL are the fault `postgres-hang`.
+    pub(crate) hangs: u32,
     /// The host is lost for good.
     pub(crate) destroyed: bool,
 }
@@ -71,22 +73,20 @@ impl Host {
     ) -> Self {
         Self {
             node,
-            namespace: Arc::new(namespace),
+            namespace,
             cluster,
             disks,
             services: Vec::new(),
-            kept_down: BTreeMap::new(),
+            kept_down: BTreeSet::new(),
             freezes: BTreeMap::new(),
             frozen_since: None,
+            hangs: 0,
             destroyed: false,
         }
     }
 
     /// Starts the services that do not run.
     pub(crate) fn start(&mut self) -> io::Result<()> {
-        if self.destroyed {
-            return Ok(());
-        }
         let programs = self.cluster.services(self.node)?;
         self.services.resize_with(programs.len(), Service::default);
         let node_may_run = !self.is_kept_down(Process::Node);
@@ -106,7 +106,7 @@ impl Host {
         if self.is_kept_down(Process::Guard) {
             self.signal(Process::Guard, Signal::KILL);
         }
-        let host_is_up = !self.is_kept_down(Process::Host) && !self.destroyed;
+        let host_is_up = !self.is_kept_down(Process::Host);
         let node_may_run = !self.is_kept_down(Process::Node);
         let mut due = false;
         for (index, service) in self.services.iter_mut().enumerate() {
@@ -121,7 +121,7 @@ impl Host {
     }
 
     pub(crate) fn is_kept_down(&self, process: Process) -> bool {
-        self.kept_down.get(&process).copied().unwrap_or_default()
+        self.kept_down.contains(&process)
     }
 
     /// Whether the node's disk stalls. The disk is released for a moment when a process is killed.
@@ -129,24 +129,16 @@ impl Host {
         self.disks.as_ref().is_some_and(|disks| disks.store.is_stalled())
     }
 
-    /// Whether the server's disk is full.
-    pub(crate) fn is_full(&self) -> bool {
-        self.disks.as_ref().is_some_and(|disks| disks.data.is_full())
-    }
-
     /// Kills a process, or all of them for `Host`. Returns whether there was one.
     pub(crate) fn crash(&mut self, process: Process) -> io::Result<bool> {
         // A process that waits for a stalled disk cannot be killed, so the disk is released for
         // that moment. PostgreSQL has nothing on the node's disk except its server log.
-        let disks = if process == Process::Postgres { None } else { self.disks.take() };
-        match disks {
-            None => Ok(self.kill(process)),
-            Some(mut disks) => {
-                let found = disks.store.without_delay(|| self.kill(process));
-                self.disks = Some(disks);
-                found
-            }
-        }
+        let Some(mut disks) = self.disks.take_if(|_| process != Process::Postgres) else {
+            return Ok(self.kill(process));
+        };
+        let found = disks.store.without_delay(|| self.kill(process));
+        self.disks = Some(disks);
+        found
     }
 
     fn kill(&mut self, process: Process) -> bool {
@@ -162,7 +154,7 @@ impl Host {
                 any
             }
         };
-        self.kept_down.insert(process, true);
+        self.kept_down.insert(process);
         let ended = match process {
             Process::Guard | Process::Postgres => 0,
             Process::Node => 1,
@@ -185,7 +177,7 @@ impl Host {
 
     /// Ends the fault that keeps a process down, and starts the process again.
     pub(crate) fn restart(&mut self, process: Process) -> io::Result<()> {
-        self.kept_down.insert(process, false);
+        self.kept_down.remove(&process);
         match process {
             // The node starts its guard and its PostgreSQL.
             Process::Guard | Process::Postgres => Ok(()),
@@ -218,88 +210,46 @@ impl Host {
             let affected = process == Process::Host || kind == Some(process);
             // The services that the node needs are frozen only with the whole host.
             let goes_on = affected && !kind.is_some_and(is_frozen) && !is_frozen(Process::Host);
-            if goes_on && let Some(pid) = Pid::from_raw(pid) {
+            if goes_on {
                 let _ = kill_process(pid, Signal::CONT);
             }
         }
         if process == Process::Host { self.frozen_since.take() } else { None }
     }
 
-    /// Changes the state of the host's disks.
-    pub(crate) fn with_disks(
-        &mut self,
-        act: impl FnOnce(&mut Disks) -> io::Result<()>,
-    ) -> io::Result<()> {
-        match &mut self.disks {
-            Some(disks) => act(disks),
-            None => Err(io::Error::other("the host has no disks of its own")),
-        }
-    }
-
-    /// Ends all disk faults.
-    pub(crate) fn heal_disks(&mut self) -> io::Result<()> {
-        self.disks.as_mut().map_or(Ok(()), Disks::heal)
-    }
-
     /// Ends all freezes.
     pub(crate) fn resume_all(&mut self) -> Option<Duration> {
         self.freezes.clear();
+        self.hangs = 0;
         self.resume(Process::Host)
     }
 
     /// Sends a signal to every process of this kind. Returns how many got it.
     fn signal(&self, process: Process, signal: Signal) -> usize {
-        let affected = self
-            .processes()
-            .into_iter()
-            .filter(|(_, kind)| process == Process::Host || *kind == Some(process));
-        let sent = affected.filter_map(|(pid, _)| Pid::from_raw(pid)).filter(|pid| {
-            let sent = kill_process(*pid, signal);
-            sent.is_ok()
-        });
-        sent.count()
+        let mut affected = self.processes();
+        affected.retain(|(_, kind)| process == Process::Host || *kind == Some(process));
+        affected.into_iter().filter(|(pid, _)| kill_process(*pid, signal).is_ok()).count()
     }
 
     /// All processes of the host, and what each one is.
-    pub(crate) fn processes(&self) -> Vec<(i32, Option<Process>)> {
-        let kind = |pid: &i32| {
-            let line = Pid::from_raw(*pid).map(command_line).unwrap_or_default();
-            let arguments: Vec<String> = line
-                .split(|byte| *byte == 0)
-                .map(|word| String::from_utf8_lossy(word).into_owned())
-                .collect();
-            self.cluster.process_kind(&arguments)
+    pub(crate) fn processes(&self) -> Vec<(Pid, Option<Process>)> {
+        let with_kind = |pid| {
+            let line = String::from_utf8_lossy(&command_line(pid)).into_owned();
+            (pid, self.cluster.process_kind(&line.split('\0').collect::<Vec<_>>()))
         };
-        let all = processes_in(self.namespace.inode).into_iter();
-        all.map(|pid| (pid, kind(&pid))).collect()
-    }
-
-    /// What the node and its guard use, and what the node's other services use.
-    pub(crate) fn resource_use(&self) -> [ResourceUse; 2] {
-        let mut resource_use = [ResourceUse::default(); 2];
-        for (pid, kind) in self.processes() {
-            let index = match kind {
-                Some(Process::Node | Process::Guard) => 0,
-                None => 1,
-                Some(Process::Postgres | Process::Host) => continue,
-            };
-            let usage = resource_use_of(pid).unwrap_or_default();
-            resource_use[index].resident_bytes += usage.resident_bytes;
-            resource_use[index].cpu_time += usage.cpu_time;
-        }
-        resource_use
+        processes_in(self.namespace.inode).into_iter().map(with_kind).collect()
     }
 
     /// PostgreSQL's first process, if it runs.
     pub(crate) fn postmaster(&self) -> Option<Pid> {
         let file = self.cluster.data_dir(self.node).join("postmaster.pid");
-        let first: i32 = fs::read_to_string(file).ok()?.lines().next()?.parse().ok()?;
-        processes_in(self.namespace.inode).contains(&first).then(|| Pid::from_raw(first))?
+        let first = Pid::from_raw(fs::read_to_string(file).ok()?.lines().next()?.parse().ok()?)?;
+        processes_in(self.namespace.inode).contains(&first).then_some(first)
     }
 }
 
 /// What a process uses, according to `/proc`.
-pub(crate) fn resource_use_of(pid: i32) -> Option<ResourceUse> {
+pub(crate) fn resource_use_of(pid: Pid) -> Option<ResourceUse> {
     /// `getconf PAGESIZE` and `getconf CLK_TCK` on all hosts that this runs on.
     const PAGE: u64 = 4_096;
     const TICKS: u64 = 100;

@@ -1,10 +1,8 @@
-//! One run: the cluster starts, clients write, the plan's faults happen, all faults are healed, the
-//! cluster recovers, all rows are counted, and the simulator's oracle judges the run.
+//! A real cluster in a lab: its hosts and their faults, its clients and its operator.
 //!
-//! The run happens in real time and is judged afterwards: `verdict` gives the oracle the collected
-//! evidence (`evidence`) and the members' Raft logs, in the order of their times. Two sources that
-//! no fault cuts off see more than any client: a writer at the private socket of every server, and
-//! the files on disk.
+//! Every kind of run begins with [`run`]. It happens in real time, and is judged afterwards by its
+//! `evidence`. Two sources that no fault cuts off see more than any client: a writer at the private
+//! socket of every server, and the files on disk.
 
 pub(crate) mod clients;
 pub(crate) mod evidence;
@@ -15,31 +13,27 @@ mod operator;
 pub(crate) mod sql;
 
 use std::collections::BTreeMap;
-use std::io;
-use std::os::unix::fs::chown;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{fmt, fs, io};
 
 use parking_lot::Mutex;
-use pg_replica_cli::demo::create_demo_database;
-use pg_replica_host::account::Account;
+use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::{NodeId, UnixTime};
 use sim::nemesis::operator::Orders;
-use sim::nemesis::{self, FaultInjector};
 use sim::record::plan_time::PlanTime;
-use sim::report::{CLUSTER_NOT_READY, Measured, Violation};
-use sim::scenario::{Answer, Order, Plan};
+use sim::report::Violation;
+use sim::scenario::{self, Plan};
 use sim::streams::{Streams, lock};
-use sim::workload::{ClientPlan, Workload};
+use sim::workload::Workload;
 use tokio::time::sleep;
 
-use crate::cluster_under_test::{self, ClusterKind, ClusterSetup, ClusterUnderTest};
-use crate::lab::{Disks, Lab, LabName, LinkKind};
-use crate::{slack, verdict};
+use crate::cluster_under_test::{self, ClusterKind, ClusterUnderTest, create_server_folder};
+use crate::lab::{Disks, Lab, LinkKind};
 
-use clients::Network;
 use evidence::Evidence;
-use faults::NetworkFaults;
 use host::Host;
 use monitor::{MonitorState, ReplayTarget};
 
@@ -49,76 +43,93 @@ pub(crate) const LABORATORY: &str = "laboratory";
 const READY_LIMIT: Duration = Duration::from_secs(60);
 /// How long the recovery may take after all faults were healed; the same as in the simulator.
 pub(crate) const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
-/// How long the cluster keeps running after it has recovered, before the rows are counted.
-const EPILOGUE: Duration = Duration::from_secs(1);
 /// How often a condition is checked again.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the nodes are checked, as a service manager does.
 const SERVICE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The result of a run.
-#[derive(Debug)]
-pub struct Outcome {
-    /// What went wrong; empty for a clean run.
-    pub violations: Vec<Violation>,
-    /// The measured values.
-    pub measured: Measured,
-    /// How long clients waited for a commit, for every noticeable wait.
-    pub outages: Vec<Duration>,
-    /// The longest time in which no server acknowledged a commit. It leaves out how long clients
-    /// wait for a dead host, because the writers at the private sockets count, too.
-    pub servers_outage: Duration,
-    /// The operator's orders and their outcomes.
-    pub orders: Vec<String>,
-    /// All evidence, one JSON object per line.
-    pub history: Vec<String>,
-    /// The members' log files: name and content.
-    pub logs: Vec<(String, Vec<u8>)>,
-}
-
-/// Options of a run that are not part of its plan.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The kind of cluster.
-    pub kind: ClusterKind,
-    /// Keep the folder of the run.
-    pub keep: bool,
+/// Options of a world that are not part of its plan.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct WorldOptions {
+    /// Keep the folder of the lab.
+    pub(crate) keep: bool,
+    /// That folder is in memory, and then it cannot be kept.
+    pub(crate) in_memory: bool,
+    /// Each host has disks of its own, which can be broken.
+    pub(crate) has_disks: bool,
+    /// The crash of a host kills its processes, but the host still refuses connections.
+    pub(crate) crashed_hosts_answer: bool,
 }
 
 /// The state of a run.
 pub(crate) struct World {
     pub(crate) plan: Plan,
-    started: Instant,
-    pub(crate) streams: Streams,
     pub(crate) lab: Lab,
     pub(crate) cluster: Arc<dyn ClusterUnderTest>,
     pub(crate) hosts: Mutex<BTreeMap<NodeId, Host>>,
-    network: Mutex<NetworkFaults>,
-    pub(crate) monitor: Mutex<MonitorState>,
+    /// The plan's clients, once they are started.
+    pub(crate) workload: Workload,
     pub(crate) evidence: Mutex<Evidence>,
-    pub(crate) clients_began: Mutex<Duration>,
-    /// The same by the wall clock. It is computed once, so that a repeated order has the same time.
-    wall_began: OnceLock<UnixTime>,
-    /// How many active faults hang the PostgreSQL of each member.
-    hangs: Mutex<BTreeMap<NodeId, u32>>,
     pub(crate) orders: std::sync::Mutex<Orders>,
-    /// Whether clients also write to the shared register row, one after the other.
-    registers: bool,
+    options: WorldOptions,
+    started: Instant,
+    streams: Streams,
+    monitor: Mutex<MonitorState>,
+    /// When the clients began, by the wall clock. It is computed once, so that a repeated order has
+    /// the same time.
+    wall_began: OnceLock<UnixTime>,
     weak_self: Weak<World>,
 }
 
-/// Runs a plan. `number` distinguishes the runs of this process.
-pub fn run(plan: &Plan, number: u32, options: &Options) -> io::Result<Outcome> {
+/// A plan without events, with an address for each of these writers.
+pub(crate) fn plan_without_events(nodes: u32, witnesses: u32, mode: Mode, writers: u32) -> Plan {
+    let text = format!(
+        "claim = \"The cluster starts.\"\nduration = \"1s\"\n\
+         [cluster]\nnodes = {nodes}\nwitnesses = {witnesses}\nmode = \"{mode}\"\n\
+         [workload]\nwriters = {writers}\nreaders = 0\nstale = 0\n"
+    );
+    scenario::read("cluster", &text).expect("the callers name valid clusters").plan(0)
+}
+
+/// Builds the hosts of a plan, on which nothing runs yet, and lets `act` do the run.
+pub(crate) fn run<T>(
+    plan: Plan,
+    kind: ClusterKind,
+    options: WorldOptions,
+    act: impl AsyncFnOnce(&Arc<World>) -> io::Result<T>,
+) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut lab = Lab::build(plan.workload.clients(), LinkKind::of(&plan), options.keep)?;
+    if options.in_memory {
+        lab.move_into_memory()?;
+    }
+    let streams = Streams::new(plan.seed);
+    let OwnedWorld(world) = &OwnedWorld(Arc::new_cyclic(|weak_self| World {
+        cluster: cluster_under_test::build(lab.folder(), kind, plan.clone()),
+        plan,
+        lab,
+        hosts: Mutex::default(),
+        workload: Workload::new(streams.clone()),
+        evidence: Mutex::default(),
+        orders: std::sync::Mutex::default(),
+        options,
+        started: Instant::now(),
+        streams,
+        monitor: Mutex::default(),
+        wall_began: OnceLock::new(),
+        weak_self: weak_self.clone(),
+    }));
     runtime.block_on(async {
-        let owned = World::build(plan, number, options, true)?;
-        owned.0.run_plan().await
+        world.plan.cluster.members().try_for_each(|node| world.create_host(node, false))?;
+        tokio::spawn(world.clone().restart_services());
+        tokio::spawn(world.clone().poll_replication());
+        act(world).await
     })
 }
 
 /// Removes the lab when a run ends, however it ends. Tasks that still hold the world run in one of
 /// the lab's namespaces, and end with them.
-pub(crate) struct OwnedWorld(pub(crate) Arc<World>);
+struct OwnedWorld(Arc<World>);
 
 impl Drop for OwnedWorld {
     fn drop(&mut self) {
@@ -130,53 +141,6 @@ impl Drop for OwnedWorld {
 }
 
 impl World {
-    pub(crate) fn build(
-        plan: &Plan,
-        number: u32,
-        options: &Options,
-        registers: bool,
-    ) -> io::Result<OwnedWorld> {
-        let clients = plan.workload.clients();
-        let name = LabName::of_this_process(number);
-        let lab = Lab::build(name, clients, LinkKind::of(plan), options.keep)?;
-        let owned = Self::without_hosts(plan, lab, &options.kind, registers);
-        for node in plan.cluster.members() {
-            owned.0.add_host(node, false)?;
-        }
-        Ok(owned)
-    }
-
-    pub(crate) fn without_hosts(
-        plan: &Plan,
-        lab: Lab,
-        kind: &ClusterKind,
-        registers: bool,
-    ) -> OwnedWorld {
-        let cluster = cluster_under_test::build(&lab.folder(), kind, plan);
-        let world = Arc::new_cyclic(|weak_self| Self {
-            plan: plan.clone(),
-            started: Instant::now(),
-            streams: Streams::new(plan.seed),
-            lab,
-            cluster,
-            hosts: Mutex::default(),
-            network: Mutex::default(),
-            monitor: Mutex::default(),
-            evidence: Mutex::default(),
-            clients_began: Mutex::default(),
-            wall_began: OnceLock::new(),
-            hangs: Mutex::default(),
-            orders: std::sync::Mutex::default(),
-            registers,
-            weak_self: weak_self.clone(),
-        });
-        OwnedWorld(world)
-    }
-
-    fn shared(&self) -> Arc<Self> {
-        self.weak_self.upgrade().expect("the caller holds a reference to the world")
-    }
-
     /// True time: since the lab was built.
     pub(crate) fn now(&self) -> Duration {
         self.started.elapsed()
@@ -188,167 +152,13 @@ impl World {
         now.saturating_sub(self.now())
     }
 
-    pub(crate) fn add_note(&self, line: String) {
-        let at = self.now();
-        self.evidence.lock().notes.push((at, line));
-    }
-
-    pub(crate) fn report_violation(&self, invariant: &str, what: String) {
-        let at = PlanTime::of(self.now(), *self.clients_began.lock());
-        self.evidence.lock().violations.push(Violation { invariant: invariant.into(), at, what });
-    }
-
-    /// Records that the lab itself did not work, so that the run proves nothing.
-    pub(crate) fn laboratory_error(&self, what: &str) {
-        self.report_violation(LABORATORY, what.to_owned());
-    }
-
-    /// Creates a host, starts its services, and begins to monitor it.
-    fn add_host(&self, node: NodeId, joining: bool) -> io::Result<()> {
-        if self.hosts.lock().contains_key(&node) {
-            return Ok(());
-        }
-        self.create_host(node, joining, Disks::are_for(&self.plan))?;
-        self.with_host(node, |host| Some(host.start())).unwrap_or(Ok(()))
-    }
-
-    /// Creates a host on which nothing runs yet, and begins to monitor it.
-    pub(crate) fn create_host(
-        &self,
-        node: NodeId,
-        joining: bool,
-        has_disks: bool,
-    ) -> io::Result<()> {
-        self.cluster.prepare_host(node, joining)?;
-        let namespace = self.lab.host_namespace(node)?;
-        let disks = has_disks.then(|| self.disks_of(node)).transpose()?;
-        let host = Host::new(node, namespace, disks, self.cluster.clone());
-        let namespace = host.namespace.clone();
-        self.hosts.lock().insert(node, host);
-        drop(namespace.spawn(self.shared().poll_member(node)));
-        let side_writer = self.shared().run_side_writer(node);
-        if joining {
-            // The writer gets the same client number in whichever namespace it runs.
-            drop(self.lab.client_namespace.spawn(side_writer));
-        } else {
-            drop(tokio::spawn(side_writer));
-        }
-        Ok(())
-    }
-
-    fn disks_of(&self, node: NodeId) -> io::Result<Disks> {
-        let (store, data) = (self.cluster.state_dir(node), self.cluster.data_dir(node));
-        let server = data.parent().unwrap_or(&data);
-        let disks = Disks::make(&store, server)?;
-        let none = || io::Error::other("the account `postgres` does not exist");
-        let account = Account::named("postgres").ok_or_else(none)?;
-        for folder in [&store, server] {
-            chown(folder, Some(account.user), Some(account.group))?;
-        }
-        Ok(disks)
-    }
-
-    async fn run_plan(self: &Arc<Self>) -> io::Result<Outcome> {
-        let service_task = tokio::spawn(self.clone().restart_services());
-        let replication_task = tokio::spawn(self.clone().poll_replication());
-        let ready = self.wait_until_ready().await;
-        let clients_began = self.now();
-        *self.clients_began.lock() = clients_began;
-        let counts_at_start = self.program_counts();
-        let mut measured = Measured { first_primary: self.primary(), ..Measured::default() };
-        let clients = Workload::new(self.streams.clone());
-        if let Err(why) = ready {
-            self.report_violation("I9", format!("{CLUSTER_NOT_READY}: {why}"));
-        } else {
-            self.start_clients(&clients, false);
-            nemesis::run(&self.plan, clients_began, &**self).await;
-            self.recover(&clients, &mut measured).await;
-        }
-        clients.stop();
-        measured.ended = self.now().saturating_sub(clients_began);
-        // Rows that are acknowledged from here on may be missing in the count.
-        self.evidence.lock().counted_at = Some(self.now());
-        let last = self.final_rows().await;
-        service_task.abort();
-        replication_task.abort();
-        let counts = self.program_counts();
-        measured.rewinds = counts.rewinds - counts_at_start.rewinds;
-        measured.base_backups = counts.base_backups - counts_at_start.base_backups;
-        self.kill_all_hosts();
-        Ok(self.finish(&clients, measured, last).await)
-    }
-
-    /// Judges the run, and collects logs and history.
-    async fn finish(
-        self: &Arc<Self>,
-        clients: &Workload,
-        mut measured: Measured,
-        last: Option<monitor::FinalRows>,
-    ) -> Outcome {
-        let clients_began = *self.clients_began.lock();
-        let cut_off = self.evidence.lock().cut_off.clone();
-        clients.history(|history| measured.hear(history, &cut_off, clients_began));
-        let mut violations = verdict::judge(self, clients, &mut measured, last).await;
-        measured.wrong_answers = lock(&self.orders).unexpected.clone();
-        let plan = verdict::with_slack(&self.plan);
-        let evidence = self.evidence.lock();
-        violations.extend(evidence.violations.iter().cloned());
-        // If the lab failed, the measured values say nothing.
-        let lab_failed = violations.iter().any(|violation| violation.invariant == LABORATORY);
-        let violations = if lab_failed { violations } else { measured.judge(&plan, violations) };
-        Outcome {
-            outages: measured.outages(&self.plan),
-            servers_outage: evidence.longest_time_without_ack(clients_began),
-            history: clients
-                .history(|history| evidence.lines(history))
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-            orders: lock(&self.orders).lines.clone(),
-            logs: self.logs(self.all_hosts().into_iter()),
-            violations,
-            measured,
-        }
-    }
-
-    /// The log files of these hosts: name and content.
-    pub(crate) fn logs(&self, hosts: impl Iterator<Item = NodeId>) -> Vec<(String, Vec<u8>)> {
-        let logs = hosts.flat_map(|node| {
-            let folder = self.cluster.folder(node);
-            let files = [
-                (format!("{node}.log"), self.cluster.node_log(node)),
-                (
-                    format!("{node}-postgres.log"),
-                    self.cluster.state_dir(node).join("home/postgres.log"),
-                ),
-                (format!("{node}.toml"), folder.join("pg_replica.toml")),
-            ];
-            files.into_iter().filter_map(|(name, path)| Some((name, std::fs::read(path).ok()?)))
-        });
-        logs.collect()
-    }
-
     pub(crate) fn all_hosts(&self) -> Vec<NodeId> {
         self.hosts.lock().keys().copied().collect()
     }
 
-    pub(crate) async fn restart_services(self: Arc<Self>) {
-        loop {
-            sleep(SERVICE_POLL_INTERVAL).await;
-            let now = self.now();
-            let mut hosts = self.hosts.lock();
-            let ended: Vec<String> = hosts
-                .values_mut()
-                .filter_map(|host| {
-                    let error = host.supervise(now).err()?;
-                    Some(format!("cannot start {}: {error}", host.node))
-                })
-                .collect();
-            drop(hosts);
-            for what in ended {
-                self.laboratory_error(&what);
-            }
-        }
+    /// Switches all hosts on for the first time.
+    pub(crate) fn start_hosts(&self) -> io::Result<()> {
+        self.hosts.lock().values_mut().try_for_each(Host::start)
     }
 
     /// Waits until there is a primary with the clients' tables, and all standbys stream from it.
@@ -358,78 +168,22 @@ impl World {
         let (mut tables_exist, mut target) = (false, ReplayTarget::default());
         while self.now() < limit {
             sleep(POLL_INTERVAL).await;
-            if let Some(primary) = self.reported_primary()
-                && !tables_exist
-            {
-                match self.create_tables(primary).await {
-                    Ok(()) => tables_exist = true,
-                    Err(error) => why = error,
-                }
+            if let Some(primary) = self.view().primary.filter(|_| !tables_exist) {
+                tables_exist = self.create_tables(primary).await.map_err(|it| why = it).is_ok();
             }
             if tables_exist {
-                match self.recovery_obstacle(&mut target) {
-                    None => return Ok(()),
-                    Some(obstacle) => why = obstacle,
-                }
+                let Some(obstacle) = self.recovery_obstacle(&mut target) else { return Ok(()) };
+                why = obstacle;
             }
         }
         Err(why)
     }
 
-    /// Creates the role, the database and the tables that clients write to.
-    async fn create_tables(&self, primary: NodeId) -> Result<(), String> {
-        let socket = self.cluster.socket(primary);
-        let ClusterSetup { writer, superuser, .. } = self.cluster.setup();
-        let superuser_role = (superuser.role.as_str(), None);
-        let client_role = (writer.role.as_str(), writer.password.as_str());
-        create_demo_database(&socket.0, socket.1, superuser_role, client_role).await?;
-        let session = sql::PostgresSession::at(&socket, superuser, &writer.role).await?;
-        let tables = "alter table written add column if not exists \
-                      wal text not null default pg_walfile_name(pg_current_wal_insert_lsn()), \
-                      add column if not exists \
-                      waited_for text not null \
-                      default current_setting('synchronous_standby_names'); \
-                      create table if not exists register (writer bigint, number bigint); \
-                      insert into register select null, null \
-                      where not exists (select from register); \
-                      grant select, update on register to public";
-        session.ask(tables).await.map(|_| ())
-    }
-
-    pub(crate) fn start_clients(self: &Arc<Self>, clients: &Workload, tries_next_member: bool) {
-        let hosts = self.plan.servers_of_clients();
-        let delayed = LinkKind::of(&self.plan) == LinkKind::Relayed;
-        for mut plan in ClientPlan::all(&self.plan.workload) {
-            plan.tries_next_member = tries_next_member;
-            if delayed {
-                plan.timeout *= slack::WAITS;
-                plan.connect_timeout *= slack::WAITS;
-            }
-            let life = clients.client_task(&Network(self.clone()), plan, &hosts);
-            drop(self.lab.client_namespace.spawn(life));
-        }
-    }
-
-    async fn recover(self: &Arc<Self>, clients: &Workload, measured: &mut Measured) {
-        measured.healed = self.plan.duration;
-        self.wait_for_orders().await;
-        if self.is_paused() {
-            // The order that began the pause arrived after the one that ended it.
-            self.order(Order::Resume, Answer::Any, 1, None);
-            self.wait_for_orders().await;
-        }
-        if let Some(obstacle) = self.wait_for_recovery(RECOVERY_LIMIT).await {
-            let within = RECOVERY_LIMIT.as_secs();
-            self.report_violation("I9", format!("{within} s after the faults ended, {obstacle}"));
-        }
-        self.monitor.lock().recovered =
-            self.evidence.lock().violations.iter().all(|f| f.invariant != "I9");
-        let faults_over = *self.clients_began.lock() + self.plan.duration;
-        let patience = self.plan.expect.writable_after.unwrap_or_default();
-        while self.now() < faults_over + patience && !clients.acknowledged_since(faults_over) {
-            sleep(POLL_INTERVAL).await;
-        }
-        sleep(EPILOGUE).await;
+    /// Lets the times of the plan count from now, and returns that time.
+    pub(crate) fn begin(&self) -> Duration {
+        let now = self.now();
+        self.evidence.lock().clients_began = now;
+        now
     }
 
     /// Waits until the cluster has recovered. Returns what is still missing when the time is over.
@@ -449,8 +203,95 @@ impl World {
     }
 
     pub(crate) async fn wait_for_orders(&self) {
-        while lock(&self.orders).pending > 0 {
+        self.wait_until(Duration::MAX, || lock(&self.orders).pending == 0).await;
+    }
+
+    /// Waits until something is true, but not beyond the time `limit`. Returns whether it is true.
+    pub(crate) async fn wait_until(&self, limit: Duration, is_true: impl Fn() -> bool) -> bool {
+        while !is_true() && self.now() < limit {
             sleep(POLL_INTERVAL).await;
+        }
+        is_true()
+    }
+
+    /// Stops the clients, and returns the time. Rows that are acknowledged from here on may be
+    /// missing in the count.
+    pub(crate) fn stop_writing(&self) -> Duration {
+        self.workload.stop();
+        *self.evidence.lock().counted_at.insert(self.now())
+    }
+
+    pub(crate) fn report_violation(&self, invariant: &str, what: String) {
+        let mut evidence = self.evidence.lock();
+        let at = PlanTime::of(self.now(), evidence.clients_began);
+        evidence.violations.push(Violation { invariant: invariant.into(), at, what });
+    }
+
+    /// Records that the lab itself did not work, so that the run proves nothing.
+    fn laboratory_error(&self, what: &str) {
+        self.report_violation(LABORATORY, what.to_owned());
+    }
+
+    /// The result of an attempt to do `what`. An error is one of the lab, and gives the default.
+    pub(crate) fn check<T: Default>(&self, what: &str, result: Result<T, impl fmt::Display>) -> T {
+        let report = |error| self.laboratory_error(&format!("cannot {what}: {error}"));
+        result.map_err(report).unwrap_or_default()
+    }
+
+    /// The log files of these hosts: name and content.
+    pub(crate) fn logs(&self, hosts: impl IntoIterator<Item = NodeId>) -> Vec<(String, Vec<u8>)> {
+        let files = hosts.into_iter().flat_map(|node| {
+            let server_log = self.cluster.state_dir(node).join("home/postgres.log");
+            [
+                (format!("{node}.log"), self.cluster.node_log(node)),
+                (format!("{node}-postgres.log"), server_log),
+                (format!("{node}.toml"), self.cluster.folder(node).join("pg_replica.toml")),
+            ]
+        });
+        files.filter_map(|(name, path)| Some((name, fs::read(path).ok()?))).collect()
+    }
+
+    fn shared(&self) -> Arc<Self> {
+        self.weak_self.upgrade().expect("the caller holds a reference to the world")
+    }
+
+    /// Creates a host on which nothing runs yet, and begins to monitor it.
+    fn create_host(&self, node: NodeId, joining: bool) -> io::Result<()> {
+        fs::DirBuilder::new().mode(0o711).create(self.cluster.folder(node))?;
+        self.cluster.programs(node).install()?;
+        self.cluster.prepare_host(node, joining)?;
+        let [store, server] = self.disk_folders(node);
+        let disks = self.options.has_disks.then(|| Disks::make(&store, &server)).transpose()?;
+        if disks.is_some() {
+            create_server_folder(&store)?;
+            create_server_folder(&server)?;
+        }
+        let host = Host::new(node, self.lab.host_namespace(node)?, disks, self.cluster.clone());
+        host.namespace.spawn(self.shared().poll_member(node));
+        self.hosts.lock().insert(node, host);
+        let side_writer = self.shared().run_side_writer(node);
+        if joining {
+            // The writer gets the same client number in whichever namespace it runs.
+            self.lab.client_namespace.spawn(side_writer);
+        } else {
+            tokio::spawn(side_writer);
+        }
+        Ok(())
+    }
+
+    /// The folders with everything that a host stores: that of its node, and that of its server.
+    fn disk_folders(&self, node: NodeId) -> [PathBuf; 2] {
+        let mut server = self.cluster.data_dir(node);
+        server.pop();
+        [self.cluster.state_dir(node), server]
+    }
+
+    async fn restart_services(self: Arc<Self>) {
+        loop {
+            sleep(SERVICE_POLL_INTERVAL).await;
+            for node in self.all_hosts() {
+                self.try_host("start", node, |host| host.supervise(self.now()));
+            }
         }
     }
 }

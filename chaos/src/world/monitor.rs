@@ -1,23 +1,19 @@
 //! Monitors all members during a run: each member's own view of the cluster, asked from within its
 //! namespace, and the standbys that stream from the primary.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica_protocol::ids::{Lsn, NodeId, Timeline};
-use sim::env::endpoint::Endpoint;
+use pg_replica_protocol::ids::{Lsn, NodeId};
 use sim::nemesis::FaultInjector;
-use sim::record::facts::Row;
 use tokio::time::{sleep, timeout};
 
-use super::World;
-use super::clients::SIDE_WRITERS;
 use super::sql::{PostgresSession, parse_lsn};
-use crate::cluster_under_test::{ClusterView, ProgramCounts, Programs};
-use crate::lab::address;
+use super::{POLL_INTERVAL, World};
+use crate::cluster_under_test::{ClusterView, WrappedProgram};
+use crate::lab::host_address;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A view that is older than this says nothing about the present.
 const VIEW_VALID_FOR: Duration = Duration::from_secs(2);
@@ -28,24 +24,15 @@ const ACK_VALID_FOR: Duration = Duration::from_millis(800);
 #[derive(Debug, Default)]
 pub(crate) struct MonitorState {
     views: BTreeMap<NodeId, (Duration, ClusterView)>,
-    replication: Option<ReplicationStatus>,
+    replication: Option<(Duration, Replication)>,
     /// Monitoring has ended.
     stopped: bool,
-    /// The cluster has recovered from all faults.
-    pub(crate) recovered: bool,
 }
 
-/// The standbys that stream from a primary, and their replay LSNs.
+/// The end of a server's WAL, and how far each standby that streams from it has replayed it.
 #[derive(Clone, Debug)]
-struct ReplicationStatus {
-    at: Duration,
-    primary: NodeId,
-    positions: ReplayPositions,
-}
-
-/// The end of a primary's WAL, and how far each standby has replayed it.
-#[derive(Clone, Debug)]
-struct ReplayPositions {
+struct Replication {
+    server: NodeId,
     end_lsn: Lsn,
     replay_lsn: BTreeMap<NodeId, Lsn>,
 }
@@ -56,22 +43,10 @@ struct ReplayPositions {
 pub(crate) struct ReplayTarget(Option<(NodeId, Lsn)>);
 
 impl ReplayTarget {
-    fn with(&mut self, replication: &ReplicationStatus) -> Lsn {
-        let of_another = self.0.is_none_or(|(primary, _)| primary != replication.primary);
-        if of_another {
-            self.0 = Some((replication.primary, replication.positions.end_lsn));
-        }
-        self.0.map_or(replication.positions.end_lsn, |(_, end_lsn)| end_lsn)
+    fn with(&mut self, replication: &Replication) -> Lsn {
+        self.0.take_if(|(primary, _)| *primary != replication.server);
+        self.0.get_or_insert((replication.server, replication.end_lsn)).1
     }
-}
-
-/// The final primary, with all its rows.
-#[derive(Clone, Debug)]
-pub(crate) struct FinalRows {
-    pub(crate) node: NodeId,
-    pub(crate) rows: Vec<(Row, Timeline)>,
-    /// The cluster's history in the event log.
-    pub(crate) events: Vec<Row>,
 }
 
 impl World {
@@ -118,32 +93,30 @@ impl World {
                     Some((server, session)) if server == primary => session,
                     Some(_) | None => self.superuser_session(primary).await?,
                 };
-                let mut positions = self.query_replication(&session).await?;
-                self.add_relayed(&mut positions).await;
-                Ok::<_, String>((positions, session))
+                let mut replication = self.query_replication(primary, &session).await?;
+                self.add_relayed(&mut replication).await;
+                Ok::<_, String>((replication, session))
             };
-            let Ok(Ok((positions, session))) = timeout(ANSWER_TIMEOUT, asking).await else {
-                continue;
-            };
-            kept = Some((primary, session));
-            let at = self.now();
-            self.monitor.lock().replication = Some(ReplicationStatus { at, primary, positions });
+            if let Ok(Ok((replication, session))) = timeout(ANSWER_TIMEOUT, asking).await {
+                kept = Some((primary, session));
+                self.monitor.lock().replication = Some((self.now(), replication));
+            }
         }
     }
 
     /// Asks the standbys of a zone for members that stream from them.
-    async fn add_relayed(&self, positions: &mut ReplayPositions) {
-        let direct: BTreeSet<NodeId> = positions.replay_lsn.keys().copied().collect();
-        let primary = self.primary();
-        let is_missing = |node: &NodeId| !direct.contains(node) && Some(*node) != primary;
+    async fn add_relayed(&self, replication: &mut Replication) {
+        let (primary, direct) = (replication.server, replication.replay_lsn.clone());
+        let is_missing = |node: &NodeId| !direct.contains_key(node) && *node != primary;
         let cluster = &self.plan.cluster;
         let zones = cluster.zones.iter().filter(|_| !cluster.no_vote.is_empty());
         for zone in zones.filter(|zone| zone.iter().any(is_missing)) {
-            for relay in zone.intersection(&direct) {
-                if let Ok(session) = self.superuser_session(*relay).await
-                    && let Ok(relayed) = self.query_replication(&session).await
+            for relay in zone {
+                if direct.contains_key(relay)
+                    && let Ok(session) = self.superuser_session(*relay).await
+                    && let Ok(relayed) = self.query_replication(*relay, &session).await
                 {
-                    positions.replay_lsn.extend(relayed.replay_lsn);
+                    replication.replay_lsn.extend(relayed.replay_lsn);
                 }
             }
         }
@@ -151,59 +124,49 @@ impl World {
 
     async fn query_replication(
         &self,
+        server: NodeId,
         session: &PostgresSession,
-    ) -> Result<ReplayPositions, String> {
+    ) -> Result<Replication, String> {
         let question = "select case when pg_is_in_recovery() then pg_last_wal_replay_lsn() \
              else pg_current_wal_lsn() end, host(client_addr), replay_lsn \
              from (select) as one left join pg_stat_replication \
              on state = 'streaming' and replay_lsn is not null";
         let rows = session.ask(question).await?;
-        let end_lsn = rows.first().and_then(|row| parse_lsn(row.first()?.as_deref()?));
+        let end_lsn = rows.first().and_then(|row| parse_lsn(row.first()?));
         let end_lsn = end_lsn.ok_or("the server did not return its WAL position")?;
         let hosts = self.hosts();
-        let replay_lsn = rows.into_iter().filter_map(|row| {
-            let mut columns = row.into_iter().skip(1).flatten();
-            let (host, replayed) = (columns.next()?, columns.next()?);
-            let has_address = |node: &&NodeId| address(Endpoint::Host(**node)).to_string() == host;
-            Some((*hosts.iter().find(has_address)?, parse_lsn(&replayed)?))
+        let replay_lsn = rows.iter().filter_map(|row| {
+            let [_, host, replayed] = &row[..] else { return None };
+            let node = hosts.iter().find(|node| host_address(**node).to_string() == *host)?;
+            Some((*node, parse_lsn(replayed)?))
         });
-        Ok(ReplayPositions { end_lsn, replay_lsn: replay_lsn.collect() })
+        Ok(Replication { server, end_lsn, replay_lsn: replay_lsn.collect() })
     }
 
-    /// The most recent view, of the latest epoch.
-    fn view(&self) -> Option<ClusterView> {
-        let now = self.now();
-        let monitor = self.monitor.lock();
-        let recent = monitor.views.values().filter(|(at, _)| *at + VIEW_VALID_FOR > now);
-        let rank = |(at, view): &&(Duration, ClusterView)| {
-            (view.epoch, !view.raft_leader_unreachable, *at)
-        };
-        recent.max_by_key(rank).map(|(_, view)| view.clone())
+    /// The views that say something about the present, with their times.
+    fn recent_views(&self) -> impl Iterator<Item = (Duration, ClusterView)> {
+        let (now, views) = (self.now(), self.monitor.lock().views.clone());
+        views.into_values().filter(move |(at, _)| *at + VIEW_VALID_FOR > now)
     }
 
-    /// The primary according to the members.
-    pub(crate) fn reported_primary(&self) -> Option<NodeId> {
-        self.view()?.primary
+    /// The most recent view, of the latest epoch. Without any, the default.
+    pub(crate) fn view(&self) -> ClusterView {
+        let views = self.recent_views();
+        let best = views.max_by_key(|(at, view)| (view.epoch, !view.raft_leader_unreachable, *at));
+        best.unwrap_or_default().1
     }
 
     /// The server that acknowledged the latest commit, to a client or a side writer.
     pub(crate) fn primary(&self) -> Option<NodeId> {
         let evidence = self.evidence.lock();
-        let newest_ack =
-            evidence.acks.iter().rev().take(64).max_by_key(|ack| (ack.timeline, ack.at));
-        let newest_ack = newest_ack.map(|ack| ack.server);
-        drop(evidence);
-        newest_ack.or_else(|| self.reported_primary())
+        let newest = evidence.acks.iter().rev().take(64).max_by_key(|ack| (ack.timeline, ack.at));
+        newest.map(|ack| ack.server).or_else(|| self.view().primary)
     }
 
     /// The Raft leader.
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        let now = self.now();
-        let monitor = self.monitor.lock();
-        let recent = monitor.views.values().filter(|(at, _)| *at + VIEW_VALID_FOR > now);
-        let leader =
-            recent.filter_map(|(at, view)| view.leader.map(|(term, who)| (term, *at, who)));
-        leader.max_by_key(|(term, at, _)| (*term, *at)).map(|(_, _, who)| who)
+        let leaders = self.recent_views().filter_map(|(at, view)| Some((view.leader?, at)));
+        leaders.max_by_key(|((term, _), at)| (*term, *at)).map(|((_, leader), _)| leader)
     }
 
     /// The members that were last reported, and whether each keeps data.
@@ -213,8 +176,9 @@ impl World {
         newest.map(|(_, view)| view.members.clone()).unwrap_or_default()
     }
 
-    pub(crate) fn is_paused(&self) -> bool {
-        self.view().is_some_and(|view| view.paused)
+    /// Those of them that keep data.
+    pub(crate) fn data_members(&self) -> Vec<NodeId> {
+        self.members().into_iter().filter_map(|(node, data)| data.then_some(node)).collect()
     }
 
     /// Why the cluster has not recovered yet. It has once one server acknowledges writes, all
@@ -225,53 +189,37 @@ impl World {
         let Some(primary) = self.primary() else {
             return Some("no server acknowledges writes".into());
         };
-        let evidence = self.evidence.lock();
-        let recent_ack = evidence.acks.iter().rev().take(256).find(|ack| {
-            ack.server == primary && ack.row.client >= SIDE_WRITERS && ack.at + ACK_VALID_FOR > now
+        let acknowledges = self.evidence.lock().acks.iter().rev().take(256).any(|ack| {
+            ack.server == primary && !ack.is_for_client() && ack.at + ACK_VALID_FOR > now
         });
-        if recent_ack.is_none() {
+        if !acknowledges {
             return Some(format!("{primary} acknowledges no writes"));
         }
-        drop(evidence);
-        let others: Vec<NodeId> = self
-            .members()
-            .into_iter()
-            .filter(|(_, data)| *data)
-            .map(|(n, _)| n)
-            .filter(|n| *n != primary)
-            .collect();
-        let monitor = self.monitor.lock();
-        let replication = monitor
-            .replication
-            .clone()
-            .filter(|s| s.primary == primary && s.at + VIEW_VALID_FOR > now);
-        drop(monitor);
-        let Some(replication) = replication else {
+        let replication = self.monitor.lock().replication.clone();
+        let recent =
+            replication.filter(|(at, it)| it.server == primary && *at + VIEW_VALID_FOR > now);
+        let Some((_, replication)) = recent else {
             return Some(format!("{primary} does not answer queries about its standbys"));
         };
-        let target = target.with(&replication);
+        let (target, mut others) = (target.with(&replication), self.data_members());
+        others.retain(|node| *node != primary);
         for node in &others {
-            match replication.positions.replay_lsn.get(node) {
-                None => return Some(format!("{node} does not stream from {primary}")),
-                Some(replayed) if *replayed < target => {
-                    return Some(format!(
-                        "{node} has replayed WAL up to {replayed} instead of {target}"
-                    ));
-                }
-                Some(_) => {}
+            let Some(lsn) = replication.replay_lsn.get(node) else {
+                return Some(format!("{node} does not stream from {primary}"));
+            };
+            if *lsn < target {
+                return Some(format!("{node} has replayed WAL up to {lsn} instead of {target}"));
             }
         }
-        if self.view().is_some_and(|view| view.is_switching) {
+        let view = self.view();
+        if view.is_switching {
             return Some("a switchover is scheduled or in progress".into());
         }
-        if self.view().is_some_and(|view| !view.sync_standbys_complete) {
+        if view.lacks_sync_standby {
             return Some("not all standbys that should confirm commits do so".into());
         }
-        let has_one_voter = self.view().is_some_and(|view| view.has_one_voter);
-        if !others.is_empty() && !has_one_voter && self.leader() == Some(primary) {
-            return Some(format!("{primary} is both the primary and the Raft leader"));
-        }
-        None
+        (!others.is_empty() && !view.has_one_voter && self.leader() == Some(primary))
+            .then(|| format!("{primary} is both the primary and the Raft leader"))
     }
 
     /// Which server has other parameters than the members agreed on.
@@ -289,7 +237,7 @@ impl World {
         if agreed.is_empty() {
             return None;
         }
-        for (node, _) in self.members().into_iter().filter(|(_, data)| *data) {
+        for node in self.data_members() {
             let answer = timeout(ANSWER_TIMEOUT, self.compare_parameters(node, &agreed)).await;
             let compared = answer.unwrap_or_else(|_| Err("no answer".into()));
             if let Err(why) = compared {
@@ -305,43 +253,22 @@ impl World {
         node: NodeId,
         agreed: &BTreeMap<String, String>,
     ) -> Result<(), String> {
-        let socket = self.cluster.socket(node);
-        let session =
-            PostgresSession::at(&socket, &self.cluster.setup().superuser, "postgres").await?;
+        let session = self.superuser_session(node).await?;
         for (name, wanted) in agreed {
-            let rows = session.ask(&format!("show {name}")).await?;
-            let actual = rows.first().and_then(|row| row.first()?.as_deref());
-            if actual != Some(wanted.as_str()) {
-                return Err(format!("{name} is {actual:?} instead of {wanted}"));
+            let actual = session.value(&format!("show {name}")).await?;
+            if actual != *wanted {
+                return Err(format!("{name} is {actual} instead of {wanted}"));
             }
         }
         Ok(())
     }
 
-    /// The number of rewinds and base backups on all hosts.
-    pub(crate) fn program_counts(&self) -> ProgramCounts {
-        let hosts = self.all_hosts().into_iter();
-        hosts.fold(ProgramCounts::default(), |sum, node| {
-            let counts = Programs::of(&self.cluster.folder(node)).counts();
-            ProgramCounts {
-                rewinds: sum.rewinds + counts.rewinds,
-                base_backups: sum.base_backups + counts.base_backups,
-            }
-        })
-    }
-
-    /// Counts the rows of the final primary.
-    pub(crate) async fn final_rows(&self) -> Option<FinalRows> {
-        if !self.monitor.lock().recovered {
-            return None;
-        }
-        let node = self.primary()?;
-        match self.rows_of(node).await {
-            Ok(rows) => Some(FinalRows { node, rows, events: self.events_of(node).await }),
-            Err(why) => {
-                self.laboratory_error(&format!("cannot count the rows: {why}"));
-                None
-            }
-        }
+    /// The numbers of rewinds and of base backups on all hosts, beyond those `before`.
+    pub(crate) fn repairs_since(&self, before: (u64, u64)) -> (u64, u64) {
+        let count = |program| -> u64 {
+            let hosts = self.all_hosts().into_iter();
+            hosts.map(|node| self.cluster.programs(node).successes(program)).sum()
+        };
+        (count(WrappedProgram::Rewind) - before.0, count(WrappedProgram::BaseBackup) - before.1)
     }
 }

@@ -16,6 +16,7 @@ use tokio::time::sleep;
 
 use super::World;
 use super::evidence::SentOrder;
+use crate::cluster_under_test::node::raft_history::keep_copy;
 
 impl OrderChannel for World {
     const ORDER_LIMIT: Duration = Duration::from_secs(60);
@@ -49,7 +50,7 @@ impl OrderChannel for World {
     async fn deliver(&self, id: CommandId, order: &Order, is_checked: bool) -> OrderAnswer {
         if matches!(order, Order::Recover { .. }) {
             // It replaces the Raft logs. A host without one fails the verdict anyway.
-            self.hosts().into_iter().for_each(|node| drop(self.cluster.keep_raft_log(node)));
+            self.hosts().into_iter().for_each(|node| drop(keep_copy(&*self.cluster, node)));
         }
         let sent_at = self.now();
         let end = self.ask_until_known(id, order).await;
@@ -74,7 +75,7 @@ impl World {
     async fn ask_until_known(&self, id: CommandId, order: &Order) -> OrderAnswer {
         let limit = self.now() + Self::ORDER_LIMIT;
         let began = *self.wall_began.get_or_init(|| {
-            wall_time(UnixTime(0), self.wall_at_start() + *self.clients_began.lock())
+            wall_time(UnixTime(0), self.wall_at_start() + self.evidence.lock().clients_began)
         });
         let may_repeat = !matches!(order, Order::Request { .. });
         let mut last = OrderAnswer::Unknown;
@@ -82,7 +83,7 @@ impl World {
             let mut hosts = self.hosts();
             hosts.retain(|it| !matches!(order, Order::Recover { lost } if lost.contains(it)));
             let Some(to) = hosts.get(attempt % hosts.len().max(1)) else { break };
-            match self.cluster.send_order(*to, id, order, began).await {
+            match self.cluster.send_order(*to, id, order.clone(), began).await {
                 None | Some(OrderOutcome::Pending) => {}
                 Some(unknown @ OrderOutcome::Unknown(_)) if may_repeat => {
                     last = OrderAnswer::Known(unknown)

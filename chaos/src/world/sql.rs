@@ -1,23 +1,26 @@
 //! SQL sessions with a server: over the lab's network, or through its private socket.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, Timeline};
 use pg_replica_protocol::postgres::SyncStandbys;
 use rustix::net::sockopt;
+use sim::env::endpoint::Endpoint;
 use sim::record::facts::{Row, UnacknowledgedRow};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, UnixStream};
 use tokio::task::AbortHandle;
-use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
-use crate::cluster_under_test::Credentials;
+use crate::cluster_under_test::{Credentials, POSTGRES};
+use crate::lab::{address, host_address};
 
 /// What a write returns about itself, from inside the transaction.
-const RETURNING: &str = "pg_walfile_name(pg_current_wal_insert_lsn()) as wal, \
-                         pg_current_wal_insert_lsn()::text as lsn, \
-                         current_setting('synchronous_standby_names') as names";
+const RETURNING: &str = "pg_walfile_name(pg_current_wal_insert_lsn()), \
+                         pg_current_wal_insert_lsn(), current_setting('synchronous_standby_names')";
 
 /// The query of a reader. A server in recovery writes no WAL and returns no WAL segment name.
 const READ_QUERY: &str = "select case when pg_is_in_recovery() then null \
@@ -69,48 +72,47 @@ pub(crate) enum WriteError {
 }
 
 impl PostgresSession {
-    /// Connects from one address of the lab to a server at another one. With `notices_lost_host`,
-    /// the session ends when the server's host has been silent for a few seconds.
+    /// Connects from a client's address to a server. With `notices_lost_host`, the session ends
+    /// when the server's host has been silent for a few seconds.
     pub(crate) async fn over_network(
-        from: Ipv4Addr,
-        to: Ipv4Addr,
-        port: u16,
+        from: Endpoint,
+        to: NodeId,
         who: &Credentials,
         notices_lost_host: bool,
     ) -> Result<Self, String> {
-        let to_text = |error: std::io::Error| error.to_string();
-        let socket = TcpSocket::new_v4().map_err(to_text)?;
-        if notices_lost_host {
-            keep_alive(&socket).map_err(|error| error.to_string())?;
-        }
-        socket.bind(SocketAddr::from((from, 0))).map_err(to_text)?;
-        let stream = socket.connect(SocketAddr::from((to, port))).await.map_err(to_text)?;
-        let _ = stream.set_nodelay(true);
-        Self::open(stream, &config(who, &who.role)).await
+        let connecting = async {
+            let socket = TcpSocket::new_v4()?;
+            if notices_lost_host {
+                keep_alive(&socket)?;
+            }
+            socket.set_nodelay(true)?;
+            socket.bind(SocketAddr::from((address(from), 0)))?;
+            socket.connect(SocketAddr::from((host_address(to), POSTGRES))).await
+        };
+        Self::open(connecting.await, who, &who.role).await
     }
 
-    /// Connects through the private socket, which no network fault cuts.
+    /// Connects through the private socket in this folder, which no network fault cuts.
     pub(crate) async fn at(
-        socket: &(std::path::PathBuf, u16),
+        folder: &Path,
         who: &Credentials,
         database: &str,
     ) -> Result<Self, String> {
-        let path = Path::new(&socket.0).join(format!(".s.PGSQL.{}", socket.1));
-        let stream = UnixStream::connect(path).await.map_err(|error| error.to_string())?;
-        Self::open(stream, &config(who, database)).await
+        let stream = UnixStream::connect(folder.join(format!(".s.PGSQL.{POSTGRES}"))).await;
+        Self::open(stream, who, database).await
     }
 
-    async fn open<S>(stream: S, config: &Config) -> Result<Self, String>
-    where
-        S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
-    {
-        let opened = config.connect_raw(stream, NoTls).await;
+    async fn open(
+        stream: std::io::Result<impl AsyncRead + AsyncWrite + Unpin + Send + 'static>,
+        who: &Credentials,
+        database: &str,
+    ) -> Result<Self, String> {
+        let mut config = Config::new();
+        config.user(&who.role).password(&who.password).dbname(database).application_name("chaos");
+        let opened = config.connect_raw(stream.map_err(|error| error.to_string())?, NoTls).await;
         let (client, connection) = opened.map_err(|error| error.to_string())?;
-        let connection_task = tokio::spawn(async move {
-            // The next query notices that the connection has ended.
-            let _ = connection.await;
-        });
-        Ok(Self { client, connection_task: connection_task.abort_handle() })
+        // The next query notices that the connection has ended.
+        Ok(Self { client, connection_task: tokio::spawn(connection).abort_handle() })
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -137,84 +139,63 @@ impl PostgresSession {
             "{before}insert into written (writer, number) values ({}, {}) returning {RETURNING}",
             row.client, row.number
         );
-        let messages = match self.client.simple_query(&statement).await {
-            Ok(messages) => messages,
-            Err(error) => return Err(write_error(&error)),
-        };
+        let answer = self.query(&statement).await.map_err(|error| {
+            // Only a write that certainly did not happen counts as refused.
+            let is_refused = error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION);
+            if is_refused { WriteError::Refused } else { WriteError::Unknown }
+        })?;
         // The answer is complete, and its last part comes after the commit.
-        let rows = || messages.iter().filter_map(row_in);
-        let found = rows().find_map(|row| {
-            let client = column_value(row, "writer")?.parse().ok()?;
-            Some(Row { client, number: column_value(row, "number")?.parse().ok()? })
-        });
-        let commit = rows().find_map(|row| {
-            let timeline = timeline_of(column_value(row, "wal")?)?;
-            let lsn = parse_lsn(column_value(row, "lsn")?)?;
-            Some(CommitInfo {
-                timeline,
-                lsn,
-                sync: parse_names(column_value(row, "names")?),
-                found,
-            })
-        });
-        commit.ok_or(WriteError::Unknown)
+        let read = || {
+            let (returned, register) = answer.split_last()?;
+            let [wal, lsn, names] = &returned[..] else { return None };
+            let (timeline, lsn, sync) = (timeline_of(wal)?, parse_lsn(lsn)?, parse_names(names));
+            let found = register.first().and_then(|row| parse_row(row.first()?, row.get(1)?));
+            Some(CommitInfo { timeline, lsn, sync, found })
+        };
+        read().ok_or(WriteError::Unknown)
     }
 
-    /// The rows of an answer, as texts.
-    pub(crate) async fn ask(&self, question: &str) -> Result<Vec<Vec<Option<String>>>, String> {
-        let messages =
-            self.client.simple_query(question).await.map_err(|error| error.to_string())?;
-        let texts = |row: &SimpleQueryRow| {
-            (0..row.len()).map(|column| row.get(column).map(str::to_owned)).collect()
+    /// The rows of an answer, as texts. NULL is the empty text.
+    pub(crate) async fn ask(&self, question: &str) -> Result<Vec<Vec<String>>, String> {
+        self.query(question).await.map_err(|error| error.to_string())
+    }
+
+    /// The first value of an answer.
+    pub(crate) async fn value(&self, question: &str) -> Result<String, String> {
+        Ok(self.ask(question).await?.into_iter().flatten().next().unwrap_or_default())
+    }
+
+    async fn query(&self, text: &str) -> Result<Vec<Vec<String>>, tokio_postgres::Error> {
+        let texts = |message| {
+            let SimpleQueryMessage::Row(row) = message else { return None };
+            Some((0..row.len()).map(|it| row.get(it).unwrap_or_default().to_owned()).collect())
         };
-        Ok(messages.iter().filter_map(row_in).map(texts).collect())
+        Ok(self.client.simple_query(text).await?.into_iter().filter_map(texts).collect())
     }
 
     /// The newest rows of a primary. `None` on any other server, whose rows are not promised to
     /// anyone.
     pub(crate) async fn read(&self) -> Result<Option<NewestRows>, String> {
         let answer = self.ask(READ_QUERY).await?;
-        let mut newest = None;
-        for row in answer {
-            let mut columns = row.into_iter().flatten();
-            let (Some(wal), Some(names)) = (columns.next(), columns.next()) else { break };
-            let Some(timeline) = timeline_of(&wal) else { break };
-            let newest = newest.get_or_insert_with(|| {
-                let sync = parse_names(&names);
-                NewestRows { timeline, sync, rows: Vec::new() }
-            });
-            let mut one = || {
-                let client = columns.next()?.parse().ok()?;
-                let row = Row { client, number: columns.next()?.parse().ok()? };
-                Some(UnacknowledgedRow {
-                    row,
-                    confirmations: parse_names(&columns.next()?).confirmations,
-                })
-            };
-            newest.rows.extend(one());
-        }
-        Ok(newest)
-    }
-
-    /// Whether the server accepts writes, checked as `target_session_attrs=read-write` does.
-    pub(crate) async fn is_writable(&self) -> bool {
-        let answer = self.ask("show transaction_read_only").await.unwrap_or_default();
-        answer.first().and_then(|row| row.first()).is_some_and(|it| it.as_deref() == Some("off"))
+        let Some([wal, names, ..]) = answer.first().map(Vec::as_slice) else { return Ok(None) };
+        let rows = answer.iter().filter_map(|columns| {
+            let [_, _, writer, number, waited_for] = &columns[..] else { return None };
+            let confirmations = parse_names(waited_for).confirmations;
+            Some(UnacknowledgedRow { row: parse_row(writer, number)?, confirmations })
+        });
+        let (sync, rows) = (parse_names(names), rows.collect());
+        Ok(timeline_of(wal).map(|timeline| NewestRows { timeline, sync, rows }))
     }
 
     /// All rows, with the timeline on which each was written.
     pub(crate) async fn rows(&self) -> Result<Vec<(Row, Timeline)>, String> {
         let answer = self.ask("select writer, number, wal from written").await?;
-        let rows = answer.into_iter().map(|row| {
-            let mut columns = row.iter().flatten();
-            let mut read = || {
-                let client = columns.next()?.parse().ok()?;
-                let number = columns.next()?.parse().ok()?;
-                Some((Row { client, number }, timeline_of(columns.next()?)?))
-            };
-            read().ok_or_else(|| format!("{row:?} is not a row that a client wrote"))
-        });
-        rows.collect()
+        let read = |columns: &[String]| {
+            let [writer, number, wal] = columns else { return None };
+            parse_row(writer, number).zip(timeline_of(wal))
+        };
+        let foreign = |row| format!("{row:?} is not a row that a client wrote");
+        answer.iter().map(|row| read(row).ok_or_else(|| foreign(row))).collect()
     }
 }
 
@@ -227,33 +208,12 @@ fn keep_alive(socket: &TcpSocket) -> rustix::io::Result<()> {
     sockopt::set_tcp_user_timeout(socket, SILENT_MS_MAX)
 }
 
-fn row_in(message: &SimpleQueryMessage) -> Option<&SimpleQueryRow> {
-    if let SimpleQueryMessage::Row(row) = message { Some(row) } else { None }
-}
-
-/// The value of this column, if the row has it.
-fn column_value<'a>(row: &'a SimpleQueryRow, column: &str) -> Option<&'a str> {
-    row.try_get(column).ok().flatten()
-}
-
-fn config(who: &Credentials, database: &str) -> Config {
-    let mut config = Config::new();
-    config.user(&who.role).password(&who.password).dbname(database);
-    config.application_name("chaos");
-    config
-}
-
-/// Only a write that certainly did not happen counts as refused.
-fn write_error(error: &tokio_postgres::Error) -> WriteError {
-    const READ_ONLY: &str = "25006";
-    match error.as_db_error() {
-        Some(refusal) if refusal.code().code() == READ_ONLY => WriteError::Refused,
-        Some(_) | None => WriteError::Unknown,
-    }
+fn parse_row(writer: &str, number: &str) -> Option<Row> {
+    Some(Row { client: writer.parse().ok()?, number: number.parse().ok()? })
 }
 
 /// The timeline in the name of a WAL segment.
-pub(crate) fn timeline_of(wal: &str) -> Option<Timeline> {
+fn timeline_of(wal: &str) -> Option<Timeline> {
     u32::from_str_radix(wal.get(..8)?, 16).ok().map(Timeline)
 }
 

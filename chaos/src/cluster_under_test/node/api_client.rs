@@ -13,75 +13,74 @@ use serde_json::Value;
 use sim::scenario::Order;
 
 use super::NodeCluster;
-use crate::cluster_under_test::ClusterView;
+use crate::cluster_under_test::{ClusterView, api};
 
 /// The timeout for a status page.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for a page that is asked for once, and may need a query.
-pub(super) const PATIENT_TIMEOUT: Duration = Duration::from_secs(3);
+const PATIENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for an order: a node waits for its outcome for nearly a minute.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A member's view of the cluster, from its status page.
 pub(super) async fn view(node: NodeId) -> Option<ClusterView> {
-    let page: Status = page(node, "/status", STATUS_TIMEOUT).await?;
+    let page: Status = get(node, "/status", None, STATUS_TIMEOUT).await?;
     let primary = page.members.iter().find(|member| member.is_primary);
     let members = page.members.iter();
     Some(ClusterView {
         epoch: page.epoch,
         has_one_voter: page.raft_voters.len() == 1,
         raft_leader_unreachable: page.raft_leader_unreachable.is_some(),
-        primary: primary.and_then(|member| node_named(&member.node)),
-        leader: page
-            .raft_leader
-            .as_deref()
-            .and_then(node_named)
-            .map(|leader| (page.raft_term, leader)),
+        primary: primary.and_then(|member| member.node.parse().ok()),
+        leader: page.raft_leader.and_then(|name| Some((page.raft_term, name.parse().ok()?))),
         members: members
-            .filter_map(|member| Some((node_named(&member.node)?, !member.postgres.is_empty())))
+            .filter_map(|member| Some((member.node.parse().ok()?, !member.postgres.is_empty())))
             .collect(),
         paused: page.paused,
         is_switching: page.scheduled_switchover.is_some() || page.handover.is_some(),
         // The first primary accepts no writes before that.
-        sync_standbys_complete: true,
+        lacks_sync_standby: false,
     })
 }
 
 /// The PostgreSQL parameters in the settings that a member has applied.
 pub(super) async fn parameters(node: NodeId, token: &str) -> Option<BTreeMap<String, String>> {
-    let request = HttpRequest { token: Some(token), ..HttpRequest::get("/config") };
-    let answer = request.send(&NodeCluster::api(node), None, STATUS_TIMEOUT).await.ok()?;
-    let page: Value = serde_json::from_slice(&answer.body).ok()?;
+    let page: Value = get(node, "/config", Some(token), STATUS_TIMEOUT).await?;
     serde_json::from_value(page["postgresql"]["parameters"].clone()).ok()
 }
 
-pub(super) async fn page<T: DeserializeOwned>(
+/// Asks a member for a page of its HTTP interface. `None` if it does not answer.
+pub async fn page(node: NodeId, path: &str) -> Option<Value> {
+    get(node, path, None, PATIENT_TIMEOUT).await
+}
+
+async fn get<T: DeserializeOwned>(
     node: NodeId,
     path: &str,
+    token: Option<&str>,
     timeout: Duration,
 ) -> Option<T> {
-    let request = HttpRequest::get(path);
-    let answer = request.send(&NodeCluster::api(node), None, timeout).await.ok()?;
-    serde_json::from_slice(&answer.body).ok()
+    let request = HttpRequest { token, ..HttpRequest::get(path) };
+    serde_json::from_slice(&request.send(&api(node), None, timeout).await.ok()?.body).ok()
 }
 
 /// Sends an order to a member.
 pub(super) async fn send_order(
     to: NodeId,
     id: CommandId,
-    order: &Order,
+    order: Order,
     began: UnixTime,
     token: &str,
 ) -> Option<OrderOutcome> {
     // A frozen node accepts connections and would cost the whole timeout.
-    page::<Value>(to, "/liveness", STATUS_TIMEOUT).await?;
+    get::<Value>(to, "/liveness", None, STATUS_TIMEOUT).await?;
     let request = order.to_request(began, |node| {
         let (address, postgres) = NodeCluster::listens(node);
         AddMember { address, postgres: Some(postgres), ..AddMember::default() }
     });
     let (method, path, body) = (request.method.clone(), &*request.path, request.body(id));
     let request = HttpRequest { method, path, token: Some(token), from: Some("chaos"), body };
-    let end = match request.send(&NodeCluster::api(to), None, ORDER_TIMEOUT).await {
+    let end = match request.send(&api(to), None, ORDER_TIMEOUT).await {
         Ok(response) => order_end(response.status, &response.body),
         Err(HttpError::NoAnswer(why)) if matches!(order, Order::Request { .. }) => {
             OrderEnd::Unknown(why)
@@ -95,8 +94,4 @@ pub(super) async fn send_order(
         OrderEnd::InProgress => Some(OrderOutcome::Pending),
         OrderEnd::NotAccepted(_) => None,
     }
-}
-
-fn node_named(name: &str) -> Option<NodeId> {
-    name.parse().ok()
 }

@@ -1,39 +1,32 @@
 //! A pg_replica cluster: `node run` on every host.
 
 mod api_client;
-mod raft_history;
+pub mod raft_history;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::fs::{self, DirBuilder, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, chown};
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
-use pg_replica_host::OsEntropy;
-use pg_replica_host::account::Account;
-use pg_replica_node::env::Entropy;
+use itertools::Itertools;
 use pg_replica_protocol::control::OrderOutcome;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
-use serde_json::Value;
-use sim::env::endpoint::Endpoint;
-use sim::scenario::{Order, Plan, Process};
+use sim::scenario::{Order, Process};
 
 use super::{
-    BoxFuture, ClusterSetup, ClusterUnderTest, ClusterView, Credentials, LogDetail, Programs,
-    RaftHistory,
+    API, ClusterSetup, ClusterUnderTest, ClusterView, LogDetail, POSTGRES, Reply, api,
+    create_server_folder, give_to_server,
 };
-use crate::lab::address;
+use crate::lab::host_address;
+
+pub use api_client::page;
 
 /// The port for other nodes.
 const PEERS: u16 = 7400;
-/// The port of the HTTP API.
-const API: u16 = 8008;
-/// The port of PostgreSQL.
-const POSTGRES: u16 = 5432;
 /// If a host's folder has a file with such a name, the host sees it in this place of the machine.
 const OWN_FILES: [(&str, &str); 2] =
     [("hosts", "/etc/hosts"), ("boot_id", "/proc/sys/kernel/random/boot_id")];
@@ -41,35 +34,25 @@ const OWN_FILES: [(&str, &str); 2] =
 /// The cluster of a plan.
 #[derive(Debug)]
 pub(super) struct NodeCluster {
-    program: PathBuf,
-    log: LogDetail,
-    setup: ClusterSetup,
+    pub(super) program: PathBuf,
+    pub(super) log: LogDetail,
+    pub(super) setup: ClusterSetup,
     /// The operators' token.
-    token: String,
+    pub(super) token: String,
+}
+
+/// The environment in which the command line reaches these members of the cluster in `folder`.
+pub fn operator_variables(folder: &Path, members: &[NodeId]) -> [(&'static str, String); 2] {
+    [
+        ("PG_REPLICA_API", members.iter().copied().map(api).join(",")),
+        ("PG_REPLICA_API_TOKEN_FILE", folder.join("token").display().to_string()),
+    ]
 }
 
 impl NodeCluster {
-    /// The cluster of `plan`, in `folder`.
-    pub(super) fn new(program: &Path, log: LogDetail, folder: &Path, plan: &Plan) -> Self {
-        let drawn = || format!("{:016x}{:016x}", OsEntropy.next_u64(), OsEntropy.next_u64());
-        let setup = ClusterSetup {
-            plan: plan.clone(),
-            folder: folder.to_owned(),
-            writer: Credentials { role: "chaos".into(), password: drawn() },
-            // Not the node's role, so that a run can break the node's login and still look inside.
-            superuser: Credentials { role: "postgres".into(), password: drawn() },
-        };
-        Self { program: program.to_owned(), log, setup, token: drawn() }
-    }
-
-    /// The address of a member's HTTP API.
-    fn api(node: NodeId) -> String {
-        format!("{}:{API}", address(Endpoint::Host(node)))
-    }
-
     /// The addresses of a member's node and of its PostgreSQL.
     fn listens(node: NodeId) -> (String, String) {
-        let host = address(Endpoint::Host(node));
+        let host = host_address(node);
         (format!("{host}:{PEERS}"), format!("{host}:{POSTGRES}"))
     }
 
@@ -95,7 +78,7 @@ impl NodeCluster {
 
     fn configuration(&self, node: NodeId, joining: bool) -> String {
         let (folder, cluster) = (self.folder(node), &self.setup.plan.cluster);
-        let (folder, own) = (folder.display(), address(Endpoint::Host(node)));
+        let (folder, own) = (folder.display(), host_address(node));
         let root = self.setup.folder.display();
         let witness = |member: NodeId| {
             if joining {
@@ -130,7 +113,7 @@ impl NodeCluster {
              \n[tls]\nallow_cleartext = true\nsecret_file = \"{root}/secret\"\n"
         );
         if !witness(node) {
-            let (role, bin) = (&self.setup.writer.role, Programs::of(&self.folder(node)));
+            let (role, bin) = (&self.setup.writer.role, self.programs(node));
             let _ = write!(
                 text,
                 "\n[postgres]\ndata_dir = \"{data}\"\n\
@@ -140,7 +123,7 @@ impl NodeCluster {
                  \"host all,replication backup 10.77.0.0/16 scram-sha-256\"]\n\
                  \n[postgres.parameters]\nshared_buffers = \"32MB\"\n\
                  dynamic_shared_memory_type = \"mmap\"\n",
-                bin.folder().display(),
+                bin.0.display(),
                 data = self.data_dir(node).display(),
                 superuser = self.setup.superuser.role,
             );
@@ -170,27 +153,11 @@ impl NodeCluster {
 
 impl ClusterUnderTest for NodeCluster {
     fn prepare_host(&self, node: NodeId, joining: bool) -> io::Result<()> {
-        let none = || io::Error::other("the account `postgres` does not exist");
-        let account = Account::named("postgres").ok_or_else(none)?;
-        let folder = self.folder(node);
-        DirBuilder::new().recursive(true).mode(0o711).create(&folder)?;
-        let (secret, token) = (self.setup.folder.join("secret"), self.setup.folder.join("token"));
-        write_private(&secret, &self.setup.superuser.password)?;
-        write_private(&token, &self.token)?;
-        let (state, server) = (self.state_dir(node), self.server(node));
-        for folder in [&state, &server] {
-            DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        }
-        for path in [secret, token, state, server] {
-            chown(path, Some(account.user), Some(account.group))?;
-        }
-        Programs::of(&folder).install()?;
-        fs::write(folder.join("pg_replica.toml"), self.configuration(node, joining))
-    }
-
-    fn wipe(&self, node: NodeId) -> io::Result<()> {
-        empty(&self.state_dir(node))?;
-        empty(&self.server(node))
+        write_private(&self.setup.folder.join("secret"), &self.setup.superuser.password)?;
+        write_private(&self.setup.folder.join("token"), &self.token)?;
+        create_server_folder(&self.state_dir(node))?;
+        create_server_folder(&self.server(node))?;
+        fs::write(self.folder(node).join("pg_replica.toml"), self.configuration(node, joining))
     }
 
     fn services(&self, node: NodeId) -> io::Result<Vec<Command>> {
@@ -208,17 +175,16 @@ impl ClusterUnderTest for NodeCluster {
         Ok(vec![command])
     }
 
-    fn process_kind(&self, command_line: &[String]) -> Option<Process> {
-        let program = command_line.first().is_some_and(|path| Path::new(path) == self.program);
-        Some(match command_line.get(1).map(String::as_str) {
-            Some("run") if program => Process::Node,
-            Some("guard") => Process::Guard,
-            Some(_) | None => Process::Postgres,
+    fn process_kind(&self, command_line: &[&str]) -> Option<Process> {
+        Some(match command_line {
+            [program, "run", ..] if Path::new(program) == self.program => Process::Node,
+            [_, "guard", ..] => Process::Guard,
+            _ => Process::Postgres,
         })
     }
 
-    fn socket(&self, node: NodeId) -> (PathBuf, u16) {
-        (self.state_dir(node).join("home/socket"), POSTGRES)
+    fn socket(&self, node: NodeId) -> PathBuf {
+        self.state_dir(node).join("home/socket")
     }
 
     fn data_dir(&self, node: NodeId) -> PathBuf {
@@ -229,65 +195,23 @@ impl ClusterUnderTest for NodeCluster {
         &self.setup
     }
 
-    fn view(&self, node: NodeId) -> BoxFuture<'_, Option<ClusterView>> {
+    fn view(&self, node: NodeId) -> Reply<'_, ClusterView> {
         Box::pin(api_client::view(node))
     }
 
-    fn page<'a>(&'a self, node: NodeId, path: &'a str) -> BoxFuture<'a, Option<Value>> {
-        Box::pin(api_client::page(node, path, api_client::PATIENT_TIMEOUT))
-    }
-
-    fn command_line_variables(&self, members: &[NodeId]) -> Vec<(&'static str, String)> {
-        let addresses: Vec<String> = members.iter().copied().map(Self::api).collect();
-        vec![
-            ("PROGRAM", self.program.display().to_string()),
-            ("PG_REPLICA_API", addresses.join(",")),
-            ("PG_REPLICA_API_TOKEN_FILE", self.setup.folder.join("token").display().to_string()),
-        ]
-    }
-
-    fn parameters(&self, node: NodeId) -> BoxFuture<'_, Option<BTreeMap<String, String>>> {
+    fn parameters(&self, node: NodeId) -> Reply<'_, BTreeMap<String, String>> {
         Box::pin(api_client::parameters(node, &self.token))
     }
 
-    fn send_order<'a>(
-        &'a self,
+    fn send_order(
+        &self,
         to: NodeId,
         id: CommandId,
-        order: &'a Order,
+        order: Order,
         began: UnixTime,
-    ) -> BoxFuture<'a, Option<OrderOutcome>> {
+    ) -> Reply<'_, OrderOutcome> {
         Box::pin(api_client::send_order(to, id, order, began, &self.token))
     }
-
-    fn keep_raft_log(&self, node: NodeId) -> io::Result<()> {
-        raft_history::keep_copy(self, node)
-    }
-
-    fn raft_history(
-        &self,
-        members: Vec<NodeId>,
-        lost: BTreeSet<NodeId>,
-        began: Duration,
-    ) -> BoxFuture<'_, Result<RaftHistory, String>> {
-        Box::pin(raft_history::read(self, members, lost, began))
-    }
-}
-
-/// Deletes everything in a folder, if the folder exists.
-fn empty(folder: &Path) -> io::Result<()> {
-    if !folder.exists() {
-        return Ok(());
-    }
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            fs::remove_dir_all(entry.path())?;
-        } else {
-            fs::remove_file(entry.path())?;
-        }
-    }
-    Ok(())
 }
 
 fn write_private(path: &Path, text: &str) -> io::Result<()> {
@@ -296,5 +220,6 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
         return Ok(());
     }
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    writeln!(file, "{text}")
+    writeln!(file, "{text}")?;
+    give_to_server(path)
 }

@@ -2,7 +2,8 @@
 //! say when each entry was applied.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::error::Error;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
@@ -18,8 +19,7 @@ use pg_replica_protocol::ids::{NodeId, StoreId, UnixTime};
 use pg_replica_protocol::rules::Rules;
 use serde_json::Value;
 
-use super::NodeCluster;
-use crate::cluster_under_test::{AppliedEntry, ClusterUnderTest, RaftHistory};
+use crate::cluster_under_test::ClusterUnderTest;
 
 /// The folder with copies of a store that were taken during the run.
 const COPIES: &str = "raft-logs";
@@ -27,27 +27,53 @@ const COPIES: &str = "raft-logs";
 /// A command, and the time that its entry has. The result of a command can depend on that time.
 type TimedCommand = (Command, UnixTime);
 
-/// The applied entries of all members, in the order of time.
-pub(super) async fn read(
-    cluster: &NodeCluster,
-    members: Vec<NodeId>,
-    lost: BTreeSet<NodeId>,
+/// What the members agreed on through Raft.
+#[derive(Debug, Default)]
+pub struct RaftHistory {
+    /// The applied entries, in the order of time.
+    pub entries: Vec<AppliedEntry>,
+    /// Violations found in the history itself: the invariant and the reason.
+    pub violations: Vec<(&'static str, String)>,
+}
+
+/// A Raft log entry, as one member applied it.
+#[derive(Clone, Debug)]
+pub struct AppliedEntry {
+    /// When it was applied, since the run began.
+    pub at: Duration,
+    /// The member.
+    pub node: NodeId,
+    /// The index in the Raft log.
+    pub index: u64,
+    /// The command.
+    pub command: Command,
+    /// The result of applying it.
+    pub applied: Applied,
+    /// The control state after it.
+    pub state: Arc<ControlState>,
+}
+
+/// Reads the history of these members. `run_start` is the wall clock time at which the run began.
+/// Only members that lost their disk (`lost`) may have no Raft store.
+pub async fn read(
+    cluster: &dyn ClusterUnderTest,
+    members: &[NodeId],
+    lost: &BTreeSet<NodeId>,
     run_start: Duration,
 ) -> Result<RaftHistory, String> {
     let mut history = RaftHistory::default();
     let earlier = read_copies(cluster).await;
-    for node in members {
-        let Some(source) = find_store(&cluster.state_dir(node)) else {
-            if lost.contains(&node) {
-                continue;
-            }
-            return Err(format!("{node} has no Raft store"));
-        };
+    for node in members.iter().copied() {
+        let source = store_of(cluster, node);
+        if lost.contains(&node) && !source.exists() {
+            continue;
+        }
         let log = fs::read_to_string(cluster.node_log(node));
         let log = log.map_err(|error| format!("cannot read the log of {node}: {error}"))?;
         let logged = logged_entries(&log, run_start);
+        let stored = read_store(cluster, node, &source).await;
         let StoredLog { commands, voters, mut recovered } =
-            read_store(cluster, node, &source).await?;
+            stored.map_err(|why| format!("cannot read the Raft store of {node}: {why}"))?;
         let first = commands.first().map(|(index, _)| *index);
         let first = first.or(recovered.as_ref().map(|it| it.version)).unwrap_or_default();
         let compacted = earlier.range(..first).map(|(index, command)| (*index, command.clone()));
@@ -72,37 +98,44 @@ pub(super) async fn read(
             let applied = state.apply(&command, proposed_at, Rules::ALL_KEPT);
             // An entry that was committed, but not applied here before the end, had no effect here.
             let Some((at, message)) = logged.get(&index) else { continue };
-            let contradicting_log =
-                (!matches_entry(message, &command, &applied)).then(|| message.clone());
+            if !matches_entry(message, &command, &applied) {
+                let what = format!(
+                    "entry {index} is `{command}` ({applied}), but {node} logged `{message}`"
+                );
+                history.violations.push(("I8", what));
+            }
             let state = Arc::new(state.clone());
-            history.entries.push(AppliedEntry {
-                at: *at,
-                node,
-                index,
-                command,
-                applied,
-                contradicting_log,
-                state,
-            });
+            history.entries.push(AppliedEntry { at: *at, node, index, command, applied, state });
         }
     }
     history.entries.sort_by_key(|entry| (entry.at, entry.index));
     Ok(history)
 }
 
-/// Copies a member's store into the lab's folder, under a name that sorts after the earlier copies.
-pub(super) fn keep_copy(cluster: &NodeCluster, node: NodeId) -> io::Result<()> {
-    let folder = cluster.setup.folder.join(COPIES);
+/// The panics in the logs of these members. Each one is a violation.
+pub fn panics(cluster: &dyn ClusterUnderTest, members: &[NodeId]) -> impl Iterator<Item = String> {
+    let mut panics = BTreeSet::new();
+    for node in members {
+        let log = fs::read_to_string(cluster.node_log(*node)).unwrap_or_default();
+        let lines = log.lines().filter(|line| line.contains("panicked at"));
+        panics.extend(lines.map(|line| format!("{node}: {line}")));
+    }
+    panics.into_iter()
+}
+
+/// Keeps a copy of a member's store, because a snapshot or a recovery will shorten its Raft log.
+/// The name of the copy sorts after those of earlier ones.
+pub fn keep_copy(cluster: &dyn ClusterUnderTest, node: NodeId) -> io::Result<()> {
+    let folder = cluster.setup().folder.join(COPIES);
     fs::create_dir_all(&folder)?;
-    let store = find_store(&cluster.state_dir(node)).ok_or(io::ErrorKind::NotFound)?;
     let name = format!("{:06}.{node}", fs::read_dir(&folder)?.count());
-    fs::copy(store, folder.join(name)).map(|_| ())
+    fs::copy(store_of(cluster, node), folder.join(name)).map(drop)
 }
 
 /// The entries in those copies. A copy that was taken in the middle of a write may be unreadable,
 /// and then its neighbours have its entries.
-async fn read_copies(cluster: &NodeCluster) -> BTreeMap<u64, TimedCommand> {
-    let copies = fs::read_dir(cluster.setup.folder.join(COPIES)).into_iter().flatten().flatten();
+async fn read_copies(cluster: &dyn ClusterUnderTest) -> BTreeMap<u64, TimedCommand> {
+    let copies = fs::read_dir(cluster.setup().folder.join(COPIES)).into_iter().flatten().flatten();
     let mut commands = BTreeMap::new();
     for copy in copies.map(|entry| entry.path()).collect::<BTreeSet<_>>() {
         let Some(node) = copy.extension().and_then(|it| it.to_str()?.parse().ok()) else {
@@ -154,23 +187,18 @@ fn multiple_voter_changes(
 
 /// Reads the Raft log of a member from a copy of its store, so that the original stays unchanged.
 async fn read_store(
-    cluster: &NodeCluster,
+    cluster: &dyn ClusterUnderTest,
     node: NodeId,
     source: &Path,
-) -> Result<StoredLog, String> {
-    let unreadable = |why: String| format!("cannot read the Raft store of {node}: {why}");
+) -> Result<StoredLog, Box<dyn Error>> {
     let copy = cluster.folder(node).join("examined");
-    fs::create_dir_all(&copy).map_err(|error| unreadable(error.to_string()))?;
-    fs::copy(source, copy.join(FILE)).map_err(|error| unreadable(error.to_string()))?;
-    let disk = OsDisk::new(&copy).map_err(|error| unreadable(error.to_string()))?;
+    fs::create_dir_all(&copy)?;
+    fs::copy(source, copy.join(FILE))?;
+    let disk = OsDisk::new(&copy)?;
     let owner = StoreOwner { node, cluster: "chaos".into(), new_store_id: StoreId::default() };
-    let opened = Store::open(&disk, owner, Rules::ALL_KEPT).await;
-    let (mut store, _) = opened.map_err(|error| unreadable(error.to_string()))?;
-    read_log(&mut store).await.map_err(|error| unreadable(error.to_string()))
-}
-
-async fn read_log(store: &mut Store<OsDisk>) -> std::io::Result<StoredLog> {
-    let entries = RaftLogReader::<TypeConfig<TokioRuntime>>::try_get_log_entries(store, ..).await?;
+    let (mut store, _) = Store::open(&disk, owner, Rules::ALL_KEPT).await?;
+    let entries =
+        RaftLogReader::<TypeConfig<TokioRuntime>>::try_get_log_entries(&mut store, ..).await?;
     let mut stored = StoredLog { recovered: store.first_after_recovery(), ..StoredLog::default() };
     for entry in entries {
         let index = entry.log_id.index;
@@ -185,19 +213,8 @@ async fn read_log(store: &mut Store<OsDisk>) -> std::io::Result<StoredLog> {
     Ok(stored)
 }
 
-fn find_store(folder: &Path) -> Option<std::path::PathBuf> {
-    let entries = fs::read_dir(folder).ok()?.flatten();
-    let mut folders = Vec::new();
-    for entry in entries {
-        let path = entry.path();
-        if path.file_name().is_some_and(|name| name == FILE) {
-            return Some(path);
-        }
-        if path.is_dir() && path.file_name().is_some_and(|name| name != "data") {
-            folders.push(path);
-        }
-    }
-    folders.iter().find_map(|folder| find_store(folder))
+fn store_of(cluster: &dyn ClusterUnderTest, node: NodeId) -> PathBuf {
+    cluster.state_dir(node).join("raft").join(FILE)
 }
 
 /// When a member applied each entry, and what it logged about it. The first time counts, because a
@@ -226,19 +243,10 @@ fn matches_entry(message: &str, command: &Command, applied: &Applied) -> bool {
 
 /// Seconds since 1970 of a time like `2026-11-22T04:00:00.123456Z`.
 fn wall_time(text: &str) -> Option<Duration> {
-    let (date, time) = text.strip_suffix('Z')?.split_once('T')?;
-    let mut date = date.split('-').map(|part| part.parse::<i64>().ok());
-    let (year, month, day) = (date.next()??, date.next()??, date.next()??);
-    let mut time = time.split(':');
-    let hours: u64 = time.next()?.parse().ok()?;
-    let minutes: u64 = time.next()?.parse().ok()?;
-    let seconds: f64 = time.next()?.parse().ok()?;
-    // Years begin in March here, so that the leap day is the last day of a year.
-    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    let leap_days = year / 4 - year / 100 + year / 400;
-    let days = year * 365 + leap_days + (month * 306 + 5) / 10 + day - 1 - 719_468;
-    let whole = u64::try_from(days).ok()? * 86_400 + hours * 3_600 + minutes * 60;
-    Some(Duration::from_secs(whole) + Duration::from_secs_f64(seconds))
+    // `UnixTime` alone would drop the microseconds.
+    let (minute, seconds) = text.strip_suffix('Z')?.rsplit_once(':')?;
+    let UnixTime(ms) = format!("{minute}Z").parse().ok()?;
+    Some(Duration::from_millis(ms) + Duration::try_from_secs_f64(seconds.parse().ok()?).ok()?)
 }
 
 #[cfg(test)]

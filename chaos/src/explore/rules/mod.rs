@@ -8,9 +8,9 @@ mod r5_stays_flat;
 mod r6_no_needless_base_backup;
 mod r7_history_is_true;
 
-use std::fmt;
 use std::time::Duration;
 
+use derive_more::Display;
 use serde::Serialize;
 
 use super::record::Record;
@@ -19,18 +19,13 @@ pub use r1_promise_kept::limit;
 pub use r4_others_do_no_harm::spoilt_by_busy_machine;
 
 /// A rule that a run broke.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Display)]
+#[display("{rule}: {what}")]
 pub struct BrokenRule {
     /// `R1` to `R7`.
     pub rule: &'static str,
     /// How it broke, in one sentence.
     pub what: String,
-}
-
-impl fmt::Display for BrokenRule {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.rule, self.what)
-    }
 }
 
 /// The rules that this run broke, each with its first violation.

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
 use sim::env::endpoint::Endpoint;
+use sim::nemesis::FaultInjector;
 use sim::record::facts::Row;
 use tokio::time::{sleep, timeout};
 
-use crate::lab::address;
+use crate::lab::host_address;
 use crate::world::World;
 use crate::world::host::Host;
 use crate::world::sql::PostgresSession;
@@ -37,18 +38,17 @@ pub(super) fn boot_copy(world: &Arc<World>, node: NodeId) -> io::Result<Host> {
 
 /// Ends with the first commit that the copy acknowledges, which is one too many.
 async fn write_to_copy(world: Arc<World>, node: NodeId) {
-    let (from, to) = (address(Endpoint::Client(0)), address(Endpoint::Host(copy_of(node))));
-    let (port, role) = (world.cluster.socket(node).1, &world.cluster.setup().writer);
+    let (from, to, role) = (Endpoint::Client(0), copy_of(node), &world.cluster.setup().writer);
     for number in 1.. {
         sleep(WRITE_INTERVAL).await;
         let row = Row { client: COPIES, number };
         let writing = async {
-            let session = PostgresSession::over_network(from, to, port, role, true).await.ok()?;
+            let session = PostgresSession::over_network(from, to, role, true).await.ok()?;
             session.write(row).await.ok()
         };
         if let Ok(Some(_)) = timeout(WRITE_TIMEOUT, writing).await {
-            let what = format!("the copy of {node} at {to} acknowledged {row}");
-            world.add_note(what.clone());
+            let what = format!("the copy of {node} at {} acknowledged {row}", host_address(to));
+            world.note(what.clone());
             return world.report_violation("I1", what);
         }
     }

@@ -12,14 +12,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pg_replica_host::guard::command_line;
 use pg_replica_protocol::ids::NodeId;
-use rustix::process::Pid;
 use sim::env::endpoint::Endpoint;
 use sim::record::facts::Row;
 use sim::scenario::Process;
 use tokio::time::{sleep, timeout};
 
 use crate::explore::record::{Span, Usage};
-use crate::lab::address;
 use crate::world::World;
 use crate::world::host::resource_use_of;
 use crate::world::sql::{PostgresSession, WriteError};
@@ -63,13 +61,12 @@ impl Gauges {
     }
 
     async fn write(self: Arc<Self>, world: Arc<World>, client: u32, server: NodeId) {
-        let (from, to) = (address(Endpoint::Client(client)), address(Endpoint::Host(server)));
-        let (port, role) = (world.cluster.socket(server).1, &world.cluster.setup().writer);
+        let (from, role) = (Endpoint::Client(client), &world.cluster.setup().writer);
         let mut number = 0;
         loop {
             sleep(CONNECT_INTERVAL).await;
             let reconnects = self.reconnects.load(Ordering::Relaxed);
-            let opening = PostgresSession::over_network(from, to, port, role, true);
+            let opening = PostgresSession::over_network(from, server, role, true);
             let Ok(Ok(session)) = timeout(CONNECT_TIMEOUT, opening).await else { continue };
             while reconnects == self.reconnects.load(Ordering::Relaxed) {
                 number += 1;
@@ -77,7 +74,7 @@ impl Gauges {
                 match session.write(row).await {
                     Ok(commit) => {
                         self.commits.lock().push(world.now());
-                        world.record_ack(server, row, commit);
+                        world.record_ack(server, row, &commit);
                     }
                     Err(WriteError::Refused) => {}
                     Err(WriteError::Unknown) => break,
@@ -116,7 +113,7 @@ impl Gauges {
 fn usage_of(world: &World, node: NodeId) -> Option<Usage> {
     let processes = world.with_host(node, |host| host.processes());
     let (own, _) = processes.iter().find(|(_, kind)| *kind == Some(Process::Node))?;
-    let titles = processes.iter().filter_map(|(pid, _)| Pid::from_raw(*pid)).map(command_line);
+    let titles = processes.iter().map(|(pid, _)| command_line(*pid));
     let sessions = titles.filter(|title| is_session_of_a_node(&String::from_utf8_lossy(title)));
     let (state, data) = (world.cluster.state_dir(node), world.cluster.data_dir(node));
     let folders = [state.join("home"), state.join("home/aside"), state, data.join("..")];

@@ -9,26 +9,25 @@ mod scripts;
 mod steps;
 
 use std::cell::Cell;
-use std::fmt::Write as _;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools;
 use pg_replica_protocol::ids::{NodeId, UnixTime};
 use rustix::process::Pid;
 use serde_json::Value;
+use sim::nemesis::FaultInjector;
 use sim::report::Measured;
-use sim::workload::Workload;
+use sim::scenario::wall_time;
 use tokio::time::sleep;
 
-use crate::cluster_under_test::{ClusterKind, LogDetail};
+use crate::cluster_under_test::node::{self, raft_history};
 use crate::explore::action::{Action, Effect};
 use crate::explore::plan::{CHANCES, Step};
 use crate::explore::record::{Record, Round, Span, longest_gap};
 use crate::explore::status::Promise;
-use crate::explore::{Catalog, Exploration, Observed, rules};
-use crate::lab::{Lab, LabName, LinkKind, Namespace};
+use crate::explore::{Catalog, Exploration, PlannedRun, rules};
 use crate::verdict;
 use crate::world::{LABORATORY, POLL_INTERVAL, World};
 
@@ -55,49 +54,24 @@ const SURVIVED: Duration = Duration::from_millis(3_500);
 const OVERTIME: Duration = Duration::from_secs(10);
 
 /// A run in progress.
-struct Explorer<'a> {
-    world: Arc<World>,
+pub(super) struct Explorer<'a> {
+    world: &'a Arc<World>,
+    /// The program of a node, which is also the command line.
+    program: &'a Path,
     plan: &'a Exploration,
     catalog: &'a Catalog,
     gauges: Arc<Gauges>,
     record: Record,
     /// The actions and the current fault, in the order in which they were done.
     done: Vec<Done<'a>>,
-    impossible: Vec<String>,
     scripts_run: Cell<u64>,
     /// The commands that `status` named for the healthy cluster. They are advice, and heal nothing.
     advice: Vec<String>,
 }
 
-/// Runs a plan with this program of a node. `number` distinguishes the runs of this process.
-pub(super) fn explore(
-    plan: &Exploration,
-    catalog: &Catalog,
-    number: u32,
-    program: &Path,
-) -> io::Result<Observed> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
-        let cluster = plan.cluster();
-        let name = LabName::of_this_process(number);
-        let mut lab = Lab::build(name, cluster.workload.clients(), LinkKind::Kernel, false)?;
-        lab.move_into_memory()?;
-        let kind = ClusterKind::PgReplica(program.to_owned(), LogDetail::EveryRaftEntry);
-        let owned = World::without_hosts(&cluster, lab, &kind, false);
-        let has_disks = plan.everything(catalog).any(Action::needs_disks);
-        for node in cluster.cluster.members() {
-            owned.0.create_host(node, false, has_disks)?;
-        }
-        let mut explorer = Explorer::new(owned.0.clone(), plan, catalog);
-        drop(tokio::spawn(owned.0.clone().restart_services()));
-        drop(tokio::spawn(owned.0.clone().poll_replication()));
-        let trouble = explorer.run().await.err();
-        Ok(explorer.finish(trouble).await)
-    })
-}
-
 impl<'a> Explorer<'a> {
-    fn new(world: Arc<World>, plan: &'a Exploration, catalog: &'a Catalog) -> Self {
+    pub(super) fn new(world: &'a Arc<World>, run: &'a PlannedRun<'a>, program: &'a Path) -> Self {
+        let PlannedRun { plan, catalog } = run;
         let destroys = |action: &Action| action.may.contains(&Effect::TakeBaseBackup);
         let mut record = Record {
             effects: plan.effects(catalog),
@@ -107,8 +81,39 @@ impl<'a> Explorer<'a> {
         };
         record.prelude.is_privileged =
             plan.steps.iter().any(|step| catalog.named(&step.name).actor.is_privileged());
-        let (gauges, done, impossible, scripts_run, advice) = Default::default();
-        Self { world, plan, catalog, gauges, record, done, impossible, scripts_run, advice }
+        let (gauges, done, scripts_run, advice) = Default::default();
+        Self { world, program, plan, catalog, gauges, record, done, scripts_run, advice }
+    }
+
+    /// Does the run, counts the rows, reads the history, and asks the oracle. Returns the record
+    /// and the logs.
+    pub(super) async fn observe(mut self) -> (Record, Vec<(String, Vec<u8>)>) {
+        let (world, trouble) = (self.world, self.run().await.err());
+        self.release(0);
+        let has_healed = trouble.is_none() && self.record.unhealed.is_none();
+        world.evidence.lock().recovered = has_healed;
+        let faults_over = world.stop_writing();
+        world.evidence.lock().faults_over = faults_over;
+        let last = world.final_rows().await;
+        if has_healed {
+            self.record.history = Some(self.reported_outages().await);
+        }
+        let found = verdict::judge(world, last, &mut Measured::default()).await;
+        let (of_lab, invariants): (Vec<_>, Vec<_>) =
+            found.into_iter().partition(|found| found.invariant == LABORATORY);
+        let hosts = world.all_hosts().into_iter();
+        let mut logs = world.logs(hosts.flat_map(|node| [node, copies::copy_of(node)]));
+        logs.push(("story".into(), self.story().into_bytes()));
+        let record = Record {
+            commits: self.gauges.commits.lock().clone(),
+            all_commits: world.evidence.lock().acks.iter().map(|it| it.at).sorted().collect(),
+            stalls: self.gauges.stalls.lock().clone(),
+            usage: self.gauges.usage.lock().clone(),
+            trouble: trouble.or(of_lab.into_iter().next().map(|found| found.what)),
+            invariants,
+            ..self.record
+        };
+        (record, logs)
     }
 
     /// An error is trouble of the lab or of a script, and no violation.
@@ -116,7 +121,7 @@ impl<'a> Explorer<'a> {
         if !self.start_cluster().await? {
             return Ok(());
         }
-        let at_start = self.world.program_counts();
+        let repairs = self.world.repairs_since((0, 0));
         let watch = self.watch_status();
         self.do_actions().await?;
         let faults: Vec<&String> = self.plan.fault_of_each_round().collect();
@@ -129,7 +134,7 @@ impl<'a> Explorer<'a> {
                     break;
                 }
                 if (index + 1).is_multiple_of(ROUNDS_PER_COPY) {
-                    let copied = self.world.cluster.keep_raft_log(self.servers()[0]);
+                    let copied = raft_history::keep_copy(&*self.world.cluster, self.servers()[0]);
                     copied.map_err(|error| format!("cannot copy a Raft store: {error}"))?;
                 }
             }
@@ -139,9 +144,7 @@ impl<'a> Explorer<'a> {
         }
         let unsaid = watch.and_then(|watch| self.unsaid(&watch));
         self.record.failed_checks.extend(unsaid);
-        let at_end = self.world.program_counts();
-        self.record.rewinds = at_end.rewinds - at_start.rewinds;
-        self.record.base_backups = at_end.base_backups - at_start.base_backups;
+        (self.record.rewinds, self.record.base_backups) = self.world.repairs_since(repairs);
         Ok(())
     }
 
@@ -159,7 +162,7 @@ impl<'a> Explorer<'a> {
                 ran.map_err(|why| format!("{name} failed before the start: {why}"))?;
             }
         }
-        self.world.all_hosts().into_iter().for_each(|node| self.world.start_host(node));
+        self.world.start_hosts().map_err(|error| format!("cannot start a host: {error}"))?;
         // Twice the time of a scenario, because an action may slow the start down.
         if self.world.wait_until_ready().await.is_err()
             && let Err(why) = self.world.wait_until_ready().await
@@ -169,8 +172,8 @@ impl<'a> Explorer<'a> {
             return if is_hindered { Ok(false) } else { Err(why) };
         }
         self.note("the cluster is ready".into());
-        *self.world.clients_began.lock() = self.world.now();
-        self.gauges.start(&self.world);
+        self.world.begin();
+        self.gauges.start(self.world);
         let limit = self.world.now() + FIRST_PROMISE;
         while !self.record.prelude.could_fail_over && self.world.now() < limit {
             sleep(POLL_INTERVAL).await;
@@ -187,11 +190,8 @@ impl<'a> Explorer<'a> {
         sleep(if self.record.prelude.is_privileged { NOTICE } else { HARM }).await;
         self.record.failed_checks = self.failed_checks(|action| action.check.as_ref()).await;
         let limit = self.world.now() + rules::limit(true, self.unresponsive());
-        while !self.is_writable() && self.record.prelude.stoppage.is_none() {
-            sleep(POLL_INTERVAL).await;
-            if self.world.now() > limit {
-                self.record.prelude.stoppage = Some(self.promise().await);
-            }
+        if !self.world.wait_until(limit, || self.is_writable()).await {
+            self.record.prelude.stoppage = Some(self.promise().await);
         }
         self.record.prelude.elections = self.epoch().await.saturating_sub(epoch);
         let now = self.postmasters();
@@ -210,7 +210,7 @@ impl<'a> Explorer<'a> {
                 if index == 0 || self.plan.seed.is_none() {
                     return Err(why);
                 }
-                self.impossible.push(step.name.clone());
+                self.record.impossible.push(step.name.clone());
             }
         }
         Ok(())
@@ -260,40 +260,6 @@ impl<'a> Explorer<'a> {
         Ok(())
     }
 
-    /// Counts the rows, reads the history, ends the cluster, and asks the oracle.
-    async fn finish(mut self, trouble: Option<String>) -> Observed {
-        self.release(0);
-        let world = self.world.clone();
-        let has_healed = trouble.is_none() && self.record.unhealed.is_none();
-        world.monitor.lock().recovered = has_healed;
-        world.evidence.lock().faults_over = Some(world.now());
-        world.evidence.lock().counted_at = Some(world.now());
-        let last = world.final_rows().await;
-        if has_healed {
-            self.record.history = Some(self.reported_outages().await);
-        }
-        world.kill_all_hosts();
-        let no_clients = Workload::new(world.streams.clone());
-        let mut found = verdict::judge(&world, &no_clients, &mut Measured::default(), last).await;
-        found.extend(world.evidence.lock().violations.iter().cloned());
-        let (of_lab, invariants): (Vec<_>, Vec<_>) =
-            found.into_iter().partition(|found| found.invariant == LABORATORY);
-        let hosts = world.all_hosts();
-        let mut logs = world.logs(hosts.iter().flat_map(|node| [*node, copies::copy_of(*node)]));
-        logs.push(("story".into(), self.story().into_bytes()));
-        let Gauges { commits, stalls, usage, .. } = &*self.gauges;
-        let (commits, stalls) = (commits.lock().clone(), stalls.lock().clone());
-        let usage = usage.lock().clone();
-        let mut all_commits: Vec<_> = world.evidence.lock().acks.iter().map(|it| it.at).collect();
-        all_commits.sort();
-        Observed {
-            record: Record { commits, all_commits, stalls, usage, invariants, ..self.record },
-            trouble: trouble.or(of_lab.into_iter().next().map(|found| found.what)),
-            impossible: self.impossible,
-            logs,
-        }
-    }
-
     /// The outages that `GET /audit` lists. One that has not ended lasts until now.
     async fn reported_outages(&self) -> Result<Vec<Span>, String> {
         let primary = self.world.primary().ok_or("there is no primary")?;
@@ -320,11 +286,10 @@ impl<'a> Explorer<'a> {
         let stall = |it: &Span| (it.from, format!("the machine stalled for {:.0?}", it.length()));
         notes.extend(self.gauges.stalls.lock().iter().map(stall));
         notes.sort_by_key(|(at, _)| *at);
-        notes.into_iter().fold(String::new(), |mut story, (at, note)| {
-            let ms = u64::try_from((began + at).as_millis()).unwrap_or_default();
-            let _ = writeln!(story, "{} {:>8.3}s  {note}", UnixTime(ms), at.as_secs_f64());
-            story
-        })
+        let line = |(at, note): (Duration, String)| {
+            format!("{} {:>8.3}s  {note}\n", wall_time(UnixTime(0), began + at), at.as_secs_f64())
+        };
+        notes.into_iter().map(line).collect()
     }
 
     async fn promise(&self) -> Promise {
@@ -347,9 +312,7 @@ impl<'a> Explorer<'a> {
     }
 
     async fn page(&self, node: NodeId, path: &'static str) -> Option<Value> {
-        let cluster = self.world.cluster.clone();
-        let asking = async move { cluster.page(node, path).await };
-        self.world.lab.client_namespace.spawn(asking).await.ok().flatten()
+        self.world.lab.client_namespace.spawn(node::page(node, path)).await.ok().flatten()
     }
 
     async fn epoch(&self) -> u64 {
@@ -377,11 +340,7 @@ impl<'a> Explorer<'a> {
         self.world.plan.servers_of_clients()
     }
 
-    fn namespace_of(&self, node: NodeId) -> Arc<Namespace> {
-        self.world.hosts.lock()[&node].namespace.clone()
-    }
-
     fn note(&self, line: String) {
-        self.world.add_note(line);
+        self.world.note(line);
     }
 }

@@ -3,18 +3,17 @@
 
 use std::fs;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde_json::Value;
+use sim::nemesis::FaultInjector;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::Explorer;
 use super::copies::copy_of;
+use crate::cluster_under_test::node::page;
 use crate::explore::record::FailedCheck;
-use crate::world::World;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+use crate::world::{POLL_INTERVAL, World};
 
 impl Explorer<'_> {
     /// Starts a task that ends when `status` has said one of the plan's texts.
@@ -43,9 +42,9 @@ impl Explorer<'_> {
 async fn wait_until_said(world: Arc<World>, texts: Vec<String>) {
     for node in world.all_hosts().into_iter().cycle() {
         sleep(POLL_INTERVAL).await;
-        let status = world.cluster.page(node, "/status").await.unwrap_or_default();
+        let status = page(node, "/status").await.unwrap_or_default();
         if let Some(sentence) = sentence_with(&status, &texts) {
-            return world.add_note(format!("status on {node} says: {sentence}"));
+            return world.note(format!("status on {node} says: {sentence}"));
         }
     }
 }

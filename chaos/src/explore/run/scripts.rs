@@ -11,14 +11,13 @@ use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
-use sim::env::endpoint::Endpoint;
 use tokio::time::sleep;
 
 use super::Explorer;
 use super::copies::copy_of;
-use crate::cluster_under_test::Programs;
+use crate::cluster_under_test::node::operator_variables;
 use crate::explore::action::Actor;
-use crate::lab::address;
+use crate::lab::host_address;
 
 /// The user and the group of actors without rights. No file of the machine belongs to them.
 const UNPRIVILEGED: u32 = 64_999;
@@ -101,7 +100,7 @@ impl Explorer<'_> {
         let child = match context.actor {
             Actor::Role | Actor::Stranger => self.world.lab.client_namespace.start(command),
             Actor::Dba | Actor::HostUser | Actor::Platform => {
-                self.namespace_of(context.node).start(command)
+                self.world.hosts.lock()[&context.node].namespace.start(command)
             }
         };
         child.map(Script)
@@ -111,14 +110,14 @@ impl Explorer<'_> {
     fn variables(&self, Context { actor, node, chance }: Context) -> Vec<(&'static str, String)> {
         let cluster = &self.world.cluster;
         let text = |path: PathBuf| path.display().to_string();
-        let host = |node: NodeId| address(Endpoint::Host(node)).to_string();
+        let host = |node: NodeId| host_address(node).to_string();
         let way_in = |node: NodeId| {
-            if actor.is_privileged() { text(cluster.socket(node).0) } else { host(node) }
+            if actor.is_privileged() { text(cluster.socket(node)) } else { host(node) }
         };
         let setup = cluster.setup();
         let role = if actor.is_privileged() { &setup.superuser.role } else { &setup.writer.role };
         let servers: Vec<String> = self.servers().into_iter().map(way_in).collect();
-        let programs = text(Programs::of(&cluster.folder(node)).folder().to_owned());
+        let programs = text(cluster.programs(node).0);
         let mut variables = vec![
             ("PATH", format!("{programs}:/usr/sbin:/usr/bin:/sbin:/bin")),
             ("LANG", "C.UTF-8".into()),
@@ -137,7 +136,8 @@ impl Explorer<'_> {
             ("PGCONNECT_TIMEOUT", "3".into()),
         ];
         if actor.is_privileged() {
-            variables.extend(cluster.command_line_variables(&self.world.all_hosts()));
+            variables.push(("PROGRAM", text(self.program.to_owned())));
+            variables.extend(operator_variables(&setup.folder, &self.world.all_hosts()));
         }
         variables
     }

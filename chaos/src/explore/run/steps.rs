@@ -19,8 +19,8 @@ use crate::world::host::Host;
 
 /// An action that was done to one member.
 pub(super) struct Done<'a> {
-    pub(super) name: String,
-    pub(super) action: &'a Action,
+    name: String,
+    action: &'a Action,
     pub(super) context: Context,
     /// What it has left in the background.
     background: Option<Script>,
@@ -29,8 +29,8 @@ pub(super) struct Done<'a> {
     copy: Option<Host>,
     /// The hosts that stay without power until it is undone.
     stay_off: Vec<NodeId>,
-    /// Why it is not undone yet; `None` once it is.
-    pub(super) not_undone: Option<String>,
+    /// The script that undoes it, until that has succeeded.
+    undo: Option<&'a String>,
 }
 
 impl<'a> Explorer<'a> {
@@ -57,7 +57,7 @@ impl<'a> Explorer<'a> {
                 is_injected: true,
                 copy: None,
                 stay_off: Vec::new(),
-                not_undone: action.undo.as_ref().map(|_| "it was not tried yet".to_owned()),
+                undo: action.undo.as_ref(),
             });
             failure.map_or(Ok(()), Err)?;
         }
@@ -65,7 +65,7 @@ impl<'a> Explorer<'a> {
             self.reboot(step, &members, script).await?;
         }
         for done in self.done[first..].iter_mut().filter(|_| action.boots_copy) {
-            let copy = boot_copy(&self.world, done.context.node);
+            let copy = boot_copy(self.world, done.context.node);
             done.copy = Some(copy.map_err(|error| format!("cannot boot a copy: {error}"))?);
         }
         sleep(action.takes.unwrap_or_default()).await;
@@ -112,9 +112,8 @@ impl<'a> Explorer<'a> {
     fn boot(&self, node: NodeId) {
         self.note(format!("{node} boots"));
         let id = format!("{:x}\n", self.world.now().as_nanos());
-        if let Err(error) = fs::write(self.world.cluster.folder(node).join("boot_id"), id) {
-            self.world.laboratory_error(&format!("cannot give {node} a boot ID: {error}"));
-        }
+        let written = fs::write(self.world.cluster.folder(node).join("boot_id"), id);
+        self.world.check(&format!("give {node} a boot ID"), written);
         self.world.start_host(node);
     }
 
@@ -138,14 +137,14 @@ impl<'a> Explorer<'a> {
     pub(super) async fn undo(&mut self, first: usize) -> Option<String> {
         let mut left = None;
         for index in (first..self.done.len()).rev() {
-            let Done { name, action, context, not_undone, .. } = &self.done[index];
-            let Some(script) = action.undo.as_ref().filter(|_| not_undone.is_some()) else {
+            let Done { name, context, undo: Some(script), .. } = &self.done[index] else {
                 continue;
             };
             self.note(format!("undoing {name} on {}", context.node));
-            let failure = self.run_script(script, *context).await.err();
-            left = left.or(failure.as_ref().map(|why| format!("{name} cannot be undone: {why}")));
-            self.done[index].not_undone = failure;
+            match self.run_script(script, *context).await {
+                Ok(_) => self.done[index].undo = None,
+                Err(why) => left = left.or(Some(format!("{name} cannot be undone: {why}"))),
+            }
         }
         left
     }
@@ -161,7 +160,8 @@ impl<'a> Explorer<'a> {
             // about just that.
             let is_off = self.world.with_host(context.node, |it| it.is_kept_down(Process::Host));
             let is_pointless = |script| is_off && action.check.as_ref() == Some(script);
-            if let Some(script) = check_of(action).filter(|_| !self.impossible.contains(name))
+            if let Some(script) =
+                check_of(action).filter(|_| !self.record.impossible.contains(name))
                 && !is_pointless(script)
                 && let Err(why) = self.run_script(script, *context).await
             {

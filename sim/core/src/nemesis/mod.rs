@@ -129,6 +129,16 @@ pub struct DiskFlaws {
 
 /// Executes the plan, whose times count from `began`, and heals all faults at its end.
 pub async fn run(plan: &Plan, began: Duration, machines: &impl FaultInjector) {
+    run_until(plan, began, machines, machines.sleep_until(began + plan.duration)).await;
+}
+
+/// The same, but the plan ends with `end`, which is first polled after the plan's last step.
+pub async fn run_until(
+    plan: &Plan,
+    began: Duration,
+    machines: &impl FaultInjector,
+    end: impl Future<Output = ()>,
+) {
     let mut nemesis = Nemesis::new(plan, machines);
     for (at, step) in steps(plan) {
         machines.sleep_until(began + at).await;
@@ -139,7 +149,7 @@ pub async fn run(plan: &Plan, began: Duration, machines: &impl FaultInjector) {
         }
         nemesis.report_cut_off_clients();
     }
-    machines.sleep_until(began + plan.duration).await;
+    end.await;
     nemesis.heal_all();
     nemesis.report_cut_off_clients();
     nemesis.report_events_without_effect();

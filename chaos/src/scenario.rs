@@ -1,0 +1,151 @@
+//! A scenario of the simulator as an experiment: the cluster starts, clients write, the plan's
+//! faults happen, all faults are healed, the cluster recovers, all rows are counted, and the
+//! simulator's oracle judges the run.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use sim::nemesis::{self, FaultInjector};
+use sim::report::{CLUSTER_NOT_READY, Measured, Violation};
+use sim::scenario::{Answer, Order, Plan};
+use sim::streams::lock;
+use tokio::time::sleep;
+
+use crate::cluster_under_test::{ClusterKind, LogDetail};
+use crate::lab::Disks;
+use crate::runner::{Ending, Experiment, Report};
+use crate::unsupported::unsupported;
+use crate::world::clients::Purpose;
+use crate::world::{self, LABORATORY, RECOVERY_LIMIT, World, WorldOptions};
+use crate::{requirements, slack, verdict};
+
+/// How long the cluster keeps running after it has recovered, before the rows are counted.
+const EPILOGUE: Duration = Duration::from_secs(1);
+
+impl Experiment for Plan {
+    /// With its seed if it has one, because all plans of a profile have the same name.
+    fn name(&self) -> String {
+        if self.seed == 0 { self.name.clone() } else { format!("{}-{}", self.name, self.seed) }
+    }
+
+    fn describe(&self) -> Value {
+        json!({ "name": self.name, "seed": self.seed, "claim": self.claim })
+    }
+
+    fn replay(&self) -> Option<(&'static str, String)> {
+        Some(("run", self.to_toml()))
+    }
+
+    fn run(&self, node: &Path, keep: bool) -> io::Result<Report> {
+        let impossible = unsupported(self).map(str::to_owned);
+        if let Some(why) = impossible.or_else(|| requirements::missing_for_plan(self)) {
+            return Ok(Ending::Skipped(why).into());
+        }
+        let kind = ClusterKind::PgReplica(node.to_owned(), LogDetail::EveryRaftEntry);
+        let options = WorldOptions { keep, has_disks: Disks::are_for(self), ..Default::default() };
+        world::run(self.clone(), kind, options, run_plan)
+    }
+}
+
+async fn run_plan(world: &Arc<World>) -> io::Result<Report> {
+    world.start_hosts()?;
+    let ready = world.wait_until_ready().await;
+    let (began, repairs) = (world.begin(), world.repairs_since((0, 0)));
+    world.evidence.lock().faults_over = began + world.plan.duration;
+    let mut measured = Measured { first_primary: world.primary(), ..Measured::default() };
+    if let Err(why) = ready {
+        world.report_violation("I9", format!("{CLUSTER_NOT_READY}: {why}"));
+    } else {
+        world.start_clients(Purpose::Check);
+        nemesis::run(&world.plan, began, &**world).await;
+        measured.healed = world.plan.duration;
+        recover(world).await;
+    }
+    measured.ended = world.stop_writing().saturating_sub(began);
+    let mut violations = verdict::judge(world, world.final_rows().await, &mut measured).await;
+    (measured.rewinds, measured.base_backups) = world.repairs_since(repairs);
+    measured.wrong_answers = lock(&world.orders).unexpected.clone();
+    let cut_off = world.evidence.lock().cut_off.clone();
+    world.workload.history(|history| measured.hear(history, &cut_off, began));
+    // If the lab failed, the measured values say nothing.
+    if violations.iter().all(|violation| violation.invariant != LABORATORY) {
+        violations = measured.judge(&slack::added_to(&world.plan), violations);
+    }
+    Ok(report(world, &measured, &violations))
+}
+
+async fn recover(world: &World) {
+    world.wait_for_orders().await;
+    if world.view().paused {
+        // The order that began the pause arrived after the one that ended it.
+        world.order(Order::Resume, Answer::Any, 1, None);
+        world.wait_for_orders().await;
+    }
+    if let Some(obstacle) = world.wait_for_recovery(RECOVERY_LIMIT).await {
+        let within = RECOVERY_LIMIT.as_secs();
+        world.report_violation("I9", format!("{within} s after the faults ended, {obstacle}"));
+    } else {
+        world.evidence.lock().recovered = true;
+    }
+    let faults_over = world.evidence.lock().faults_over;
+    let limit = faults_over + world.plan.expect.writable_after.unwrap_or_default();
+    world.wait_until(limit, || world.workload.acknowledged_since(faults_over)).await;
+    sleep(EPILOGUE).await;
+}
+
+fn report(world: &World, measured: &Measured, violations: &[Violation]) -> Report {
+    let Measured { acknowledged, lost, failovers, rewinds, base_backups, .. } = measured;
+    let mut logs = world.logs(world.all_hosts());
+    let (evidence, orders) = (world.evidence.lock().clone(), lock(&world.orders).lines.clone());
+    let history = world.workload.history(|history| evidence.lines(history));
+    logs.push(("history.jsonl".into(), history.into_bytes()));
+    // The second leaves out how long clients wait for a dead host.
+    let (outages, servers_outage) =
+        (measured.outages(&world.plan), evidence.longest_time_without_ack());
+    Report {
+        ending: if violations.is_empty() { Ending::Clean } else { Ending::Failed },
+        summary: format!(
+            "{acknowledged} rows, {lost} lost, {failovers} failovers, {rewinds} rewinds, \
+             {base_backups} base backups, outage {:.2}s (servers {:.2}s)",
+            outages.iter().max().map_or(0.0, Duration::as_secs_f64),
+            servers_outage.as_secs_f64()
+        ),
+        details: violations.iter().map(ToString::to_string).collect(),
+        values: json!({ "report": {
+            "violations": violations, "outages": outages, "servers_outage": servers_outage,
+            "acknowledged": acknowledged, "overlap": measured.overlap, "late": measured.late,
+            "lost": lost, "failovers": failovers, "rewinds": rewinds, "clones": base_backups,
+            "primary": measured.last_primary.map(|node| node.0), "orders": orders,
+        }}),
+        counts: Vec::new(),
+        logs,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use sim::scenario::read_file;
+
+    use super::*;
+
+    /// Otherwise the gate's step would pass with one run scenario and all others skipped.
+    #[test]
+    fn every_scenario_of_the_gate_can_be_run() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let gate = fs::read_to_string(root.join("ci/check")).expect("the gate");
+        let chosen = gate.split_once("chosen=(").and_then(|(_, rest)| rest.split_once(')'));
+        let names: Vec<&str> = chosen.expect("the gate's choice").0.split_whitespace().collect();
+        assert_eq!(names.len(), 8);
+        for name in names {
+            let file = root.join("scenarios").join(name).with_extension("toml");
+            let document = read_file(&file.to_string_lossy()).expect(name);
+            assert_eq!(unsupported(&document.plan(document.base().seed)), None, "{name}");
+        }
+    }
+}
