@@ -208,10 +208,13 @@ impl World {
 
     /// Waits until something is true, but not beyond the time `limit`. Returns whether it is true.
     pub(crate) async fn wait_until(&self, limit: Duration, is_true: impl Fn() -> bool) -> bool {
-        while !is_true() && self.now() < limit {
+        while !is_true() {
+            if self.now() >= limit {
+                return false;
+            }
             sleep(POLL_INTERVAL).await;
         }
-        is_true()
+        true
     }
 
     /// Stops the clients, and returns the time. Rows that are acknowledged from here on may be
