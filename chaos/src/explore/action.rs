@@ -279,15 +279,7 @@ pub(super) fn read_text(file: &str) -> Result<String, BadInput> {
 
 /// Reads TOML. An error has its line and column.
 pub(super) fn parse_toml<T: DeserializeOwned>(file: &str, text: &str) -> Result<T, BadInput> {
-    toml::from_str(text).map_err(|error| {
-        let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
-        BadInput {
-            file: file.to_owned(),
-            line: before.matches('\n').count() + 1,
-            column: before.rsplit('\n').next().unwrap_or_default().chars().count() + 1,
-            what: error.message().replace('\n', " "),
-        }
-    })
+    toml::from_str(text).map_err(|error| BadInput::of_toml(file, text, &error))
 }
 
 #[cfg(test)]
