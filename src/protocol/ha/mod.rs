@@ -26,21 +26,21 @@
 //!    Raft quorum has confirmed its leadership, and only for the elected primary (L2). While no
 //!    Raft leader answers, a majority of the voters renews the lease instead. See `lease`.
 //! 2. PostgreSQL is stopped before the lease ends: by the node, which is the `pg_replica` process
-//!    on this host (I5, `agent::fencing`), or by the **guard**, a separate process that also works
-//!    if the node is dead or frozen. The primary uses a lease only after the guard knows when it
-//!    ends.
+//!    on this host (I5, `agent::decide::fencing`), or by the **guard**, a separate process that
+//!    also works if the node is dead or frozen. The primary uses a lease only after the guard knows
+//!    when it ends.
 //! 3. If the primary is silent and no standby receives anything from it either, the coordinator
 //!    ends its epoch. Nobody renews its lease from then on (`coordinator::failure_detection`).
 //!    It does the same if the primary runs and cannot serve clients (`coordinator::cannot_serve`).
 //! 4. Each standby first stops receiving WAL and then reports where its WAL ends (L3). So these
-//!    positions cannot change during the election (`agent::observe`).
+//!    positions cannot change during the election (`agent::knowledge::observe`).
 //! 5. The next primary is elected when the former one certainly cannot acknowledge commits any
 //!    more: its PostgreSQL has stopped; or its lease has expired (L4); or too few synchronous
 //!    standbys are left to confirm its commits (L5).
 //! 6. The member with the most WAL is elected: first by the epoch of its newest timeline, then by
 //!    its flush LSN (I3, I4, `coordinator::election`). A disk can be older than it was. So a
 //!    primary that has crashed stands for election, too, and the election does not rely on a member
-//!    that has restarted while others may still come (L6, `agent::continuity`).
+//!    that has restarted while others may still come (L6, `agent::knowledge::continuity`).
 //! 7. The elected primary gets a lease, sets its synchronous standbys and promotes PostgreSQL. Its
 //!    new timeline is recorded in the control state before any standby follows it (I2).
 //! 8. In quorum-sync mode, clients can connect once enough synchronous standbys have the WAL that
@@ -50,7 +50,7 @@
 //!    (`coordinator::sync_standbys`).
 //! 10. A former primary compares its timelines with the recorded history. It follows, is rewound,
 //!     or gets a base backup. WAL that only it has is moved aside, never deleted (I7,
-//!     `agent::rejoin`).
+//!     `agent::decide::rejoin`).
 //!
 //! # The invariants
 //!

@@ -1,32 +1,16 @@
 //! The agent runs on every member. It decides what this member's own PostgreSQL must be, and
 //! whether it may still accept writes.
 //!
-//! This file holds the agent's state. [`reconcile`] picks the next operation, [`fencing`] ends a
-//! primary that may no longer write, [`timeouts`] gives up on what takes too long, [`observe`]
-//! takes observations of PostgreSQL, [`operations`] starts operations and handles their outcomes,
-//! [`heartbeat`] renews the lease, [`checks`] tries what clients and a failover need, and
-//! [`rejoin`] compares the data directory with the cluster's timeline history.
-//! [`waits`] takes the next step when a wait does not end, and [`continuity`] knows whether the
-//! data directory can have gone back in time.
-//! [`standing`] keeps a copy of the host away from the primary.
+//! This file holds the agent's state. [`knowledge`] finds out about PostgreSQL, [`decide`] picks
+//! the next step, [`operations`] starts operations and handles their outcomes, and [`heartbeat`]
+//! renews the lease.
 
-mod checks;
-mod continuity;
-mod data_directory;
-mod fencing;
+mod decide;
 mod heartbeat;
-mod instructions;
+mod knowledge;
 mod leader_contact;
-mod observe;
 mod operations;
 mod operator_requests;
-mod postgres_view;
-mod reconcile;
-mod rejoin;
-mod sources;
-mod standing;
-mod timeouts;
-mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -43,15 +27,15 @@ use super::lease::Lease;
 use super::report::{Activity, ReceiverReport, Report};
 use super::role::Role;
 
-pub(super) use checks::CheckPace;
-use checks::Checks;
-use continuity::Continuity;
-use data_directory::DataDirectory;
-pub(super) use fencing::must_fence;
-use instructions::{ConfiguredUpstream, Instructions};
+pub(super) use decide::fencing::must_fence;
+use decide::waits::Waits;
+pub(super) use knowledge::checks::CheckPace;
+use knowledge::checks::Checks;
+use knowledge::continuity::Continuity;
+use knowledge::data_directory::DataDirectory;
+use knowledge::instructions::{ConfiguredUpstream, Instructions};
+use knowledge::postgres_view::PostgresView;
 use leader_contact::LeaderContact;
-use postgres_view::PostgresView;
-use waits::Waits;
 
 /// After how many crashes within [`CRASH_WINDOW`] an election waits for this member's PostgreSQL.
 const CRASHES_MAX: usize = 3;
@@ -73,7 +57,7 @@ pub(super) struct RunningOperation {
 
 /// What the agent remembers. None of it has to survive a restart of the node.
 #[derive(Debug)]
-pub(super) struct Agent {
+pub(crate) struct Agent {
     /// What was observed of PostgreSQL.
     pub(super) postgres: PostgresView,
     /// The results of the checks.

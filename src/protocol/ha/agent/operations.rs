@@ -5,9 +5,9 @@ use std::time::Duration;
 use crate::ids::{ActionId, Moment};
 use crate::postgres::{Outcome, PostgresError, Side, StartMode, StopMode};
 
-use super::continuity::Continuity;
-use super::fencing::must_fence;
-use super::reconcile::{NextStep, Situation, switchover_from};
+use super::decide::fencing::must_fence;
+use super::decide::reconcile::{NextStep, Situation, switchover_from};
+use super::knowledge::continuity::Continuity;
 use super::{FAILOVER_POSTPONES, RunningOperation};
 use crate::control::{Command, EndReason, Writes};
 use crate::ha::action::{Action, Operation};

@@ -5,7 +5,7 @@
 
 use crate::postgres::{Observation, Process};
 
-use super::fencing::is_of_other_cluster;
+use super::decide::fencing::is_of_other_cluster;
 use crate::ha::action::Operation;
 use crate::ha::core::Core;
 use crate::ha::event::OperatorRequest;

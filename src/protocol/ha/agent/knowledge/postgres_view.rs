@@ -7,7 +7,7 @@ use crate::postgres::{Observation, Process, Side};
 
 /// How long PostgreSQL may fail to answer before the node stops it: longer than a moment of high
 /// load, and short enough for a failover within seconds.
-pub(super) const HUNG_LIMIT: Duration = Duration::from_secs(1);
+pub(crate) const HUNG_LIMIT: Duration = Duration::from_secs(1);
 /// One record can take seconds to replay, but a failover would have to wait for that, too.
 const REPLAY_STALL_LIMIT: Duration = Duration::from_secs(3);
 /// At most one failed observation is logged per interval.
@@ -15,24 +15,24 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The observations of PostgreSQL.
 #[derive(Debug, Default)]
-pub(in crate::ha) struct PostgresView {
+pub(crate) struct PostgresView {
     /// The last observation, and when it was requested.
     last: Option<(Observation, Moment)>,
     /// The observation in progress, and when it was requested.
-    pub(in crate::ha) requested: Option<(ActionId, Moment)>,
+    pub(crate) requested: Option<(ActionId, Moment)>,
     /// Set from the first failed observation until the next successful one.
     failing: Option<FailingObservations>,
     /// When a failure was last logged.
     failure_logged_at: Option<Moment>,
     /// A stop has returned and no newer observation has come: no process runs.
-    pub(super) is_stopped: bool,
+    pub(crate) is_stopped: bool,
     /// An operation has changed PostgreSQL at this moment: an observation that was requested before
     /// may be outdated.
-    pub(in crate::ha) outdated_before: Moment,
+    pub(crate) outdated_before: Moment,
     /// Since when the process is hung, or has been stopping without progress.
     stuck: Stuck,
     /// When an observation last showed that a copy, a start or a shutdown had gone on.
-    pub(super) progressed_at: Moment,
+    pub(crate) progressed_at: Moment,
     /// When an observation last showed that the replay had gone on, or had nothing to do.
     replayed_at: Moment,
 }
@@ -55,47 +55,47 @@ enum Stuck {
 
 impl PostgresView {
     /// The last observation, however old.
-    pub(in crate::ha) fn last(&self) -> Option<&Observation> {
+    pub(crate) fn last(&self) -> Option<&Observation> {
         self.last.as_ref().map(|(observation, _)| observation)
     }
 
     /// The last observation, unless later ones have failed for longer than a moment.
-    pub(super) fn trusted(&self, now: Moment) -> Option<&Observation> {
+    pub(crate) fn trusted(&self, now: Moment) -> Option<&Observation> {
         self.last().filter(|_| self.why_unobservable(now).is_none())
     }
 
     /// For how long every observation has failed.
-    pub(super) fn failing_for(&self, now: Moment) -> Duration {
+    pub(crate) fn failing_for(&self, now: Moment) -> Duration {
         self.failing.as_ref().map_or(Duration::ZERO, |failing| now.since(failing.since))
     }
 
     /// The last observation, unless an operation may have changed PostgreSQL since.
-    pub(super) fn current(&self) -> Option<&Observation> {
+    pub(crate) fn current(&self) -> Option<&Observation> {
         let (observation, requested) = self.last.as_ref()?;
         self.is_current(*requested).then_some(observation)
     }
 
     /// Whether an observation that was requested at this moment shows the effect of every
     /// operation.
-    pub(super) fn is_current(&self, requested: Moment) -> bool {
+    pub(crate) fn is_current(&self, requested: Moment) -> bool {
         requested >= self.outdated_before
     }
 
     /// Whether the last observation shows a primary that accepts clients.
-    pub(super) fn serves_clients(&self) -> bool {
+    pub(crate) fn serves_clients(&self) -> bool {
         self.last().is_some_and(|seen| {
             seen.process == Process::Up && seen.side == Side::Primary && seen.accepts_clients
         })
     }
 
     /// Whether a standby has WAL to replay, and for no known reason does not replay it.
-    pub(super) fn is_replay_stalled(&self, now: Moment) -> bool {
+    pub(crate) fn is_replay_stalled(&self, now: Moment) -> bool {
         self.last().is_some_and(|seen| seen.replay_hold.is_none())
             && now.since(self.replayed_at) > REPLAY_STALL_LIMIT
     }
 
     /// Stores an observation.
-    pub(super) fn update(&mut self, observation: Observation, requested: Moment, now: Moment) {
+    pub(crate) fn update(&mut self, observation: Observation, requested: Moment, now: Moment) {
         let last_progress = self.last().and_then(|last| last.progress);
         if observation.progress.is_some() && observation.progress != last_progress {
             self.progressed_at = now;
@@ -120,7 +120,7 @@ impl PostgresView {
 
     /// An observation has failed. Returns whether to log it: the reason is new, and none was logged
     /// a moment ago.
-    pub(super) fn note_failure(&mut self, reason: &str, now: Moment) -> bool {
+    pub(crate) fn note_failure(&mut self, reason: &str, now: Moment) -> bool {
         let before = self.failing.take();
         let since = before.as_ref().map_or(now, |failing| failing.since);
         let is_known = before.is_some_and(|failing| failing.is_logged && failing.reason == reason);
@@ -135,23 +135,23 @@ impl PostgresView {
     }
 
     /// Why PostgreSQL cannot be observed, once that has lasted longer than a moment of high load.
-    pub(super) fn why_unobservable(&self, now: Moment) -> Option<&str> {
+    pub(crate) fn why_unobservable(&self, now: Moment) -> Option<&str> {
         let failing = self.failing.as_ref()?;
         (now.since(failing.since) >= HUNG_LIMIT).then_some(failing.reason.as_str())
     }
 
     /// How long the process has not answered.
-    pub(super) fn hung_for(&self, now: Moment) -> Duration {
+    pub(crate) fn hung_for(&self, now: Moment) -> Duration {
         if let Stuck::Hung(since) = self.stuck { now.since(since) } else { Duration::ZERO }
     }
 
     /// How long the process has been shutting down without progress.
-    pub(super) fn stopping_for(&self, now: Moment) -> Duration {
+    pub(crate) fn stopping_for(&self, now: Moment) -> Duration {
         if let Stuck::Stopping(since) = self.stuck { now.since(since) } else { Duration::ZERO }
     }
 
     /// A stop has returned: no process runs any more. Returns whether the process was hung.
-    pub(super) fn note_stopped(&mut self) -> bool {
+    pub(crate) fn note_stopped(&mut self) -> bool {
         self.is_stopped = true;
         if let Some((observation, _)) = &mut self.last {
             observation.process = Process::Down { clean: false };

@@ -15,14 +15,14 @@ use crate::postgres::{
 };
 use crate::rules::Rules;
 
-use super::Agent;
 use super::fencing::is_of_other_cluster;
-use super::instructions::ConfiguredUpstream;
-use super::postgres_view::HUNG_LIMIT;
 use super::rejoin::{Relation, Repair, compare};
 use super::sources::{base_backup, upstream};
 use super::timeouts::is_down_too_long;
 use crate::ha::action::Operation;
+use crate::ha::agent::Agent;
+use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
+use crate::ha::agent::knowledge::postgres_view::HUNG_LIMIT;
 use crate::ha::event::OperatorRequest;
 
 /// The pause before the next observation while clients or an operator wait for its result.
@@ -35,7 +35,7 @@ const STALLED_CHECKPOINT_LIMIT: Duration = Duration::from_secs(5);
 
 /// The next step.
 #[derive(Debug, PartialEq)]
-pub(super) enum NextStep {
+pub(crate) enum NextStep {
     /// Everything is as it should be.
     Nothing,
     /// Wait for PostgreSQL and observe it again.
@@ -64,21 +64,21 @@ impl NextStep {
 }
 
 /// Everything that the decision depends on.
-pub(super) struct Situation<'a> {
-    pub(super) me: NodeId,
-    pub(super) now: Moment,
-    pub(super) control: &'a ControlState,
-    pub(super) agent: &'a Agent,
+pub(crate) struct Situation<'a> {
+    pub(crate) me: NodeId,
+    pub(crate) now: Moment,
+    pub(crate) control: &'a ControlState,
+    pub(crate) agent: &'a Agent,
     /// An observation that shows the effect of every earlier operation.
-    pub(super) seen: &'a Observation,
+    pub(crate) seen: &'a Observation,
     /// Whether an election may wait for this member after a crash: it has had few of them.
-    pub(super) may_restart: bool,
-    pub(super) rules: Rules,
+    pub(crate) may_restart: bool,
+    pub(crate) rules: Rules,
 }
 
 impl Situation<'_> {
     /// The decision.
-    pub(super) fn next_step(&self) -> NextStep {
+    pub(crate) fn next_step(&self) -> NextStep {
         if self.is_requested(OperatorRequest::Purge) {
             // It only begins here, and the next base backup may need the space.
             return NextStep::Run(Operation::Purge);
@@ -683,7 +683,7 @@ impl Situation<'_> {
 }
 
 /// The switchover that is to end this epoch.
-pub(super) fn switchover_from(control: &ControlState, epoch: Epoch) -> Option<&Handover> {
+pub(crate) fn switchover_from(control: &ControlState, epoch: Epoch) -> Option<&Handover> {
     let handover = control.handover.as_ref()?;
     (handover.from == epoch && handover.kind == HandoverKind::Switchover).then_some(handover)
 }

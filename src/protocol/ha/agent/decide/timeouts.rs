@@ -10,8 +10,8 @@ use crate::control::{Command, ControlState, EndReason, Timing};
 use crate::ids::Moment;
 use crate::postgres::{Observation, Process, StartMode, StopMode};
 
-use super::{Agent, RunningOperation};
 use crate::ha::action::Operation;
+use crate::ha::agent::{Agent, RunningOperation};
 use crate::ha::core::Core;
 
 /// How long the elected primary may take to step down after its restart has taken too long.
@@ -51,7 +51,7 @@ fn limit_of(operation: &Operation, timing: &Timing) -> Duration {
 }
 
 /// Whether the elected primary's PostgreSQL has been down for longer than the cluster waits for it.
-pub(super) fn is_down_too_long(agent: &Agent, control: &ControlState, now: Moment) -> bool {
+pub(crate) fn is_down_too_long(agent: &Agent, control: &ControlState, now: Moment) -> bool {
     is_down_for(control.restart_limit(), agent, now)
 }
 
@@ -61,7 +61,7 @@ fn is_down_for(limit: Duration, agent: &Agent, now: Moment) -> bool {
 
 impl Core {
     /// Why an immediate stop must interrupt the operation in progress, if it must.
-    pub(super) fn why_interrupt(&self) -> Option<String> {
+    pub(crate) fn why_interrupt(&self) -> Option<String> {
         let running = self.agent.running.as_ref()?;
         let operation = &running.operation;
         let progress = self.agent.postgres.last().and_then(|seen| seen.progress);
@@ -130,14 +130,14 @@ impl Core {
 
     /// I5, I9: an elected primary that cannot observe its PostgreSQL does not know whether it
     /// writes or whether it is alive. It stops PostgreSQL, as if it were hung, and steps down.
-    pub(super) fn why_stop_unobservable(&self) -> Option<String> {
+    pub(crate) fn why_stop_unobservable(&self) -> Option<String> {
         let may_run = self.agent.running.is_none() && !self.is_postgres_down();
         let why = self.why_unobservable_primary().filter(|_| may_run)?;
         Some(format!("stopping PostgreSQL: {why}"))
     }
 
     /// The step down of an elected primary that cannot observe its PostgreSQL and has stopped it.
-    pub(super) fn step_down_unobservable(&self) -> Option<Command> {
+    pub(crate) fn step_down_unobservable(&self) -> Option<Command> {
         let why = EndReason::PostgresFailed(self.why_unobservable_primary()?);
         let down_ms = self.agent.down_ms(self.now);
         Some(Command::StepDown { epoch: self.control.elected.epoch, why, down_ms })
@@ -149,7 +149,7 @@ impl Core {
     ///
     /// It does ask while PostgreSQL is down, because with a lease it restarts it or steps down at
     /// once.
-    pub(super) fn wants_lease(&self) -> bool {
+    pub(crate) fn wants_lease(&self) -> bool {
         let is_down_too_long = is_down_too_long(&self.agent, &self.control, self.now);
         let is_stuck = is_down_too_long && !self.is_postgres_down();
         self.is_elected()
@@ -177,7 +177,7 @@ impl Core {
 
     /// Notes since when the elected primary's PostgreSQL has not been up, also while an operation
     /// is in progress that is meant to bring it back. A planned shutdown has a limit of its own.
-    pub(super) fn note_availability(&mut self) {
+    pub(crate) fn note_availability(&mut self) {
         let timing = &self.control.settings.timing;
         let epoch = self.control.elected.epoch;
         let has_lease = self.agent.lease.is_some_and(|l| l.covers(epoch, self.now, timing));

@@ -9,11 +9,11 @@ use crate::ids::{Epoch, Moment, NodeId, SystemId};
 use crate::postgres::{StartMode, StopMode};
 use crate::rules::Rules;
 
-use super::Agent;
 use crate::ha::action::Operation;
+use crate::ha::agent::Agent;
 
 /// Why PostgreSQL must be stopped now, if it must.
-pub(in crate::ha) fn must_fence(
+pub(crate) fn must_fence(
     agent: &Agent,
     me: NodeId,
     control: &ControlState,
@@ -62,7 +62,7 @@ pub(in crate::ha) fn must_fence(
 /// The control state names the cluster's database once a primary was promoted, or since the cluster
 /// was created from an existing database. A database that the cluster has created is its own in any
 /// case. If a failed first start left it behind, it may be replaced.
-pub(super) fn is_of_other_cluster(agent: &Agent, control: &ControlState) -> bool {
+pub(crate) fn is_of_other_cluster(agent: &Agent, control: &ControlState) -> bool {
     let Some(seen) = agent.postgres.last() else { return false };
     if seen.damage().is_some() {
         let known = seen.system_id.filter(|id| *id != SystemId::default());
@@ -74,7 +74,7 @@ pub(super) fn is_of_other_cluster(agent: &Agent, control: &ControlState) -> bool
 
 /// The epoch for which PostgreSQL accepts writes, or is about to. `None` if it does not, or is
 /// being stopped immediately.
-pub(super) fn writable_epoch(agent: &Agent, control: &ControlState) -> Option<Epoch> {
+pub(crate) fn writable_epoch(agent: &Agent, control: &ControlState) -> Option<Epoch> {
     if let Some(running) = &agent.running {
         match &running.operation {
             Operation::Promote(_) | Operation::Start(StartMode::Primary { .. }) => {

@@ -12,24 +12,24 @@ const REFUSAL_LIMIT: Duration = Duration::from_secs(5);
 
 /// Facts about the data directory that outlive an observation.
 #[derive(Debug, Default)]
-pub(super) struct DataDirectory {
+pub(crate) struct DataDirectory {
     /// The last known end of its WAL. A server that is down may not be able to tell it, but its WAL
     /// has not become shorter.
-    pub(super) last_flush_lsn: Option<Lsn>,
+    pub(crate) last_flush_lsn: Option<Lsn>,
     /// An immediate stop interrupted a planned one, so only crash recovery can tell where the WAL
     /// ends.
-    pub(super) shutdown_interrupted: bool,
+    pub(crate) shutdown_interrupted: bool,
     /// A rewind, a start or the stream has failed permanently: only a base backup helps.
-    pub(super) needs_base_backup: bool,
+    pub(crate) needs_base_backup: bool,
     /// Since when the upstream says that it cannot stream to this server.
     refused_since: Option<Moment>,
     /// What the upstream said, once it has said so for [`REFUSAL_LIMIT`]: only a base backup helps.
-    pub(super) refusal: Option<String>,
+    pub(crate) refusal: Option<String>,
 }
 
 impl DataDirectory {
     /// Takes what an observation says of the directory.
-    pub(super) fn update(&mut self, observation: &Observation, now: Moment) {
+    pub(crate) fn update(&mut self, observation: &Observation, now: Moment) {
         // An upstream that is silent or out of reach refuses nothing: the directory is as good as
         // before, however long that lasts.
         let refusal = observation.stream_refusal.as_ref();
@@ -45,13 +45,13 @@ impl DataDirectory {
     }
 
     /// There is another primary now: what the last one refused says nothing about it.
-    pub(super) fn forget_refusal(&mut self) {
+    pub(crate) fn forget_refusal(&mut self) {
         self.refusal = None;
         self.refused_since = None;
     }
 
     /// A base backup or a rewind has replaced the directory.
-    pub(super) fn note_replaced(&mut self) {
+    pub(crate) fn note_replaced(&mut self) {
         self.forget_refusal();
         self.last_flush_lsn = None;
     }

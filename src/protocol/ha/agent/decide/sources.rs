@@ -6,13 +6,13 @@ use crate::postgres::Upstream;
 
 use crate::ha::action::Operation;
 
-pub(super) fn upstream(control: &ControlState, node: NodeId, epoch: Epoch) -> Option<Upstream> {
+pub(crate) fn upstream(control: &ControlState, node: NodeId, epoch: Epoch) -> Option<Upstream> {
     Some(Upstream { node, address: control.members.get(&node)?.postgres.clone(), epoch })
 }
 
 /// A base backup of one of the other standbys, or of the primary. A copy is large, so the own zone
 /// comes first, even if that means the primary.
-pub(super) fn base_backup(control: &ControlState, me: NodeId, primary: Upstream) -> Operation {
+pub(crate) fn base_backup(control: &ControlState, me: NodeId, primary: Upstream) -> Operation {
     let is_near = |node: &NodeId| control.share_zone(me, *node);
     let has_copy = |node: &NodeId| {
         !control.joining.contains(node) && control.members[node].tags.delay_seconds == 0

@@ -18,10 +18,10 @@ use crate::ids::{Lsn, Moment, NodeId};
 use crate::postgres::{Process, StartMode, StopMode};
 
 use super::fencing::is_of_other_cluster;
-use super::instructions::ConfiguredUpstream;
 use super::reconcile::NextStep;
 use super::sources::{base_backup, upstream};
 use crate::ha::action::{Action, Operation};
+use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
 use crate::ha::core::Core;
 use crate::ha::event::{OperatorRequest, Standing};
 
@@ -50,7 +50,7 @@ const FAILURES_BEFORE_ADVICE: u32 = 3;
 
 /// How long this standby has waited, and what was tried since it last streamed.
 #[derive(Debug, Default)]
-pub(super) struct Waits {
+pub(crate) struct Waits {
     /// Since when every observation shows a WAL receiver of the present epoch.
     streams_since: Option<Moment>,
     /// Since when it should stream and gets no closer to that, or since the last restart.
@@ -62,18 +62,18 @@ pub(super) struct Waits {
     restarts: u32,
     copies: u32,
     /// Whether the last observation failed because a file is damaged.
-    pub(super) sees_damage: bool,
+    pub(crate) sees_damage: bool,
 }
 
 impl Waits {
     /// A base backup has replaced the data directory.
-    pub(super) fn note_copy(&mut self) {
+    pub(crate) fn note_copy(&mut self) {
         self.copies = self.copies.saturating_add(1);
         (self.stalled_since, self.has_reconnected) = (None, false);
     }
 
     /// Whether base backups have not helped, so that only an operator may ask for another one.
-    pub(super) fn has_copied_enough(&self) -> bool {
+    pub(crate) fn has_copied_enough(&self) -> bool {
         self.copies >= COPIES_MAX
     }
 
@@ -84,7 +84,7 @@ impl Waits {
 
 impl Core {
     /// Notes whether this standby streams, or gets closer to that.
-    pub(super) fn note_stall(&mut self) {
+    pub(crate) fn note_stall(&mut self) {
         let (now, epoch) = (self.now, self.control.elected.epoch);
         let seen = self.agent.postgres.trusted(now);
         // `reconcile` releases the replay, unless this member may be paused or delayed on purpose.
@@ -125,7 +125,7 @@ impl Core {
     }
 
     /// The next step of a running standby that has nothing else to do, and does not stream.
-    pub(super) fn step_if_stalled(&mut self, actions: &mut Vec<Action>) -> Option<NextStep> {
+    pub(crate) fn step_if_stalled(&mut self, actions: &mut Vec<Action>) -> Option<NextStep> {
         let stalled_for = self.stalled_for();
         let agent = &mut self.agent;
         agent.postgres.current().filter(|seen| seen.process == Process::Up)?;
@@ -150,7 +150,7 @@ impl Core {
 
     /// The next step of a member that is not the elected primary and cannot observe its PostgreSQL.
     /// Once that is stopped, the files alone are observed: they show damage, or allow a start.
-    pub(super) fn step_unobserved(&mut self, actions: &mut Vec<Action>) -> Option<NextStep> {
+    pub(crate) fn step_unobserved(&mut self, actions: &mut Vec<Action>) -> Option<NextStep> {
         let is_stopped = self.agent.postgres.is_stopped;
         let is_requested = |request| self.agent.operator_requests.contains(&request);
         if is_requested(OperatorRequest::Purge) {
@@ -203,7 +203,7 @@ impl Core {
     }
 
     /// Why this member cannot do what the control state requires, and what an operator can do.
-    pub(in crate::ha) fn agent_problem(&self) -> Option<String> {
+    pub(crate) fn agent_problem(&self) -> Option<String> {
         let (agent, me) = (&self.agent, self.me);
         if let Some(why) = agent.standing.problem() {
             return Some(why.into());
@@ -225,7 +225,7 @@ impl Core {
             .or_else(|| agent.rejected_parameters.as_ref().map(|(_, why)| why.clone()))
     }
 
-    pub(super) fn stalled_operation(&self) -> Option<String> {
+    pub(crate) fn stalled_operation(&self) -> Option<String> {
         let running = self.agent.running.as_ref()?;
         let last_progress = running.since.max(self.agent.postgres.progressed_at);
         let is_stalled = self.now.since(last_progress) > TELL_AFTER;
@@ -242,7 +242,7 @@ impl Core {
     }
 
     /// Whether an operator's request cannot wait for this operation, which may take hours.
-    pub(super) fn is_overruled(&self, operation: &Operation) -> bool {
+    pub(crate) fn is_overruled(&self, operation: &Operation) -> bool {
         let is_requested = |request| self.agent.operator_requests.contains(&request);
         let starts_standby = matches!(operation, Operation::Start(StartMode::Standby { .. }));
         let is_pointless = starts_standby || matches!(operation, Operation::Rewind(_));

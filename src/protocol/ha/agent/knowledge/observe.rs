@@ -6,9 +6,9 @@ use std::time::Duration;
 use crate::ids::{ActionId, Epoch, Moment};
 use crate::postgres::{Observation, Outcome, Process, Side};
 
-use super::Detached;
-use super::fencing::writable_epoch;
 use crate::ha::action::{Action, Operation};
+use crate::ha::agent::Detached;
+use crate::ha::agent::decide::fencing::writable_epoch;
 use crate::ha::coordinator::Coordinator;
 use crate::ha::core::{Core, RETRY_MIN};
 use crate::ha::timers::Timer;
@@ -18,7 +18,7 @@ const OBSERVATION_LIMIT: Duration = Duration::from_secs(2);
 
 impl Core {
     /// Requests an observation of PostgreSQL, unless one is in progress.
-    pub(in crate::ha) fn observe(&mut self, actions: &mut Vec<Action>) {
+    pub(crate) fn observe(&mut self, actions: &mut Vec<Action>) {
         let requested = self.agent.postgres.requested;
         if requested.is_some_and(|(_, at)| self.now.since(at) < OBSERVATION_LIMIT) {
             return;
@@ -31,7 +31,7 @@ impl Core {
         actions.push(Action::Observe { id });
     }
 
-    pub(in crate::ha) fn on_observed(
+    pub(crate) fn on_observed(
         &mut self,
         id: ActionId,
         outcome: Outcome<Box<Observation>>,
@@ -117,7 +117,7 @@ impl Core {
     /// After an epoch has ended: reports this member as detached once its PostgreSQL receives no
     /// WAL and cannot write. The observation that shows it was requested after the last operation,
     /// so the WAL position in the report does not change any more.
-    pub(in crate::ha) fn note_detached(&mut self, actions: &mut Vec<Action>) {
+    pub(crate) fn note_detached(&mut self, actions: &mut Vec<Action>) {
         let epoch = self.control.elected.epoch;
         let is_electing = self.control.has_no_primary() && epoch > Epoch::default();
         let is_reported = self.agent.detached.is_some_and(|detached| detached.position.is_some());

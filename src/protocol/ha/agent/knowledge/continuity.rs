@@ -15,7 +15,7 @@ const UNUSED_MAX: Duration = Duration::from_secs(1);
 
 /// What the node has seen of its PostgreSQL.
 #[derive(Debug, Default)]
-pub(super) struct Continuity {
+pub(crate) struct Continuity {
     proof: Proof,
     /// When a server last used the directory; `None` once that is too long ago.
     used_at: Option<Moment>,
@@ -38,7 +38,7 @@ enum Proof {
 
 impl Continuity {
     /// Takes an observation in.
-    pub(super) fn update(&mut self, seen: &Observation, now: Moment) {
+    pub(crate) fn update(&mut self, seen: &Observation, now: Moment) {
         let is_down = matches!(seen.process, Process::Down { .. });
         let is_primary = seen.side == Side::Primary;
         self.primary_at = match seen.process {
@@ -72,12 +72,12 @@ impl Continuity {
     }
 
     /// Whether the directory certainly has all WAL that this member ever wrote or confirmed.
-    pub(super) fn is_vouched_for(&self) -> bool {
+    pub(crate) fn is_vouched_for(&self) -> bool {
         matches!(self.proof, Proof::Complete(_))
     }
 
     /// Whether a primary that is down has shut down cleanly while this node watched it.
-    pub(super) fn may_resume(&self) -> bool {
+    pub(crate) fn may_resume(&self) -> bool {
         self.primary_at.is_some()
     }
 }

@@ -12,15 +12,15 @@ use crate::control::Timing;
 use crate::ids::{Moment, millis};
 use crate::postgres::{Check, CheckFailure, Process};
 
-use super::FAILOVER_POSTPONES;
 use crate::ha::action::{Action, Operation};
+use crate::ha::agent::FAILOVER_POSTPONES;
 use crate::ha::core::Core;
 use crate::ha::report::FailedCheck;
 
 /// How often and how long a member checks. A short `unresponsive_ms` shortens all three, so that
 /// several attempts fit into it.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::ha) struct CheckPace {
+pub(crate) struct CheckPace {
     /// The usual pause. Every login costs the server a new process.
     interval: Duration,
     /// The pause after a new refusal, and after every failure without a sign of life.
@@ -30,25 +30,25 @@ pub(in crate::ha) struct CheckPace {
 }
 
 impl CheckPace {
-    pub(in crate::ha) fn of(timing: &Timing) -> Self {
+    pub(crate) fn of(timing: &Timing) -> Self {
         let span = Duration::from_millis(timing.unresponsive_ms).min(Duration::from_secs(15));
         Self { interval: span / 3, retry: span / 15, limit: span / 4 }
     }
 
     /// A check that has had no sign of life for `silence` has been failing for at least this long.
-    pub(in crate::ha) fn failing_for(self, silence: Duration) -> Duration {
+    pub(crate) fn failing_for(self, silence: Duration) -> Duration {
         silence.saturating_sub(self.interval)
     }
 
     /// When a fault ends, every check that it has caused to fail succeeds within this time.
-    pub(in crate::ha) fn recovery(self) -> Duration {
+    pub(crate) fn recovery(self) -> Duration {
         self.limit + self.retry
     }
 }
 
 /// The state of each check.
 #[derive(Debug, Default)]
-pub(super) struct Checks(BTreeMap<Check, CheckState>);
+pub(crate) struct Checks(BTreeMap<Check, CheckState>);
 
 #[derive(Debug)]
 struct CheckState {
@@ -62,17 +62,17 @@ struct CheckState {
 
 impl Checks {
     /// PostgreSQL has stopped. The next server begins without the failures of this one.
-    pub(super) fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         self.0.clear();
     }
 
     /// Why the last check of the disks has failed, if it has.
-    pub(super) fn disk_failure(&self) -> Option<&CheckFailure> {
+    pub(crate) fn disk_failure(&self) -> Option<&CheckFailure> {
         self.0.get(&Check::Disk)?.failure.as_ref()
     }
 
     /// The checks whose last attempt has failed.
-    pub(super) fn failed(&self, now: Moment) -> Vec<FailedCheck> {
+    pub(crate) fn failed(&self, now: Moment) -> Vec<FailedCheck> {
         let failed = self.0.iter().filter_map(|(check, state)| {
             let (failure, silent_ms) = (state.failure.clone()?, millis(now.since(state.alive_at)));
             Some(FailedCheck { check: check.clone(), failure, silent_ms })
@@ -83,7 +83,7 @@ impl Checks {
 
 impl Core {
     /// Starts the checks that are due, and forgets those that are not needed any more.
-    pub(in crate::ha) fn start_checks(&mut self, actions: &mut Vec<Action>) {
+    pub(crate) fn start_checks(&mut self, actions: &mut Vec<Action>) {
         let wanted = self.wanted_checks();
         let (now, limit) = (self.now, CheckPace::of(&self.control.settings.timing).limit);
         let is_failover = !self.control.primary_is_promoted();
@@ -117,7 +117,7 @@ impl Core {
     /// A server that answers the node's old session and takes no new one is restarted: at once if
     /// a step of a failover has failed. A primary waits twice as long, because a failover is
     /// better.
-    pub(super) fn why_restart_without_logins(&self) -> Option<String> {
+    pub(crate) fn why_restart_without_logins(&self) -> Option<String> {
         let state = self.agent.checks.0.get(&Check::OwnLogin)?;
         let Some(CheckFailure::Dead(why)) = &state.failure else { return None };
         let unresponsive = Duration::from_millis(self.control.settings.timing.unresponsive_ms);
@@ -133,7 +133,7 @@ impl Core {
             .then(|| format!("stopping PostgreSQL: it takes no new sessions: {why}"))
     }
 
-    pub(in crate::ha) fn on_checked(
+    pub(crate) fn on_checked(
         &mut self,
         check: &Check,
         failure: Option<CheckFailure>,

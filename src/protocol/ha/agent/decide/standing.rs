@@ -13,7 +13,7 @@ use crate::ha::core::Core;
 use crate::ha::event::Standing;
 
 impl Core {
-    pub(in crate::ha) fn on_standing(&mut self, standing: Standing, actions: &mut Vec<Action>) {
+    pub(crate) fn on_standing(&mut self, standing: Standing, actions: &mut Vec<Action>) {
         if standing.problem() != self.agent.standing.problem() {
             let over = "this process counts as its member now";
             actions.push(Action::Log(standing.problem().unwrap_or(over).into()));
@@ -23,7 +23,7 @@ impl Core {
 
     /// What becomes of the next step if this process may not be the member. A server that streams
     /// already goes on, unless this is known to be a copy: the node may only have restarted.
-    pub(super) fn within_standing(&self, next: NextStep) -> NextStep {
+    pub(crate) fn within_standing(&self, next: NextStep) -> NextStep {
         let is_recalling = matches!(self.agent.standing, Standing::Recalling(_));
         let promotes = matches!(&next, NextStep::Run(operation) if operation.makes_primary());
         let creates = matches!(next, NextStep::Run(Operation::Initdb { .. }));

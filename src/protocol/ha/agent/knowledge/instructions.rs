@@ -8,20 +8,20 @@ use crate::ha::action::Operation;
 
 /// The instructions that are in force, or may still come into force.
 #[derive(Debug)]
-pub(super) struct Instructions {
+pub(crate) struct Instructions {
     /// The upstream that the configuration names.
-    pub(super) upstream: ConfiguredUpstream,
+    pub(crate) upstream: ConfiguredUpstream,
     /// The synchronous standbys that were set last. `None` while they are being set, and after an
     /// operation whose outcome is unknown: then standbys other than the observed ones may come into
     /// force.
-    pub(super) sync_standbys: Option<SyncStandbys>,
+    pub(crate) sync_standbys: Option<SyncStandbys>,
     /// PostgreSQL was told to become primary, and no observation has shown yet what came of it.
-    pub(super) promotion: Option<UnconfirmedPromotion>,
+    pub(crate) promotion: Option<UnconfirmedPromotion>,
 }
 
 /// The upstream that a standby's configuration names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ConfiguredUpstream {
+pub(crate) enum ConfiguredUpstream {
     /// It may be any: an earlier process of this node may have set it, or an operation that changes
     /// it is in progress or has ended with an unknown outcome.
     Unknown,
@@ -34,9 +34,9 @@ pub(super) enum ConfiguredUpstream {
 /// A promotion that no observation has confirmed yet. Until then this server counts as a primary,
 /// whatever the last observation shows (I5).
 #[derive(Clone, Copy, Debug)]
-pub(super) struct UnconfirmedPromotion {
+pub(crate) struct UnconfirmedPromotion {
     /// The epoch for which it was told to become primary.
-    pub(super) epoch: Epoch,
+    pub(crate) epoch: Epoch,
     /// The operation is in progress, or its outcome is unknown: the server may become primary after
     /// an observation that still shows a standby.
     may_still_happen: bool,
@@ -44,12 +44,12 @@ pub(super) struct UnconfirmedPromotion {
 
 impl Instructions {
     /// What is known when the node starts.
-    pub(super) fn unknown() -> Self {
+    pub(crate) fn unknown() -> Self {
         Self { upstream: ConfiguredUpstream::Unknown, sync_standbys: None, promotion: None }
     }
 
     /// An operation begins: until it succeeds, the old or the new instructions may be in force.
-    pub(super) fn begin(&mut self, operation: &Operation, epoch: Epoch) {
+    pub(crate) fn begin(&mut self, operation: &Operation, epoch: Epoch) {
         let sets_standbys = matches!(operation, Operation::SetSyncStandbys(_));
         if sets_standbys || operation.makes_primary() {
             self.sync_standbys = None;
@@ -63,14 +63,14 @@ impl Instructions {
     }
 
     /// An operation that makes a primary has ended.
-    pub(super) fn note_promotion_outcome(&mut self, outcome_unknown: bool) {
+    pub(crate) fn note_promotion_outcome(&mut self, outcome_unknown: bool) {
         if let Some(promotion) = &mut self.promotion {
             promotion.may_still_happen = outcome_unknown;
         }
     }
 
     /// An operation has succeeded.
-    pub(super) fn succeed(&mut self, operation: &Operation) {
+    pub(crate) fn succeed(&mut self, operation: &Operation) {
         match operation {
             Operation::Follow(upstream)
             | Operation::Start(StartMode::Standby { upstream: Some(upstream) }) => {
@@ -103,7 +103,7 @@ impl Instructions {
 
     /// Updates the instructions from an observation, while `operation` is in progress. The
     /// observation was requested after the last change.
-    pub(super) fn confirm(&mut self, observation: &Observation, operation: Option<&Operation>) {
+    pub(crate) fn confirm(&mut self, observation: &Observation, operation: Option<&Operation>) {
         let down = matches!(observation.process, Process::Down { .. });
         // The next start clears whatever upstream the configuration names. But an operation that
         // restarts the server may set the upstream afterwards.

@@ -15,7 +15,7 @@ use crate::ha::core::Core;
 
 /// How a data directory relates to the cluster's timeline history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Relation {
+pub(crate) enum Relation {
     /// It is part of the history, so it can follow the primary.
     CanFollow,
     /// It has WAL that is not part of the history.
@@ -33,7 +33,7 @@ pub(super) enum Relation {
 
 /// How a diverged data directory can follow the primary again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Repair {
+pub(crate) enum Repair {
     /// `pg_rewind` finds the point of divergence that [`compare`] has found.
     Rewind,
     /// `pg_rewind` would be misled: one number names two timelines, or a timeline starts before its
@@ -45,7 +45,7 @@ pub(super) enum Repair {
 /// Compares the `history` of a directory, whose WAL ends at `flush_lsn`, with the cluster's
 /// history.
 #[must_use]
-pub(super) fn compare(
+pub(crate) fn compare(
     history: &[TimelineOrigin],
     flush_lsn: Option<Lsn>,
     cluster: &[TimelineOrigin],
@@ -79,7 +79,7 @@ fn end_of_common(later: &[TimelineOrigin]) -> Option<Lsn> {
 impl Core {
     /// I7: announces which WAL is about to be moved aside. The node may crash during the operation,
     /// so it says this first.
-    pub(super) fn announce_replacement(&self, is_base_backup: bool, actions: &mut Vec<Action>) {
+    pub(crate) fn announce_replacement(&self, is_base_backup: bool, actions: &mut Vec<Action>) {
         let unknown = "PostgreSQL cannot be observed";
         let unknown = Observation::of_damaged_directory(SystemId::default(), unknown.into());
         let seen = self.agent.postgres.trusted(self.now).unwrap_or(&unknown);
