@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{ClusterId, Epoch, Lsn, NodeId, SystemId, Timeline, WalPosition};
 
 /// How long `observe` waits for the server. After that it reports [`Process::Hung`]. The limits of
-/// the other operations are in `ha::timeouts`, which ends them with a stop.
+/// the other operations are in `ha::agent::decide::remedies`, which ends them with a stop.
 pub const OBSERVE_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long `base_backup` and `rewind` wait for a source that sends nothing.
 pub const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -92,6 +92,12 @@ pub enum Process {
 }
 
 impl Process {
+    /// Whether there is no process.
+    #[must_use]
+    pub fn is_down(self) -> bool {
+        matches!(self, Self::Down { .. })
+    }
+
     /// What the server does instead of accepting connections; `None` if it is up.
     #[must_use]
     pub fn why_not_up(self) -> Option<&'static str> {
@@ -524,6 +530,6 @@ impl Observation {
     #[must_use]
     pub fn may_write(&self) -> bool {
         let writes = self.side == Side::Primary || self.promoting.is_some();
-        writes && !matches!(self.process, Process::Down { .. })
+        writes && !self.process.is_down()
     }
 }

@@ -189,7 +189,7 @@ rules! {
     /// A primary writes a checkpoint before a planned shutdown, while clients still write.
     checkpoint_before_shutdown: ShutDownWithoutCheckpoint,
     /// A switchover in async mode needs a clean shutdown of the old primary.
-    hand_over_only_after_clean_stop: HandOverUnclean,
+    switch_over_only_after_clean_stop: HandOverUnclean,
     /// A member whose configuration still names an upstream does not claim to be detached.
     clear_upstream_before_report: ReportWithUpstreamConfigured,
     /// A change of `synchronous_standby_names` counts once commits really wait for the standbys.

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use itertools::Itertools;
+
 use crate::control::Command;
 use crate::ids::{ActionId, ClusterId, Epoch, Lsn, Moment, NodeId};
 use crate::postgres::{Check, StartMode, StopMode, SyncStandbys, Upstream};
@@ -191,6 +193,16 @@ impl Operation {
         }
     }
 
+    /// Whether it may move WAL aside that only this member has.
+    pub(super) fn replaces_data(&self) -> bool {
+        matches!(self, Self::BaseBackup(_) | Self::Rewind(_))
+    }
+
+    /// Whether it gets data or WAL from another server.
+    pub(super) fn connects(&self) -> bool {
+        self.replaces_data() || (self.changes_upstream() && *self != Self::Detach)
+    }
+
     /// Whether it changes the upstream that PostgreSQL's configuration names.
     #[must_use]
     pub fn changes_upstream(&self) -> bool {
@@ -271,8 +283,7 @@ impl fmt::Display for Action {
             Self::Propose { id, command, .. } => write!(f, "{id} proposes: {command}"),
             Self::TransferLeadership { to } => write!(f, "raft: make {to} the leader"),
             Self::ChangeVoters { voters } => {
-                let voters: Vec<String> = voters.iter().map(ToString::to_string).collect();
-                write!(f, "raft: make {} the voters", voters.join(", "))
+                write!(f, "raft: make {} the voters", voters.iter().format(", "))
             }
             Self::Log(line) => f.write_str(line),
             Self::AnnounceDivergence(divergence) => divergence.fmt(f),

@@ -12,12 +12,12 @@ use crate::rules::Rules;
 
 use super::action::Operation;
 use super::agent::Agent;
+use super::context::Context;
 use super::coordinator::{Coordinator, Obstacle};
 use super::event::RaftView;
 use super::lease::Lease;
 use super::report::Report;
 use super::role::Role;
-use super::timers::Timers;
 
 /// The first wait after a failure.
 pub(super) const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -44,18 +44,12 @@ impl PendingProposal {
 /// One member's protocol. It takes events and asks for actions; it never waits and never fails.
 #[derive(Debug)]
 pub struct Core {
-    pub(super) me: NodeId,
-    pub(super) rules: Rules,
-    pub(super) now: Moment,
-    pub(super) control: Arc<ControlState>,
-    pub(super) raft: RaftView,
+    pub(super) cx: Context,
     pub(super) agent: Agent,
     /// Present while this member is the Raft leader and has applied every earlier entry.
     pub(super) coordinator: Option<Coordinator>,
     /// The term in which this member is the Raft leader, and since when.
     pub(super) leads_since: Option<(Term, Moment)>,
-    pub(super) timers: Timers,
-    pub(super) last_id: u64,
 }
 
 impl Core {
@@ -63,29 +57,23 @@ impl Core {
     #[must_use]
     pub fn new(me: NodeId, rules: Rules) -> Self {
         Self {
-            me,
-            rules,
-            now: Moment::default(),
-            control: Arc::new(ControlState::default()),
-            raft: RaftView::default(),
-            agent: Agent::new(),
+            cx: Context::new(me, rules),
+            agent: Agent::default(),
             coordinator: None,
             leads_since: None,
-            timers: Timers::default(),
-            last_id: 0,
         }
     }
 
     /// This member.
     #[must_use]
     pub fn me(&self) -> NodeId {
-        self.me
+        self.cx.me
     }
 
     /// When the next `Event::Wake` is due.
     #[must_use]
     pub fn next_wake(&self) -> Option<Moment> {
-        self.timers.next()
+        self.cx.timers.next()
     }
 
     /// The role of this member's PostgreSQL.
@@ -103,13 +91,13 @@ impl Core {
     /// The control state as this member has applied it.
     #[must_use]
     pub fn control(&self) -> &Arc<ControlState> {
-        &self.control
+        &self.cx.control
     }
 
     /// Raft as this member sees it.
     #[must_use]
     pub fn raft(&self) -> &RaftView {
-        &self.raft
+        &self.cx.raft
     }
 
     /// The last observation of PostgreSQL.
@@ -148,15 +136,15 @@ impl Core {
     /// primary can be elected, or a lost contact with the Raft quorum.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        self.agent_problem().or_else(|| self.obstacle()).or_else(|| self.lost_contact())
+        self.agent.problem(&self.cx).or_else(|| self.obstacle()).or_else(|| self.lost_contact())
     }
 
     fn lost_contact(&self) -> Option<String> {
-        if self.control.cluster.is_empty() {
+        if self.cx.control.cluster.is_empty() {
             return None;
         }
         let Some(coordinator) = &self.coordinator else {
-            let silence = self.now.since(self.agent.leader.unheard_since?);
+            let silence = self.cx.now.since(self.agent.leader.unheard_since?);
             return (silence >= NO_CONTACT_LIMIT).then(|| {
                 format!(
                     "no contact with a Raft leader for {} s: check the network and whether a \
@@ -165,10 +153,11 @@ impl Core {
                 )
             });
         };
-        let voters = &self.raft.voters;
-        let hears = |node| node == self.me || coordinator.recent_report(node, self.now).is_some();
+        let voters = &self.cx.raft.voters;
+        let hears =
+            |node| node == self.cx.me || coordinator.recent_report(node, self.cx.now).is_some();
         let heard = voters.iter().filter(|node| hears(**node)).count();
-        let leads_for = self.leads_since.map_or(Duration::ZERO, |(_, at)| self.now.since(at));
+        let leads_for = self.leads_since.map_or(Duration::ZERO, |(_, at)| self.cx.now.since(at));
         (heard * 2 <= voters.len() && leads_for >= NO_CONTACT_LIMIT).then(|| {
             format!(
                 "only {heard} of {} voters answer, this member included: without a majority no \
@@ -176,23 +165,5 @@ impl Core {
                 voters.len()
             )
         })
-    }
-
-    /// Whether this member is the elected primary.
-    pub(super) fn is_elected(&self) -> bool {
-        self.control.elected.primary == Some(self.me)
-    }
-
-    /// How often this member sends a heartbeat.
-    pub(super) fn heartbeat_interval(&self) -> Duration {
-        Duration::from_millis(self.control.settings.timing.heartbeat_ms)
-    }
-
-    pub(super) fn next_action_id(&mut self) -> ActionId {
-        ActionId::next_after(&mut self.last_id)
-    }
-
-    pub(super) fn last_action_id(&self) -> ActionId {
-        ActionId(self.last_id)
     }
 }

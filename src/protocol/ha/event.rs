@@ -61,6 +61,12 @@ pub enum Standing {
     Copy(String),
 }
 
+impl Default for Standing {
+    fn default() -> Self {
+        Self::Unproven(None)
+    }
+}
+
 impl Standing {
     /// What an operator should know.
     #[must_use]

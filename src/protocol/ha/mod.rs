@@ -74,6 +74,7 @@
 
 mod action;
 mod agent;
+mod context;
 mod coordinator;
 mod core;
 mod event;
@@ -86,6 +87,7 @@ mod tests;
 mod timers;
 
 pub use action::{Action, Divergence, Operation};
+pub use agent::{FenceReason, Overdue, StopReason};
 pub use coordinator::{Forecast, Forecaster, Obstacle, ZoneLoss};
 pub use core::Core;
 pub use event::{

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use crate::ids::Moment;
 
-/// Why the core wants to be woken.
+/// Why the core wants to be woken. Timers that are due together are handled in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
-    /// To observe PostgreSQL, report, and renew the lease.
-    Heartbeat,
     /// To fence PostgreSQL, because the lease is about to end.
     LeaseEnd,
+    /// To observe PostgreSQL, report, and renew the lease.
+    Heartbeat,
     /// To retry a failed operation, or to interrupt one that makes no progress.
     AgentReview,
     /// To decide for the cluster, although no event has arrived.
@@ -40,13 +40,9 @@ impl Timers {
         self.due.remove(&timer);
     }
 
-    /// Removes and returns one timer that is due. The end of a lease comes first.
+    /// Removes and returns one timer that is due.
     pub(super) fn pop_due(&mut self, now: Moment) -> Option<Timer> {
-        let lease = self.due.get(&Timer::LeaseEnd).filter(|at| **at <= now);
-        let timer = match lease {
-            Some(_) => Timer::LeaseEnd,
-            None => self.due.iter().find(|(_, at)| **at <= now).map(|(timer, _)| *timer)?,
-        };
+        let (&timer, _) = self.due.iter().find(|(_, at)| **at <= now)?;
         self.due.remove(&timer);
         Some(timer)
     }

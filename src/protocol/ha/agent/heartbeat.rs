@@ -6,55 +6,76 @@ use std::time::Duration;
 
 use crate::ids::{ActionId, Epoch, Moment};
 
+use super::Agent;
+use super::decide::remedies::Stance;
 use crate::ha::action::Action;
-use crate::ha::core::Core;
+use crate::ha::context::Context;
 use crate::ha::event::{Ask, HeartbeatReply};
 use crate::ha::lease::Lease;
 use crate::ha::timers::Timer;
 
-impl Core {
+impl Agent {
+    /// The regular round: reports, observes and checks.
+    pub(crate) fn on_heartbeat_due(&mut self, cx: &mut Context) {
+        let interval = cx.heartbeat_interval();
+        // A renewal moves the timer. Without one, the lease is requested again soon.
+        let next = if cx.is_elected() { cx.now + interval / 2 } else { cx.now.next_tick(interval) };
+        cx.timers.set(Timer::Heartbeat, next);
+        // A lease has to be renewed in any case. Other reports wait for the observation that they
+        // are about, but not for longer than one interval.
+        if cx.is_elected() || self.leader.awaits_observation {
+            self.send_heartbeat(cx);
+        }
+        self.leader.awaits_observation = !cx.is_elected();
+        self.observe(cx);
+        self.start_checks(cx);
+    }
+
     /// L1: notes the time before the message leaves, because the lease is counted from then. A
     /// member that relays the message only adds delay.
-    pub(in crate::ha) fn send_heartbeat(&mut self, actions: &mut Vec<Action>) {
-        self.agent.awaits_observation = false;
-        let unheard_since = *self.agent.leader.unheard_since.get_or_insert(self.now);
-        let target = self.agent.leader.next_target(self.me, &self.control, &self.raft);
-        let Some(to) = target else { return };
-        let ask = if self.wants_lease() {
-            Ask::Renewal(self.control.elected.epoch)
-        } else if self.agent.leader.asks_for_version {
+    pub(crate) fn send_heartbeat(&mut self, cx: &mut Context) {
+        self.leader.awaits_observation = false;
+        let unheard_since = *self.leader.unheard_since.get_or_insert(cx.now);
+        let Some(to) = self.leader.next_target(cx) else { return };
+        let ask = if self.wants_lease(cx) {
+            Ask::Renewal(cx.epoch())
+        } else if self.leader.asks_for_version {
             Ask::IsCurrent
         } else {
             Ask::Nothing
         };
-        let mut report = Box::new(self.agent.report(self.me, &self.control, self.now));
-        report.problem = self.agent_problem();
+        let report = Box::new(self.report(cx));
         let heartbeat = |to, promise| {
             let report = report.clone();
-            Action::SendHeartbeat { to, promise, sent: self.now, report, ask }
+            Action::SendHeartbeat { to, promise, sent: cx.now, report, ask }
         };
-        actions.push(heartbeat(to, false));
-        let is_unheard = self.now.since(unheard_since) >= self.heartbeat_interval() / 2;
+        cx.actions.push(heartbeat(to, false));
+        let is_unheard = cx.now.since(unheard_since) >= cx.heartbeat_interval() / 2;
         if is_unheard && matches!(ask, Ask::Renewal(_)) {
-            actions.extend(self.raft.voters.iter().map(|voter| heartbeat(*voter, true)));
+            cx.actions.extend(cx.raft.voters.iter().map(|voter| heartbeat(*voter, true)));
         }
     }
 
-    pub(in crate::ha) fn on_heartbeat_reply(
+    /// While this member has the lease, nobody else can serve.
+    fn wants_lease(&self, cx: &Context) -> bool {
+        cx.is_elected() && self.symptom_for(Stance::GiveUpLease, cx).is_none()
+    }
+
+    pub(crate) fn on_heartbeat_reply(
         &mut self,
         sent: Moment,
         reply: Option<HeartbeatReply>,
-        actions: &mut Vec<Action>,
+        cx: &mut Context,
     ) {
-        let needs_renewal = self.is_elected();
-        let interval = self.heartbeat_interval();
-        let leader = &mut self.agent.leader;
+        let needs_renewal = cx.is_elected();
+        let interval = cx.heartbeat_interval();
+        let leader = &mut self.leader;
         let Some(reply) = reply else {
             leader.unanswered = leader.unanswered.saturating_add(1);
             return;
         };
         if needs_renewal && reply.down_ms > 0 {
-            self.agent.told_down = Some((self.now, Duration::from_millis(reply.down_ms)));
+            self.primary.told_down = Some((cx.now, Duration::from_millis(reply.down_ms)));
         }
         if reply.heard {
             leader.unheard_since = None;
@@ -74,47 +95,49 @@ impl Core {
         });
         let renewed = reply.renewed.map(|it| (it, sent, Duration::from_millis(reply.lease_ms)));
         let Some((epoch, sent, duration)) = renewed.or(promised) else {
-            if self.wants_lease() {
+            if self.wants_lease(cx) {
                 // A new Raft leader may not be ready yet.
-                self.timers.set_no_later(Timer::Heartbeat, self.now + interval / 4);
+                cx.timers.set_no_later(Timer::Heartbeat, cx.now + interval / 4);
             }
             return;
         };
-        self.timers.set(Timer::Heartbeat, sent.next_tick(interval).max(self.now + interval / 4));
-        let lease = Lease::granted(epoch, sent, self.now, duration, self.rules);
-        if self.now < lease.fence_at(&self.control.settings.timing) {
-            self.arm_guard(lease, actions);
+        cx.timers.set(Timer::Heartbeat, sent.next_tick(interval).max(cx.now + interval / 4));
+        let lease = Lease::granted(epoch, sent, cx.now, duration, cx.rules);
+        if cx.now < lease.fence_at(cx.timing()) {
+            arm_guard(lease, cx);
         }
     }
 
     /// PostgreSQL has just become writable: the commit fence gets the lease at once, so that the
     /// first commit need not wait for the next renewal.
-    pub(super) fn rearm_guard(&mut self, epoch: Epoch, actions: &mut Vec<Action>) {
-        if let Some(lease) = self.agent.lease.filter(|lease| lease.epoch == epoch) {
-            self.arm_guard(lease, actions);
+    pub(super) fn rearm_guard(&self, epoch: Epoch, cx: &mut Context) {
+        if let Some(lease) = self.lease.filter(|lease| lease.epoch == epoch) {
+            arm_guard(lease, cx);
         }
     }
 
-    fn arm_guard(&mut self, lease: Lease, actions: &mut Vec<Action>) {
-        let deadline = lease.guard_at(&self.control.settings.timing);
-        let id = self.next_action_id();
-        actions.push(Action::ArmGuard { id, lease, deadline });
-    }
-
-    pub(in crate::ha) fn on_guard_armed(&mut self, id: ActionId, lease: Lease, ok: bool) {
-        if ok && id > self.agent.disarmed_at {
-            self.take_lease(lease);
+    pub(crate) fn on_guard_armed(
+        &mut self,
+        id: ActionId,
+        lease: Lease,
+        ok: bool,
+        cx: &mut Context,
+    ) {
+        if ok && id > self.disarmed_at {
+            self.take_lease(lease, cx);
         }
     }
 
     /// The lease is in force, unless a later one is.
-    pub(in crate::ha) fn take_lease(&mut self, lease: Lease) {
-        let is_later = self.agent.lease.is_none_or(|old| {
-            lease.epoch > old.epoch || (lease.epoch == old.epoch && lease.until > old.until)
-        });
-        if is_later {
-            self.agent.lease = Some(lease);
-            self.timers.set(Timer::LeaseEnd, lease.fence_at(&self.control.settings.timing));
+    pub(crate) fn take_lease(&mut self, lease: Lease, cx: &mut Context) {
+        if self.lease.is_none_or(|old| (lease.epoch, lease.until) > (old.epoch, old.until)) {
+            self.lease = Some(lease);
+            cx.timers.set(Timer::LeaseEnd, lease.fence_at(cx.timing()));
         }
     }
+}
+
+fn arm_guard(lease: Lease, cx: &mut Context) {
+    let (id, deadline) = (cx.next_action_id(), lease.guard_at(cx.timing()));
+    cx.actions.push(Action::ArmGuard { id, lease, deadline });
 }

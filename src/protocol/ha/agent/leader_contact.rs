@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use crate::control::ControlState;
 use crate::ids::{Moment, NodeId, WalPosition};
 
-use crate::ha::event::RaftView;
+use crate::ha::context::Context;
 use crate::ha::lease::ReceivedPromises;
 
 /// After this many heartbeats in a row without an answer, the next ones go through other members.
@@ -20,9 +19,11 @@ pub(in crate::ha) struct LeaderContact {
     /// Since when no leader has received a report of this member.
     pub(in crate::ha) unheard_since: Option<Moment>,
     /// Heartbeats in a row that were not answered, or not with the lease that was asked for.
-    pub(in crate::ha) unanswered: u32,
+    pub(super) unanswered: u32,
+    /// The next heartbeat is sent after the observation in progress.
+    pub(super) awaits_observation: bool,
     /// The voters' promises of this member's lease.
-    pub(in crate::ha) promises: ReceivedPromises,
+    pub(super) promises: ReceivedPromises,
     /// The newest end of the primary's WAL that the primary has sent to this member, although it is
     /// not the leader.
     pub(in crate::ha) primary_position: Option<WalPosition>,
@@ -30,22 +31,17 @@ pub(in crate::ha) struct LeaderContact {
     relay_turn: usize,
     /// The version of the control state that was last confirmed to be current, and when that was
     /// asked.
-    pub(in crate::ha) confirmed_version: Option<(u64, Moment)>,
+    pub(super) confirmed_version: Option<(u64, Moment)>,
     /// This member is about to replace its data directory and first asks whether the control state
     /// that demands it is current.
-    pub(in crate::ha) asks_for_version: bool,
+    pub(super) asks_for_version: bool,
 }
 
 impl LeaderContact {
     /// To whom the next heartbeat goes: the leader; or, if the leader does not answer, the other
     /// members in turn, because one of them may reach it.
-    pub(in crate::ha) fn next_target(
-        &mut self,
-        me: NodeId,
-        control: &ControlState,
-        raft: &RaftView,
-    ) -> Option<NodeId> {
-        let leader = raft.leader;
+    pub(super) fn next_target(&mut self, cx: &Context) -> Option<NodeId> {
+        let (me, control, leader) = (cx.me, &cx.control, cx.raft.leader);
         if leader == Some(me) || (leader.is_some() && self.unanswered < RELAY_AFTER) {
             return leader;
         }
@@ -56,9 +52,9 @@ impl LeaderContact {
     }
 
     /// Whether the control state that this member has applied was current a moment ago.
-    pub(super) fn is_current(&self, control: &ControlState, now: Moment) -> bool {
+    pub(super) fn is_current(&self, cx: &Context) -> bool {
         self.confirmed_version.is_some_and(|(version, asked)| {
-            version <= control.version && now.since(asked) < CURRENT_FOR
+            version <= cx.control.version && cx.now.since(asked) < CURRENT_FOR
         })
     }
 }

@@ -3,46 +3,56 @@
 //! A request is only accepted or refused here. `reconcile` carries it out later, because fencing,
 //! elections and promotions come first.
 
-use crate::postgres::{Observation, Process};
-
-use super::decide::fencing::is_of_other_cluster;
+use super::Agent;
+use super::decide::remedies::Stance;
+use super::decide::symptoms::Symptom;
 use crate::ha::action::Operation;
-use crate::ha::core::Core;
+use crate::ha::context::Context;
 use crate::ha::event::OperatorRequest;
 
-impl Core {
+impl Agent {
     /// Returns what will be done, or why the request is refused.
-    pub(in crate::ha) fn accept_request(
+    pub(crate) fn accept_request(
         &mut self,
         request: OperatorRequest,
+        cx: &Context,
     ) -> Result<String, String> {
-        let answer = self.check_request(request)?;
-        self.agent.retry.at = self.now;
+        let answer = self.check_request(request, cx)?;
+        self.retry.at = cx.now;
         // A server that is down is started in any case, and must not be stopped again afterwards.
-        if request != OperatorRequest::Restart || !self.has_nothing_to_restart() {
-            self.agent.operator_requests.insert(request);
+        if request != OperatorRequest::Restart || !self.has_nothing_to_restart(cx) {
+            self.operator_requests.insert(request);
         }
         // A base backup that hangs begins again. One that makes progress is what was asked for.
-        if request == OperatorRequest::Reinitialise && self.stalled_operation().is_some() {
-            self.agent.operator_requests.insert(OperatorRequest::Restart);
+        let hangs = self.symptom_for(Stance::TellOperator, cx) == Some(Symptom::NoProgress);
+        if request == OperatorRequest::Reinitialise && hangs {
+            self.operator_requests.insert(OperatorRequest::Restart);
         }
         Ok(answer)
     }
 
-    fn has_nothing_to_restart(&self) -> bool {
-        let postgres = &self.agent.postgres;
-        let is_down = |seen: &Observation| matches!(seen.process, Process::Down { .. });
-        let is_down = postgres.is_stopped || postgres.trusted(self.now).is_some_and(is_down);
-        is_down && !matches!(self.agent.operation(), Some(Operation::Start(_)))
+    pub(super) fn is_requested(&self, request: OperatorRequest) -> bool {
+        self.operator_requests.contains(&request)
     }
 
-    fn check_request(&self, request: OperatorRequest) -> Result<String, String> {
-        let me = self.me;
-        if !self.control.keeps_data(me) {
+    /// Whether an operator has requested a base backup, and there is a primary to take it from.
+    pub(super) fn is_reinitialise_due(&self, cx: &Context) -> bool {
+        self.is_requested(OperatorRequest::Reinitialise) && cx.should_stream()
+    }
+
+    fn has_nothing_to_restart(&self, cx: &Context) -> bool {
+        let is_down = self.postgres.is_stopped
+            || self.postgres.trusted(cx.now).is_some_and(|seen| seen.process.is_down());
+        is_down && !matches!(self.operation(), Some(Operation::Start(_)))
+    }
+
+    fn check_request(&self, request: OperatorRequest, cx: &Context) -> Result<String, String> {
+        let me = cx.me;
+        if !cx.control.keeps_data(me) {
             return Err(format!("{me} is a witness and has no PostgreSQL"));
         }
-        let primary = self.control.elected.primary;
-        let aside = self.agent.postgres.last().map_or(0, |seen| seen.details.moved_aside_bytes);
+        let primary = cx.control.elected.primary;
+        let aside = self.postgres.last().map_or(0, |seen| seen.details.moved_aside_bytes);
         match request {
             OperatorRequest::Purge if aside == 0 => {
                 Err(format!("{me} has no data directory or WAL that was moved aside"))
@@ -50,11 +60,11 @@ impl Core {
             OperatorRequest::Purge => {
                 Ok(format!("{me} deletes what was moved aside ({} MB)", aside.div_ceil(1 << 20)))
             }
-            _ if is_of_other_cluster(&self.agent, &self.control) => Err(format!(
+            _ if self.is_of_other_cluster(cx) => Err(format!(
                 "the data directory of {me} belongs to another cluster, so the node does not touch \
                  it; move it away"
             )),
-            OperatorRequest::Restart if self.has_nothing_to_restart() => {
+            OperatorRequest::Restart if self.has_nothing_to_restart(cx) => {
                 Ok(format!("PostgreSQL on {me} is not running; {me} starts it as soon as it can"))
             }
             OperatorRequest::Restart => Ok(format!("{me} restarts its PostgreSQL")),

@@ -299,7 +299,7 @@ fn a_directory_that_lacks_wal_starts_only_with_a_primary_as_upstream() {
     let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
     bench.sees(10, lacking.clone());
     assert_eq!(bench.operations(), []);
-    let report = bench.core.agent.report(NodeId(2), bench.core.control(), at(10));
+    let report = bench.report();
     assert_eq!((report.detached, report.position), (Some(Epoch(1)), None), "nobody has to wait");
     bench.sees(300, Observation { process: Process::Starting, ..lacking });
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
@@ -412,7 +412,7 @@ fn a_stopped_primary_does_not_say_which_wal_clients_wait_for() {
     down.flush_lsn = Some(Lsn(9_000));
     down.accepts_clients = false;
     bench.sees(120, down);
-    assert_eq!(bench.core.agent.recovered_wal_end, None);
+    assert_eq!(bench.core.agent.primary.recovered_wal_end, None);
 }
 
 /// I3: an operation with an unknown outcome may still change the synchronous standbys.

@@ -571,12 +571,7 @@ fn a_leader_without_a_majority_says_so() {
         ..RaftView::default()
     };
     bench.step(1_000, Event::Raft(view)).step(1_000, Event::LeadershipReady { term: Term(2) });
-    let of_second = Bench::new(2, with_primary(3, Mode::Async)).core.agent.report(
-        NodeId(2),
-        bench.core.control(),
-        at(4_900),
-    );
-    let report = Box::new(of_second);
+    let report = Box::new(Bench::new(2, with_primary(3, Mode::Async)).report());
     let request = RequestId(1);
     bench.step(4_900, Event::Heartbeat { request, report, ask: Ask::Nothing });
     bench.sees(5_000, streaming_from(1, 1, 100));

@@ -278,6 +278,11 @@ impl Bench {
         commands
     }
 
+    /// What the member would report now.
+    pub(super) fn report(&self) -> Report {
+        self.core.agent.report(&self.core.cx)
+    }
+
     pub(super) fn reports(&self) -> Vec<Report> {
         let reports = self.actions.iter().filter_map(|action| match action {
             Action::SendHeartbeat { report, .. } => Some((**report).clone()),

@@ -91,24 +91,19 @@ fn reinit_interrupts_a_base_backup_only_if_that_hangs() {
 
 #[test]
 fn a_member_that_cannot_be_observed_or_is_damaged_reports_no_position() {
-    let report =
-        |bench: &Bench, ms| bench.core.agent.report(NodeId(2), bench.core.control(), at(ms));
     let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
     bench.sees(10, standby(100));
     finish(&mut bench, 12);
     bench.sees(20, standby(100));
-    assert_eq!(report(&bench, 20).position, Some(position(1, 100)));
+    assert_eq!(bench.report().position, Some(position(1, 100)));
     fail_observations(&mut bench, 200..1_600);
-    assert_eq!((report(&bench, 1_600).position, report(&bench, 1_600).detached), (None, None));
+    assert_eq!((bench.report().position, bench.report().detached), (None, None));
 
     let down = Observation { process: Process::Down { clean: true }, ..standby(100) };
     for seen in [damaged(), Observation { history: vec![origin(1, 0, 0)], ..down }] {
         let mut bench = Bench::new(2, epoch_ended(3, Mode::Async));
         bench.sees(10, seen);
-        assert_eq!(
-            (report(&bench, 10).position, report(&bench, 10).detached),
-            (None, Some(Epoch(1)))
-        );
+        assert_eq!((bench.report().position, bench.report().detached), (None, Some(Epoch(1))));
         assert_eq!(bench.operations(), []);
     }
 }
@@ -169,7 +164,7 @@ fn a_standby_that_replays_its_backlog_is_left_alone() {
     for ms in (200..100_000).step_by(200) {
         bench.sees(ms, standby(ms));
     }
-    assert_eq!((bench.operations(), bench.core.agent_problem()), (vec![], None));
+    assert_eq!((bench.operations(), bench.report().problem), (vec![], None));
 }
 
 #[test]

@@ -11,11 +11,12 @@ use crate::ids::{Lsn, SystemId};
 use crate::postgres::{Observation, TimelineOrigin};
 
 use crate::ha::action::{Action, Divergence};
-use crate::ha::core::Core;
+use crate::ha::agent::Agent;
+use crate::ha::context::Context;
 
 /// How a data directory relates to the cluster's timeline history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Relation {
+pub(super) enum Relation {
     /// It is part of the history, so it can follow the primary.
     CanFollow,
     /// It has WAL that is not part of the history.
@@ -33,7 +34,7 @@ pub(crate) enum Relation {
 
 /// How a diverged data directory can follow the primary again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Repair {
+pub(super) enum Repair {
     /// `pg_rewind` finds the point of divergence that [`compare`] has found.
     Rewind,
     /// `pg_rewind` would be misled: one number names two timelines, or a timeline starts before its
@@ -45,7 +46,7 @@ pub(crate) enum Repair {
 /// Compares the `history` of a directory, whose WAL ends at `flush_lsn`, with the cluster's
 /// history.
 #[must_use]
-pub(crate) fn compare(
+pub(super) fn compare(
     history: &[TimelineOrigin],
     flush_lsn: Option<Lsn>,
     cluster: &[TimelineOrigin],
@@ -76,31 +77,31 @@ fn end_of_common(later: &[TimelineOrigin]) -> Option<Lsn> {
     later.iter().map(|origin| origin.start_lsn).min()
 }
 
-impl Core {
+impl Agent {
     /// I7: announces which WAL is about to be moved aside. The node may crash during the operation,
     /// so it says this first.
-    pub(crate) fn announce_replacement(&self, is_base_backup: bool, actions: &mut Vec<Action>) {
+    pub(crate) fn announce_replacement(&self, is_base_backup: bool, cx: &mut Context) {
         let unknown = "PostgreSQL cannot be observed";
         let unknown = Observation::of_damaged_directory(SystemId::default(), unknown.into());
-        let seen = self.agent.postgres.trusted(self.now).unwrap_or(&unknown);
+        let seen = self.postgres.trusted(cx.now).unwrap_or(&unknown);
         if let Some(why) = seen.damage() {
             let next = "taking a base backup; the old data directory is moved aside";
-            actions.push(Action::Log(format!("{why}: {next}")));
+            cx.log(format!("{why}: {next}"));
         }
         if let Some(newest) = seen.history.last().filter(|_| is_base_backup) {
-            let refusal = self.agent.directory.refusal.as_ref();
+            let refusal = self.directory.refusal.as_ref();
             let why = refusal.map(|refusal| format!(" because the primary says: {refusal}"));
-            actions.push(Action::Log(format!(
+            cx.log(format!(
                 "taking a base backup{}; the old data directory, on timeline {} of epoch {}, is \
                  moved aside",
                 why.unwrap_or_default(),
                 newest.timeline.0,
                 newest.epoch.0
-            )));
+            ));
         }
-        if self.rules.announce_diverged_wal() {
-            let divergence = divergence(seen, &self.control);
-            actions.extend(divergence.map(Action::AnnounceDivergence));
+        if cx.rules.announce_diverged_wal() {
+            let divergence = divergence(seen, &cx.control);
+            cx.actions.extend(divergence.map(Action::AnnounceDivergence));
         }
     }
 }

@@ -4,57 +4,39 @@
 //! I2: a host that was restored may find itself elected and not yet promoted, although it has been
 //! the primary of that epoch since. So it becomes no primary before it knows what the others know.
 
-use crate::postgres::{Process, Side, StartMode, StopMode};
+use crate::postgres::Side;
 
-use super::fencing::is_of_other_cluster;
-use super::reconcile::NextStep;
-use crate::ha::action::{Action, Operation};
-use crate::ha::core::Core;
+use crate::ha::action::Operation;
+use crate::ha::agent::Agent;
+use crate::ha::context::Context;
 use crate::ha::event::Standing;
 
-impl Core {
-    pub(crate) fn on_standing(&mut self, standing: Standing, actions: &mut Vec<Action>) {
-        if standing.problem() != self.agent.standing.problem() {
-            let over = "this process counts as its member now";
-            actions.push(Action::Log(standing.problem().unwrap_or(over).into()));
+impl Agent {
+    pub(crate) fn on_standing(&mut self, standing: Standing, cx: &mut Context) {
+        if standing.problem() != self.standing.problem() {
+            cx.log(standing.problem().unwrap_or("this process counts as its member now"));
         }
-        self.agent.standing = standing;
+        self.standing = standing;
     }
 
-    /// What becomes of the next step if this process may not be the member. A server that streams
-    /// already goes on, unless this is known to be a copy: the node may only have restarted.
-    pub(crate) fn within_standing(&self, next: NextStep) -> NextStep {
-        let is_recalling = matches!(self.agent.standing, Standing::Recalling(_));
-        let promotes = matches!(&next, NextStep::Run(operation) if operation.makes_primary());
-        let creates = matches!(next, NextStep::Run(Operation::Initdb { .. }));
-        if is_recalling && (promotes || creates) && self.rules.promote_only_after_recall() {
-            return NextStep::Nothing;
+    /// Whether this process is certain enough to be the member to run the operation.
+    pub(super) fn standing_allows(&self, operation: &Operation, cx: &Context) -> bool {
+        if operation.makes_primary() || matches!(operation, Operation::Initdb(_)) {
+            let is_recalling = matches!(self.standing, Standing::Recalling(_));
+            return !is_recalling || !cx.rules.promote_only_after_recall();
         }
-        if self.agent.standing == Standing::Member || !self.rules.stream_only_as_member() {
-            return next;
-        }
-        let is_copy = matches!(self.agent.standing, Standing::Copy(_));
-        let receiving =
-            self.agent.postgres.current().filter(|seen| {
-                seen.side == Side::Standby && self.agent.may_receive(seen, self.rules)
-            });
-        if let Some(seen) = receiving
-            && is_copy
-            && !is_of_other_cluster(&self.agent, &self.control)
-        {
-            let is_up = seen.process == Process::Up;
-            let stop = Operation::Stop(StopMode::Immediate);
-            return NextStep::Run(if is_up { Operation::Detach } else { stop });
-        }
-        let connects = matches!(
-            next,
-            NextStep::Run(
-                Operation::Follow(_)
-                    | Operation::BaseBackup(_)
-                    | Operation::Rewind(_)
-                    | Operation::Start(StartMode::Standby { upstream: Some(_) })
-            )
-        );
-        if connects { NextStep::Nothing } else { next }
+        let is_member = self.standing == Standing::Member || !cx.rules.stream_only_as_member();
+        is_member || !operation.connects()
+    }
+
+    /// Whether this is known to be a copy, and its standby may receive WAL. In any other standing,
+    /// a server that streams already goes on: the node may only have restarted.
+    pub(super) fn receives_as_copy(&self, cx: &Context) -> bool {
+        let Some(seen) = self.postgres.current() else { return false };
+        matches!(self.standing, Standing::Copy(_))
+            && seen.side == Side::Standby
+            && self.may_receive(seen, cx)
+            && !self.is_of_other_cluster(cx)
+            && cx.rules.stream_only_as_member()
     }
 }

@@ -12,9 +12,9 @@ use crate::control::Timing;
 use crate::ids::{Moment, millis};
 use crate::postgres::{Check, CheckFailure, Process};
 
-use crate::ha::action::{Action, Operation};
-use crate::ha::agent::FAILOVER_POSTPONES;
-use crate::ha::core::Core;
+use crate::ha::action::Action;
+use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
+use crate::ha::context::Context;
 use crate::ha::report::FailedCheck;
 
 /// How often and how long a member checks. A short `unresponsive_ms` shortens all three, so that
@@ -71,6 +71,13 @@ impl Checks {
         self.0.get(&Check::Disk)?.failure.as_ref()
     }
 
+    /// Since when this host's server has given no sign of life to a login, and the last error.
+    pub(crate) fn dead_login(&self) -> Option<(Moment, &str)> {
+        let state = self.0.get(&Check::OwnLogin)?;
+        let Some(CheckFailure::Dead(why)) = &state.failure else { return None };
+        Some((state.alive_at, why))
+    }
+
     /// The checks whose last attempt has failed.
     pub(crate) fn failed(&self, now: Moment) -> Vec<FailedCheck> {
         let failed = self.0.iter().filter_map(|(check, state)| {
@@ -81,78 +88,59 @@ impl Checks {
     }
 }
 
-impl Core {
+impl Agent {
     /// Starts the checks that are due, and forgets those that are not needed any more.
-    pub(crate) fn start_checks(&mut self, actions: &mut Vec<Action>) {
-        let wanted = self.wanted_checks();
-        let (now, limit) = (self.now, CheckPace::of(&self.control.settings.timing).limit);
-        let is_failover = !self.control.primary_is_promoted();
+    pub(crate) fn start_checks(&mut self, cx: &mut Context) {
+        let wanted = self.wanted_checks(cx);
+        let (now, limit) = (cx.now, CheckPace::of(cx.timing()).limit);
+        let is_failover = !cx.control.primary_is_promoted();
         let postponed = if is_failover { FAILOVER_POSTPONES } else { Duration::ZERO };
-        let checks = &mut self.agent.checks.0;
+        let checks = &mut self.checks.0;
         checks.retain(|check, _| wanted.contains(check));
         for check in wanted {
             let first = CheckState { due: Some(now), alive_at: now, failure: None };
             let state = checks.entry(check.clone()).or_insert(first);
             if state.due.take_if(|due| *due + postponed <= now).is_some() {
-                actions.push(Action::Check { check, limit });
+                cx.actions.push(Action::Check { check, limit });
             }
         }
     }
 
-    fn wanted_checks(&self) -> Vec<Check> {
-        let is_up = self.agent.postgres.last().is_some_and(|seen| {
-            seen.process == Process::Up && seen.system_id == self.control.system_id
+    fn wanted_checks(&self, cx: &Context) -> Vec<Check> {
+        let is_up = self.postgres.last().is_some_and(|seen| {
+            seen.process == Process::Up && seen.system_id == cx.control.system_id
         });
         if !is_up {
             return Vec::new();
         }
         // A failover needs no login to or from a member without a vote.
-        let matters = |node| self.control.keeps_data(node) && !self.control.has_no_vote(node);
-        let members = self.control.members.iter().filter(|_| matters(self.me));
-        let others = members.filter(|(node, _)| **node != self.me && matters(**node));
+        let matters = |node| cx.control.keeps_data(node) && !cx.control.has_no_vote(node);
+        let members = cx.control.members.iter().filter(|_| matters(cx.me));
+        let others = members.filter(|(node, _)| **node != cx.me && matters(**node));
         let logins = others.map(|(node, member)| Check::Login(*node, member.postgres.clone()));
         [Check::Disk, Check::OwnLogin].into_iter().chain(logins).collect()
-    }
-
-    /// A server that answers the node's old session and takes no new one is restarted: at once if
-    /// a step of a failover has failed. A primary waits twice as long, because a failover is
-    /// better.
-    pub(crate) fn why_restart_without_logins(&self) -> Option<String> {
-        let state = self.agent.checks.0.get(&Check::OwnLogin)?;
-        let Some(CheckFailure::Dead(why)) = &state.failure else { return None };
-        let unresponsive = Duration::from_millis(self.control.settings.timing.unresponsive_ms);
-        let blocks_failover = !self.control.primary_is_promoted() && self.agent.retry.failures > 0;
-        let limit = match (blocks_failover, self.is_elected()) {
-            (true, _) => Duration::ZERO,
-            (false, true) => unresponsive * 2,
-            (false, false) => unresponsive,
-        };
-        let is_up = self.agent.postgres.last().is_some_and(|seen| seen.process == Process::Up);
-        let is_stopping = matches!(self.agent.operation(), Some(Operation::Stop(_)));
-        (is_up && !is_stopping && self.now.since(state.alive_at) >= limit)
-            .then(|| format!("stopping PostgreSQL: it takes no new sessions: {why}"))
     }
 
     pub(crate) fn on_checked(
         &mut self,
         check: &Check,
         failure: Option<CheckFailure>,
-        actions: &mut Vec<Action>,
+        cx: &mut Context,
     ) {
-        let Some(state) = self.agent.checks.0.get_mut(check) else { return };
-        let pace = CheckPace::of(&self.control.settings.timing);
+        let Some(state) = self.checks.0.get_mut(check) else { return };
+        let pace = CheckPace::of(cx.timing());
         let is_dead = matches!(failure, Some(CheckFailure::Dead(_)));
         let was_refused = matches!(state.failure, Some(CheckFailure::Refused(_)));
         if !is_dead {
-            state.alive_at = self.now;
+            state.alive_at = cx.now;
         }
         // Most refusals come from a server that is starting, and are over at the next attempt.
         let is_settled = failure.is_none() || (!is_dead && was_refused);
-        state.due = Some(self.now + if is_settled { pace.interval } else { pace.retry });
+        state.due = Some(cx.now + if is_settled { pace.interval } else { pace.retry });
         // One line when the trouble begins and one when it ends, however long it lasts.
         match (&state.failure, &failure) {
-            (None, Some(why)) => actions.push(Action::Log(format!("cannot {check}: {why}"))),
-            (Some(_), None) => actions.push(Action::Log(format!("can {check} again"))),
+            (None, Some(why)) => cx.log(format!("cannot {check}: {why}")),
+            (Some(_), None) => cx.log(format!("can {check} again")),
             (None, None) | (Some(_), Some(_)) => {}
         }
         state.failure = failure;

@@ -39,7 +39,7 @@ enum Proof {
 impl Continuity {
     /// Takes an observation in.
     pub(crate) fn update(&mut self, seen: &Observation, now: Moment) {
-        let is_down = matches!(seen.process, Process::Down { .. });
+        let is_down = seen.process.is_down();
         let is_primary = seen.side == Side::Primary;
         self.primary_at = match seen.process {
             Process::Up if is_primary => seen.position(),

@@ -1,14 +1,8 @@
 //! What this member knows of its data directory beyond the last observation: it decides whether the
 //! directory can follow the primary as it is, or has to be replaced.
 
-use std::time::Duration;
-
 use crate::ids::{Lsn, Moment};
 use crate::postgres::Observation;
-
-/// How long an upstream has to refuse to stream before a base backup replaces the directory: a base
-/// backup is expensive, and an upstream that is starting up or being promoted may refuse at first.
-const REFUSAL_LIMIT: Duration = Duration::from_secs(5);
 
 /// Facts about the data directory that outlive an observation.
 #[derive(Debug, Default)]
@@ -22,8 +16,8 @@ pub(crate) struct DataDirectory {
     /// A rewind, a start or the stream has failed permanently: only a base backup helps.
     pub(crate) needs_base_backup: bool,
     /// Since when the upstream says that it cannot stream to this server.
-    refused_since: Option<Moment>,
-    /// What the upstream said, once it has said so for [`REFUSAL_LIMIT`]: only a base backup helps.
+    pub(crate) refused_since: Option<Moment>,
+    /// What the upstream said, once it has said so for long enough: only a base backup helps.
     pub(crate) refusal: Option<String>,
 }
 
@@ -34,9 +28,6 @@ impl DataDirectory {
         // before, however long that lasts.
         let refusal = observation.stream_refusal.as_ref();
         self.refused_since = refusal.map(|_| self.refused_since.unwrap_or(now));
-        if self.refused_since.is_some_and(|since| now.since(since) >= REFUSAL_LIMIT) {
-            self.refusal = refusal.cloned();
-        }
         if observation.receiver.is_some() {
             self.refusal = None;
             self.needs_base_backup = false;
@@ -44,7 +35,7 @@ impl DataDirectory {
         self.last_flush_lsn = observation.flush_lsn.or(self.last_flush_lsn);
     }
 
-    /// There is another primary now: what the last one refused says nothing about it.
+    /// There is another upstream now: what the last one refused says nothing about it.
     pub(crate) fn forget_refusal(&mut self) {
         self.refusal = None;
         self.refused_since = None;
@@ -54,5 +45,6 @@ impl DataDirectory {
     pub(crate) fn note_replaced(&mut self) {
         self.forget_refusal();
         self.last_flush_lsn = None;
+        self.shutdown_interrupted = false;
     }
 }

@@ -2,12 +2,12 @@
 //! force after the observation, and between two connection attempts a standby shows no upstream.
 
 use crate::ids::Epoch;
-use crate::postgres::{Observation, Process, Side, StartMode, SyncStandbys, Upstream};
+use crate::postgres::{Observation, Side, StartMode, SyncStandbys, Upstream};
 
 use crate::ha::action::Operation;
 
 /// The instructions that are in force, or may still come into force.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Instructions {
     /// The upstream that the configuration names.
     pub(crate) upstream: ConfiguredUpstream,
@@ -20,10 +20,11 @@ pub(crate) struct Instructions {
 }
 
 /// The upstream that a standby's configuration names.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ConfiguredUpstream {
     /// It may be any: an earlier process of this node may have set it, or an operation that changes
     /// it is in progress or has ended with an unknown outcome.
+    #[default]
     Unknown,
     /// None: the standby was detached, or started without one.
     None,
@@ -43,11 +44,6 @@ pub(crate) struct UnconfirmedPromotion {
 }
 
 impl Instructions {
-    /// What is known when the node starts.
-    pub(crate) fn unknown() -> Self {
-        Self { upstream: ConfiguredUpstream::Unknown, sync_standbys: None, promotion: None }
-    }
-
     /// An operation begins: until it succeeds, the old or the new instructions may be in force.
     pub(crate) fn begin(&mut self, operation: &Operation, epoch: Epoch) {
         let sets_standbys = matches!(operation, Operation::SetSyncStandbys(_));
@@ -104,7 +100,7 @@ impl Instructions {
     /// Updates the instructions from an observation, while `operation` is in progress. The
     /// observation was requested after the last change.
     pub(crate) fn confirm(&mut self, observation: &Observation, operation: Option<&Operation>) {
-        let down = matches!(observation.process, Process::Down { .. });
+        let down = observation.process.is_down();
         // The next start clears whatever upstream the configuration names. But an operation that
         // restarts the server may set the upstream afterwards.
         if down && !operation.is_some_and(Operation::changes_upstream) {

@@ -7,69 +7,74 @@ use crate::ids::{ActionId, Epoch, Moment};
 use crate::postgres::{Observation, Outcome, Process, Side};
 
 use crate::ha::action::{Action, Operation};
-use crate::ha::agent::Detached;
-use crate::ha::agent::decide::fencing::writable_epoch;
-use crate::ha::coordinator::Coordinator;
-use crate::ha::core::{Core, RETRY_MIN};
+use crate::ha::agent::decide::remedies::Stance;
+use crate::ha::agent::{Agent, Detached};
+use crate::ha::context::Context;
+use crate::ha::core::RETRY_MIN;
 use crate::ha::timers::Timer;
 
 /// How long an observation may take before another one is requested.
 const OBSERVATION_LIMIT: Duration = Duration::from_secs(2);
 
-impl Core {
+impl Agent {
     /// Requests an observation of PostgreSQL, unless one is in progress.
-    pub(crate) fn observe(&mut self, actions: &mut Vec<Action>) {
-        let requested = self.agent.postgres.requested;
-        if requested.is_some_and(|(_, at)| self.now.since(at) < OBSERVATION_LIMIT) {
+    pub(crate) fn observe(&mut self, cx: &mut Context) {
+        let requested = self.postgres.requested;
+        if requested.is_some_and(|(_, at)| cx.now.since(at) < OBSERVATION_LIMIT) {
             return;
         }
         if requested.is_some() {
-            self.note_failed_observation("it does not answer", actions);
+            self.note_failed_observation("it does not answer", cx);
         }
-        let id = self.next_action_id();
-        self.agent.postgres.requested = Some((id, self.now));
-        actions.push(Action::Observe { id });
+        let id = cx.next_action_id();
+        self.postgres.requested = Some((id, cx.now));
+        cx.actions.push(Action::Observe { id });
     }
 
+    /// PostgreSQL may have changed a moment ago, so an observation in progress does not count.
+    pub(crate) fn observe_again(&mut self, cx: &mut Context) {
+        self.postgres.outdated_before = cx.now;
+        self.observe(cx);
+    }
+
+    /// `is_awaited` says that this member's own coordinator waits for the report.
     pub(crate) fn on_observed(
         &mut self,
         id: ActionId,
         outcome: Outcome<Box<Observation>>,
-        actions: &mut Vec<Action>,
+        is_awaited: bool,
+        cx: &mut Context,
     ) {
         // An answer that comes after another observation was requested is dropped: it would look
         // newer than it is.
-        let requested = self.agent.postgres.requested.take_if(|(known, _)| *known == id);
+        let requested = self.postgres.requested.take_if(|(known, _)| *known == id);
         let Some((_, requested)) = requested else { return };
-        let was_closed =
-            self.agent.postgres.last().is_some() && !self.agent.postgres.serves_clients();
-        self.agent.waits.sees_damage =
-            matches!(&outcome, Outcome::Failed(why) if !why.is_transient());
+        let was_closed = self.postgres.last().is_some() && !self.postgres.serves_clients();
+        self.waits.sees_damage = matches!(&outcome, Outcome::Failed(why) if !why.is_transient());
         match outcome {
-            Outcome::Done(observation) => self.on_observation(*observation, requested, actions),
-            Outcome::Failed(why) => self.on_failed_observation(&why.to_string(), actions),
-            Outcome::Unknown => self.on_failed_observation("it does not answer", actions),
+            Outcome::Done(observation) => self.on_observation(*observation, requested, cx),
+            Outcome::Failed(why) => self.on_failed_observation(&why.to_string(), cx),
+            Outcome::Unknown => self.on_failed_observation("it does not answer", cx),
         }
-        let is_refused = self.coordinator.as_ref().is_some_and(Coordinator::is_refused);
         // The history takes the end of an outage from this report.
-        let has_opened = was_closed && self.agent.postgres.serves_clients();
-        if self.agent.awaits_observation || is_refused || has_opened {
-            self.send_heartbeat(actions);
+        let has_opened = was_closed && self.postgres.serves_clients();
+        if self.leader.awaits_observation || is_awaited || has_opened {
+            self.send_heartbeat(cx);
         }
-        if !self.agent.postgres.is_current(requested) {
-            self.observe(actions);
+        if !self.postgres.is_current(requested) {
+            self.observe(cx);
         }
     }
 
-    fn on_failed_observation(&mut self, why: &str, actions: &mut Vec<Action>) {
-        self.note_failed_observation(why, actions);
-        self.timers.set_no_later(Timer::AgentReview, self.now + RETRY_MIN);
+    fn on_failed_observation(&mut self, why: &str, cx: &mut Context) {
+        self.note_failed_observation(why, cx);
+        cx.review_agent_at(cx.now + RETRY_MIN);
     }
 
     /// Logs the failure if it is new.
-    fn note_failed_observation(&mut self, why: &str, actions: &mut Vec<Action>) {
-        if self.agent.postgres.note_failure(why, self.now) {
-            actions.push(Action::Log(format!("cannot observe PostgreSQL: {why}")));
+    fn note_failed_observation(&mut self, why: &str, cx: &mut Context) {
+        if self.postgres.note_failure(why, cx.now) {
+            cx.log(format!("cannot observe PostgreSQL: {why}"));
         }
     }
 
@@ -77,9 +82,9 @@ impl Core {
         &mut self,
         mut observation: Observation,
         requested: Moment,
-        actions: &mut Vec<Action>,
+        cx: &mut Context,
     ) {
-        if !self.rules.pending_promotion_counts_as_primary() {
+        if !cx.rules.pending_promotion_counts_as_primary() {
             observation.promoting = None;
         }
         // Only a running primary tells this: a data directory at rest may be replaced before the
@@ -87,73 +92,88 @@ impl Core {
         let is_closed_primary = observation.process == Process::Up
             && observation.side == Side::Primary
             && !observation.accepts_clients;
-        let known = self.agent.recovered_wal_end.or(observation.flush_lsn);
-        self.agent.recovered_wal_end = known.filter(|_| is_closed_primary);
-        let is_harmless = !observation.may_write() && self.agent.postgres.is_current(requested);
-        let was_back = self.agent.went_back(self.me, &self.control).is_some();
-        self.agent.update(observation, requested, self.now);
-        let went_back = self.agent.went_back(self.me, &self.control);
-        actions.extend(went_back.filter(|_| !was_back).map(Action::Log));
-        if is_harmless && writable_epoch(&self.agent, &self.control).is_none() {
-            self.disarm_guard(actions);
+        let known = self.primary.recovered_wal_end.or(observation.flush_lsn);
+        self.primary.recovered_wal_end = known.filter(|_| is_closed_primary);
+        let is_harmless = !observation.may_write() && self.postgres.is_current(requested);
+        let was_back = self.went_back(cx).is_some();
+        self.remember(observation, requested, cx);
+        if let Some(why) = self.went_back(cx).filter(|_| !was_back) {
+            cx.log(why);
         }
-        self.note_detached(actions);
+        if is_harmless && self.writable_epoch(cx).is_none() {
+            self.disarm_guard(cx);
+        }
+        self.note_detached(cx);
+    }
+
+    fn remember(&mut self, observation: Observation, requested: Moment, cx: &Context) {
+        if self.postgres.is_current(requested) {
+            let operation = self.running.as_ref().map(|running| &running.operation);
+            self.instructions.confirm(&observation, operation);
+        }
+        self.directory.update(&observation, cx.now);
+        if observation.receiver.is_none() && self.symptom_for(Stance::AcceptRefusal, cx).is_some() {
+            self.directory.refusal.clone_from(&observation.stream_refusal);
+        }
+        self.continuity.update(&observation, cx.now);
+        self.postgres.update(observation, requested, cx.now);
+        if self.postgres.serves_clients() {
+            self.primary.last_served = Some(requested);
+        }
     }
 
     /// PostgreSQL accepts no writes and is not about to. So the guard forgets a lease that is over
     /// or belongs to an earlier epoch: it could only kill what follows, a rewind for example.
-    fn disarm_guard(&mut self, actions: &mut Vec<Action>) {
-        let Some(lease) = self.agent.lease else { return };
-        let is_current = self.is_elected() && self.control.elected.epoch == lease.epoch;
-        if is_current && lease.covers(lease.epoch, self.now, &self.control.settings.timing) {
+    fn disarm_guard(&mut self, cx: &mut Context) {
+        let Some(lease) = self.lease else { return };
+        if cx.is_elected() && self.has_lease(cx) {
             return;
         }
-        actions.push(Action::DisarmGuard { epoch: lease.epoch });
-        self.agent.disarmed_at = self.last_action_id();
-        self.agent.lease = None;
-        self.timers.clear(Timer::LeaseEnd);
+        cx.actions.push(Action::DisarmGuard { epoch: lease.epoch });
+        self.disarmed_at = cx.last_action_id();
+        self.lease = None;
+        cx.timers.clear(Timer::LeaseEnd);
     }
 
     /// After an epoch has ended: reports this member as detached once its PostgreSQL receives no
     /// WAL and cannot write. The observation that shows it was requested after the last operation,
     /// so the WAL position in the report does not change any more.
-    pub(crate) fn note_detached(&mut self, actions: &mut Vec<Action>) {
-        let epoch = self.control.elected.epoch;
-        let is_electing = self.control.has_no_primary() && epoch > Epoch::default();
-        let is_reported = self.agent.detached.is_some_and(|detached| detached.position.is_some());
+    pub(crate) fn note_detached(&mut self, cx: &mut Context) {
+        let epoch = cx.epoch();
+        let is_electing = cx.control.has_no_primary() && epoch > Epoch::default();
+        let is_reported = self.detached.is_some_and(|detached| detached.position.is_some());
         // A first base backup may go on during the election: it changes nothing in this server.
-        let is_copying = matches!(self.agent.operation(), Some(Operation::BaseBackup(_)));
-        if !is_electing || is_reported || (self.agent.running.is_some() && !is_copying) {
+        let is_copying = matches!(self.operation(), Some(Operation::BaseBackup(_)));
+        if !is_electing || is_reported || (self.running.is_some() && !is_copying) {
             return;
         }
-        let keeps_rules =
-            self.rules.detach_before_election() && self.rules.report_after_detaching();
-        let postgres = &self.agent.postgres;
+        let keeps_rules = cx.rules.detach_before_election() && cx.rules.report_after_detaching();
+        let postgres = &self.postgres;
         let seen = if keeps_rules { postgres.current() } else { postgres.last() };
         let Some(seen) = seen else { return };
         if is_copying && seen.is_usable() {
             return;
         }
-        if seen.may_write() || (keeps_rules && self.agent.may_receive(seen, self.rules)) {
+        if seen.may_write() || (keeps_rules && self.may_receive(seen, cx)) {
             return;
         }
         let position = seen.position();
         // I3: an unmanaged directory has lost the epochs of its timelines. It would rank last, and
         // so look as if every other member had all of its commits.
-        let has_lost_epochs = self.agent.is_unmanaged() && self.control.has_had_primary();
+        let has_lost_epochs = self.is_unmanaged() && cx.control.has_had_primary();
         // A rewound directory that lacks WAL cannot start without an upstream. It says so, or the
         // election would wait for its position.
-        let cannot_start = !seen.complete && matches!(seen.process, Process::Down { .. });
+        let cannot_start = !seen.complete && seen.process.is_down();
         let counts = seen.is_usable() && !has_lost_epochs && !cannot_start;
         if counts && position.is_none() {
             // Only crash recovery can tell where the WAL of this database ends.
             return;
         }
         let position = position.filter(|_| counts);
-        if self.agent.detached.is_some() && position.is_none() {
+        if self.detached.is_some() && position.is_none() {
             return;
         }
-        self.agent.detached = Some(Detached { epoch, position });
-        self.send_heartbeat(actions);
+        self.detached = Some(Detached { epoch, position });
+        self.send_heartbeat(cx);
     }
 }

@@ -5,9 +5,8 @@ use std::time::Duration;
 use crate::ids::{ActionId, Moment};
 use crate::postgres::{Observation, Process, Side};
 
-/// How long PostgreSQL may fail to answer before the node stops it: longer than a moment of high
-/// load, and short enough for a failover within seconds.
-pub(crate) const HUNG_LIMIT: Duration = Duration::from_secs(1);
+use crate::ha::agent::decide::remedies::ANSWER_LIMIT;
+
 /// One record can take seconds to replay, but a failover would have to wait for that, too.
 const REPLAY_STALL_LIMIT: Duration = Duration::from_secs(3);
 /// At most one failed observation is logged per interval.
@@ -29,8 +28,8 @@ pub(crate) struct PostgresView {
     /// An operation has changed PostgreSQL at this moment: an observation that was requested before
     /// may be outdated.
     pub(crate) outdated_before: Moment,
-    /// Since when the process is hung, or has been stopping without progress.
-    stuck: Stuck,
+    /// Since when the observations have shown the process in its present state.
+    process_since: Moment,
     /// When an observation last showed that a copy, a start or a shutdown had gone on.
     pub(crate) progressed_at: Moment,
     /// When an observation last showed that the replay had gone on, or had nothing to do.
@@ -44,15 +43,6 @@ struct FailingObservations {
     is_logged: bool,
 }
 
-/// A process that neither answers nor ends, and since when.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Stuck {
-    #[default]
-    None,
-    Hung(Moment),
-    Stopping(Moment),
-}
-
 impl PostgresView {
     /// The last observation, however old.
     pub(crate) fn last(&self) -> Option<&Observation> {
@@ -64,9 +54,19 @@ impl PostgresView {
         self.last().filter(|_| self.why_unobservable(now).is_none())
     }
 
-    /// For how long every observation has failed.
-    pub(crate) fn failing_for(&self, now: Moment) -> Duration {
-        self.failing.as_ref().map_or(Duration::ZERO, |failing| now.since(failing.since))
+    /// Since when every observation has failed.
+    pub(crate) fn failing_since(&self) -> Option<Moment> {
+        self.failing.as_ref().map(|failing| failing.since)
+    }
+
+    /// Whether the last observation shows the process in this state.
+    pub(crate) fn is(&self, process: Process) -> bool {
+        self.last().is_some_and(|seen| seen.process == process)
+    }
+
+    /// Since when the process has been in this state, if it is.
+    pub(crate) fn since(&self, process: Process) -> Option<Moment> {
+        self.is(process).then_some(self.process_since)
     }
 
     /// The last observation, unless an operation may have changed PostgreSQL since.
@@ -104,15 +104,7 @@ impl PostgresView {
         if has_replayed || observation.replay_lsn >= observation.flush_lsn {
             self.replayed_at = now;
         }
-        self.stuck = match (observation.process, self.stuck) {
-            (Process::Hung, Stuck::Hung(since)) => Stuck::Hung(since),
-            (Process::Hung, _) => Stuck::Hung(now),
-            (Process::Stopping, Stuck::Stopping(since)) => {
-                Stuck::Stopping(since.max(self.progressed_at))
-            }
-            (Process::Stopping, _) => Stuck::Stopping(now),
-            (Process::Down { .. } | Process::Starting | Process::Up, _) => Stuck::None,
-        };
+        self.process_since = self.since(observation.process).unwrap_or(now);
         self.failing = None;
         self.is_stopped = false;
         self.last = Some((observation, requested));
@@ -137,31 +129,16 @@ impl PostgresView {
     /// Why PostgreSQL cannot be observed, once that has lasted longer than a moment of high load.
     pub(crate) fn why_unobservable(&self, now: Moment) -> Option<&str> {
         let failing = self.failing.as_ref()?;
-        (now.since(failing.since) >= HUNG_LIMIT).then_some(failing.reason.as_str())
+        (now.since(failing.since) > ANSWER_LIMIT).then_some(failing.reason.as_str())
     }
 
-    /// How long the process has not answered.
-    pub(crate) fn hung_for(&self, now: Moment) -> Duration {
-        if let Stuck::Hung(since) = self.stuck { now.since(since) } else { Duration::ZERO }
-    }
-
-    /// How long the process has been shutting down without progress.
-    pub(crate) fn stopping_for(&self, now: Moment) -> Duration {
-        if let Stuck::Stopping(since) = self.stuck { now.since(since) } else { Duration::ZERO }
-    }
-
-    /// A stop has returned: no process runs any more. Returns whether the process was hung.
-    pub(crate) fn note_stopped(&mut self) -> bool {
+    /// A stop has returned: no process runs any more.
+    pub(crate) fn note_stopped(&mut self) {
         self.is_stopped = true;
         if let Some((observation, _)) = &mut self.last {
             observation.process = Process::Down { clean: false };
             observation.flush_lsn = None;
             observation.receiver = None;
         }
-        let was_hung = matches!(self.stuck, Stuck::Hung(_));
-        if was_hung {
-            self.stuck = Stuck::None;
-        }
-        was_hung
     }
 }

@@ -1,0 +1,252 @@
+//! The steps of the elected primary: from any state of its PostgreSQL to a primary that accepts
+//! clients, or to the end of its epoch.
+
+use crate::control::{Command, EndReason, Handover, HandoverKind, OrderOutcome};
+use crate::ids::{CommandId, NodeId};
+use crate::postgres::{Process, Side, StartMode, SyncStandbys};
+
+use super::reconcile::{NextStep, OBSERVE_LATER, OBSERVE_SOON, START_DETACHED, Situation};
+use super::remedies::Stance;
+use super::stop::StopReason;
+use crate::ha::action::Operation;
+use crate::ha::agent::Agent;
+use crate::ha::context::Context;
+
+/// How the elected primary's PostgreSQL, which is down, last ran in this epoch.
+enum LastRun {
+    /// It was not promoted, and has not crashed.
+    NeverPromoted,
+    /// It crashed as a standby.
+    CrashedBeforePromotion,
+    /// It was primary, and this node has watched it shut down cleanly.
+    StoppedCleanly,
+    /// It was primary, and may have lost WAL since.
+    Crashed,
+}
+
+impl Situation<'_> {
+    /// I1, I5: with a lease, step by step towards a primary. Without one, a standby is at most
+    /// detached, and stays a standby.
+    pub(super) fn as_elected_primary(&self) -> NextStep {
+        let Self { agent, cx, seen } = *self;
+        // It no longer asks for a lease then, and needs none to step down.
+        let has_given_up = self.is_down_too_long() && seen.process.is_down();
+        if !agent.has_lease(cx) && !has_given_up && cx.rules.require_lease_to_write() {
+            return self.detach_if_attached();
+        }
+        if seen.system_id.is_none() {
+            return match (&agent.primary.refused_promotion, cx.control.system_id) {
+                (Some(why), _) => self.step_down(why),
+                (None, Some(_)) => self.step_down("its data directory is empty"),
+                (None, None) => NextStep::Run(Operation::Initdb(cx.control.id)),
+            };
+        }
+        if !seen.is_usable() {
+            return self.step_down(seen.damage().unwrap_or("it has to be rewound"));
+        }
+        if agent.has_other_system_id(cx) {
+            return self.step_down("its data directory belongs to another cluster");
+        }
+        match (seen.process, seen.side) {
+            (Process::Hung | Process::Starting | Process::Stopping, _) => OBSERVE_LATER,
+            (Process::Down { .. }, _) => self.start_primary(),
+            (Process::Up, Side::Standby) if self.may_receive() => NextStep::Run(Operation::Detach),
+            (Process::Up, Side::Standby) => self.promote(),
+            (Process::Up, Side::Primary) => self.keep_primary(),
+        }
+    }
+
+    /// L6: a primary that has stopped may have lost WAL that its standbys have. It would write
+    /// other WAL at the same LSNs, and they would confirm that without having received it. So it
+    /// goes on in its epoch only after a clean shutdown that this node has watched.
+    fn start_primary(&self) -> NextStep {
+        if let Some(switchover) = switchover(self.cx) {
+            return self.end_epoch_for_switchover(switchover.id);
+        }
+        match self.last_run() {
+            LastRun::NeverPromoted => START_DETACHED,
+            LastRun::CrashedBeforePromotion => {
+                self.step_down("PostgreSQL stopped before it was promoted")
+            }
+            LastRun::StoppedCleanly if self.is_down_too_long() => {
+                self.step_down("PostgreSQL did not come back in time")
+            }
+            LastRun::StoppedCleanly => self.sync_standbys().map_or(NextStep::Nothing, |sync| {
+                NextStep::Run(Operation::Start(StartMode::Primary { epoch: sync.epoch, sync }))
+            }),
+            LastRun::Crashed => match self.agent.checks.disk_failure() {
+                Some(why) => self.step_down(&format!("its disk has failed: {why}")),
+                None if self.agent.retry.keeps_crashing(self.cx.now) => {
+                    self.step_down("PostgreSQL keeps crashing")
+                }
+                // The election waits for this member to recover.
+                None => self.end_epoch(EndReason::PostgresStopped),
+            },
+        }
+    }
+
+    fn last_run(&self) -> LastRun {
+        let Self { agent, cx, seen } = *self;
+        // Before the first promotion there are no commits that could be lost.
+        let may_lose_wal = cx.control.has_had_primary() && cx.rules.elect_after_crash();
+        if seen.side == Side::Primary && agent.newest_epoch() == Some(cx.epoch()) {
+            let is_whole = agent.continuity.may_resume() || !may_lose_wal;
+            if is_whole { LastRun::StoppedCleanly } else { LastRun::Crashed }
+        } else if may_lose_wal && cx.control.primary_is_promoted() {
+            // The data directory is from before the promotion.
+            LastRun::Crashed
+        } else if may_lose_wal && seen.process == (Process::Down { clean: false }) {
+            LastRun::CrashedBeforePromotion
+        } else {
+            LastRun::NeverPromoted
+        }
+    }
+
+    /// A switchover loses no commit, in any mode. In async mode this needs a clean shutdown, which
+    /// sends all WAL to the connected standbys. If one was cut off, the election sees that it has
+    /// less WAL than this member.
+    fn end_epoch_for_switchover(&self, id: CommandId) -> NextStep {
+        let is_clean = self.seen.process == Process::Down { clean: true };
+        let is_confirmed = self.cx.control.sync.relies_on_standbys();
+        if is_clean || is_confirmed || !self.cx.rules.switch_over_only_after_clean_stop() {
+            return self.end_epoch(EndReason::Operator);
+        }
+        let why = format!(
+            "{} did not shut down cleanly, so it restarts and stands for election",
+            self.cx.me
+        );
+        NextStep::Propose(Command::EndHandover { id, outcome: OrderOutcome::refused(why) })
+    }
+
+    fn promote(&self) -> NextStep {
+        if let Some(why) = &self.agent.primary.refused_promotion {
+            return self.step_down(why);
+        }
+        if self.cx.control.primary_is_promoted() && self.cx.rules.elect_after_crash() {
+            return self.step_down("its data directory is from before its promotion");
+        }
+        if self.must_prove_wal() {
+            match self.seen.position() {
+                None => return OBSERVE_SOON,
+                Some(own) if Some(own) < self.cx.control.elected.wal_end => {
+                    return self.step_down("it has less WAL than when it was elected");
+                }
+                Some(_) => {}
+            }
+        }
+        self.sync_standbys().map(Operation::Promote).map_or(NextStep::Nothing, NextStep::Run)
+    }
+
+    /// L6: whether the elected member may have lost WAL since it reported its position.
+    pub(super) fn must_prove_wal(&self) -> bool {
+        self.cx.is_elected()
+            && self.cx.control.elected.wal_end.is_some()
+            && self.seen.promoting.is_none()
+            && !self.agent.continuity.is_vouched_for()
+            && self.cx.rules.promote_only_reported_wal()
+    }
+
+    fn keep_primary(&self) -> NextStep {
+        if !self.cx.control.primary_is_promoted() {
+            let Some(system_id) = self.seen.system_id else { return NextStep::Nothing };
+            let (epoch, history) = (self.cx.epoch(), self.seen.history.clone());
+            return NextStep::Propose(Command::Promoted { epoch, system_id, history });
+        }
+        let Some(target) = self.sync_standbys() else { return NextStep::Nothing };
+        // While a change is pending, PostgreSQL must certainly use the new set. If the last attempt
+        // has an unknown outcome, it is set again.
+        let is_certain = self.agent.instructions.sync_standbys.as_ref() == Some(&target);
+        if self.seen.sync != target || (self.cx.control.sync.is_joint() && !is_certain) {
+            return NextStep::Run(Operation::SetSyncStandbys(target));
+        }
+        if !self.seen.accepts_clients {
+            return if self.is_recovered_wal_confirmed(&target) {
+                NextStep::Run(Operation::AcceptClients)
+            } else {
+                OBSERVE_SOON
+            };
+        }
+        match switchover(self.cx) {
+            Some(switchover) if self.is_successor_ready(switchover.to) => {
+                self.shut_down_after_checkpoint(StopReason::Switchover)
+            }
+            Some(_) => OBSERVE_SOON,
+            None => NextStep::Nothing,
+        }
+    }
+
+    /// The next step of a planned shutdown. Clients cannot write during the shutdown itself, so a
+    /// primary writes a checkpoint before it, however long that takes.
+    pub(super) fn shut_down_after_checkpoint(&self, why: StopReason) -> NextStep {
+        let Self { agent, cx, seen } = *self;
+        if seen.side != Side::Primary || !cx.rules.checkpoint_before_shutdown() {
+            NextStep::ShutDown(why)
+        } else if agent.primary.checkpoint_since.is_none() {
+            NextStep::Run(Operation::Checkpoint)
+        } else if seen.checkpointing && agent.symptom_for(Stance::SkipCheckpoint, cx).is_none() {
+            OBSERVE_LATER
+        } else {
+            NextStep::ShutDown(why)
+        }
+    }
+
+    /// I3: no client reads a row that the next failover would lose. So the WAL that a promotion or
+    /// crash recovery left is on enough synchronous standbys before the first client connects.
+    fn is_recovered_wal_confirmed(&self, target: &SyncStandbys) -> bool {
+        if target.confirmations == 0 || !self.cx.rules.confirm_recovered_wal_first() {
+            return true;
+        }
+        let end = self.agent.primary.recovered_wal_end.or(self.seen.flush_lsn);
+        let Some(end) = end else { return false };
+        let confirmed = self.seen.attached_standbys.iter().filter(|standby| {
+            standby.epoch == target.epoch
+                && standby.flush_lsn >= end
+                && target.standbys.contains(&standby.node)
+        });
+        confirmed.count() >= target.confirmations as usize
+    }
+
+    /// Whether a standby is close enough behind for a switchover: the requested one, or any.
+    fn is_successor_ready(&self, requested: Option<NodeId>) -> bool {
+        let Some(end) = self.seen.flush_lsn else { return false };
+        let max_lag = self.cx.control.settings.max_lag_bytes;
+        self.seen.attached_standbys.iter().any(|standby| {
+            standby.epoch == self.cx.epoch()
+                && requested.is_none_or(|to| to == standby.node)
+                && self.cx.control.is_candidate(standby.node)
+                && end.ahead_of(standby.flush_lsn) <= max_lag
+        })
+    }
+
+    /// Whether PostgreSQL has been down for longer than the cluster waits for it.
+    fn is_down_too_long(&self) -> bool {
+        let down_for = self.agent.primary.down_since.map(|since| self.cx.now.since(since));
+        down_for > Some(self.cx.control.restart_limit())
+    }
+
+    fn step_down(&self, why: &str) -> NextStep {
+        self.end_epoch(EndReason::PostgresFailed(why.to_owned()))
+    }
+
+    fn end_epoch(&self, why: EndReason) -> NextStep {
+        NextStep::Propose(self.agent.end_epoch(why, self.cx))
+    }
+
+    /// The synchronous standbys of this epoch.
+    fn sync_standbys(&self) -> Option<SyncStandbys> {
+        self.cx.control.sync.target().filter(|sync| sync.epoch == self.cx.epoch()).cloned()
+    }
+}
+
+impl Agent {
+    /// The command with which the elected primary ends its epoch.
+    pub(super) fn end_epoch(&self, why: EndReason, cx: &Context) -> Command {
+        Command::StepDown { epoch: cx.epoch(), why, down_ms: self.down_ms(cx.now) }
+    }
+}
+
+/// The switchover that is to end this epoch.
+pub(super) fn switchover(cx: &Context) -> Option<&Handover> {
+    let handover = cx.control.handover.as_ref()?;
+    (handover.from == cx.epoch() && handover.kind == HandoverKind::Switchover).then_some(handover)
+}

@@ -1,0 +1,174 @@
+//! The steps of a standby while another member is elected: from any data directory to one that
+//! streams, and from which servers it gets its data.
+
+use crate::ids::{Epoch, NodeId};
+use crate::postgres::{Process, Side, StartMode, Unusable, Upstream};
+
+use super::reconcile::{NextStep, OBSERVE_LATER, Situation};
+use super::rejoin::{Relation, Repair, compare};
+use super::stop::StopReason;
+use crate::ha::action::Operation;
+use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
+use crate::ha::context::Context;
+use crate::ha::event::OperatorRequest;
+
+impl Situation<'_> {
+    pub(super) fn as_standby(&self) -> NextStep {
+        let Self { agent, cx, seen } = *self;
+        if seen.process == Process::Hung {
+            return OBSERVE_LATER;
+        }
+        let Some(primary) = primary_as_upstream(cx) else { return NextStep::Nothing };
+        if !cx.control.primary_is_promoted() {
+            return self.before_promotion(primary);
+        }
+        if seen.system_id.is_none() {
+            if !cx.rules.initdb_only_once() && cx.epoch() > Epoch(1) {
+                return NextStep::Run(Operation::Initdb(cx.control.id));
+            }
+            return NextStep::Run(base_backup(primary, cx));
+        }
+        // The WAL of an unmanaged directory cannot be compared, so it is replaced. Directories of
+        // other clusters were refused before, so another system identifier can only come from a
+        // failed first start.
+        let needs_base_backup = agent.has_other_system_id(cx)
+            || seen.damage().is_some()
+            || agent.directory.needs_base_backup
+            || agent.is_requested(OperatorRequest::Reinitialise)
+            || agent.is_unmanaged();
+        // The last planned stop took too long and was interrupted. A start would tell where the WAL
+        // ends, but a rewind then needs another clean stop, which may hang, too. `pg_rewind` itself
+        // begins with crash recovery.
+        let rewinds_unseen =
+            agent.directory.shutdown_interrupted || seen.unusable == Some(Unusable::AwaitsRewind);
+        let repair = match self.relation() {
+            _ if needs_base_backup => Repair::BaseBackup,
+            Relation::CanFollow | Relation::Unknown if agent.directory.refusal.is_some() => {
+                Repair::BaseBackup
+            }
+            Relation::CanFollow => return self.follow(upstream_to_follow(cx).unwrap_or(primary)),
+            Relation::Diverged { .. } if !cx.rules.rewind_diverged_standby() => {
+                return self.follow(primary);
+            }
+            Relation::Diverged { repair, .. } => repair,
+            Relation::Unrelated => Repair::BaseBackup,
+            Relation::Unknown if !seen.process.is_down() => return OBSERVE_LATER,
+            Relation::Unknown if rewinds_unseen => Repair::Rewind,
+            Relation::Unknown => return self.start_standby(primary),
+        };
+        self.replace_directory(repair, primary)
+    }
+
+    /// The elected member is not promoted yet, and its WAL does not change until then. If it has
+    /// all WAL of this standby, the standby connects now and follows the promotion without a pause.
+    ///
+    /// I3: the standby detaches first. Otherwise it could still get WAL from the former primary,
+    /// and PostgreSQL would confirm that WAL to the new one.
+    fn before_promotion(&self, upstream: Upstream) -> NextStep {
+        if self.is_configured(&upstream) {
+            return NextStep::Nothing;
+        }
+        let is_standby = self.seen.process == Process::Up && self.seen.side == Side::Standby;
+        let own = self.seen.position().filter(|_| is_standby && !self.may_receive());
+        let has_no_more = own.zip(self.cx.control.elected.wal_end).is_some_and(|(own, end)| {
+            (own.epoch, own.timeline) == (end.epoch, end.timeline) && own.flush_lsn <= end.flush_lsn
+        });
+        if has_no_more {
+            return NextStep::Run(Operation::Follow(upstream));
+        }
+        self.detach_or_recover()
+    }
+
+    /// How the data directory relates to the cluster's timeline history. If the end of its WAL is
+    /// unknown, the last known end may be enough to prove that it has diverged.
+    fn relation(&self) -> Relation {
+        let compare_up_to =
+            |end| compare(&self.seen.history, end, &self.cx.control.timeline_history);
+        let relation = compare_up_to(self.seen.flush_lsn);
+        let at_least = compare_up_to(self.agent.directory.last_flush_lsn);
+        let has_diverged = matches!(at_least, Relation::Diverged { .. });
+        if relation == Relation::Unknown && has_diverged { at_least } else { relation }
+    }
+
+    /// A directory that has all the WAL it needs to become consistent (`complete`) starts without
+    /// an upstream and follows the primary later. Any other needs WAL from the primary to start at
+    /// all.
+    fn start_standby(&self, upstream: Upstream) -> NextStep {
+        let upstream = (!self.seen.complete).then_some(upstream);
+        NextStep::Run(Operation::Start(StartMode::Standby { upstream }))
+    }
+
+    fn follow(&self, upstream: Upstream) -> NextStep {
+        match self.seen.process {
+            Process::Down { .. } => self.start_standby(upstream),
+            Process::Starting | Process::Stopping | Process::Hung => OBSERVE_LATER,
+            Process::Up if self.is_configured(&upstream) => NextStep::Nothing,
+            Process::Up => NextStep::Run(Operation::Follow(upstream)),
+        }
+    }
+
+    fn is_configured(&self, wanted: &Upstream) -> bool {
+        matches!(&self.agent.instructions.upstream, ConfiguredUpstream::Primary(it) if it == wanted)
+    }
+
+    /// I7: the control state tells which WAL exists only in this directory. This member's copy of
+    /// the state may be outdated: the primary that it names may have another history by now. So a
+    /// leader with a quorum confirms it first.
+    fn replace_directory(&self, repair: Repair, primary: Upstream) -> NextStep {
+        let is_futile = repair == Repair::BaseBackup
+            && self.agent.waits.has_copied_enough()
+            && !self.agent.is_requested(OperatorRequest::Reinitialise);
+        if is_futile {
+            let why = self.seen.damage().or(self.agent.directory.refusal.as_deref());
+            return NextStep::NeedsOperator(format!(
+                "base backups did not make this member stream ({}), and more of them would fill \
+                 the disk; remove the cause, and run `pg_replica reinit {}`",
+                why.unwrap_or("the node's log says why"),
+                self.cx.me
+            ));
+        }
+        if !self.agent.leader.is_current(self.cx) && self.cx.rules.replace_only_on_current_state() {
+            return NextStep::ConfirmControlState;
+        }
+        match self.seen.process {
+            Process::Down { .. } => NextStep::Run(match repair {
+                Repair::Rewind => Operation::Rewind(primary),
+                Repair::BaseBackup => base_backup(primary, self.cx),
+            }),
+            Process::Up | Process::Starting => NextStep::ShutDown(StopReason::Replacement),
+            Process::Stopping | Process::Hung => OBSERVE_LATER,
+        }
+    }
+}
+
+/// The elected primary; `None` if there is none.
+pub(super) fn primary_as_upstream(cx: &Context) -> Option<Upstream> {
+    upstream(cx.control.elected.primary?, cx)
+}
+
+/// The primary, or the standby from which this member streams instead; `None` without a primary.
+pub(super) fn upstream_to_follow(cx: &Context) -> Option<Upstream> {
+    let primary = primary_as_upstream(cx)?;
+    cx.control.relay_of(cx.me).and_then(|relay| upstream(relay, cx)).or(Some(primary))
+}
+
+/// A base backup of one of the other standbys, or of the primary. A copy is large, so the own zone
+/// comes first, even if that means the primary.
+pub(super) fn base_backup(primary: Upstream, cx: &Context) -> Operation {
+    let (control, me) = (&cx.control, cx.me);
+    let is_near = |node: &NodeId| control.share_zone(me, *node);
+    let has_copy = |node: &NodeId| {
+        !control.joining.contains(node) && control.members[node].tags.delay_seconds == 0
+    };
+    let near = control.data_members().filter(is_near).filter(has_copy);
+    let far = control.joined_candidates().filter(|node| !is_near(node) && !is_near(&primary.node));
+    let standbys = near.chain(far).filter(|node| *node != me && *node != primary.node);
+    let sources = standbys.filter_map(|node| upstream(node, cx));
+    Operation::BaseBackup(sources.chain([primary.clone()]).collect())
+}
+
+fn upstream(node: NodeId, cx: &Context) -> Option<Upstream> {
+    let uses_old_epoch = !cx.rules.attach_under_current_epoch() && cx.epoch() > Epoch(1);
+    let epoch = if uses_old_epoch { Epoch(cx.epoch().0 - 1) } else { cx.epoch() };
+    Some(Upstream { node, address: cx.control.members.get(&node)?.postgres.clone(), epoch })
+}

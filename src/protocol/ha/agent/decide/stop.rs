@@ -1,0 +1,90 @@
+//! The one place that orders PostgreSQL stopped. Every stop has a reason, and the log names it.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::postgres::{Process, StopMode};
+
+use super::fencing::FenceReason;
+use super::symptoms::Symptom;
+use crate::ha::action::Operation;
+use crate::ha::agent::Agent;
+use crate::ha::context::Context;
+
+/// Why the node stops its PostgreSQL.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+pub enum StopReason {
+    /// It may no longer accept writes.
+    Fenced(FenceReason),
+    /// It does not get on.
+    Overdue(Overdue),
+    /// Only a shutdown sends all WAL to the next primary.
+    #[display("an operator has ordered a switchover")]
+    Switchover,
+    /// `pg_replica restart`.
+    #[display("an operator has requested a restart")]
+    Restart,
+    /// Neither `pg_rewind` nor a base backup works beside a running server.
+    #[display("its data directory has to be rewound or replaced")]
+    Replacement,
+    /// I6: a removed member serves nobody.
+    #[display("this member was removed from the cluster")]
+    Removed,
+}
+
+/// A symptom that has lasted longer than its limit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Overdue {
+    pub(super) symptom: Symptom,
+    pub(super) limit: Duration,
+    /// The operation or the error that it is about.
+    pub(super) details: Option<String>,
+}
+
+impl fmt::Display for Overdue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.symptom.fmt(f)?;
+        if !self.limit.is_zero() {
+            write!(f, " for {} s", self.limit.as_secs_f64())?;
+        }
+        self.details.as_ref().map_or(Ok(()), |details| write!(f, " ({details})"))
+    }
+}
+
+impl Agent {
+    /// Stops PostgreSQL immediately, unless a stop has failed a moment ago. The reason persists, so
+    /// a later review tries again.
+    pub(super) fn kill(&mut self, why: StopReason, cx: &mut Context) {
+        if cx.now >= self.retry.stop_at {
+            self.stop(StopMode::Immediate, why, cx);
+        }
+    }
+
+    /// Orders the stop. It replaces the operation in progress.
+    pub(super) fn stop(&mut self, how: StopMode, why: StopReason, cx: &mut Context) {
+        let verb = match how {
+            StopMode::Fast => "shutting down",
+            StopMode::Immediate if matches!(why, StopReason::Fenced(_)) => "fencing",
+            StopMode::Immediate => "killing",
+        };
+        cx.log(format!("{verb} PostgreSQL: {why}"));
+        if how == StopMode::Fast {
+            cx.review_agent_at(cx.now + Duration::from_millis(cx.timing().stop_ms));
+        } else {
+            self.directory.shutdown_interrupted |= self.postgres.is(Process::Stopping)
+                || self.operation() == Some(&Operation::Stop(StopMode::Fast));
+            if matches!(self.operation(), Some(Operation::Initdb(_))) {
+                self.primary.refused_promotion = Some("initdb made no progress".into());
+            }
+        }
+        self.begin(Operation::Stop(how), Some(why), cx);
+    }
+
+    /// Why PostgreSQL is being killed, or must be fenced again after a stop that has failed.
+    pub(crate) fn why_killed(&self, cx: &Context) -> Option<StopReason> {
+        let kill = Operation::Stop(StopMode::Immediate);
+        let running = self.running.as_ref().filter(|running| running.operation == kill);
+        let why = running.and_then(|running| running.stop_reason.clone());
+        why.or_else(|| self.must_fence(cx).map(StopReason::Fenced))
+    }
+}

@@ -1,0 +1,177 @@
+//! What the agent tells the Raft leader and the operator about this member: its report, its
+//! problem and its role.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::control::MemberKind;
+use crate::ids::{Epoch, Moment, UnixTime, millis};
+use crate::postgres::{Observation, Process, Side};
+
+use super::Agent;
+use super::decide::remedies::Stance;
+use super::decide::symptoms::Symptom;
+use crate::ha::action::Operation;
+use crate::ha::context::Context;
+use crate::ha::report::{Activity, ReceiverReport, Report};
+use crate::ha::role::Role;
+
+/// After so many failures in a row, trying again is unlikely to help by itself.
+const FAILURES_BEFORE_ADVICE: u32 = 3;
+
+impl Agent {
+    /// What this member reports to the Raft leader.
+    pub(crate) fn report(&self, cx: &Context) -> Report {
+        let (now, seen) = (cx.now, self.postgres.last());
+        // An old observation proves no WAL position, and not that the upstream is alive. A member
+        // without a position is never elected.
+        let trusted = self.postgres.trusted(now);
+        let position = trusted.and_then(Observation::position);
+        let detached = self.detached.filter(|_| trusted.is_some());
+        // The observed standbys are in force, and no others can replace them by themselves.
+        let sync = self.postgres.current().map(|seen| &seen.sync);
+        let sync = sync.filter(|sync| self.instructions.sync_standbys.as_ref() == Some(sync));
+        let receiver = trusted.and_then(|seen| seen.receiver).map(|receiver| ReceiverReport {
+            upstream: receiver.upstream,
+            epoch: receiver.epoch,
+            silent_ms: millis(receiver.silent_for),
+        });
+        Report {
+            node: cx.me,
+            version: cx.control.version,
+            observed: seen.is_some(),
+            system_id: seen.and_then(|seen| seen.system_id),
+            created_by: seen.and_then(|seen| seen.created_by),
+            may_be_first: seen.is_some_and(|it| it.is_adopted && it.is_usable() && !it.restored),
+            process: seen.map_or(Process::Down { clean: true }, |seen| seen.process),
+            side: seen.map_or(Side::Standby, |seen| seen.side),
+            origin: seen.and_then(|seen| seen.history.last().copied()),
+            position: detached.map_or(position, |detached| detached.position),
+            is_vouched_for: self.continuity.is_vouched_for(),
+            replay_lsn: trusted.and_then(Observation::replay_position),
+            replay_hold: seen.and_then(|seen| seen.replay_hold),
+            is_replay_stalled: self.postgres.is_replay_stalled(now),
+            waits_for_wal_disk: seen.is_some_and(|seen| seen.waits_for_wal_disk),
+            user_slots: seen.map(|seen| seen.user_slots.clone()).unwrap_or_default(),
+            failed_checks: self.checks.failed(now),
+            primary_position: self.leader.primary_position,
+            receiver,
+            detached: detached.map(|detached| detached.epoch),
+            attached_standbys: seen.map(|o| o.attached_standbys.clone()).unwrap_or_default(),
+            sync: sync.cloned().unwrap_or_default(),
+            accepts_clients: seen.is_some_and(|seen| seen.accepts_clients),
+            down_ms: self.down_ms(now),
+            leased: self.has_lease(cx),
+            problem: self.problem(cx),
+            notices: Vec::new(),
+            awaited_voters: BTreeSet::new(),
+            leaving: false,
+            zone: None,
+            started_at: UnixTime::default(),
+            activity: self.activity(now),
+            written_history: Default::default(),
+            details: seen.map(|seen| seen.details.clone()).unwrap_or_default(),
+            api: None,
+        }
+    }
+
+    /// What the node does to its PostgreSQL.
+    fn activity(&self, now: Moment) -> Option<Activity> {
+        let seen = self.postgres.last();
+        let (what, since) = match (&self.running, self.primary.checkpoint_since) {
+            (Some(running), _) => (running.operation.to_string(), running.since),
+            (None, Some(since)) if seen?.checkpointing => {
+                ("writing a checkpoint before the shutdown".into(), since)
+            }
+            (None, _) => return None,
+        };
+        let progress = seen.and_then(|seen| seen.progress);
+        Some(Activity { what, for_ms: millis(now.since(since)), progress })
+    }
+
+    /// For how long the primary has not accepted clients, for the history.
+    pub(super) fn down_ms(&self, now: Moment) -> u64 {
+        let told = self.primary.told_down.map_or(Duration::ZERO, |(at, down)| down + now.since(at));
+        millis(self.primary.last_served.map_or(told, |last| now.since(last)))
+    }
+
+    /// Why this member cannot do what the control state requires, and what an operator can do.
+    pub(crate) fn problem(&self, cx: &Context) -> Option<String> {
+        if let Some(why) = self.standing.problem() {
+            return Some(why.into());
+        }
+        if let Some(why) = self.postgres.why_unobservable(cx.now) {
+            return Some(with_advice(&format!("cannot observe PostgreSQL: {why}"), cx));
+        }
+        if let Some(problem) = &self.problem {
+            // An error of the host may name a better command.
+            let needs_advice =
+                self.retry.failures >= FAILURES_BEFORE_ADVICE && !problem.contains("`pg_replica ");
+            return Some(if needs_advice { with_advice(problem, cx) } else { problem.clone() });
+        }
+        let stalled = self.stalled(cx).map(|what| with_advice(&what, cx));
+        stalled
+            .or_else(|| self.went_back(cx))
+            .or_else(|| self.rejected_parameters.as_ref().map(|(_, why)| why.clone()))
+    }
+
+    fn stalled(&self, cx: &Context) -> Option<String> {
+        Some(if self.symptom_for(Stance::TellOperator, cx)? == Symptom::NoProgress {
+            format!("{} has shown no progress for a minute", self.operation()?)
+        } else {
+            let primary = cx.control.elected.primary?;
+            format!("PostgreSQL does not stream from {primary}, and its server log says why")
+        })
+    }
+
+    /// L6: says so if the data directory has less WAL than it is known to have had.
+    pub(super) fn went_back(&self, cx: &Context) -> Option<String> {
+        // A running primary is ahead of its last observation, and its standbys may be, too.
+        let position = self.postgres.last().filter(|seen| !seen.may_write())?.position()?;
+        let known = cx.control.went_back_from(cx.me, position)?;
+        Some(format!(
+            "the data directory is older than it was, as after a restored snapshot or lost writes: \
+             it had WAL to {known}. It gets the rest from the primary, and until then no election \
+             relies on it"
+        ))
+    }
+
+    /// Computes the role from the facts, and logs a change.
+    pub(crate) fn update_role(&mut self, cx: &mut Context) {
+        let (from, to) = (self.role, self.current_role(cx));
+        if from != to {
+            assert!(from.may_become(to), "a {from} may not become {to}");
+            cx.log(format!("role: {from} -> {to} (epoch {})", cx.epoch().0));
+            self.role = to;
+        }
+    }
+
+    fn current_role(&self, cx: &Context) -> Role {
+        let seen = self.postgres.last();
+        let may_write = seen.is_some_and(Observation::may_write);
+        let may_be_primary = may_write || self.instructions.promotion.is_some();
+        let is_promoted = may_write && seen.is_some_and(|seen| seen.promoting.is_none());
+        match cx.control.members.get(&cx.me) {
+            None if cx.control.removed_members.contains(&cx.me) => Role::Removed,
+            None => Role::Idle,
+            Some(member) if member.kind == MemberKind::Witness => Role::Witness,
+            _ if may_be_primary && self.why_killed(cx).is_some() => Role::Fencing,
+            _ if self.operation().is_some_and(Operation::replaces_data) => Role::Rejoining,
+            _ if cx.is_elected() && is_promoted => Role::Primary,
+            _ if cx.is_elected() => Role::Preparing,
+            _ if !cx.control.has_no_primary() => Role::Standby,
+            _ if cx.epoch() == Epoch::default() => Role::Idle,
+            _ => Role::Detached,
+        }
+    }
+}
+
+fn with_advice(problem: &str, cx: &Context) -> String {
+    if !cx.should_stream() {
+        return format!("{problem}; the node goes on by itself once the cause is removed");
+    }
+    format!(
+        "{problem}; remove the cause, or replace the data directory with `pg_replica reinit {}`",
+        cx.me
+    )
+}
