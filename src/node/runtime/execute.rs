@@ -64,7 +64,7 @@ impl<E: NodeEnv> NodeLoop<E> {
                 }
             }),
             // The observer has already received these, and writes them to the log.
-            Action::AnnounceDivergence(_) | Action::Log(_) => {}
+            Action::AnnounceRole { .. } | Action::AnnounceDivergence(_) | Action::Log(_) => {}
         }
     }
 

@@ -16,6 +16,7 @@ use crate::postgres::{Check, StartMode, StopMode, SyncStandbys, Upstream};
 use super::event::{Ask, HeartbeatReply, RequestId};
 use super::lease::Lease;
 use super::report::Report;
+use super::role::Role;
 
 /// An operation on this member's PostgreSQL. There is one at a time, but a stop may interrupt any
 /// other.
@@ -146,6 +147,15 @@ pub enum Action {
     },
     /// Write a line to the node's log.
     Log(String),
+    /// Log that this member has another role now.
+    AnnounceRole {
+        /// The role before.
+        from: Role,
+        /// The role now.
+        to: Role,
+        /// The epoch in which it changed.
+        epoch: Epoch,
+    },
     /// I7: tell the operator which WAL is about to be moved aside.
     AnnounceDivergence(Divergence),
 }
@@ -286,6 +296,9 @@ impl fmt::Display for Action {
                 write!(f, "raft: make {} the voters", voters.iter().format(", "))
             }
             Self::Log(line) => f.write_str(line),
+            Self::AnnounceRole { from, to, epoch } => {
+                write!(f, "role: {from} -> {to} (epoch {})", epoch.0)
+            }
             Self::AnnounceDivergence(divergence) => divergence.fmt(f),
         }
     }

@@ -11,7 +11,7 @@ use crate::postgres::Observation;
 use crate::rules::Rules;
 
 use super::action::Operation;
-use super::agent::Agent;
+use super::agent::{Agent, StopReason};
 use super::context::Context;
 use super::coordinator::{Coordinator, Obstacle};
 use super::event::RaftView;
@@ -110,6 +110,12 @@ impl Core {
     #[must_use]
     pub fn current_operation(&self) -> Option<&Operation> {
         self.agent.operation()
+    }
+
+    /// Why PostgreSQL is being killed; `None` if it is not.
+    #[must_use]
+    pub fn why_killed(&self) -> Option<StopReason> {
+        self.agent.why_killed(&self.cx)
     }
 
     /// The last report of each member and its age. `None` if this member is not the Raft leader.

@@ -105,6 +105,7 @@ impl EventLog {
             Action::TransferLeadership { .. }
             | Action::ChangeVoters { .. }
             | Action::AnswerOperator { .. }
+            | Action::AnnounceRole { .. }
             | Action::Log(_) => self.push(Some(node), format_args!("{action}")),
             // A line of the log says the same.
             Action::AnnounceDivergence(_)

@@ -264,6 +264,7 @@ impl MemberObserver {
             | Action::AnswerOperator { .. }
             | Action::Propose { .. }
             | Action::ChangeVoters { .. }
+            | Action::AnnounceRole { .. }
             | Action::Log(_) => {}
         }
     }
@@ -301,6 +302,7 @@ fn action_has_line(action: &Action) -> bool {
         | Action::TransferLeadership { .. }
         | Action::ChangeVoters { .. }
         | Action::AnswerOperator { .. }
+        | Action::AnnounceRole { .. }
         | Action::Log(_)
         | Action::AnnounceDivergence(_) => true,
         Action::Observe { .. }

@@ -195,12 +195,11 @@ impl StatusBoard {
         for action in actions {
             match action {
                 Action::AnnounceDivergence(divergence) => tracing::warn!(%node, "{divergence}"),
-                Action::Log(line) => match change.filter(|change| change.is_logged_by(line)) {
-                    Some(RoleChange { to, epoch, reason, .. }) => {
-                        tracing::info!(%node, role = %to, %epoch, "{line}: {reason}");
-                    }
-                    None => tracing::info!(%node, "{line}"),
-                },
+                Action::AnnounceRole { to, epoch, .. } => {
+                    let reason = change.map_or("", |change| &change.reason);
+                    tracing::info!(%node, role = %to, %epoch, "{action}: {reason}");
+                }
+                Action::Log(line) => tracing::info!(%node, "{line}"),
                 Action::Postgres { .. } => tracing::debug!(%node, "{action}"),
                 Action::Observe { .. }
                 | Action::Check { .. }
@@ -225,8 +224,7 @@ impl Observer for StatusBoard {
         let next = old.after(now, event, actions, core);
         let epoch = next.control.elected.epoch;
         let changed = next.role != old.role;
-        let change =
-            changed.then(|| old.change_to(next.role, epoch, reason(old.role, actions, core)));
+        let change = changed.then(|| old.change_to(next.role, epoch, reason(old.role, core)));
         state.counters.stepped(now, event, actions);
         if let Some(change) = &change {
             state.counters.role_changed(change.to);

@@ -1,6 +1,6 @@
 //! Changes of a node's role, and their reasons.
 
-use pg_replica_protocol::ha::{Action, Core, Role};
+use pg_replica_protocol::ha::{Core, Role};
 use pg_replica_protocol::ids::Epoch;
 
 /// A change of a node's role, as the log and the hooks get it.
@@ -20,15 +20,8 @@ pub struct RoleChange {
     pub reason: String,
 }
 
-impl RoleChange {
-    /// Whether the core logs this change with `line`: "role: standby -> detached (epoch 1)".
-    pub(super) fn is_logged_by(&self, line: &str) -> bool {
-        line.contains(&format!("{} -> {}", self.from, self.to))
-    }
-}
-
 /// Why the role changed and what the node does next. `from` is the role before the change.
-pub(super) fn reason(from: Role, actions: &[Action], core: &Core) -> String {
+pub(super) fn reason(from: Role, core: &Core) -> String {
     let me = core.me();
     let elected = &core.control().elected;
     let epoch = elected.epoch.0;
@@ -73,13 +66,8 @@ pub(super) fn reason(from: Role, actions: &[Action], core: &Core) -> String {
             format!("PostgreSQL of {me} runs as the primary of epoch {epoch}, with a valid lease")
         }
         Role::Fencing => {
-            let why = actions.iter().find_map(|action| {
-                let Action::Log(line) = action else { return None };
-                // "fencing PostgreSQL: the lease of epoch 1 has expired"
-                line.strip_prefix("fencing")?.split_once(": ").map(|(_, why)| why)
-            });
-            let why = why.unwrap_or("it is not allowed to accept writes any longer");
-            format!("{me} kills its PostgreSQL: {why}")
+            let why = core.why_killed().map(|why| format!(": {why}"));
+            format!("{me} kills its PostgreSQL{}", why.unwrap_or_default())
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::postgres::{Observation, Process, Side};
 use super::Agent;
 use super::decide::remedies::Stance;
 use super::decide::symptoms::Symptom;
-use crate::ha::action::Operation;
+use crate::ha::action::{Action, Operation};
 use crate::ha::context::Context;
 use crate::ha::report::{Activity, ReceiverReport, Report};
 use crate::ha::role::Role;
@@ -141,7 +141,7 @@ impl Agent {
         let (from, to) = (self.role, self.current_role(cx));
         if from != to {
             assert!(from.may_become(to), "a {from} may not become {to}");
-            cx.log(format!("role: {from} -> {to} (epoch {})", cx.epoch().0));
+            cx.actions.push(Action::AnnounceRole { from, to, epoch: cx.epoch() });
             self.role = to;
         }
     }
