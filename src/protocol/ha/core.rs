@@ -145,6 +145,18 @@ impl Core {
         self.agent.problem(&self.cx).or_else(|| self.obstacle()).or_else(|| self.lost_contact())
     }
 
+    /// Asserts what must hold between the fields, and for the actions of the step in progress.
+    /// `unfinished` is the operation that was in progress when the agent decided.
+    #[cfg(feature = "sim")]
+    pub(super) fn assert_consistent(&self, unfinished: Option<ActionId>) {
+        self.coordinator.iter().for_each(|it| it.assert_consistent(self.cx.now));
+        // A mutant has to be caught by the invariant that it violates, not by an assertion.
+        if self.cx.rules == Rules::ALL_KEPT {
+            self.agent.assert_consistent(&self.cx);
+            self.agent.assert_actions(unfinished, &self.cx);
+        }
+    }
+
     fn lost_contact(&self) -> Option<String> {
         if self.cx.control.cluster.is_empty() {
             return None;

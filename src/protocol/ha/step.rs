@@ -23,15 +23,17 @@ impl Core {
     /// Processes one event. Appends the actions that follow from it, in the order in which they
     /// must start.
     pub fn step(&mut self, now: Moment, event: Event, actions: &mut Vec<Action>) {
-        self.cx.now = self.cx.now.max(now);
         #[cfg(feature = "sim")]
-        self.coordinator.iter().for_each(|it| it.assert_consistent(self.cx.now));
+        self.assert_consistent(None);
+        self.cx.now = self.cx.now.max(now);
         self.take_in(event);
+        #[cfg(feature = "sim")]
+        let unfinished = self.agent.running.as_ref().map(|running| running.id);
         self.agent.review(&mut self.cx);
         self.review_coordinator();
         self.agent.update_role(&mut self.cx);
         #[cfg(feature = "sim")]
-        self.coordinator.iter().for_each(|it| it.assert_consistent(self.cx.now));
+        self.assert_consistent(unfinished);
         actions.append(&mut self.cx.actions);
     }
 

@@ -5,6 +5,8 @@
 //! starts operations and handles their outcomes, [`heartbeat`] renews the lease, and [`report`]
 //! tells the others.
 
+#[cfg(feature = "sim")]
+mod assertions;
 mod decide;
 mod heartbeat;
 mod knowledge;
