@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::control::ControlState;
-use crate::ids::{ActionId, Moment, NodeId, Term};
+use crate::ids::{Moment, NodeId, Term};
 use crate::postgres::Observation;
 use crate::rules::Rules;
 
@@ -26,20 +26,6 @@ pub(super) const PROPOSAL_LIMIT: Duration = Duration::from_secs(2);
 /// How long a member may have no contact with the Raft quorum before it says so: longer than a Raft
 /// election takes.
 const NO_CONTACT_LIMIT: Duration = Duration::from_secs(3);
-
-/// A proposal to Raft that awaits an answer.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct PendingProposal {
-    pub(super) id: ActionId,
-    pub(super) at: Moment,
-}
-
-impl PendingProposal {
-    /// Whether the answer may still come.
-    pub(super) fn is_pending(&self, now: Moment) -> bool {
-        now.since(self.at) < PROPOSAL_LIMIT
-    }
-}
 
 /// One member's protocol. It takes events and asks for actions; it never waits and never fails.
 #[derive(Debug)]
@@ -148,7 +134,7 @@ impl Core {
     /// Asserts what must hold between the fields, and for the actions of the step in progress.
     /// `unfinished` is the operation that was in progress when the agent decided.
     #[cfg(feature = "sim")]
-    pub(super) fn assert_consistent(&self, unfinished: Option<ActionId>) {
+    pub(super) fn assert_consistent(&self, unfinished: Option<crate::ids::ActionId>) {
         self.coordinator.iter().for_each(|it| it.assert_consistent(self.cx.now));
         // A mutant has to be caught by the invariant that it violates, not by an assertion.
         if self.cx.rules == Rules::ALL_KEPT {

@@ -133,12 +133,8 @@ impl Core {
             self.cx.actions.push(Action::AnswerHeartbeat { request, answer: nothing });
             return;
         };
-        self.cx.actions.push(coordinator.on_heartbeat(
-            (request, ask),
-            report,
-            nothing,
-            self.cx.now,
-        ));
+        let action = coordinator.on_heartbeat((request, ask), report, nothing, self.cx.now);
+        self.cx.actions.push(action);
     }
 
     fn on_confirmed(&mut self, request: RequestId, term: Option<Term>) {

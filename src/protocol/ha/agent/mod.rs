@@ -24,7 +24,6 @@ use crate::postgres::Observation;
 
 use super::action::Operation;
 use super::context::Context;
-use super::core::PendingProposal;
 use super::event::{OperatorRequest, Standing};
 use super::lease::Lease;
 use super::role::Role;
@@ -70,8 +69,8 @@ pub(crate) struct Agent {
     pub(super) role: Role,
     standing: Standing,
     pub(super) leader: LeaderContact,
-    /// The agent's proposal to Raft that awaits an answer.
-    proposal: Option<PendingProposal>,
+    /// The agent's proposal to Raft that awaits an answer, and when it was made.
+    proposal: Option<(ActionId, Moment)>,
     /// The lease in force: the guard has confirmed its deadline. It outlasts its epoch until
     /// PostgreSQL is seen to accept no writes.
     pub(super) lease: Option<Lease>,

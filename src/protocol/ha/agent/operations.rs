@@ -12,7 +12,7 @@ use super::decide::stop::StopReason;
 use super::knowledge::continuity::Continuity;
 use crate::ha::action::{Action, Operation};
 use crate::ha::context::Context;
-use crate::ha::core::{PROPOSAL_LIMIT, PendingProposal, RETRY_MIN};
+use crate::ha::core::{PROPOSAL_LIMIT, RETRY_MIN};
 use crate::ha::event::{OperationResult, OperatorRequest};
 
 /// After how many crashes within [`CRASH_WINDOW`] no election waits for this member's PostgreSQL.
@@ -206,11 +206,11 @@ impl Agent {
     }
 
     pub(super) fn propose(&mut self, command: Command, cx: &mut Context) {
-        if self.proposal.is_some_and(|proposal| proposal.is_pending(cx.now)) {
+        if self.proposal.is_some_and(|(_, at)| cx.now.since(at) < PROPOSAL_LIMIT) {
             return;
         }
         let id = cx.next_action_id();
-        self.proposal = Some(PendingProposal { id, at: cx.now });
+        self.proposal = Some((id, cx.now));
         cx.review_agent_at(cx.now + PROPOSAL_LIMIT);
         let command = Box::new(command);
         cx.actions.push(Action::Propose { id, through_leader: true, command });
@@ -218,7 +218,7 @@ impl Agent {
 
     /// The end of a proposal of the agent, if it was one.
     pub(crate) fn on_proposed(&mut self, id: ActionId, next_review: Moment, cx: &mut Context) {
-        if self.proposal.take_if(|proposal| proposal.id == id).is_some() {
+        if self.proposal.take_if(|(known, _)| *known == id).is_some() {
             self.retry.at = next_review;
             cx.review_agent_at(next_review);
         }
