@@ -4,7 +4,7 @@
 //! - [`config`]: the configuration file
 //! - [`service`]: a complete node
 //! - [`client`]: a client of a cluster's HTTP interface
-//! - `container`: the entrypoint of the image, and the take-over of an existing server
+//! - `container`: the entrypoint of the image, and the start of a member in plugin mode
 //! - [`demo`]: a cluster of three on this host
 //! - `replacement`: the orders that replace a member
 //! - [`screen`]: what people see in a terminal

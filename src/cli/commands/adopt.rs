@@ -16,7 +16,7 @@ use super::cluster;
 /// The arguments of `pg_replica adopt`.
 #[derive(Args)]
 #[command(after_help = PREPARATION)]
-pub(super) struct Adopt {
+pub(super) struct AdoptArgs {
     #[command(flatten)]
     config: ConfigArgs,
     /// Directory of postgresql.conf and pg_hba.conf, if they are neither in the data directory nor
@@ -40,7 +40,7 @@ whose data you want to keep. In the configuration file, postgres.data_dir must b
 directory. The other members will copy the database. docs/getting-started.md describes all steps,
 and docs/move-from-patroni.md those for a cluster with standbys.";
 
-impl Adopt {
+impl AdoptArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let loaded = self.config.load()?;
         let Some(plan) = loaded.postgres_instance()? else {

@@ -15,7 +15,7 @@ pub(super) const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// The arguments of `pg_replica certs`.
 #[derive(Args)]
-pub(super) struct Certs {
+pub(super) struct CertsArgs {
     /// Name of the cluster.
     #[arg(long)]
     cluster: String,
@@ -37,7 +37,7 @@ pub(super) struct Certs {
     users: Vec<String>,
 }
 
-impl Certs {
+impl CertsArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         crate::config::check_cluster_name(&self.cluster).map_err(CliError::usage)?;
         let mut hosts: Vec<_> = LOCAL_HOSTS.iter().map(|host| (None, (*host).to_owned())).collect();

@@ -11,12 +11,12 @@ use crate::screen::print;
 
 /// The arguments of `pg_replica check`.
 #[derive(Args)]
-pub(super) struct Check {
+pub(super) struct CheckArgs {
     #[command(flatten)]
     config: ConfigArgs,
 }
 
-impl Check {
+impl CheckArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let loaded = self.config.load()?;
         print(&loaded.config.names().put_into(&summary(&loaded)));

@@ -14,7 +14,7 @@ const WRITERS: u32 = 4;
 
 /// The arguments of `pg_replica demo`.
 #[derive(Args)]
-pub(super) struct Demo {
+pub(super) struct DemoArgs {
     /// Stop after N seconds of writing, count the rows, and fail if an acknowledged row is lost.
     #[arg(long, value_name = "N")]
     seconds: Option<u64>,
@@ -31,13 +31,13 @@ pub(super) struct Demo {
     json: bool,
 }
 
-impl Default for Demo {
+impl Default for DemoArgs {
     fn default() -> Self {
         Self { seconds: None, mode: Mode::QuorumSync, writers: WRITERS, json: false }
     }
 }
 
-impl Demo {
+impl DemoArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let runtime = start_runtime(Builder::new_current_thread())?;
         let Self { mode, writers, json, seconds } = self;

@@ -12,7 +12,7 @@ use crate::error::{CliError, start_runtime};
 
 /// The arguments of `pg_replica guard`.
 #[derive(Args)]
-pub(super) struct Guard {
+pub(super) struct GuardArgs {
     /// Socket on which the guard listens for its node.
     #[arg(long, value_name = "PATH")]
     socket: PathBuf,
@@ -30,7 +30,7 @@ pub(super) struct Guard {
     shut_down: bool,
 }
 
-impl Guard {
+impl GuardArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let plan = GuardPlan {
             socket: self.socket,

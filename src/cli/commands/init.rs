@@ -20,7 +20,7 @@ use super::certs::LOCAL_HOSTS;
 
 /// The arguments of `pg_replica init`.
 #[derive(Args)]
-pub(super) struct Init {
+pub(super) struct InitArgs {
     /// Name of the cluster.
     #[arg(long, default_value = "main")]
     cluster: String,
@@ -51,7 +51,7 @@ pub(super) struct Init {
     join: bool,
 }
 
-impl Init {
+impl InitArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         if let Some(folder) = &self.dir {
             return if self.join { self.add_member(folder) } else { self.create_cluster(folder) };

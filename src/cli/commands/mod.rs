@@ -18,15 +18,16 @@ mod router;
 mod run;
 #[cfg(test)]
 mod tests;
-mod version;
 
 use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{FromArgMatches, Parser, Subcommand};
+use pg_replica_node::net::PROTOCOL;
+use pg_replica_protocol::control::FORMAT;
 use tokio::runtime::Builder;
 
-use crate::container::{Container, TakeOver};
+use crate::container::{BecomeMemberArgs, ContainerArgs};
 use crate::error::{CliError, start_runtime};
 use crate::screen::print;
 
@@ -44,35 +45,35 @@ enum CliCommand {
     ///
     /// It runs three nodes with PostgreSQL in a temporary directory, and clients that write all the
     /// time. Ctrl-C stops it and deletes the directory.
-    Demo(demo::Demo),
+    Demo(demo::DemoArgs),
     /// Run the node of this host. This is the command for the service manager.
-    Run(run::Run),
+    Run(run::RunArgs),
     /// Lead the sessions of an application to the primary, also through a failover.
     ///
     /// Run it on the application's host, and let the application connect to localhost.
-    Router(router::Router),
+    Router(router::RouterArgs),
     /// Write a configuration file with explanations.
-    Init(init::Init),
+    Init(init::InitArgs),
     /// Check the configuration file and print the resulting settings.
-    Check(check::Check),
+    Check(check::CheckArgs),
     /// Prepare an existing database for a new cluster.
-    Adopt(adopt::Adopt),
+    Adopt(adopt::AdoptArgs),
     /// Replay the WAL archive on a restored backup, for a new cluster or a standby.
-    Restore(restore::Restore),
+    Restore(restore::RestoreArgs),
     /// Create the TLS certificates of a cluster, for its members and for people.
-    Certs(certs::Certs),
+    Certs(certs::CertsArgs),
     /// Kill PostgreSQL when its lease expires. Started automatically by `pg_replica run`.
     #[command(hide = true)]
-    Guard(guard::Guard),
+    Guard(guard::GuardArgs),
     /// Turn an existing PostgreSQL service into a member of a cluster. Started automatically by the
     /// extension.
-    #[command(hide = true)]
-    TakeOver(TakeOver),
+    #[command(hide = true, name = "take-over")]
+    BecomeMember(BecomeMemberArgs),
     /// Write the man pages and the shell completions.
     #[command(hide = true)]
-    PackageFiles(package_files::PackageFiles),
+    PackageFiles(package_files::PackageFilesArgs),
     /// Start PostgreSQL in a container. The entrypoint of the container image.
-    Container(Container),
+    Container(ContainerArgs),
     /// The subcommands that talk to a running cluster.
     #[command(flatten)]
     Cluster(cluster::ClusterCommand),
@@ -81,7 +82,7 @@ enum CliCommand {
     /// To create the event log in the database `app`: `pg_replica event-log | psql -d app`.
     EventLog,
     /// Print the versions of pg_replica, its data format and its protocol.
-    Version(version::Version),
+    Version,
 }
 
 const EXAMPLES: &str = "\
@@ -104,7 +105,7 @@ impl CliCommand {
             Self::Restore(subcommand) => subcommand.run(),
             Self::Certs(subcommand) => subcommand.run(),
             Self::Guard(subcommand) => subcommand.run(),
-            Self::TakeOver(subcommand) => subcommand.run(),
+            Self::BecomeMember(subcommand) => subcommand.run(),
             Self::Container(subcommand) => subcommand.run(),
             Self::PackageFiles(subcommand) => subcommand.run(),
             Self::Cluster(subcommand) => {
@@ -115,7 +116,15 @@ impl CliCommand {
                 print(&format!("BEGIN;\n{}COMMIT;\n", pg_replica_events::event_log_script()));
                 Ok(())
             }
-            Self::Version(subcommand) => subcommand.run(),
+            Self::Version => {
+                let version = env!("CARGO_PKG_VERSION");
+                print(&format!(
+                    "pg_replica {version}\n\
+                     control state version {FORMAT}\n\
+                     peer protocol version {PROTOCOL}\n"
+                ));
+                Ok(())
+            }
         }
     }
 }
@@ -127,7 +136,7 @@ pub fn main() -> ExitCode {
     let parsed = Cli::from_arg_matches(&command_line.get_matches_mut());
     let subcommand = match parsed.unwrap_or_else(|error| error.exit()).subcommand {
         Some(subcommand) => subcommand,
-        None if is_called_node() => CliCommand::Demo(demo::Demo::default()),
+        None if is_called_node() => CliCommand::Demo(demo::DemoArgs::default()),
         None => {
             // An error means that nobody reads the output any more.
             let _ = command_line.print_help();

@@ -13,12 +13,12 @@ use crate::error::CliError;
 
 /// The arguments of `pg_replica package-files`.
 #[derive(Args)]
-pub(super) struct PackageFiles {
+pub(super) struct PackageFilesArgs {
     /// Directory to write the files to.
     folder: PathBuf,
 }
 
-impl PackageFiles {
+impl PackageFilesArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let folder = self.folder.display().to_string();
         self.write().map_err(|why| CliError::failed(format!("cannot write to {folder}: {why}")))

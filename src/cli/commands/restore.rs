@@ -13,7 +13,7 @@ use super::{adopt, cluster};
 /// The arguments of `pg_replica restore`.
 #[derive(Args)]
 #[command(after_help = PREPARATION)]
-pub(super) struct Restore {
+pub(super) struct RestoreArgs {
     #[command(flatten)]
     config: ConfigArgs,
     /// Prepare the backup as a standby of the running cluster [default: as the first database of a
@@ -37,7 +37,7 @@ const PREPARATION: &str = "\
 Stop the node of this host first, and copy the backup to the data directory. docs/backup.md has the
 commands for pgBackRest and for pg_basebackup.";
 
-impl Restore {
+impl RestoreArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let loaded = self.config.load()?;
         let Some(plan) = loaded.postgres_instance()? else {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use pg_replica_protocol::address::Address;
-use pg_replica_router::{CertificateFiles, Listen, Options, Router as Service};
+use pg_replica_router::{CertificateFiles, Listen, Options, Router};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -14,7 +14,7 @@ use crate::service::install_log;
 
 /// The arguments of `pg_replica router`.
 #[derive(Args)]
-pub(super) struct Router {
+pub(super) struct RouterArgs {
     /// Members with data, separated by commas. PORT is that of the HTTP API (default: 8008). The
     /// router learns the other members from them.
     #[arg(long, required = true, value_name = "HOST[:PORT]", value_delimiter = ',')]
@@ -62,7 +62,7 @@ fn listen(text: &str) -> Result<Listen, String> {
     text.parse().map(Listen::Tcp).map_err(|_| "expected HOST:PORT, or an absolute path".into())
 }
 
-impl Router {
+impl RouterArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let Self { members, ca, listen, listen_standbys, metrics, server_ca, cert, key } = self;
         let tls = CertificateFiles { ca, server_ca, own: cert.zip(key) };
@@ -72,10 +72,10 @@ impl Router {
             // The first process of a container ignores the signals that it does not handle.
             let (mut term, mut int) = (on(SignalKind::terminate())?, on(SignalKind::interrupt())?);
             let options = Options { members, tls, listen, listen_standbys, metrics };
-            let service = Service::open(options).await.map_err(CliError::usage)?;
+            let router = Router::open(options).await.map_err(CliError::usage)?;
             let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
             tokio::select! {
-                never = service.run() => match never {},
+                never = router.run() => match never {},
                 _ = term.recv() => Ok(()),
                 _ = int.recv() => Ok(()),
             }

@@ -15,7 +15,7 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(2);
 
 /// The arguments of `pg_replica run`.
 #[derive(Args)]
-pub(super) struct Run {
+pub(super) struct RunArgs {
     #[command(flatten)]
     config: ConfigArgs,
     /// Shut down when the standard input is closed, and so when the parent process ends.
@@ -23,7 +23,7 @@ pub(super) struct Run {
     with_parent: bool,
 }
 
-impl Run {
+impl RunArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         // Before the program gives up root, which may be what allows it.
         priority::raise();

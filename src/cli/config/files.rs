@@ -223,9 +223,9 @@ mod tests {
 
     const SECRET: &str = "q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp\n";
 
-    struct Folder(PathBuf);
+    struct ConfigFolder(PathBuf);
 
-    impl Folder {
+    impl ConfigFolder {
         fn new(name: &str) -> Self {
             let folder = std::env::temp_dir().join(format!("config-{name}-{}", std::process::id()));
             let _ = fs::remove_dir_all(&folder);
@@ -268,7 +268,7 @@ mod tests {
         }
     }
 
-    impl Drop for Folder {
+    impl Drop for ConfigFolder {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0);
         }
@@ -276,7 +276,7 @@ mod tests {
 
     const TLS: &str = "tls = { ca = \"@/t/ca.crt\", cert = \"@/t/n1.crt\", key = \"@/t/n1.key\" }";
 
-    fn certificates_for(folder: &Folder, cluster: &str) {
+    fn certificates_for(folder: &ConfigFolder, cluster: &str) {
         let wanted = CertificatePlan {
             cluster: cluster.into(),
             nodes: vec![NodeId(1), NodeId(2)],
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_missing_or_unreadable_configuration_file_is_refused() {
-        let folder = Folder::new("absent");
+        let folder = ConfigFolder::new("absent");
         let error = |name: &str| {
             let loaded = load(Some(&folder.path(name)), &Overrides::default());
             loaded.err().expect("the file is accepted").to_string()
@@ -305,7 +305,7 @@ mod tests {
 
     #[test]
     fn the_certificate_of_another_member_is_refused() {
-        let folder = Folder::new("tls");
+        let folder = ConfigFolder::new("tls");
         folder.assert_refused(TLS, 7, &["ca.crt", "`pg_replica certs --cluster main --nodes 1`"]);
         certificates_for(&folder, "main");
         assert!(folder.load(TLS).is_ok());
@@ -317,7 +317,7 @@ mod tests {
 
     #[test]
     fn a_certificate_of_another_authority_is_refused() {
-        let folder = Folder::new("foreign");
+        let folder = ConfigFolder::new("foreign");
         certificates_for(&folder, "main");
         fs::rename(folder.path("t"), folder.path("old")).unwrap();
         certificates_for(&folder, "main");
@@ -327,7 +327,7 @@ mod tests {
 
     #[test]
     fn a_secret_file_that_every_user_can_read_is_refused() {
-        let folder = Folder::new("secrets");
+        let folder = ConfigFolder::new("secrets");
         certificates_for(&folder, "main");
         let key = folder.path("t/n1.key");
         fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn the_plan_for_postgresql_has_the_values_of_the_file() {
-        let folder = Folder::new("plan");
+        let folder = ConfigFolder::new("plan");
         let loaded = folder.load("postgres.parameters.work_mem = \"8MB\"").unwrap();
         // The test also runs on hosts without PostgreSQL.
         match loaded.postgres_instance() {
@@ -364,7 +364,7 @@ mod tests {
 
     #[test]
     fn a_missing_weak_or_unprotected_secret_is_refused() {
-        let folder = Folder::new("password");
+        let folder = ConfigFolder::new("password");
         folder.write("secret", SECRET, 0o604);
         folder.assert_refused("", 6, &["every user of this host"]);
         folder.write("secret", "a".repeat(32), 0o600);
@@ -375,7 +375,7 @@ mod tests {
 
     #[test]
     fn the_certificate_changes_only_if_the_secret_does() {
-        let folder = Folder::new("renewed");
+        let folder = ConfigFolder::new("renewed");
         let LoadedConfig { config, mut credentials, .. } = folder.load("").unwrap();
         let mut renew = || {
             let new = Credentials::read(&config, Some(&credentials)).unwrap();
@@ -388,7 +388,7 @@ mod tests {
 
     #[test]
     fn missing_programs_and_watchdog_devices_are_reported() {
-        let folder = Folder::new("missing");
+        let folder = ConfigFolder::new("missing");
         folder.assert_refused(
             "postgres.bin_dir = \"@/bin\"",
             7,
@@ -404,7 +404,7 @@ mod tests {
     #[test]
     fn a_data_directory_that_is_a_mount_point_is_refused() {
         assert!(is_mount_point(Path::new("/proc")));
-        let folder = Folder::new("mounted");
+        let folder = ConfigFolder::new("mounted");
         assert!(!is_mount_point(&folder.path("data")) && !is_mount_point(Path::new("/nowhere")));
         fs::remove_dir(folder.path("data")).unwrap();
         symlink("/proc", folder.path("data")).unwrap();
@@ -413,7 +413,7 @@ mod tests {
 
     #[test]
     fn a_symbolic_link_to_the_data_directory_is_followed() {
-        let folder = Folder::new("links");
+        let folder = ConfigFolder::new("links");
         symlink(folder.path("data"), folder.path("state")).unwrap();
         folder.assert_refused("", 3, &["is inside the data directory"]);
         fs::remove_file(folder.path("state")).unwrap();

@@ -15,14 +15,14 @@ use pg_replica_protocol::control::Timing;
 use serde_json::Value;
 
 use crate::config::{API_PORT, PEERS_PORT, POSTGRES_PORT};
-use crate::container::take_over::{InContainer, TakeOver};
+use crate::container::become_member::{BecomeMemberArgs, InContainer};
 
 use super::database::{self, DatabaseOptions, TemporaryServer};
 use super::environment::Environment;
 use super::first_start::{self, FirstStart, Hosts, Volume};
-use super::{CliError, SOCKET_FOLDER, Server, failed, replacement, say};
+use super::{CliError, LocalServer, SOCKET_FOLDER, failed, replacement, say};
 
-pub(super) fn start(server: &Server, environment: &Environment) -> Result<(), CliError> {
+pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(), CliError> {
     let (members, node) = wait_until_listed(environment)?;
     let (secret, lease_ms) = (secret(environment)?, lease_ms(environment)?);
     priority::lower_programs();
@@ -47,7 +47,7 @@ pub(super) fn start(server: &Server, environment: &Environment) -> Result<(), Cl
     }
     replacement::finish(hosts, state, &secret)?;
     let programs = server.programs.program("postgres");
-    let member = TakeOver {
+    let member = BecomeMemberArgs {
         data_dir: server.data.clone(),
         bin_dir: programs.parent().unwrap_or(Path::new("/")).to_owned(),
         config_dir: server.data.clone(),
@@ -147,7 +147,7 @@ fn check_parent(data: &Path) -> Result<(), CliError> {
 }
 
 fn prepare_first_primary(
-    server: &Server,
+    server: &LocalServer,
     volume: Volume,
     environment: &Environment,
 ) -> Result<(), CliError> {
@@ -166,7 +166,7 @@ fn prepare_first_primary(
 }
 
 /// The options `-c name=value` of the container become the first parameters of the cluster.
-fn configuration(server: &Server) -> Result<InContainer, CliError> {
+fn configuration(server: &LocalServer) -> Result<InContainer, CliError> {
     let mut sections = format!(
         "\n[peers]\nlisten = \"0.0.0.0:{PEERS_PORT}\"\n\n[api]\nlisten = \"0.0.0.0:{API_PORT}\"\n"
     );

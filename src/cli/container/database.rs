@@ -20,7 +20,7 @@ use rustix::io::Errno;
 use crate::config::{POSTGRES_PORT, resolved};
 
 use super::environment::Environment;
-use super::{CliError, DATA, SOCKET_FOLDER, Server, failed, say};
+use super::{CliError, DATA, LocalServer, SOCKET_FOLDER, failed, say};
 
 /// This file in the folder `new` says that everything there is complete.
 const COMPLETE: &str = "complete";
@@ -106,7 +106,7 @@ fn give_folder_to(account: &Account, folder: &Path) -> io::Result<()> {
 
 /// Fails if the database would be lost together with the container, or if there is one of the
 /// official `postgres` image that PGDATA does not name.
-pub(super) fn check_volumes(server: &Server) -> Result<(), CliError> {
+pub(super) fn check_volumes(server: &LocalServer) -> Result<(), CliError> {
     let (other, data) = (Path::new("/var/lib/postgresql/data"), server.data.display());
     let is_kept = |folder: &Path| mount_points_of(&resolved(folder)).next().is_some();
     let (shown, parent) = (other.display(), server.data.parent().unwrap_or(other).display());
@@ -192,16 +192,16 @@ pub(super) fn remove_stale_locks(data: &Path) -> io::Result<()> {
     remove_file(&data.join("postmaster.pid")).and_then(|()| remove_file(&socket_lock))
 }
 
-pub(super) fn is_missing(server: &Server) -> bool {
+pub(super) fn is_missing(server: &LocalServer) -> bool {
     !server.data.join("PG_VERSION").exists()
 }
 
-pub(super) fn is_standby(server: &Server) -> bool {
+pub(super) fn is_standby(server: &LocalServer) -> bool {
     server.data.join("standby.signal").exists()
 }
 
 /// A member of a cluster must not be started without its cluster, which may have another primary.
-pub(super) fn refuse_member_of_cluster(server: &Server) -> Result<(), CliError> {
+pub(super) fn refuse_member_of_cluster(server: &LocalServer) -> Result<(), CliError> {
     if !server.data.join("pg_replica.conf").exists() {
         return Ok(());
     }
@@ -213,11 +213,11 @@ pub(super) fn refuse_member_of_cluster(server: &Server) -> Result<(), CliError> 
 }
 
 /// Creates the database and runs the files of [`INIT_FOLDER`].
-pub(super) fn create(server: &Server, options: &DatabaseOptions) -> Result<(), CliError> {
+pub(super) fn create(server: &LocalServer, options: &DatabaseOptions) -> Result<(), CliError> {
     let new = empty_new_folder(server)?;
     say(&format!("creating a database in {}", server.data.display()));
     initdb(server, &new, options)?;
-    let unfinished = Server { data: new, ..server.clone() };
+    let unfinished = LocalServer { data: new, ..server.clone() };
     let temporary = TemporaryServer::start(&unfinished, &[])?;
     if options.database != "postgres" {
         psql(&unfinished, options, "postgres")
@@ -229,7 +229,7 @@ pub(super) fn create(server: &Server, options: &DatabaseOptions) -> Result<(), C
 }
 
 /// An empty folder for a new database, in the data directory.
-pub(super) fn empty_new_folder(server: &Server) -> Result<PathBuf, CliError> {
+pub(super) fn empty_new_folder(server: &LocalServer) -> Result<PathBuf, CliError> {
     let cannot = |why: io::Error| {
         CliError::failed(format!("cannot create a database in {}: {why}", server.data.display()))
     };
@@ -254,14 +254,14 @@ pub(super) fn empty_new_folder(server: &Server) -> Result<PathBuf, CliError> {
 }
 
 /// Makes the database in the folder `new` the one of the data directory.
-pub(super) fn move_up(server: &Server) -> Result<(), CliError> {
+pub(super) fn move_up(server: &LocalServer) -> Result<(), CliError> {
     let marker = server.data.join("new").join(COMPLETE);
     replace_file(&marker, b"").map_err(failed(&format!("cannot write {}", marker.display())))?;
     finish_interrupted_move(server)
 }
 
 /// Moves what [`move_up`] has not moved yet.
-pub(super) fn finish_interrupted_move(server: &Server) -> Result<(), CliError> {
+pub(super) fn finish_interrupted_move(server: &LocalServer) -> Result<(), CliError> {
     let new = server.data.join("new");
     if !new.join(COMPLETE).exists() {
         return Ok(());
@@ -281,7 +281,7 @@ pub(super) fn finish_interrupted_move(server: &Server) -> Result<(), CliError> {
     moved().map_err(failed(&format!("cannot complete the database in {}", server.data.display())))
 }
 
-fn initdb(server: &Server, new: &Path, options: &DatabaseOptions) -> Result<(), CliError> {
+fn initdb(server: &LocalServer, new: &Path, options: &DatabaseOptions) -> Result<(), CliError> {
     let mut command = server.command("initdb");
     command.arg("-D").arg(new).args(["--username", &options.user, "--no-instructions"]);
     command.args(["--auth-local", "trust", "--auth-host", "scram-sha-256"]);
@@ -326,10 +326,10 @@ fn run_with_input(what: &str, command: &mut Command, input: Option<&str>) -> Res
 
 /// A server whose socket is in the data directory, so that neither clients nor health checks find
 /// it. If it is dropped, it ends.
-pub(super) struct TemporaryServer<'a>(Option<&'a Server>);
+pub(super) struct TemporaryServer<'a>(Option<&'a LocalServer>);
 
 impl<'a> TemporaryServer<'a> {
-    pub(super) fn start(server: &'a Server, settings: &[&str]) -> Result<Self, CliError> {
+    pub(super) fn start(server: &'a LocalServer, settings: &[&str]) -> Result<Self, CliError> {
         let folder = server.data.display();
         let mut options = format!("-c listen_addresses= -c unix_socket_directories={folder}");
         for setting in settings {
@@ -353,7 +353,7 @@ impl Drop for TemporaryServer<'_> {
     }
 }
 
-fn stop(server: &Server) -> Result<(), CliError> {
+fn stop(server: &LocalServer) -> Result<(), CliError> {
     let mut command = server.command("pg_ctl");
     command.args(["stop", "--wait", "--silent", "--mode", "fast", "-D"]).arg(&server.data);
     run("the stop of PostgreSQL", command.stdout(Stdio::null()))
@@ -362,7 +362,7 @@ fn stop(server: &Server) -> Result<(), CliError> {
 /// `psql` as the superuser of this database, for a [`TemporaryServer`].
 pub(super) struct Psql(Command);
 
-pub(super) fn psql(server: &Server, options: &DatabaseOptions, database: &str) -> Psql {
+pub(super) fn psql(server: &LocalServer, options: &DatabaseOptions, database: &str) -> Psql {
     let mut command = server.command("psql");
     command.args(["--no-psqlrc", "--no-password", "--quiet", "--set", "ON_ERROR_STOP=1"]);
     command.args(["--username", &options.user, "--dbname", database]).env("PGHOST", &server.data);
@@ -384,7 +384,7 @@ impl Psql {
 }
 
 /// Runs the files in the order of their names, each in a process of its own.
-fn run_init_files(server: &Server, options: &DatabaseOptions) -> Result<(), CliError> {
+fn run_init_files(server: &LocalServer, options: &DatabaseOptions) -> Result<(), CliError> {
     let Ok(entries) = fs::read_dir(INIT_FOLDER) else { return Ok(()) };
     let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     files.sort();

@@ -30,8 +30,8 @@ use crate::config::API_PORT;
 use crate::error::start_runtime;
 use crate::replacement::{host_before, is_alive};
 
-use super::take_over::{CLUSTER, connector};
-use super::{CliError, Server, database, failed, say};
+use super::become_member::{CLUSTER, connector};
+use super::{CliError, LocalServer, database, failed, say};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(500);
@@ -77,7 +77,7 @@ pub(super) struct Hosts {
 }
 
 impl Volume {
-    pub(super) fn of(server: &Server) -> Result<Self, CliError> {
+    pub(super) fn of(server: &LocalServer) -> Result<Self, CliError> {
         if database::is_missing(server) {
             return Ok(Self::Empty);
         }

@@ -6,6 +6,7 @@
 //! official `postgres` image.
 #![allow(clippy::disallowed_methods, reason = "an entrypoint waits for real processes")]
 
+mod become_member;
 mod cluster;
 mod database;
 mod environment;
@@ -13,7 +14,6 @@ mod first_start;
 mod native;
 mod replacement;
 mod supervisor;
-mod take_over;
 
 use std::ffi::OsString;
 use std::io;
@@ -34,9 +34,9 @@ use crate::config::API_PORT;
 use crate::error::{CliError, start_runtime};
 use crate::screen::print;
 
+pub(crate) use become_member::BecomeMemberArgs;
 use database::DatabaseOptions;
 use environment::Environment;
-pub(crate) use take_over::TakeOver;
 
 /// The user that runs PostgreSQL.
 const USER: &str = "postgres";
@@ -57,7 +57,7 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The arguments of `pg_replica container`.
 #[derive(Args)]
 #[command(after_help = VARIABLES)]
-pub(crate) struct Container {
+pub(crate) struct ContainerArgs {
     /// Make the replica of this container a primary, with a timeline of its own. Only for
     /// HA_MODE=native: first stop the old primary, and never start it again as it is.
     #[arg(long, group = "action")]
@@ -93,7 +93,7 @@ docs/containers.md describes them.";
 
 /// What the modes have in common.
 #[derive(Clone)]
-struct Server {
+struct LocalServer {
     programs: Installation,
     data: PathBuf,
     /// Where a new database keeps its WAL; `None`: in the data directory.
@@ -102,7 +102,7 @@ struct Server {
     options: Vec<OsString>,
 }
 
-impl Server {
+impl LocalServer {
     /// A program of PostgreSQL, which finds the server of this container.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.programs.program(program));
@@ -126,7 +126,7 @@ impl Server {
     }
 }
 
-impl Container {
+impl ContainerArgs {
     pub(crate) fn run(self) -> Result<(), CliError> {
         let first = self.command.first().map(|word| word.to_string_lossy().into_owned());
         if let Some(program) = first.filter(|word| word != "postgres" && !word.starts_with('-')) {
@@ -151,7 +151,7 @@ impl Container {
         let programs = programs.map_err(|why| CliError::usage(why.to_string()))?;
         let words = self.command.into_iter();
         let options = words.skip_while(|word| word == "postgres").collect();
-        let server = Server { programs, data, wal_parent, options };
+        let server = LocalServer { programs, data, wal_parent, options };
         match () {
             () if self.promote => return native::promote(&server),
             () if self.stop => return supervisor::stop(&stop_file),
@@ -196,7 +196,7 @@ fn second_process(data: &Path, wal_parent: Option<&Path>) -> Result<Command, Cli
 }
 
 /// Asks the node of a member for `/readiness`. Any other server has to accept connections.
-fn check_ready(server: &Server, environment: &Environment) -> Result<(), CliError> {
+fn check_ready(server: &LocalServer, environment: &Environment) -> Result<(), CliError> {
     if environment.text("CLUSTER_MEMBERS")?.is_none() {
         return database::run("pg_isready", server.command("pg_isready").arg("--host=localhost"));
     }
@@ -212,7 +212,7 @@ fn check_ready(server: &Server, environment: &Environment) -> Result<(), CliErro
     }
 }
 
-fn start(server: &Server, environment: &Environment) -> Result<(), CliError> {
+fn start(server: &LocalServer, environment: &Environment) -> Result<(), CliError> {
     let mode = environment.text("HA_MODE")?;
     let is_cluster = environment.text("CLUSTER_MEMBERS")?.is_some();
     match mode.as_deref() {

@@ -14,7 +14,7 @@ use super::database::{
     self, DatabaseOptions, TemporaryServer, empty_new_folder, move_up, psql, run,
 };
 use super::environment::Environment;
-use super::{CliError, Server, failed, say};
+use super::{CliError, LocalServer, failed, say};
 
 /// This file in the data directory marks a replica that was promoted. Its variables still say that
 /// it is a replica.
@@ -22,14 +22,14 @@ const PROMOTED: &str = "pg_replica.promoted";
 
 /// What the variables say.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Replication {
+struct NativeOptions {
     /// The host and port of the primary; `None` for the primary itself.
     primary: Option<(String, String)>,
     user: String,
     password: String,
 }
 
-impl Replication {
+impl NativeOptions {
     fn read(environment: &Environment) -> Result<Self, CliError> {
         for (variable, what) in [("USE_PATRONI", "Patroni"), ("USE_CITUS", "Citus")] {
             if environment.is_true(variable) {
@@ -59,8 +59,8 @@ impl Replication {
     }
 }
 
-pub(super) fn start(server: &Server, environment: &Environment) -> Result<(), CliError> {
-    let replication = Replication::read(environment)?;
+pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(), CliError> {
+    let replication = NativeOptions::read(environment)?;
     database::refuse_member_of_cluster(server)?;
     match &replication.primary {
         Some((host, port)) => start_replica(server, &replication, host, port),
@@ -69,8 +69,8 @@ pub(super) fn start(server: &Server, environment: &Environment) -> Result<(), Cl
 }
 
 fn start_primary(
-    server: &Server,
-    replication: &Replication,
+    server: &LocalServer,
+    replication: &NativeOptions,
     options: &DatabaseOptions,
 ) -> Result<(), CliError> {
     if database::is_missing(server) {
@@ -84,7 +84,7 @@ fn start_primary(
     serve_primary(server)
 }
 
-fn serve_primary(server: &Server) -> Result<(), CliError> {
+fn serve_primary(server: &LocalServer) -> Result<(), CliError> {
     let settings = [
         ("wal_level", "replica"),
         ("max_wal_senders", "10"),
@@ -96,14 +96,14 @@ fn serve_primary(server: &Server) -> Result<(), CliError> {
 
 /// Creates the role for replicas, or gives it the present password.
 fn allow_replication(
-    server: &Server,
-    replication: &Replication,
+    server: &LocalServer,
+    replication: &NativeOptions,
     options: &DatabaseOptions,
 ) -> Result<(), CliError> {
     const CREATE: &str = "select format('create role %I', :'user') \
          where not exists (select from pg_roles where rolname = :'user') \\gexec\n\
          alter role :\"user\" replication login password :'password'";
-    let Replication { user, password, .. } = replication;
+    let NativeOptions { user, password, .. } = replication;
     let file = server.data.join("pg_hba.conf");
     let line = format!("host replication \"{user}\" all scram-sha-256");
     let hba = fs::read_to_string(&file).map_err(failed("cannot read pg_hba.conf"))?;
@@ -119,8 +119,8 @@ fn allow_replication(
 }
 
 fn start_replica(
-    server: &Server,
-    replication: &Replication,
+    server: &LocalServer,
+    replication: &NativeOptions,
     host: &str,
     port: &str,
 ) -> Result<(), CliError> {
@@ -143,8 +143,8 @@ fn start_replica(
 }
 
 fn copy_primary(
-    server: &Server,
-    replication: &Replication,
+    server: &LocalServer,
+    replication: &NativeOptions,
     host: &str,
     port: &str,
 ) -> Result<(), CliError> {
@@ -180,7 +180,7 @@ fn forget_promotion(data: &Path) -> Result<(), CliError> {
 }
 
 /// `pg_replica container --promote`, beside the running server.
-pub(super) fn promote(server: &Server) -> Result<(), CliError> {
+pub(super) fn promote(server: &LocalServer) -> Result<(), CliError> {
     if server.data.join("pg_replica.conf").exists() {
         return Err(CliError::usage(
             "this is a member of a cluster: `pg_replica switchover` makes it the primary",
@@ -196,7 +196,7 @@ pub(super) fn promote(server: &Server) -> Result<(), CliError> {
     Ok(())
 }
 
-fn promote_running(server: &Server) -> Result<(), CliError> {
+fn promote_running(server: &LocalServer) -> Result<(), CliError> {
     let mut command = server.command("pg_ctl");
     command.args(["promote", "--wait", "--silent", "-D"]).arg(&server.data);
     run("the promotion", &mut command)
@@ -204,7 +204,7 @@ fn promote_running(server: &Server) -> Result<(), CliError> {
 
 /// Promotes a replica whose server is down. Deleting `standby.signal` would not be enough: without
 /// a timeline of its own, `pg_rewind` could not tell its WAL from that of the old primary.
-pub(super) fn promote_stopped(server: &Server) -> Result<(), CliError> {
+pub(super) fn promote_stopped(server: &LocalServer) -> Result<(), CliError> {
     let temporary = TemporaryServer::start(server, &["primary_conninfo="])?;
     promote_running(server)?;
     temporary.stop()
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn wrong_variables_are_refused_with_one_sentence_each() {
         let read = |variables: &[(&str, &str)]| {
-            Replication::read(&Environment::with(variables)).map_err(|error| error.message)
+            NativeOptions::read(&Environment::with(variables)).map_err(|error| error.message)
         };
         let password = ("REPLICATION_PASSWORD", "p");
         for (variables, part) in [

@@ -22,8 +22,8 @@ use crate::config::{API_PORT, Address, PEERS_PORT, POSTGRES_PORT};
 use crate::error::start_runtime;
 use crate::replacement::{Replacement, ReplacementStep, host_before};
 
+use super::become_member::connector;
 use super::first_start::{Hosts, as_operator};
-use super::take_over::connector;
 use super::{CliError, failed, say};
 
 const PAUSE: Duration = Duration::from_millis(500);

@@ -1,5 +1,6 @@
-//! `pg_replica take-over`: turns an existing PostgreSQL service into a member of a cluster. The
-//! extension runs it in place of the server (`extension/hand_over.c`).
+//! Turns a PostgreSQL service into a member of a cluster. In plugin mode, the extension runs this
+//! as `pg_replica take-over` in place of the server (`extension/hand_over.c`). A container uses it,
+//! too.
 //!
 //! At the first start, the settings `pg_replica.*` of `postgresql.conf` become a configuration file
 //! beside the data directory. After that, only this file counts: the copy of another member's
@@ -36,7 +37,7 @@ const ASK_INTERVAL: Duration = Duration::from_millis(500);
 /// The arguments of `pg_replica take-over`: the settings `pg_replica.*` of `postgresql.conf`, and
 /// what the server knows about itself.
 #[derive(Args)]
-pub(crate) struct TakeOver {
+pub(crate) struct BecomeMemberArgs {
     /// Data directory of the server.
     #[arg(long, value_name = "DIR")]
     pub(super) data_dir: PathBuf,
@@ -87,7 +88,7 @@ pub(super) struct InContainer {
     pub(super) joins_as: Option<u64>,
 }
 
-impl TakeOver {
+impl BecomeMemberArgs {
     pub(crate) fn run(mut self) -> Result<(), CliError> {
         for host in self.peers.iter_mut().chain(&mut self.listen) {
             *host = host.trim().to_owned();
