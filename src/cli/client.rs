@@ -81,7 +81,7 @@ impl ApiArgs {
         args.api = config.api_urls();
         // A certificate that is derived from a secret exists only as PostgreSQL's copy.
         let [ca, own, _] = ServerTls::files(&config.home_dir());
-        let tls = config.tls.unwrap_or(TlsFiles { ca, cert: own.clone(), key: own });
+        let tls = config.tls_files().unwrap_or(TlsFiles { ca, cert: own.clone(), key: own });
         let is_readable = |file: &PathBuf| std::fs::File::open(file).is_ok();
         if args.cert.is_none() && is_readable(&tls.key) {
             (args.cert, args.key) = (Some(tls.cert), Some(tls.key));
@@ -89,7 +89,7 @@ impl ApiArgs {
         args.ca = args.ca.or(Some(tls.ca).filter(is_readable));
         let has_credential = args.cert.is_some() || args.token_file.is_some();
         for url in &mut args.api {
-            if args.ca.is_some() && (args.cert.is_some() || !config.allow_cleartext) {
+            if args.ca.is_some() && (args.cert.is_some() || !config.tls.allow_cleartext) {
                 *url = url.replace("http://", "https://");
             } else if !has_credential {
                 *url = url.replace("https://", "http://");

@@ -3,9 +3,10 @@
 use std::fmt::Write;
 
 use clap::Args;
+use itertools::Itertools;
 use pg_replica_protocol::control::{MemberKind, Mode};
 
-use crate::config::{Config, ConfigArgs, LoadedConfig};
+use crate::config::{Config, ConfigArgs, LoadedConfig, TlsFiles};
 use crate::error::CliError;
 use crate::screen::print;
 
@@ -35,11 +36,13 @@ fn summary(loaded: &LoadedConfig) -> String {
     line("this member", format!("{}, {}", config.node, kind(config.me().kind)));
     line("state directory", config.state_dir.display().to_string());
     let peers = &config.me().peers;
-    line("Raft", format!("at {peers}, listens on {}", config.peers_listen));
+    line("Raft", format!("at {peers}, listens on {}", config.peers_listen()));
     line("HTTP API", api(config));
-    line("TLS", config.tls.as_ref().map_or("from a secret".into(), ToString::to_string));
-    if let Some(postgres) = &config.postgres {
-        line("PostgreSQL", format!("{} at {}", postgres.data_dir.display(), postgres.address));
+    let files = |it: TlsFiles| format!("{}, signed by {}", it.cert.display(), it.ca.display());
+    line("TLS", config.tls_files().map_or("from a secret".into(), files));
+    let postgres = &config.postgres;
+    if let (Some(data_dir), Some(address)) = (&postgres.data_dir, &config.me().postgres) {
+        line("PostgreSQL", format!("{} at {address}", data_dir.display()));
         line("", installation(loaded));
         if let Some(folder) = &postgres.wal_dir {
             line("", format!("WAL in {}", folder.display()));
@@ -49,7 +52,7 @@ fn summary(loaded: &LoadedConfig) -> String {
         }
     }
     line("settings", settings(config));
-    if let Some(device) = &config.watchdog {
+    if let Some(device) = &config.guard.watchdog {
         line("watchdog", device.display().to_string());
     }
     for command in &config.hooks.on_role_change {
@@ -72,9 +75,8 @@ fn cluster(config: &Config) -> String {
         MemberKind::Data => format!("n{} at {}", node.0, member.peers),
         MemberKind::Witness => format!("n{} at {} (witness)", node.0, member.peers),
     });
-    let members: Vec<String> = members.collect();
     let adopts = config.adopt.map(|id| format!("; adopts database {}", id.0)).unwrap_or_default();
-    format!("{}, initial members {}{adopts}", config.cluster, members.join(", "))
+    format!("{}, initial members {}{adopts}", config.cluster, members.format(", "))
 }
 
 fn kind(kind: MemberKind) -> &'static str {
@@ -86,7 +88,7 @@ fn kind(kind: MemberKind) -> &'static str {
 
 fn api(config: &Config) -> String {
     let token = if config.api.token_file.is_some() { "; has a token of its own" } else { "" };
-    format!("listens on {}{token}", config.api.listen)
+    format!("listens on {}{token}", config.api_listen())
 }
 
 /// The configuration may be checked on another host than the one that it is for, so a missing

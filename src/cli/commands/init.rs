@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use itertools::Itertools;
 use pg_replica_host::postgres::sibling;
 use pg_replica_node::certificate_authority::{CertificatePlan, provide};
 use pg_replica_protocol::control::Mode;
@@ -70,11 +71,11 @@ impl InitArgs {
             }
             CliError::failed(format!("cannot write {output}: {error}"))
         })?;
-        let nodes: Vec<String> = config.members.keys().map(|node| node.0.to_string()).collect();
-        let create = match &config.secret_file {
+        let create = match &config.tls.secret_file {
             Some(file) => format!("(umask 077; openssl rand -hex 32 > {})", file.display()),
             None => {
-                let (cluster, nodes) = (&config.cluster, nodes.join(","));
+                let (cluster, nodes) =
+                    (&config.cluster, config.members.keys().map(|node| node.0).join(","));
                 format!("pg_replica certs --cluster {cluster} --nodes {nodes} --out DIR")
             }
         };

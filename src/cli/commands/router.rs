@@ -8,7 +8,7 @@ use pg_replica_router::{CertificateFiles, Listen, Options, Router};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::config::{API_PORT, LogConfig, LogFormat, LogLevel};
+use crate::config::{API_PORT, LogConfig};
 use crate::error::{CliError, start_runtime};
 use crate::service::install_log;
 
@@ -66,7 +66,7 @@ impl RouterArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         let Self { members, ca, listen, listen_standbys, metrics, server_ca, cert, key } = self;
         let tls = CertificateFiles { ca, server_ca, own: cert.zip(key) };
-        install_log(LogConfig { format: LogFormat::Text, level: LogLevel::Info });
+        install_log(LogConfig::default());
         start_runtime(Builder::new_current_thread())?.block_on(async {
             let on = |kind| signal(kind).map_err(|why| CliError::failed(why.to_string()));
             // The first process of a container ignores the signals that it does not handle.

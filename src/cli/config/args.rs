@@ -1,12 +1,14 @@
-//! The arguments of every subcommand that reads the configuration of this host's node.
+//! The arguments of every subcommand that reads the configuration of this host's node. They give
+//! up root before the program touches anything that the configuration names.
 
 use std::path::PathBuf;
 
 use clap::Args;
+use pg_replica_host::account::Account;
+use rustix::process::{Resource, Rlimit, geteuid, setrlimit};
 
-use super::account::give_up_root;
 use super::files::read_file;
-use super::{ConfigError, LoadedConfig, Overrides};
+use super::{Config, ConfigError, LoadedConfig, Overrides};
 
 /// The environment variable that names the configuration file.
 pub(crate) const FILE_VARIABLE: &str = "PG_REPLICA_CONFIG";
@@ -41,4 +43,25 @@ impl ConfigArgs {
         let (file, config, owner) = read_file(file.as_deref(), &overrides)?;
         Ok(give_up_root(&config, owner).and_then(|()| LoadedConfig::of(file, config)))
     }
+}
+
+/// If this is root, becomes the account that runs the node. `owner` owns the configuration file.
+///
+/// The file names programs and an account. So only a file of root may choose the account. If
+/// another user owns the file, the program becomes that user.
+fn give_up_root(config: &Config, owner: u32) -> Result<(), ConfigError> {
+    if !geteuid().is_root() {
+        return Ok(());
+    }
+    let error = |why: String| config.error("postgres.user", why);
+    let name = if owner == 0 { config.postgres.user.clone() } else { owner.to_string() };
+    let Some(account) = Account::named(&name).filter(|account| account.user != 0) else {
+        return Err(error(format!(
+            "pg_replica does not run as root, and there is no other user `{name}`; create that \
+             user, or name another one in a file that belongs to root"
+        )));
+    };
+    // For the guard. It works without, and says so.
+    let _ = setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None });
+    account.assume().map_err(|why| error(format!("cannot become the user `{name}`: {why}")))
 }

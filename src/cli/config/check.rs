@@ -3,13 +3,12 @@
 //! Every error names the key that has to be changed. Nothing here reads the disk.
 
 use std::collections::BTreeMap;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
+use itertools::Itertools;
 use pg_replica_protocol::control::{MemberKind, check_parameter, check_zone, is_own_parameter};
-use pg_replica_protocol::ids::NodeId;
 
 use super::Address;
-use super::entries::Entries;
 use super::error::ConfigError;
 use super::{Config, MemberConfig};
 
@@ -22,48 +21,56 @@ const SOCKET_PATH_MAX: usize = 107;
 
 type Checked = Result<(), ConfigError>;
 
-/// Whether the list of members fits this node: it has the node itself.
-pub(super) fn own_member(
-    entries: &Entries,
-    node: NodeId,
-    join: bool,
-    members: &BTreeMap<NodeId, MemberConfig>,
-) -> Checked {
-    let number = node.0;
-    if join {
-        if members.contains_key(&node) {
-            return Ok(());
+/// Whether each member has the keys of its kind, and this node is one of them.
+pub(super) fn members(config: &Config) -> Checked {
+    for (node, member) in &config.members {
+        let key = format!("members.{}.postgres", node.0);
+        match member.kind {
+            MemberKind::Data => config.entries.require(&key)?,
+            MemberKind::Witness if member.postgres.is_some() => {
+                return Err(config.error(
+                    &key,
+                    "a witness has no PostgreSQL; remove this line, or set `kind = \"data\"` for \
+                     this member",
+                ));
+            }
+            MemberKind::Witness => {}
         }
+    }
+    if config.members.contains_key(&config.node) {
+        return Ok(());
+    }
+    let number = config.node.0;
+    if config.join {
         let why = format!(
             "the addresses of this node are missing; add `[members.{number}]` with `peers` and \
              `postgres`"
         );
-        return Err(entries.error("join", why));
+        return Err(config.error("join", why));
     }
-    if members.is_empty() {
-        return Err(entries.error(
+    if config.members.is_empty() {
+        return Err(config.error(
             "members",
             "there are no members; add the initial members of the cluster as `[members.1]` and \
              so on, each with `peers` and `postgres`, or set `join = true` to join an existing \
              cluster",
         ));
     }
-    if !members.contains_key(&node) {
-        let numbers: Vec<String> = members.keys().map(|node| node.0.to_string()).collect();
-        return Err(entries.error(
-            "node",
-            format!(
-                "node {number} is not in the list of members, which has {}; correct the number, or \
-                 set `join = true` to join an existing cluster",
-                numbers.join(", ")
-            ),
-        ));
-    }
-    Ok(())
+    let why = format!(
+        "node {number} is not in the list of members, which has {}; correct the number, or set \
+         `join = true` to join an existing cluster",
+        config.members.keys().map(|node| node.0).join(", ")
+    );
+    Err(config.error("node", why))
 }
 
 /// Every other check of this module.
 pub(super) fn all(config: &Config) -> Checked {
+    all_files_or_none(config, "tls.")?;
+    if config.me().kind == MemberKind::Data {
+        config.entries.require("postgres.data_dir")?;
+        all_files_or_none(config, "postgres.tls_")?;
+    }
     voters(config)?;
     config.zone.as_deref().map_or(Ok(()), check_zone).map_err(|why| config.error("zone", why))?;
     adoption(config)?;
@@ -76,6 +83,14 @@ pub(super) fn all(config: &Config) -> Checked {
     initdb_options(config)?;
     superuser(config)?;
     parameters(config)
+}
+
+fn all_files_or_none(config: &Config, prefix: &str) -> Checked {
+    let keys = ["ca", "cert", "key"].map(|name| format!("{prefix}{name}"));
+    if !keys.iter().any(|key| config.entries.has(key)) {
+        return Ok(());
+    }
+    keys.iter().try_for_each(|key| config.entries.require(key))
 }
 
 fn voters(config: &Config) -> Checked {
@@ -149,7 +164,7 @@ fn addresses(config: &Config) -> Checked {
     let [own_peers, own_postgres] =
         ["peers", "postgres"].map(|key| format!("members.{}.{key}", config.node.0));
     let postgres = config.me().postgres.as_ref();
-    let (peers_listen, api_listen) = (&config.peers_listen, &config.api.listen);
+    let (peers_listen, api_listen) = (&config.peers_listen(), &config.api_listen());
     let pairs = [
         ("api.listen", api_listen, "peers.listen", Some(peers_listen)),
         ("api.listen", api_listen, &own_postgres, postgres),
@@ -173,7 +188,7 @@ fn addresses(config: &Config) -> Checked {
 }
 
 fn certificates(config: &Config) -> Checked {
-    if config.tls.is_none() || config.secret_file.is_none() {
+    if config.tls.cert.is_none() || config.tls.secret_file.is_none() {
         return Ok(());
     }
     Err(config.error(
@@ -186,20 +201,18 @@ fn certificates(config: &Config) -> Checked {
 /// Refuses files inside the data directory, because a new base backup replaces the whole directory.
 /// `resolve` follows symbolic links.
 pub(super) fn directories(config: &Config, resolve: &dyn Fn(&Path) -> PathBuf) -> Checked {
-    let Some(postgres) = &config.postgres else { return Ok(()) };
-    let data_dir = without_dots(&resolve(&postgres.data_dir));
-    let tls = config.tls.as_ref();
+    let Some(data_dir) = &config.postgres.data_dir else { return Ok(()) };
     let paths = [
         ("state_dir", Some(&config.state_dir)),
-        ("postgres.wal_dir", postgres.wal_dir.as_ref()),
-        ("tls.ca", tls.map(|tls| &tls.ca)),
-        ("tls.cert", tls.map(|tls| &tls.cert)),
-        ("tls.key", tls.map(|tls| &tls.key)),
+        ("postgres.wal_dir", config.postgres.wal_dir.as_ref()),
+        ("tls.ca", config.tls.ca.as_ref()),
+        ("tls.cert", config.tls.cert.as_ref()),
+        ("tls.key", config.tls.key.as_ref()),
         ("api.token_file", config.api.token_file.as_ref()),
-        ("tls.secret_file", config.secret_file.as_ref()),
+        ("tls.secret_file", config.tls.secret_file.as_ref()),
     ];
     for (key, path) in paths {
-        let is_inside = |path: &&PathBuf| without_dots(&resolve(path)).starts_with(&data_dir);
+        let is_inside = |path: &&PathBuf| resolve(path).starts_with(resolve(data_dir));
         let Some(path) = path.filter(is_inside) else { continue };
         return Err(config.error(
             key,
@@ -207,23 +220,17 @@ pub(super) fn directories(config: &Config, resolve: &dyn Fn(&Path) -> PathBuf) -
                 "`{}` is inside the data directory `{}`, which a new base backup replaces; choose \
                  a path outside of it",
                 path.display(),
-                postgres.data_dir.display()
+                data_dir.display()
             ),
         ));
     }
     Ok(())
 }
 
-/// The path without doubled slashes and without `.`.
-fn without_dots(path: &Path) -> PathBuf {
-    path.components().filter(|part| !matches!(part, Component::CurDir)).collect()
-}
-
 fn socket(config: &Config) -> Checked {
     let guard = config.guard_socket();
-    let postgres = config.postgres.as_ref().map(|postgres| {
-        config.home_dir().join(format!("socket/.s.PGSQL.{}", postgres.address.port()))
-    });
+    let port = config.me().postgres.as_ref().map(Address::port);
+    let postgres = port.map(|port| config.home_dir().join(format!("socket/.s.PGSQL.{port}")));
     let lengths = postgres.iter().chain([&guard]).map(|socket| socket.as_os_str().len());
     let longest = lengths.max().unwrap_or_default();
     if longest <= SOCKET_PATH_MAX {
@@ -274,7 +281,7 @@ fn timings(config: &Config) -> Checked {
 }
 
 fn hba(config: &Config) -> Checked {
-    for line in config.postgres.iter().flat_map(|postgres| &postgres.hba) {
+    for line in &config.postgres.hba {
         let start = line.split_whitespace().next().unwrap_or_default();
         if !HBA_STARTS.contains(&start) && !start.starts_with('#') {
             return Err(config.error(
@@ -305,8 +312,7 @@ fn initdb_options(config: &Config) -> Checked {
         "--set",
         "--no-locale",
     ];
-    let options = config.postgres.iter().flat_map(|postgres| &postgres.initdb_options);
-    for option in options {
+    for option in &config.postgres.initdb_options {
         if option.starts_with("--waldir") {
             let why = "`--waldir` would count only on the first primary; set `wal_dir` instead";
             return Err(config.error("postgres.initdb_options", why));
@@ -326,7 +332,7 @@ fn initdb_options(config: &Config) -> Checked {
 }
 
 fn superuser(config: &Config) -> Checked {
-    let name = config.postgres.as_ref().map_or("", |postgres| &postgres.superuser);
+    let name = &config.postgres.superuser;
     if !name.starts_with("pg_") {
         return Ok(());
     }
@@ -337,7 +343,7 @@ fn superuser(config: &Config) -> Checked {
 }
 
 fn parameters(config: &Config) -> Checked {
-    let mut all = config.postgres.iter().flat_map(|postgres| &postgres.parameters);
+    let mut all = config.postgres.parameters.iter();
     let refused = all.find_map(|(name, value)| Some((name, check_parameter(name, value).err()?)));
     let Some((name, why)) = refused else { return Ok(()) };
     if !is_own_parameter(name) {
@@ -365,21 +371,20 @@ impl Config {
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        if self.allow_cleartext && !self.api.listen.is_loopback() {
+        let (api, listen, peers) = (self.api_listen(), self.peers_listen(), &self.me().peers);
+        if self.tls.allow_cleartext && !api.is_loopback() {
             warnings.push(format!(
-                "allow_cleartext: {} accepts tokens without TLS; everybody in this network can \
-                 read and use them",
-                self.api.listen
+                "allow_cleartext: {api} accepts tokens without TLS; everybody in this network can \
+                 read and use them"
             ));
         }
-        if self.peers_listen.is_loopback() && !self.me().peers.is_loopback() {
+        if listen.is_loopback() && !peers.is_loopback() {
             warnings.push(format!(
-                "other members connect to {}, but this node listens only at {}",
-                self.me().peers,
-                self.peers_listen
+                "other members connect to {peers}, but this node listens only at {listen}"
             ));
         }
-        let has_postgres = self.entries.names_in("postgres").iter().any(|name| name != "user");
+        let is_of_server = |key: &String| key.starts_with("postgres.") && key != "postgres.user";
+        let has_postgres = self.entries.sources().keys().any(is_of_server);
         if self.me().kind == MemberKind::Witness && has_postgres {
             warnings.push("this member is a witness, so [postgres] is ignored".into());
         }

@@ -1,6 +1,5 @@
 //! The parts of the configuration that the runtime, the network, the disk and the guard need.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use pg_replica_host::guard::GuardPlan;
@@ -10,7 +9,7 @@ use pg_replica_protocol::control::{Member, MemberNames, MemberTags, Settings};
 use pg_replica_protocol::ids::StoreId;
 use pg_replica_protocol::rules::Rules;
 
-use super::Config;
+use super::{Config, SettingsConfig};
 
 impl Config {
     /// The configuration of the runtime. The list of first members is empty if this node joins an
@@ -41,7 +40,7 @@ impl Config {
             initial_members: initial_members.collect(),
             zone: self.zone.clone(),
             addresses: addresses.collect(),
-            settings: Settings { parameters: self.parameters(), ..self.settings.clone() },
+            settings: self.initial_settings(),
             adopts: self.adopt,
             waits_for_first_copy: self.wait_for_first_copy,
             raft_heartbeat_ms: self.raft.heartbeat_ms,
@@ -51,9 +50,18 @@ impl Config {
         }
     }
 
-    /// The PostgreSQL parameters for the first start of the cluster.
-    fn parameters(&self) -> BTreeMap<String, String> {
-        self.postgres.as_ref().map(|postgres| postgres.parameters.clone()).unwrap_or_default()
+    /// The settings for the first start of the cluster.
+    fn initial_settings(&self) -> Settings {
+        let SettingsConfig { mode, max_lag_bytes, timing } = self.settings.clone();
+        let (longest_lease_ms, parameters) = (timing.lease_ms, self.postgres.parameters.clone());
+        Settings {
+            mode,
+            max_lag_bytes,
+            timing,
+            longest_lease_ms,
+            parameters,
+            ..Settings::default()
+        }
     }
 
     /// The names in the file. They count until the node knows the control state.
@@ -90,11 +98,10 @@ impl Config {
     /// The configuration of the guard. A witness has no guard, because it has no PostgreSQL.
     #[must_use]
     pub fn guard_plan(&self) -> Option<GuardPlan> {
-        let postgres = self.postgres.as_ref()?;
         Some(GuardPlan {
             socket: self.guard_socket(),
-            data: postgres.data_dir.clone(),
-            watchdog: self.watchdog.clone(),
+            data: self.postgres.data_dir.clone()?,
+            watchdog: self.guard.watchdog.clone(),
             with_node: false,
         })
     }

@@ -29,7 +29,7 @@ impl Credentials {
     /// Reads and checks them. If the secret is that of `before`, its certificate is kept.
     pub fn read(config: &Config, before: Option<&Self>) -> Result<Self, ConfigError> {
         let (node, cluster) = (config.node, &config.cluster);
-        let (member, secret) = match &config.tls {
+        let (member, secret) = match &config.tls_files() {
             Some(files) => {
                 let check = |read: &Certificates| read.check_as_member(node, cluster);
                 (from_files(config, files, "tls.", check)?, None)
@@ -43,7 +43,7 @@ impl Credentials {
                 (member, Some(secret))
             }
         };
-        let server = match config.postgres.as_ref().and_then(|postgres| postgres.tls.as_ref()) {
+        let server = match &config.postgres_tls_files() {
             Some(files) => {
                 let check = |read: &Certificates| read.check_as_server(node, cluster);
                 from_files(config, files, "postgres.tls_", check)?
@@ -76,7 +76,7 @@ pub(super) fn token(config: &Config) -> Result<Option<String>, ConfigError> {
             "{}: {why}; create a token with `openssl rand -hex 32 > FILE && chmod 600 FILE`, and \
              give the file to the user {}",
             file.display(),
-            config.user
+            config.postgres.user
         ))
     })?;
     let token = text.trim();
@@ -102,7 +102,7 @@ fn from_files(
             |(_, path)| matches!(&error, TlsError::File { file, .. } if Path::new(file) == *path),
         );
         let (key, path) = named.unwrap_or(("cert", &files.cert));
-        let (cluster, user, shown) = (&config.cluster, &config.user, path.display());
+        let (cluster, user, shown) = (&config.cluster, &config.postgres.user, path.display());
         let remedy = if path.exists() && fs::File::open(path).is_err() {
             format!("run `chgrp {user} {shown} && chmod 640 {shown}`")
         } else {
@@ -123,7 +123,7 @@ fn secret(config: &Config) -> Result<SharedSecret, ConfigError> {
     let in_file = |file: &Path, read: Result<SharedSecret, String>| {
         read.map_err(|why| format!("{}: {why}", file.display()))
     };
-    let secret = if let Some(file) = &config.secret_file {
+    let secret = if let Some(file) = &config.tls.secret_file {
         in_file(file, read_secret(file))
     } else if let Some(text) = variable("CLUSTER_SECRET") {
         SharedSecret::new(&text)

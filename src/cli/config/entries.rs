@@ -1,24 +1,33 @@
-//! The values that were set in the file, in environment variables and on the command line, each
-//! with the place where it was set.
+//! Merges the file, the environment variables and `--set` into one table, and remembers where each
+//! key was set, for the errors.
 //!
 //! Here each value is checked alone; `check` compares values with each other.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::ops::Range;
 
+use itertools::Itertools;
+use serde_json::{Value, json};
 use toml::de::{DeTable, DeValue};
 
 use super::error::{ConfigError, ConfigSource, quoted};
-use super::keys::{self, Key, ValueKind};
-use super::value::Value;
+use super::format::{ConfigFile, REQUIRED, SettingsConfig};
+use super::keys::{self, Key};
+use super::value::ValueKind;
 
-/// Longer names are not compared with the known ones, because that would take long.
-const SUGGESTION_MAX: usize = 64;
-
-/// Values from environment variables and from `--set`. They override those of the file.
+/// Values from environment variables and from `--set`, with the full names of their keys. They
+/// override those of the file.
 #[derive(Clone, Debug, Default)]
 pub struct Overrides(Vec<(String, ConfigSource, Value)>);
+
+/// Everything that was set.
+#[derive(Clone, Debug)]
+pub(super) struct Entries {
+    file: String,
+    table: Value,
+    /// Where each key and section was set, by its full name.
+    sources: BTreeMap<String, ConfigSource>,
+}
 
 impl Overrides {
     /// Reads the variables that begin with `PG_REPLICA_`, then the options `key=value`. The last
@@ -36,43 +45,34 @@ impl Overrides {
                 continue;
             }
             let source = ConfigSource::Variable(name.to_owned());
-            let Some((key, full_name)) = keys::key_of_variable(rest) else {
-                return Err(ConfigError::at(source, unknown_variable(rest)));
-            };
-            let Some(value) = value.to_str() else {
-                return Err(ConfigError::at(source, "the value is not valid UTF-8; correct it"));
-            };
-            overrides.add(key, full_name, source, value)?;
+            let error = |what: String| ConfigError::at(source.clone(), what);
+            let (key, name) = keys::of_variable(rest).map_err(error)?;
+            let not_text = || error("the value is not valid UTF-8; correct it".into());
+            overrides.add(key, &name, &source, value.to_str().ok_or_else(not_text)?)?;
         }
         for flag in flags {
             let Some((name, value)) = flag.split_once('=') else {
                 let what = format!("{} has no value; write `--set KEY=VALUE`", quoted(flag));
                 return Err(ConfigError::at(ConfigSource::CommandLine, what));
             };
-            let path: Vec<String> = name.trim().split('.').map(str::to_owned).collect();
-            let source = ConfigSource::Flag(name.trim().to_owned());
-            let Some((key, full_name)) = keys::find(&path) else {
-                return Err(ConfigError::at(source, unknown_key(&path)));
-            };
-            overrides.add(key, full_name, source, value)?;
+            let (name, source) = (name.trim(), ConfigSource::Flag(name.trim().to_owned()));
+            let key = keys::find(&name.split('.').collect_vec());
+            let key = key.map_err(|what| ConfigError::at(source.clone(), what))?;
+            overrides.add(key, name, &source, value)?;
         }
         Ok(overrides)
     }
 
     fn add(
         &mut self,
-        key: &'static Key,
-        full_name: String,
-        source: ConfigSource,
+        key: &Key,
+        name: &str,
+        source: &ConfigSource,
         text: &str,
     ) -> Result<(), ConfigError> {
-        match key.kind.parse(text).and_then(|value| key.kind.accept(value)) {
-            Ok(value) => {
-                self.0.push((full_name, source, value));
-                Ok(())
-            }
-            Err(why) => Err(ConfigError::at(source, format!("`{full_name}`: {why}"))),
-        }
+        let value = ValueKind::of(key).parse(text).map_err(|why| invalid(name, source, &why))?;
+        self.0.push((name.to_ascii_lowercase(), source.clone(), value));
+        Ok(())
     }
 }
 
@@ -83,308 +83,151 @@ fn is_reserved(rest: &str) -> bool {
         || ["PORT_", "SERVICE_", "HOOK_"].iter().any(|start| rest.starts_with(start))
 }
 
-/// All values that were set, by the full names of their keys.
-#[derive(Clone, Debug)]
-pub(crate) struct Entries {
-    file: String,
-    values: BTreeMap<String, (ConfigSource, Value)>,
-    sections: BTreeMap<String, ConfigSource>,
-}
-
 impl Entries {
     /// Reads the text of `file` and applies the overrides.
-    pub(crate) fn read(file: &str, text: &str, overrides: &Overrides) -> Result<Self, ConfigError> {
-        let mut parser = Parser { file, text, items: Vec::new() };
-        let table = DeTable::parse(text).map_err(|error| {
-            let span = error.span().unwrap_or(0..0);
+    pub(super) fn read(file: &str, text: &str, overrides: &Overrides) -> Result<Self, ConfigError> {
+        let parsed = DeTable::parse(text).map_err(|error| {
             let message = error.message().replace('\n', ", ");
             let what = format!("this is not valid TOML ({message}); correct the line");
-            ConfigError::at(parser.source(&span), what)
+            ConfigError::at(line_at(file, text, error.span().unwrap_or_default().start), what)
         })?;
-        parser.collect(&mut Vec::new(), table.get_ref());
-        let mut entries =
-            Self { file: file.to_owned(), values: BTreeMap::new(), sections: BTreeMap::new() };
+        // `Timing` cannot be decoded without all of its durations.
+        let table = json!({ "settings": SettingsConfig::default() });
+        let mut entries = Self { file: file.to_owned(), table, sources: BTreeMap::new() };
         // In the order of the file, so that the first error in the file is reported.
-        parser.items.sort_by_key(|item| item.span.start);
-        for item in std::mem::take(&mut parser.items) {
-            let source = parser.source(&item.span);
-            entries.add(item, source.clone()).map_err(|what| ConfigError::at(source, what))?;
+        for (offset, path, value) in items(&[], parsed.get_ref()).iter().sorted_by_key(|it| it.0) {
+            entries.add(path, value, line_at(file, text, *offset))?;
         }
-        for (full_name, source, value) in &overrides.0 {
-            entries.values.insert(full_name.clone(), (source.clone(), value.clone()));
+        for (name, source, value) in &overrides.0 {
+            entries.set(name, source.clone(), value.clone());
         }
         Ok(entries)
     }
 
-    fn add(&mut self, item: Item, source: ConfigSource) -> Result<(), String> {
-        let Some(value) = item.value else {
-            if let Some((key, name)) = keys::find(&item.path)
-                && key.kind != ValueKind::Parameter
-            {
-                let last = item.path.last().map_or("", String::as_str);
-                return Err(format!(
-                    "`{name}` is a key, not a section; write for example `{last} = {}`",
-                    key.example()
-                ));
+    /// Adds a key or a section of the file.
+    fn add(
+        &mut self,
+        path: &[&str],
+        value: &DeValue<'_>,
+        source: ConfigSource,
+    ) -> Result<(), ConfigError> {
+        let (name, error) = (path.join("."), |what| ConfigError::at(source.clone(), what));
+        if value.is_table() {
+            keys::check_section(path).map_err(error)?;
+            // A deeper table is only the first part of a parameter's name.
+            if path.len() <= 2 {
+                self.set(&name, source, json!({}));
             }
-            if !keys::is_section(&item.path) {
-                return Err(unknown_key(&item.path));
-            }
-            self.sections.entry(item.path.join(".")).or_insert(source);
             return Ok(());
-        };
-        let Some((key, full_name)) = keys::find(&item.path) else {
-            return Err(unknown_key(&item.path));
-        };
-        let accepted = key.kind.accept(value).map_err(|why| {
-            let name = full_name.rsplit('.').next().unwrap_or(&full_name);
-            // Their examples would not show more than the error does.
-            if matches!(key.kind, ValueKind::Lines | ValueKind::Parameter) {
-                format!("`{name}`: {why}")
-            } else {
-                format!("`{name}`: {why} (example: `{name} = {}`)", key.example())
-            }
-        })?;
-        match self.values.insert(full_name.clone(), (source, accepted)) {
-            None => Ok(()),
-            Some(_) => Err(format!("`{full_name}` is set twice; remove one of the two lines")),
         }
+        let kind = ValueKind::of(keys::find(path).map_err(error)?);
+        let value = kind.accept(value).map_err(|why| invalid(&name, &source, &why))?;
+        // PostgreSQL ignores the case in the names of parameters.
+        let name = name.to_ascii_lowercase();
+        if self.has(&name) {
+            return Err(error(format!("`{name}` is set twice; remove one of the two lines")));
+        }
+        self.set(&name, source, value);
+        Ok(())
+    }
+
+    /// A section keeps the keys that it has already.
+    fn set(&mut self, name: &str, source: ConfigSource, value: Value) {
+        // Further dots belong to the name of a parameter.
+        let place = name.splitn(3, '.').fold(&mut self.table, |table, part| &mut table[part]);
+        if !place.is_object() {
+            *place = value;
+        }
+        self.sources.insert(name.to_owned(), source);
+    }
+
+    /// The values that were set, and the defaults of the other keys.
+    pub(super) fn decode(&self) -> Result<ConfigFile, ConfigError> {
+        let members = self.table["members"].as_object().into_iter().flat_map(|it| it.keys());
+        let peers = members.map(|number| format!("members.{number}.peers"));
+        for name in REQUIRED.map(str::to_owned).into_iter().chain(peers) {
+            self.require(&name)?;
+        }
+        serde_path_to_error::deserialize(&self.table).map_err(|error| {
+            let name = error.path().to_string();
+            let why = error.inner().to_string().replacen("unknown variant", "unknown value", 1);
+            invalid(&name, &self.source(&name), &why)
+        })
     }
 
     /// Whether the key was set.
-    pub(crate) fn has(&self, name: &str) -> bool {
-        self.values.contains_key(name)
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.sources.contains_key(name)
     }
 
-    /// The value that was set, or else the default.
-    fn value(&self, name: &str) -> Option<Value> {
-        match self.values.get(name) {
-            Some((_, value)) => Some(value.clone()),
-            None => keys::named(name).and_then(Value::default_of),
+    /// Everything that was set, by its full name.
+    pub(super) fn sources(&self) -> &BTreeMap<String, ConfigSource> {
+        &self.sources
+    }
+
+    /// Fails with the line to add, unless the key was set.
+    pub(super) fn require(&self, name: &str) -> Result<(), ConfigError> {
+        if self.has(name) {
+            return Ok(());
         }
-    }
-
-    /// The value of a key that takes text.
-    pub(crate) fn text(&self, name: &str) -> Option<String> {
-        let Some(Value::Text(text)) = self.value(name) else { return None };
-        Some(text)
-    }
-
-    /// The value of a key that takes text, or an error if it is not set.
-    pub(crate) fn required_text(&self, name: &str) -> Result<String, ConfigError> {
-        self.text(name).ok_or_else(|| self.missing(name))
-    }
-
-    /// The value of a key that takes a number.
-    pub(crate) fn number(&self, name: &str) -> Option<u64> {
-        let Some(Value::Whole(number)) = self.value(name) else { return None };
-        u64::try_from(number).ok()
-    }
-
-    /// The value of a key that takes `true` or `false`.
-    pub(crate) fn flag(&self, name: &str) -> bool {
-        self.value(name) == Some(Value::Flag(true))
-    }
-
-    /// The value of a key that takes a list.
-    pub(crate) fn lines(&self, name: &str) -> Vec<String> {
-        let Some(Value::List(list)) = self.value(name) else { return Vec::new() };
-        let text = |value| if let Value::Text(text) = value { Some(text) } else { None };
-        list.into_iter().filter_map(text).collect()
-    }
-
-    /// The names of everything that was set in a section.
-    pub(crate) fn names_in(&self, section: &str) -> Vec<String> {
-        let prefix = format!("{section}.");
-        let all = self.values.keys().chain(self.sections.keys());
-        let mut names: Vec<String> =
-            all.filter_map(|name| name.strip_prefix(&prefix)).map(str::to_owned).collect();
-        names.sort();
-        names.dedup();
-        names
-    }
-
-    /// The keys that a variable or option has set.
-    pub(crate) fn overridden(&self) -> Vec<(String, ConfigSource)> {
-        let is_override = |source: &ConfigSource| {
-            matches!(source, ConfigSource::Variable(_) | ConfigSource::Flag(_))
+        let place = match name.rsplit_once('.') {
+            None => "above the first section".to_owned(),
+            Some((section, _)) => format!("below `[{section}]`"),
         };
-        let overridden = self.values.iter().filter(|(_, (source, _))| is_override(source));
-        overridden.map(|(name, (source, _))| (name.clone(), source.clone())).collect()
+        let example = example(name).unwrap_or_default();
+        let what = format!("`{name}` is missing; add it {place}, for example `{example}`");
+        Err(ConfigError::at(self.source(name), what))
     }
 
-    /// The error for a required key that was not set.
-    pub(crate) fn missing(&self, name: &str) -> ConfigError {
-        let (section, last) = name.rsplit_once('.').unwrap_or(("", name));
-        let example = keys::named(name).map_or("", Key::example);
-        let place = match section {
-            "" => "above the first section".to_owned(),
-            section => format!("below `[{section}]`"),
-        };
-        let what = format!("`{name}` is missing; add it {place}, for example `{last} = {example}`");
-        self.error(section, what)
-    }
-
-    /// An error at the place where a key was set, or else at its section, or else at the file.
-    pub(crate) fn error(&self, name: &str, what: impl Into<String>) -> ConfigError {
-        let mut name = name;
-        loop {
-            let value = self.values.get(name).map(|(source, _)| source);
-            if let Some(source) = value.or_else(|| self.sections.get(name)) {
-                return ConfigError::at(source.clone(), what);
-            }
-            match name.rsplit_once('.') {
-                Some((section, _)) => name = section,
-                None => return ConfigError::at(ConfigSource::File(self.file.clone()), what),
-            }
+    /// The place where a key was set, or else its section, or else the file.
+    pub(super) fn source(&self, name: &str) -> ConfigSource {
+        match (self.sources.get(name), name.rsplit_once('.')) {
+            (Some(source), _) => source.clone(),
+            (None, Some((section, _))) => self.source(section),
+            (None, None) => ConfigSource::File(self.file.clone()),
         }
     }
 }
 
-/// A key or section in a file.
-struct Item {
-    path: Vec<String>,
-    span: Range<usize>,
-    /// `None` for a section.
-    value: Option<Value>,
-}
-
-struct Parser<'a> {
-    file: &'a str,
-    text: &'a str,
-    items: Vec<Item>,
-}
-
-impl Parser<'_> {
-    /// The recursion is limited, because the TOML parser refuses deeply nested tables.
-    fn collect(&mut self, path: &mut Vec<String>, table: &DeTable<'_>) {
-        for (key, entry) in table {
-            path.push(key.get_ref().to_string());
-            let span = key.span();
-            if let DeValue::Table(inner) = entry.get_ref() {
-                self.items.push(Item { path: path.clone(), span, value: None });
-                self.collect(path, inner);
-            } else {
-                let value = Some(Value::of(entry.get_ref()));
-                self.items.push(Item { path: path.clone(), span, value });
-            }
-            path.pop();
-        }
+/// The keys and sections below `path`, each with its offset in the file. The recursion is limited,
+/// because the TOML parser refuses deeply nested tables.
+fn items<'a>(
+    path: &[&'a str],
+    table: &'a DeTable<'a>,
+) -> Vec<(usize, Vec<&'a str>, &'a DeValue<'a>)> {
+    let mut found = Vec::new();
+    for (key, value) in table {
+        let (path, value) = ([path, &[&**key.get_ref()]].concat(), value.get_ref());
+        found.push((key.span().start, path.clone(), value));
+        found.extend(value.as_table().into_iter().flat_map(|inner| items(&path, inner)));
     }
+    found
+}
 
-    fn source(&self, span: &Range<usize>) -> ConfigSource {
-        let bytes = &self.text.as_bytes()[..span.start.min(self.text.len())];
-        let before = String::from_utf8_lossy(bytes);
-        let line_start = before.rfind('\n').map_or(0, |at| at + 1);
-        ConfigSource::Line {
-            file: self.file.to_owned(),
-            line: before.matches('\n').count() + 1,
-            column: before[line_start..].chars().count() + 1,
-        }
+fn line_at(file: &str, text: &str, offset: usize) -> ConfigSource {
+    let before = String::from_utf8_lossy(&text.as_bytes()[..offset.min(text.len())]);
+    let line_start = before.rfind('\n').map_or(0, |at| at + 1);
+    ConfigSource::Line {
+        file: file.to_owned(),
+        line: before.matches('\n').count() + 1,
+        column: before[line_start..].chars().count() + 1,
     }
 }
 
-/// The error for a path at which there is no key.
-fn unknown_key(path: &[String]) -> String {
-    let name = path.join(".");
-    let shown = quoted(&name);
-    if let [first, number, ..] = path
-        && first == "members"
-        && !keys::is_section(&path[..2])
-    {
-        return format!(
-            "{} is not a member number; use an integer from 1 to 999999, as in `[members.1]`",
-            quoted(number)
-        );
-    }
-    if let [first, second, ..] = path
-        && first == "postgres"
-        && second == "parameters"
-    {
-        return format!("{shown} is not a valid name of a PostgreSQL parameter; correct it");
-    }
-    if keys::is_section(path) {
-        let first = keys::KEYS.iter().find(|key| key.path.starts_with(&format!("{name}.")));
-        let example = first.map_or("", |key| key.path).replace('N', "1");
-        return format!(
-            "{shown} is a section, not a key; set one of its keys, such as `{example}`"
-        );
-    }
-    match nearest(path) {
-        Some(near) if path.len() > 1 && !near.contains('.') => {
-            return format!("unknown key {shown}; `{near}` belongs above the first section");
-        }
-        Some(near) => return format!("unknown key {shown}; did you mean `{near}`?"),
-        None => {}
-    }
-    let section = &path[..path.len().saturating_sub(1)];
-    let known: Vec<&str> = keys::KEYS
-        .iter()
-        .filter(|key| keys::is_section(section) && is_in_section(section, key.path))
-        .filter_map(|key| key.path.rsplit('.').next())
-        .collect();
-    if known.is_empty() {
-        return format!("unknown key {shown}; remove it, or see docs/configuration.md");
-    }
-    format!("unknown key {shown}; the keys here are {}", known.join(", "))
+/// The error for a wrong value. In a file, the key has its short name.
+fn invalid(name: &str, source: &ConfigSource, why: &str) -> ConfigError {
+    let last = name.rsplit('.').next().unwrap_or(name);
+    let what = match (source, example(name)) {
+        (ConfigSource::Line { .. }, Some(line)) => format!("`{last}`: {why} (example: `{line}`)"),
+        (ConfigSource::Line { .. }, None) => format!("`{last}`: {why}"),
+        _ => format!("`{name}`: {why}"),
+    };
+    ConfigError::at(source.clone(), what)
 }
 
-fn is_in_section(section: &[String], path: &str) -> bool {
-    let pattern: Vec<&str> = path.split('.').collect();
-    pattern.len() == section.len() + 1
-        && pattern.iter().zip(section).all(|(pattern, part)| *pattern == "N" || pattern == part)
-}
-
-/// The known name that the user probably meant. A name with one wrong letter comes first, then the
-/// same key in another section, then a name with a few wrong letters.
-fn nearest(path: &[String]) -> Option<String> {
-    let name = path.join(".");
-    if name.len() > SUGGESTION_MAX {
-        return None;
-    }
-    let last = path.last()?;
-    let number = path.get(1).filter(|_| path[0] == "members");
-    let known =
-        keys::KEYS.iter().filter(|key| key.kind != ValueKind::Parameter).map(|key| match number {
-            Some(number) => key.path.replace('N', number),
-            None => key.path.to_owned(),
-        });
-    let sections = keys::SECTIONS.iter().map(|(section, _)| (*section).to_owned());
-    let sections = sections.filter(|section| !section.is_empty());
-    let known: Vec<String> = known.chain(sections).collect();
-    let closest = known.iter().map(|known| (edit_distance(&name, known), known)).min();
-    let within =
-        |limit: usize| closest.filter(|(distance, _)| *distance <= limit).map(|(_, known)| known);
-    let is_same_key = |known: &&String| known.rsplit('.').next() == Some(last.as_str());
-    let found = within(1).or_else(|| known.iter().find(is_same_key));
-    found.or_else(|| within((last.len() / 3).max(2))).cloned()
-}
-
-fn unknown_variable(rest: &str) -> String {
-    let closest = keys::KEYS
-        .iter()
-        .map(|key| keys::variable(key.path))
-        .map(|known| (edit_distance(&known[keys::PREFIX.len()..], rest), known))
-        .filter(|(distance, _)| *distance <= 2 && rest.len() <= SUGGESTION_MAX)
-        .min();
-    match closest {
-        Some((_, known)) => format!("there is no key with this name; did you mean {known}?"),
-        None => "there is no key with this name; unset it, or see docs/configuration.md".into(),
-    }
-}
-
-/// How many letters have to be inserted, removed or replaced to turn one name into the other.
-fn edit_distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (at, letter) in one.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = at + 1;
-        for (column, other_letter) in other.iter().enumerate() {
-            let replaced = diagonal + usize::from(letter != *other_letter);
-            diagonal = row[column + 1];
-            row[column + 1] = replaced.min(row[column] + 1).min(diagonal + 1);
-        }
-    }
-    row[other.len()]
+/// A line that sets this key; `None` if it would not show more than an error does.
+fn example(name: &str) -> Option<String> {
+    let key = keys::find(&name.split('.').collect_vec()).ok()?;
+    let is_useful = !matches!(ValueKind::of(key), ValueKind::Lines | ValueKind::Parameter);
+    is_useful.then(|| format!("{} = {}", key.name, key.example))
 }

@@ -18,7 +18,7 @@ use rustix::process::geteuid;
 use super::credentials::{Credentials, token};
 use super::entries::Overrides;
 use super::error::{ConfigError, ConfigSource};
-use super::{Config, check, read};
+use super::{Address, Config, check, read};
 
 /// The files that are tried if the user names none.
 pub const FILES: [&str; 2] = ["./pg_replica.toml", "/etc/pg_replica/pg_replica.toml"];
@@ -53,9 +53,11 @@ impl LoadedConfig {
     /// The configuration for PostgreSQL; `None` for a witness. This searches for PostgreSQL's
     /// programs.
     pub fn postgres_instance(&self) -> Result<Option<PostgresInstance>, ConfigError> {
-        let Some(postgres) = &self.config.postgres else { return Ok(None) };
-        let config = &self.config;
-        let found = Installation::find(postgres.bin_dir.as_deref(), Some(&postgres.data_dir));
+        let (config, postgres) = (&self.config, &self.config.postgres);
+        let (Some(data_dir), Some(address)) = (&postgres.data_dir, &config.me().postgres) else {
+            return Ok(None);
+        };
+        let found = Installation::find(postgres.bin_dir.as_deref(), Some(data_dir));
         let installation =
             found.map_err(|error| config.error("postgres.bin_dir", error.to_string()))?;
         let user = geteuid().as_raw();
@@ -69,12 +71,12 @@ impl LoadedConfig {
             node: config.node,
             cluster: config.cluster.clone(),
             installation,
-            data: postgres.data_dir.clone(),
+            data: data_dir.clone(),
             wal_parent: postgres.wal_dir.clone(),
             disks: config.disks(),
             home: config.home_dir(),
-            listen: postgres.listen.clone(),
-            port: postgres.address.port(),
+            listen: postgres.listen.clone().unwrap_or_else(|| default_listen(address)),
+            port: address.port(),
             public_socket_folder: postgres.socket_dir.clone(),
             user: account.name,
             tls: self.credentials.tls.clone(),
@@ -88,11 +90,16 @@ impl LoadedConfig {
     }
 }
 
+/// A client on this host finds PostgreSQL at `localhost`, too.
+fn default_listen(address: &Address) -> String {
+    let host = address.host();
+    if address.is_loopback() { host.to_owned() } else { format!("{host}, localhost") }
+}
+
 impl Config {
     /// Links are followed as far as their targets exist.
     pub(crate) fn disks(&self) -> Disks {
-        let postgres = self.postgres.iter();
-        let of_postgres = postgres.flat_map(|it| it.wal_dir.iter().chain([&it.data_dir]));
+        let of_postgres = self.postgres.wal_dir.iter().chain(&self.postgres.data_dir);
         let folders = of_postgres.chain([&self.state_dir]).map(|folder| resolved(folder));
         Disks { folders: folders.collect(), record: self.state_dir.join(mounts::RECORD) }
     }
@@ -124,7 +131,7 @@ pub(super) fn read_file(
 }
 
 fn check_watchdog(config: &Config) -> Result<(), ConfigError> {
-    let Some(device) = &config.watchdog else { return Ok(()) };
+    let Some(device) = &config.guard.watchdog else { return Ok(()) };
     let why = if !device.exists() {
         "does not exist; load a watchdog driver (`modprobe softdog` needs no special hardware)"
     } else if access(device, Access::WRITE_OK).is_err() {
@@ -181,8 +188,7 @@ pub(crate) fn resolved(path: &Path) -> PathBuf {
 }
 
 fn check_programs(config: &Config) -> Result<(), ConfigError> {
-    let bin_dir = config.postgres.as_ref().and_then(|postgres| postgres.bin_dir.as_ref());
-    let Some(bin_dir) = bin_dir else { return Ok(()) };
+    let Some(bin_dir) = &config.postgres.bin_dir else { return Ok(()) };
     Installation::find(Some(bin_dir), None).map(|_| ()).map_err(|error| {
         config.error(
             "postgres.bin_dir",
@@ -197,16 +203,14 @@ fn check_programs(config: &Config) -> Result<(), ConfigError> {
 /// A new base backup is written beside the data directory and then renamed to it, which is
 /// impossible if the data directory is a mount point.
 fn check_mount_point(config: &Config) -> Result<(), ConfigError> {
-    let Some(postgres) = &config.postgres else { return Ok(()) };
-    if !is_mount_point(&postgres.data_dir) {
-        return Ok(());
-    }
+    let data_dir = config.postgres.data_dir.as_ref();
+    let Some(data_dir) = data_dir.filter(|it| is_mount_point(it)) else { return Ok(()) };
     Err(config.error(
         "postgres.data_dir",
         format!(
             "{} is a mount point, and a new base backup could not replace it; choose a directory \
              inside it",
-            postgres.data_dir.display()
+            data_dir.display()
         ),
     ))
 }

@@ -1,15 +1,14 @@
-//! The commented file that `pg_replica init` writes. It contains every key, with its description.
+//! The commented file that `pg_replica init` writes. It is `keys.toml` with a member's values.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 
+use itertools::Itertools;
 use pg_replica_protocol::control::Mode;
 
-use super::keys::{KEYS, Key, SECTIONS, ValueKind};
-use super::{PEERS_PORT, POSTGRES_PORT};
+use super::format::host_and_port;
+use super::keys::{SECTIONS, Section};
+use super::{API_PORT, PEERS_PORT, POSTGRES_PORT};
 
-/// How long a line of comments may be.
-const COLUMNS_MAX: usize = 78;
 /// How many members are listed if the user named no hosts.
 const MEMBERS: u64 = 3;
 
@@ -51,28 +50,21 @@ impl TemplateInput {
         Some(host.split_once('=').map_or((None, host), |(name, host)| (Some(name), host)))
     }
 
-    /// The addresses of a member. Members on different hosts use the default ports; members on one
+    /// The address of a member. Members on different hosts use the default ports; members on one
     /// host each need their own.
-    fn addresses(&self, number: u64) -> [(String, String); 2] {
-        let [peers, postgres] = match self.host_of(number) {
-            Some((_, host)) => [(host, PEERS_PORT), (host, POSTGRES_PORT)],
-            None => {
-                let offset = u16::try_from(number).unwrap_or_default();
-                [("127.0.0.1", PEERS_PORT), ("127.0.0.1", POSTGRES_PORT)]
-                    .map(|(host, port)| (host, port.saturating_add(offset)))
-            }
+    fn address(&self, number: u64, port: u16) -> String {
+        let offset = u16::try_from(number).unwrap_or_default();
+        let (host, port) = match self.host_of(number) {
+            Some((_, host)) => (host, port),
+            None => ("127.0.0.1", port.saturating_add(offset)),
         };
-        let address = |(host, port): (&str, u16)| {
-            let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-            format!("\"{host}:{port}\"")
-        };
-        [("peers".into(), address(peers)), ("postgres".into(), address(postgres))]
+        format!("\"{}\"", host_and_port(host, port))
     }
 
     /// Lines for `pg_hba.conf`. A new database already has those for clients on the host itself.
     fn hba(&self) -> String {
         let line = |net: &String| format!("\"hostssl all all {net} scram-sha-256\"");
-        format!("[{}]", self.clients.iter().map(line).collect::<Vec<_>>().join(", "))
+        format!("[{}]", self.clients.iter().map(line).format(", "))
     }
 
     /// The keys that the file sets, with their values as TOML.
@@ -97,8 +89,7 @@ impl TemplateInput {
             values.insert("join".into(), "true".into());
         }
         if self.hosts.is_empty() {
-            let port = super::API_PORT.saturating_add(u16::try_from(*node).unwrap_or_default());
-            values.insert("api.listen".into(), format!("\"127.0.0.1:{port}\""));
+            values.insert("api.listen".into(), self.address(*node, API_PORT));
             values.insert("tls.secret_file".into(), "\"/etc/pg_replica/tls/secret\"".into());
         } else {
             for (key, file) in [("ca", "ca.crt".into()), ("cert", format!("n{node}.crt"))] {
@@ -112,8 +103,8 @@ impl TemplateInput {
             if let Some((Some(name), _)) = self.host_of(number) {
                 values.insert(format!("members.{number}.name"), format!("{name:?}"));
             }
-            for (key, value) in self.addresses(number) {
-                values.insert(format!("members.{number}.{key}"), value);
+            for (key, port) in [("peers", PEERS_PORT), ("postgres", POSTGRES_PORT)] {
+                values.insert(format!("members.{number}.{key}"), self.address(number, port));
             }
         }
         values
@@ -124,34 +115,6 @@ impl TemplateInput {
 #[must_use]
 pub fn template(outline: &TemplateInput) -> String {
     write_all(outline, &outline.values())
-}
-
-fn write_all(outline: &TemplateInput, values: &BTreeMap<String, String>) -> String {
-    let mut text = String::new();
-    comment(
-        &mut text,
-        "Configuration of one pg_replica node. `pg_replica check` says whether it is valid. A line \
-         such as `# join = false` shows the default value, or an example if there is no default; \
-         remove the # to set the key. Environment variables and options override this file: \
-         `data_dir` in [postgres] is also PG_REPLICA_POSTGRES_DATA_DIR=/data and \
-         `--set postgres.data_dir=/data`.",
-    );
-    for (section, about) in SECTIONS {
-        text.push('\n');
-        comment(&mut text, about);
-        if *section == "members.N" {
-            for (at, number) in outline.listed_members().into_iter().enumerate() {
-                if at > 0 {
-                    text.push('\n');
-                }
-                let name = format!("members.{number}");
-                write_section(&mut text, &name, section, values, at == 0);
-            }
-        } else {
-            write_section(&mut text, section, section, values, true);
-        }
-    }
-    text
 }
 
 /// The file of a member that joins: the settings of the valid file `model`, without what belongs to
@@ -190,65 +153,47 @@ fn flatten(prefix: &str, table: &toml::Table, values: &mut BTreeMap<String, Stri
     }
 }
 
-/// Writes a section with its keys. Only the first member's section has descriptions, and keys that
-/// are not set.
-fn write_section(
-    text: &mut String,
-    name: &str,
-    pattern: &str,
-    values: &BTreeMap<String, String>,
-    is_first: bool,
-) {
-    let keys: Vec<(&Key, String)> = KEYS
-        .iter()
-        .filter_map(|key| {
-            let (section, last) = key.path.rsplit_once('.').unwrap_or(("", key.path));
-            (section == pattern).then(|| (key, last.replace("NAME", "shared_buffers")))
-        })
-        .collect();
-    if name.is_empty() {
-        text.push('\n');
-    } else {
-        let _ = writeln!(text, "[{name}]");
-    }
-    for (at, (key, last)) in keys.into_iter().enumerate() {
-        let full_name = if name.is_empty() { last.clone() } else { format!("{name}.{last}") };
-        if is_first {
-            if at > 0 {
-                text.push('\n');
+fn write_all(outline: &TemplateInput, values: &BTreeMap<String, String>) -> String {
+    let mut paragraphs = Vec::new();
+    for section in SECTIONS.iter() {
+        let names = match section.name {
+            "members.N" => {
+                outline.listed_members().iter().map(|it| format!("members.{it}")).collect()
             }
-            comment(text, key.about);
-        }
-        match values.get(&full_name).filter(|_| key.kind != ValueKind::Parameter) {
-            Some(value) => {
-                let _ = writeln!(text, "{last} = {value}");
-            }
-            None if is_first => {
-                let _ = writeln!(text, "# {last} = {}", key.example());
-            }
-            None => {}
+            name => vec![name.to_owned()],
+        };
+        paragraphs.push(described(section, &names[0], values));
+        // Only the first member's section has descriptions, and keys that are not set.
+        for name in &names[1..] {
+            let lines = section.keys.iter().filter_map(|key| line(name, key.name, values));
+            paragraphs.push(format!("[{name}]\n{}", lines.format("\n")));
         }
     }
-    let parameters = values.iter().filter(|_| name == "postgres.parameters");
-    for (key, value) in parameters {
-        if let Some(parameter) = key.strip_prefix("postgres.parameters.") {
-            let _ = writeln!(text, "{parameter:?} = {value}");
-        }
+    paragraphs.join("\n\n") + "\n"
+}
+
+/// A section under this name, with all of its keys and their descriptions.
+fn described(section: &Section, name: &str, values: &BTreeMap<String, String>) -> String {
+    let mut keys = section.keys.iter().map(|key| {
+        let text = if key.is_parameter() {
+            let set = values.iter().filter_map(|(name, value)| {
+                Some(format!("\n{:?} = {value}", name.strip_prefix("postgres.parameters.")?))
+            });
+            format!("# shared_buffers = {}{}", key.example, set.format(""))
+        } else {
+            let unset = || format!("# {} = {}", key.name, key.example);
+            line(name, key.name, values).unwrap_or_else(unset)
+        };
+        format!("{}\n{text}", key.about)
+    });
+    match name {
+        "" => std::iter::once(section.about.to_owned()).chain(keys).join("\n\n"),
+        name => format!("{}\n[{name}]\n{}", section.about, keys.join("\n\n")),
     }
 }
 
-/// Writes a text as lines of comments.
-fn comment(text: &mut String, words: &str) {
-    let mut line = String::from("#");
-    for word in words.split_whitespace() {
-        if line.len() + 1 + word.len() > COLUMNS_MAX {
-            text.push_str(&line);
-            text.push('\n');
-            "#".clone_into(&mut line);
-        }
-        line.push(' ');
-        line.push_str(word);
-    }
-    text.push_str(&line);
-    text.push('\n');
+/// The line that sets a key; `None` if it has no value.
+fn line(section: &str, key: &str, values: &BTreeMap<String, String>) -> Option<String> {
+    let value = values.get(format!("{section}.{key}").trim_start_matches('.'))?;
+    Some(format!("{key} = {value}"))
 }

@@ -1,204 +1,169 @@
-//! Checks a value against its kind, and says what is wrong with it.
+//! Checks one value against the kind of its key, and says what is wrong with it.
+//!
+//! The types in `format` check the rest: addresses, and words from a list.
 
+use serde_json::Value;
 use toml::de::DeValue;
 
-use super::Address;
 use super::error::quoted;
-use super::keys::{Key, KeyDefault, ValueKind};
-
-/// A value of a key. After [`ValueKind::accept`], text and numbers are in the form that the kind
-/// needs.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Value {
-    /// Text.
-    Text(String),
-    /// An integer.
-    Whole(i64),
-    /// Any other number, as the user wrote it.
-    Real(String),
-    /// `true` or `false`.
-    Flag(bool),
-    /// A list.
-    List(Vec<Value>),
-    /// A date, or a table within a list. No key takes such a value.
-    Other(&'static str),
-}
-
-impl Value {
-    pub(crate) fn of(value: &DeValue<'_>) -> Self {
-        match value {
-            DeValue::String(text) => Self::Text(text.to_string()),
-            DeValue::Integer(number) => {
-                match i64::from_str_radix(number.as_str(), number.radix()) {
-                    Ok(whole) => Self::Whole(whole),
-                    Err(_) => Self::Real(number.to_string()),
-                }
-            }
-            DeValue::Float(number) => Self::Real(number.as_str().to_owned()),
-            DeValue::Boolean(flag) => Self::Flag(*flag),
-            DeValue::Datetime(_) => Self::Other("a date"),
-            DeValue::Array(list) => {
-                Self::List(list.iter().map(|entry| Self::of(entry.get_ref())).collect())
-            }
-            DeValue::Table(_) => Self::Other("a table"),
-        }
-    }
-
-    /// The default value of a key, if it has one.
-    pub(crate) fn default_of(key: &Key) -> Option<Self> {
-        match key.default {
-            KeyDefault::Value(text) => {
-                DeValue::parse(text).ok().map(|value| Self::of(value.get_ref()))
-            }
-            KeyDefault::Required(_) | KeyDefault::Optional(_) => None,
-        }
-    }
-
-    fn description(&self) -> &'static str {
-        match self {
-            Self::Text(_) => "text",
-            Self::Whole(_) => "an integer",
-            Self::Real(_) => "a number",
-            Self::Flag(_) => "true or false",
-            Self::List(_) => "a list",
-            Self::Other(what) => what,
-        }
-    }
-}
-
-impl ValueKind {
-    /// What the kind accepts, for errors.
-    fn description(self) -> String {
-        match self {
-            Self::ClusterName | Self::Text => "text".into(),
-            Self::Path => "an absolute path".into(),
-            Self::Address => "`host:port`".into(),
-            Self::Number(least, i64::MAX) => format!("an integer from {least}"),
-            Self::Number(least, most) => format!("an integer from {least} to {most}"),
-            Self::Flag => "true or false".into(),
-            Self::Choice(words) => {
-                let words: Vec<String> = words.iter().map(|word| format!("`{word}`")).collect();
-                words.join(" or ")
-            }
-            Self::Lines => "a list of texts, such as `[\"a\", \"b\"]`".into(),
-            Self::Parameter => "text, a number, true or false".into(),
-        }
-    }
-
-    fn mismatch(self, found: &str) -> String {
-        format!("expected {}, found {found}", self.description())
-    }
-
-    /// Reads the text of an environment variable or option, where text has no quotation marks.
-    pub(crate) fn parse(self, text: &str) -> Result<Value, String> {
-        let value = match self {
-            Self::ClusterName
-            | Self::Text
-            | Self::Path
-            | Self::Address
-            | Self::Choice(_)
-            | Self::Parameter => Some(Value::Text(text.to_owned())),
-            Self::Number(..) => text.parse().ok().map(Value::Whole),
-            Self::Flag => text.parse().ok().map(Value::Flag),
-            Self::Lines => {
-                let list = DeValue::parse(text).ok().map(|value| Value::of(value.get_ref()));
-                list.filter(|value| matches!(value, Value::List(_)))
-            }
-        };
-        value.ok_or_else(|| self.mismatch(&quoted(text)))
-    }
-
-    /// Checks a value, and brings it into the form that this kind needs.
-    pub(crate) fn accept(self, value: Value) -> Result<Value, String> {
-        match (self, value) {
-            (Self::Parameter, Value::Text(text)) if text.is_empty() => Ok(Value::Text(text)),
-            (_, Value::Text(text)) if text.trim().is_empty() => {
-                Err("the value is empty; set a value, or leave the key out".into())
-            }
-            (Self::ClusterName, Value::Text(text)) => cluster_name(text),
-            (Self::Text, Value::Text(text)) => line(text),
-            (Self::Path, Value::Text(text)) => path(text),
-            (Self::Address, Value::Text(text)) => match text.parse::<Address>() {
-                Ok(address) => Ok(Value::Text(address.to_string())),
-                Err(why) => Err(format!("{} {why}; write `host:port`", quoted(&text))),
-            },
-            (Self::Number(least, most), Value::Whole(number)) => {
-                if (least..=most).contains(&number) {
-                    return Ok(Value::Whole(number));
-                }
-                Err(self.mismatch(&number.to_string()))
-            }
-            (Self::Number(..), Value::Real(number)) => Err(self.mismatch(&number)),
-            (Self::Flag, Value::Flag(flag)) => Ok(Value::Flag(flag)),
-            (Self::Choice(words), Value::Text(text)) => {
-                if words.contains(&text.as_str()) {
-                    return Ok(Value::Text(text));
-                }
-                Err(self.mismatch(&quoted(&text)))
-            }
-            (Self::Lines, Value::List(list)) => {
-                let lines = list.into_iter().map(|entry| {
-                    if matches!(entry, Value::Text(_)) {
-                        Self::Text.accept(entry)
-                    } else {
-                        Err(self.mismatch(&format!("a list with {}", entry.description())))
-                    }
-                });
-                lines.collect::<Result<_, _>>().map(Value::List)
-            }
-            (Self::Parameter, Value::Text(text)) => line(text),
-            (Self::Parameter, Value::Whole(number)) => Ok(Value::Text(number.to_string())),
-            (Self::Parameter, Value::Real(number)) => Ok(Value::Text(number)),
-            (Self::Parameter, Value::Flag(flag)) => {
-                Ok(Value::Text(if flag { "on" } else { "off" }.into()))
-            }
-            (_, other) => Err(self.mismatch(other.description())),
-        }
-    }
-}
+use super::keys::Key;
 
 /// The longest name of a cluster, which is a label in certificates and a part of file names.
 const CLUSTER_NAME_MAX: usize = 40;
 
-fn cluster_name(text: String) -> Result<Value, String> {
-    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    let is_valid = (1..=CLUSTER_NAME_MAX).contains(&text.len())
-        && text.bytes().all(is_allowed)
-        && !text.starts_with('-')
-        && !text.ends_with('-');
-    if is_valid {
-        return Ok(Value::Text(text));
-    }
-    Err(format!(
-        "{} is not a valid cluster name; use up to {CLUSTER_NAME_MAX} characters a-z, 0-9 and \
-         hyphens, with no hyphen at the start or end",
-        quoted(&text)
-    ))
+/// What values a key takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ValueKind {
+    /// A name that can be part of file names and certificates.
+    ClusterName,
+    /// One line of text.
+    Text,
+    /// An absolute path.
+    Path,
+    /// An integer from the first to the second bound.
+    Integer(i64, i64),
+    /// `true` or `false`.
+    Flag,
+    /// A list of lines of text.
+    Lines,
+    /// The value of a PostgreSQL parameter: text, a number, `true` or `false`.
+    Parameter,
 }
 
-fn line(text: String) -> Result<Value, String> {
-    if text.chars().any(char::is_control) {
-        return Err(format!(
-            "{} contains a line break or another control character; write one line of plain text",
-            quoted(&text)
-        ));
+impl ValueKind {
+    /// A key takes values like its example, unless it has limits of its own.
+    pub(super) fn of(key: &Key) -> Self {
+        match (key.name, key.example) {
+            _ if key.is_parameter() => Self::Parameter,
+            ("cluster", _) => Self::ClusterName,
+            ("node", _) => Self::Integer(1, 999_999),
+            ("priority", _) => Self::Integer(0, 1_000_000),
+            ("keep_moved_aside_days", _) => Self::Integer(1, 36_500),
+            ("clock_rate_ppm", _) => Self::Integer(0, 200_000),
+            (name, _) if name.ends_with("_ms") => Self::Integer(1, 3_600_000),
+            (_, "true" | "false") => Self::Flag,
+            (_, example) if example.starts_with("\"/") => Self::Path,
+            (_, example) if example.starts_with('"') => Self::Text,
+            (_, example) if example.starts_with('[') => Self::Lines,
+            _ => Self::Integer(0, i64::MAX),
+        }
     }
-    Ok(Value::Text(text))
-}
 
-/// Relative paths are refused, because their meaning depends on the directory in which a command
-/// runs.
-fn path(text: String) -> Result<Value, String> {
-    if !text.starts_with('/') {
-        return Err(format!("{} is not an absolute path; start it with `/`", quoted(&text)));
+    /// Checks a value in a file.
+    pub(super) fn accept(self, value: &DeValue<'_>) -> Result<Value, String> {
+        match (self, value) {
+            (
+                Self::ClusterName | Self::Text | Self::Path | Self::Parameter,
+                DeValue::String(text),
+            ) => self.parse(text),
+            (Self::Integer(..) | Self::Parameter, DeValue::Integer(number)) => {
+                let decimal = i64::from_str_radix(number.as_str(), number.radix());
+                self.parse(&decimal.map_or_else(|_| number.to_string(), |it| it.to_string()))
+            }
+            (Self::Integer(..) | Self::Parameter, DeValue::Float(number)) => {
+                self.parse(number.as_str())
+            }
+            (Self::Flag, DeValue::Boolean(flag)) => Ok((*flag).into()),
+            (Self::Parameter, DeValue::Boolean(flag)) => {
+                Ok(if *flag { "on" } else { "off" }.into())
+            }
+            (Self::Lines, DeValue::Array(list)) => {
+                let line = |entry: &DeValue<'_>| match entry.as_str() {
+                    Some(text) => Self::Text.parse(text),
+                    None => Err(self.mismatch(&format!("a list with {}", description(entry)))),
+                };
+                list.iter().map(|entry| line(entry.get_ref())).collect()
+            }
+            (_, other) => Err(self.mismatch(description(other))),
+        }
     }
-    if text.split('/').any(|part| part == "..") {
-        return Err(format!("{} contains `..`; write the path without it", quoted(&text)));
+
+    /// Checks a value in an environment variable or option, where text has no quotation marks.
+    pub(super) fn parse(self, text: &str) -> Result<Value, String> {
+        let mismatch = || self.mismatch(&quoted(text));
+        match self {
+            Self::Integer(least, most) => {
+                let number =
+                    text.parse::<i64>().ok().filter(|number| (least..=most).contains(number));
+                return number.map(Value::from).ok_or_else(mismatch);
+            }
+            Self::Flag => return text.parse().map(Value::Bool).map_err(|_| mismatch()),
+            Self::Lines => {
+                let list = DeValue::parse(text).ok().filter(|list| list.get_ref().is_array());
+                return self.accept(list.ok_or_else(mismatch)?.get_ref());
+            }
+            Self::Parameter if text.is_empty() => {}
+            _ if text.trim().is_empty() => {
+                return Err("the value is empty; set a value, or leave the key out".into());
+            }
+            Self::ClusterName => check_cluster_name(text)?,
+            Self::Path => check_path(text)?,
+            Self::Text | Self::Parameter => check_line(text)?,
+        }
+        Ok(text.into())
     }
-    line(text)
+
+    fn mismatch(self, found: &str) -> String {
+        let expected = match self {
+            Self::ClusterName | Self::Text => "text",
+            Self::Path => "an absolute path",
+            Self::Integer(least, i64::MAX) => &format!("an integer from {least}"),
+            Self::Integer(least, most) => &format!("an integer from {least} to {most}"),
+            Self::Flag => "true or false",
+            Self::Lines => "a list of texts, such as `[\"a\", \"b\"]`",
+            Self::Parameter => "text, a number, true or false",
+        };
+        format!("expected {expected}, found {found}")
+    }
 }
 
 /// Whether this can be the name of a cluster. If not, the error says what a valid name is.
 pub fn check_cluster_name(name: &str) -> Result<(), String> {
-    cluster_name(name.to_owned()).map(|_| ())
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    let is_valid = (1..=CLUSTER_NAME_MAX).contains(&name.len())
+        && name.bytes().all(is_allowed)
+        && !name.starts_with('-')
+        && !name.ends_with('-');
+    if is_valid {
+        return Ok(());
+    }
+    Err(format!(
+        "{} is not a valid cluster name; use up to {CLUSTER_NAME_MAX} characters a-z, 0-9 and \
+         hyphens, with no hyphen at the start or end",
+        quoted(name)
+    ))
+}
+
+/// Relative paths are refused, because their meaning depends on the directory in which a command
+/// runs.
+fn check_path(text: &str) -> Result<(), String> {
+    if !text.starts_with('/') {
+        return Err(format!("{} is not an absolute path; start it with `/`", quoted(text)));
+    }
+    if text.split('/').any(|part| part == "..") {
+        return Err(format!("{} contains `..`; write the path without it", quoted(text)));
+    }
+    check_line(text)
+}
+
+fn check_line(text: &str) -> Result<(), String> {
+    if text.chars().any(char::is_control) {
+        return Err(format!(
+            "{} contains a line break or another control character; write one line of plain text",
+            quoted(text)
+        ));
+    }
+    Ok(())
+}
+
+fn description(value: &DeValue<'_>) -> &'static str {
+    match value {
+        DeValue::String(_) => "text",
+        DeValue::Integer(_) => "an integer",
+        DeValue::Float(_) => "a number",
+        DeValue::Boolean(_) => "true or false",
+        DeValue::Datetime(_) => "a date",
+        DeValue::Array(_) => "a list",
+        DeValue::Table(_) => "a table",
+    }
 }

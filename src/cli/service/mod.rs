@@ -99,15 +99,15 @@ pub async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceE
     let program = std::env::current_exe().map_err(folder(PathBuf::from("/proc/self/exe")))?;
     let plan = config.guard_plan().map(|plan| GuardPlan { with_node: with_parent, ..plan });
     let guard = plan.map(|plan| OsGuard::new(&program, plan));
-    let peers = resolve(&config.peers_listen, PEERS).await?;
+    let (peers_listen, api_listen) = (config.peers_listen(), config.api_listen());
+    let peers = resolve(&peers_listen, PEERS).await?;
     let tls = &loaded.credentials.tls.member;
     let network = OsNetwork::bind(config.identity(), peers, tls.clone())
         .await
-        .map_err(cannot_listen(&config.peers_listen, PEERS))?;
-    let api_address = resolve(&config.api.listen, HTTP_API).await?;
-    let api_listener = TcpListener::bind(api_address)
-        .await
-        .map_err(cannot_listen(&config.api.listen, HTTP_API))?;
+        .map_err(cannot_listen(&peers_listen, PEERS))?;
+    let api_address = resolve(&api_listen, HTTP_API).await?;
+    let api_listener =
+        TcpListener::bind(api_address).await.map_err(cannot_listen(&api_listen, HTTP_API))?;
 
     let board = StatusBoard::new(config.node, &*config.cluster, OsClock.now());
     let board = board.with_api_address(config.api_urls().swap_remove(0));
@@ -202,7 +202,7 @@ fn serve_sql_functions(
 }
 
 fn log_start(config: &Config, installation: Option<&Installation>) {
-    let Config { node, cluster, peers_listen, .. } = config;
+    let (node, cluster, peers_listen) = (config.node, &config.cluster, config.peers_listen());
     let postgres = match &config.me().postgres {
         Some(postgres) => format!("PostgreSQL at {postgres}"),
         None => "witness without PostgreSQL".into(),
@@ -210,7 +210,7 @@ fn log_start(config: &Config, installation: Option<&Installation>) {
     tracing::info!(
         %node,
         "starting {node} of cluster {cluster}: {postgres}, Raft on {peers_listen}, HTTP API on {}",
-        config.api.listen
+        config.api_listen()
     );
     for warning in config.warnings() {
         tracing::warn!(%node, "{warning}");
@@ -248,10 +248,10 @@ fn history_reader(postgres: OsPostgres) -> HistoryReader {
 
 fn access(loaded: &LoadedConfig) -> Access {
     let config = &loaded.config;
-    let own = [&config.api.listen, &config.me().peers].map(|at| at.host().to_owned());
+    let own = [&config.api_listen(), &config.me().peers].map(|at| at.host().to_owned());
     Access::ForNetwork {
         token_hash: loaded.token_hash.clone(),
-        allows_cleartext: config.allow_cleartext,
+        allows_cleartext: config.tls.allow_cleartext,
         hosts: config.api.hosts.iter().cloned().chain(own).collect(),
     }
 }

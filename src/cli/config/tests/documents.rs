@@ -1,89 +1,108 @@
-//! The table of keys agrees with the documents, the settings and the template.
+//! `keys.toml` agrees with the struct, the documents and the template.
 
-use pg_replica_protocol::control::Timing;
+use std::collections::BTreeSet;
 
-use super::super::entries::Entries;
-use super::super::keys::{self, KEYS, Key, KeyDefault, SECTIONS, ValueKind};
-use super::super::value::Value;
+use itertools::Itertools;
+use serde_json::{Value, json};
+
+use super::super::format::REQUIRED;
+use super::super::keys::{Key, SECTIONS};
+use super::super::value::ValueKind;
 use super::*;
 
 const DOCUMENT: &str = include_str!("../../../../docs/configuration.md");
 
-fn row(key: &Key) -> String {
-    let default = match key.default {
-        KeyDefault::Required(_) => "required".to_owned(),
-        KeyDefault::Optional(_) => "–".to_owned(),
-        KeyDefault::Value(value) => format!("`{value}`"),
-    };
-    let name = key.path.rsplit('.').next().unwrap_or_default();
-    format!("| `{name}` | {default} | {} |", key.about)
+/// The fields of the struct, with the values of a file that sets as few keys as possible.
+fn fields() -> Value {
+    let member: MemberConfig = serde_json::from_value(json!({ "peers": "host:1" })).unwrap();
+    let mut fields = json!(ConfigFile::default());
+    fields["members"]["N"] = json!(member);
+    fields["postgres"]["parameters"]["NAME"] = Value::Null;
+    fields
+}
+
+fn paths_in(section: &str, fields: &Value) -> BTreeSet<String> {
+    let Some(fields) = fields.as_object() else { return [section[1..].to_owned()].into() };
+    fields.iter().flat_map(|(name, it)| paths_in(&format!("{section}.{name}"), it)).collect()
+}
+
+fn is_required(key: &Key) -> bool {
+    key.path == ["members", "N", "peers"] || REQUIRED.contains(&&*key.path.join("."))
+}
+
+/// The default of a key in the struct, if it has one.
+fn default_of(key: &Key) -> Option<Value> {
+    let default = key.path.iter().fold(fields(), |section, part| section[part].clone());
+    Some(default).filter(|default| !default.is_null() && !is_required(key))
+}
+
+fn sentences(comment: &str) -> String {
+    comment.lines().map(|line| line.strip_prefix("# ").expect("a comment")).join(" ")
+}
+
+#[test]
+fn keys_toml_has_the_fields_of_the_struct_and_their_defaults() {
+    let described: BTreeSet<String> = keys::all().map(|key| key.path.join(".")).collect();
+    let fields = paths_in("", &fields());
+    let different = described.symmetric_difference(&fields).join(", ");
+    assert!(different.is_empty(), "only one of keys.toml and format.rs has: {different}");
+    for key in keys::all() {
+        let Some(default) = default_of(key) else { continue };
+        assert_eq!(key.example, default.to_string(), "{:?} in keys.toml", key.path);
+    }
 }
 
 #[test]
 fn docs_configuration_md_has_the_same_table_of_keys() {
     let mut expected = String::new();
-    for (section, about) in SECTIONS {
-        let title = if section.is_empty() {
-            "At the top of the file".into()
-        } else {
-            format!("`[{section}]`")
+    for section in &SECTIONS[1..] {
+        let title = match section.name {
+            "" => "At the top of the file".into(),
+            name => format!("`[{name}]`"),
         };
-        expected.push_str(&format!("\n### {title}\n\n{about}\n\n"));
+        expected.push_str(&format!("\n### {title}\n\n{}\n\n", sentences(section.about)));
         expected.push_str("| key | required / default | description |\n|---|---|---|\n");
-        for key in KEYS.iter().filter(|k| k.path.rsplit_once('.').map_or("", |p| p.0) == *section) {
-            expected.push_str(&row(key));
-            expected.push('\n');
+        for key in &section.keys {
+            let without = if is_required(key) { "required" } else { "–" };
+            let default = default_of(key).map_or(without.into(), |value| format!("`{value}`"));
+            let about = sentences(key.about);
+            expected.push_str(&format!("| `{}` | {default} | {about} |\n", key.name));
         }
     }
     assert!(DOCUMENT.contains(&expected), "docs/configuration.md must contain:\n{expected}");
 }
 
 #[test]
-fn every_key_has_a_section_a_description_and_a_valid_example() {
-    for key in KEYS {
-        let section = key.path.rsplit_once('.').map_or("", |path| path.0);
-        assert!(SECTIONS.iter().any(|(name, _)| *name == section), "{}", key.path);
-        assert!(key.about.ends_with('.') && key.about.len() > 15, "{}", key.path);
-        let example = toml::de::DeValue::parse(key.example()).expect("an example is TOML");
-        let accepted = key.kind.accept(Value::of(example.get_ref()));
-        assert!(accepted.is_ok(), "{}: {accepted:?}", key.path);
-        if let ValueKind::Choice(words) = key.kind {
-            let described = words.iter().all(|word| key.about.contains(&format!("`{word}`")));
-            assert!(described, "the description of {} must name {words:?}", key.path);
+fn every_key_has_a_description_and_a_valid_example() {
+    for key in keys::all() {
+        assert!(key.about.ends_with('.') && key.about.len() > 17, "{:?}", key.path);
+        let example = toml::de::DeValue::parse(key.example).expect("an example is TOML");
+        let accepted = ValueKind::of(key).accept(example.get_ref());
+        assert!(accepted.is_ok(), "{:?}: {accepted:?}", key.path);
+    }
+}
+
+#[test]
+fn the_description_of_a_choice_names_all_of_its_words() {
+    let mut choices = 0;
+    for key in keys::all() {
+        let Err(error) = read_with(&[], &[&format!("{}=x", name_of(key))]) else { continue };
+        let Some((_, words)) = error.what.split_once("unknown value `x`") else { continue };
+        choices += 1;
+        for word in words.split('`').skip(1).step_by(2) {
+            assert!(key.about.contains(&format!("`{word}`")), "{:?} lacks {word}", key.path);
         }
     }
+    assert!(choices >= 4, "{choices}");
 }
 
 #[test]
 fn every_key_has_its_own_environment_variable() {
-    let mut seen = std::collections::BTreeSet::new();
-    for key in KEYS {
-        let path = key.path.replace('N', "3").replace("3AME", "work_mem");
-        let variable = keys::variable(&path);
-        assert!(seen.insert(variable.clone()), "{variable} is used twice");
-        let rest = variable.strip_prefix(keys::PREFIX).unwrap();
-        assert_eq!(keys::key_of_variable(rest).unwrap().1, path);
+    let name_for = |variable: &str| keys::of_variable(&variable[keys::PREFIX.len()..]).unwrap().1;
+    for name in keys::all().map(name_of) {
+        assert_eq!(name_for(&variable_of(&name)), name);
     }
-    assert_eq!(
-        keys::variable("postgres.parameters.a_b.c"),
-        "PG_REPLICA_POSTGRES_PARAMETERS_A_B__C"
-    );
-}
-
-#[test]
-fn the_defaults_in_the_table_are_those_of_the_settings() {
-    let entries = Entries::read("", "", &Overrides::default()).unwrap();
-    let timing = serde_json::to_value(Timing::default()).unwrap();
-    for (field, value) in timing.as_object().unwrap() {
-        let default = entries.number(&format!("settings.{field}"));
-        assert_eq!(default, value.as_u64(), "settings.{field}");
-    }
-    let settings = Settings::default();
-    assert_eq!(entries.number("settings.max_lag_bytes"), Some(settings.max_lag_bytes));
-    let mode = serde_json::to_value(settings.mode).unwrap();
-    assert_eq!(entries.text("settings.mode").as_deref(), mode.as_str());
-    let priority = u64::from(Member::DEFAULT_PRIORITY);
-    assert_eq!(entries.number("members.1.priority"), Some(priority));
+    assert_eq!(name_for("PG_REPLICA_POSTGRES_PARAMETERS_A_B__C"), "postgres.parameters.a_b.c");
 }
 
 #[test]
@@ -99,9 +118,9 @@ fn the_template_is_valid_and_has_every_key() {
         let config = read_text(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
         assert_eq!((config.node.0, config.join), (node, node > 3));
         assert!(config.warnings().is_empty(), "{:?}", config.warnings());
-        for key in KEYS {
-            let last = key.path.rsplit('.').next().unwrap().replace("NAME", "shared_buffers");
-            assert!(text.contains(&format!("{last} = ")), "{} is missing", key.path);
+        for key in keys::all() {
+            let name = key.name.replace("NAME", "shared_buffers");
+            assert!(text.contains(&format!("{name} = ")), "{:?} is missing", key.path);
         }
         assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
     }
@@ -120,8 +139,8 @@ fn a_template_for_several_hosts_has_their_addresses_and_certificates() {
     let config = read_text(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
     let peers: Vec<String> = config.members.values().map(|m| m.peers.to_string()).collect();
     assert_eq!(peers, ["db1.example.org:7400", "10.0.0.2:7400", "[fd00::3]:7400"]);
-    assert_eq!(config.tls.unwrap().cert.to_str(), Some("/etc/pg_replica/tls/n2.crt"));
-    assert_eq!(config.api.listen.to_string(), "10.0.0.2:8008");
+    assert_eq!(config.tls_files().unwrap().cert.to_str(), Some("/etc/pg_replica/tls/n2.crt"));
+    assert_eq!(config.api_listen().to_string(), "10.0.0.2:8008");
 }
 
 #[test]
@@ -158,5 +177,5 @@ fn the_template_is_valid_with_every_commented_key_set() {
     let uncommented: Vec<&str> =
         text.lines().map(|line| if is_key(line) { &line[2..] } else { line }).collect();
     let config = read_text(&uncommented.join("\n")).unwrap();
-    assert_eq!(config.postgres.unwrap().parameters["shared_buffers"], "256MB");
+    assert_eq!(config.postgres.parameters["shared_buffers"], "256MB");
 }

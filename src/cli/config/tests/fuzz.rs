@@ -4,7 +4,6 @@
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::super::keys::{self, KEYS};
 use super::*;
 
 const FILES_TRIED: usize = 12_000;
@@ -130,14 +129,14 @@ fn a_file_of_noise_or_deeply_nested_tables_is_refused_with_one_line() {
 #[test]
 fn any_override_of_any_key_is_accepted_or_refused_with_one_line() {
     let mut random = ChaCha8Rng::seed_from_u64(5);
+    let all: Vec<_> = keys::all().collect();
     for _ in 0..OVERRIDES_TRIED {
-        let key = &KEYS[random.random_range(0..KEYS.len())];
-        let path = key.path.replace("NAME", "work_mem").replace('N', "2");
+        let key = all[random.random_range(0..all.len())];
+        let path = name_of(key);
         let value = SNIPPETS[random.random_range(0..SNIPPETS.len())].repeat(2);
-        let value =
-            if random.random_bool(0.5) { value } else { damaged(&mut random, key.example()) };
+        let value = if random.random_bool(0.5) { value } else { damaged(&mut random, key.example) };
         let outcome = if random.random_bool(0.5) {
-            read_with(&[(&keys::variable(&path), &value)], &[])
+            read_with(&[(&variable_of(&path), &value)], &[])
         } else {
             read_with(&[], &[&format!("{}={value}", damaged(&mut random, &path))])
         };

@@ -7,7 +7,7 @@ mod fuzz;
 use std::ffi::OsString;
 
 use pg_replica_node::runtime::{RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS};
-use pg_replica_protocol::control::{Member, MemberKind, Mode, Settings};
+use pg_replica_protocol::control::{MemberKind, Mode, Settings};
 use pg_replica_protocol::ids::NodeId;
 
 use super::*;
@@ -65,6 +65,15 @@ fn read_with(variables: &[(&str, &str)], flags: &[&str]) -> Result<Config, Confi
     read("node.toml", VALID, &overrides(variables, flags)?)
 }
 
+/// The name of a key, for member 2 and for the parameter `work_mem`.
+fn name_of(key: &keys::Key) -> String {
+    key.path.join(".").replace("NAME", "work_mem").replace('N', "2")
+}
+
+fn variable_of(name: &str) -> String {
+    format!("PG_REPLICA_{}", name.replace('.', "_").to_ascii_uppercase())
+}
+
 #[test]
 fn every_value_of_a_file_is_read() {
     let config = valid();
@@ -73,9 +82,9 @@ fn every_value_of_a_file_is_read() {
     assert_eq!((one.kind, one.priority, one.no_failover), (MemberKind::Data, 100, false));
     assert_eq!((two.priority, two.no_failover), (50, true));
     assert_eq!((three.kind, three.postgres.clone()), (MemberKind::Witness, None));
-    let postgres = config.postgres.unwrap();
-    assert_eq!(postgres.address.to_string(), "127.0.0.1:5433");
-    assert_eq!((config.user.as_str(), postgres.superuser.as_str()), ("postgres", "postgres"));
+    let postgres = &config.postgres;
+    assert_eq!(one.postgres.as_ref().unwrap().to_string(), "127.0.0.1:5433");
+    assert_eq!((postgres.user.as_str(), postgres.superuser.as_str()), ("postgres", "postgres"));
     assert_eq!(postgres.hba.len(), 1);
     let parameters: Vec<(&str, &str)> =
         postgres.parameters.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
@@ -90,20 +99,34 @@ fn every_value_of_a_file_is_read() {
             ("timezone", "UTC"),
         ]
     );
-    assert_eq!(config.settings.mode, Mode::QuorumSync);
-    assert_eq!((config.settings.timing.lease_ms, config.settings.longest_lease_ms), (3000, 3000));
+    let settings = config.node_config().settings;
+    assert_eq!((settings.mode, &settings.parameters), (Mode::QuorumSync, &postgres.parameters));
+    assert_eq!((settings.timing.lease_ms, settings.longest_lease_ms), (3000, 3000));
+}
+
+/// The scripts in `ci` and `chaos/actions` edit such files line by line.
+#[test]
+fn a_written_file_has_sections_and_no_defaults_and_means_the_same() {
+    let config = valid();
+    let text = config.to_toml().unwrap();
+    assert_eq!(*read_text(&text).unwrap(), *config);
+    for lines in ["\n[members.3]\n", "\n[postgres]\n", "\n[postgres.parameters]\n"] {
+        assert!(text.contains(lines), "{text}");
+    }
+    assert!(text.contains("\npeers = \"127.0.0.1:7401\"\n"), "{text}");
+    assert!(!text.contains("[peers]") && !text.contains("heartbeat_ms"), "{text}");
 }
 
 #[test]
 fn a_key_that_is_not_set_has_its_default() {
-    let text = VALID.split("[settings]").next().unwrap();
-    assert_eq!(read_text(text).unwrap().settings, Settings::default());
+    let text = VALID.split("[postgres.parameters]").next().unwrap();
+    assert_eq!(read_text(text).unwrap().node_config().settings, Settings::default());
     let config = valid();
-    assert_eq!(config.peers_listen.to_string(), "127.0.0.1:7401");
-    assert_eq!(config.api.listen.to_string(), "127.0.0.1:8008");
+    assert_eq!(config.peers_listen().to_string(), "127.0.0.1:7401");
+    assert_eq!(config.api_listen().to_string(), "127.0.0.1:8008");
     assert_eq!((config.raft.heartbeat_ms, config.raft.election_max_ms), (100, 400));
     assert_eq!((config.log.format, config.log.level), (LogFormat::Text, LogLevel::Info));
-    assert_eq!((config.hooks.time_limit_ms, config.watchdog.clone()), (10_000, None));
+    assert_eq!((config.hooks.time_limit_ms, config.guard.watchdog.clone()), (10_000, None));
     assert!(config.warnings().is_empty() && config.overridden().is_empty());
 }
 
@@ -128,7 +151,7 @@ fn the_runtime_the_network_and_the_guard_get_their_parts() {
 fn a_witness_has_no_postgresql_and_no_guard() {
     let text = VALID.replace("node = 1", "node = 3");
     let config = read_text(&text).unwrap();
-    assert_eq!((config.postgres.clone(), config.guard_plan()), (None, None));
+    assert_eq!((&config.postgres, config.guard_plan()), (&PostgresConfig::default(), None));
     assert!(config.warnings()[0].contains("is a witness"));
     let bare = text.split("[postgres]").next().unwrap();
     assert!(read_text(bare).unwrap().warnings().is_empty());
@@ -146,19 +169,19 @@ fn a_node_that_joins_lists_only_itself_and_bootstraps_nothing() {
     "#;
     let config = read_text(text).unwrap();
     assert!(config.node_config().initial_members.is_empty());
-    assert_eq!(config.peers_listen.to_string(), "127.0.0.1:7404");
+    assert_eq!(config.peers_listen().to_string(), "127.0.0.1:7404");
 }
 
 #[test]
 fn a_variable_overrides_the_file_and_an_option_overrides_the_variable() {
     let config = read_with(&[("PG_REPLICA_POSTGRES_DATA_DIR", "/by/variable")], &[]).unwrap();
-    assert_eq!(config.postgres.unwrap().data_dir.to_str(), Some("/by/variable"));
+    assert_eq!(config.postgres.data_dir, Some("/by/variable".into()));
     let config = read_with(
         &[("PG_REPLICA_POSTGRES_DATA_DIR", "/by/variable"), ("HOME", "/root")],
         &["postgres.data_dir=/first", "postgres.data_dir=/by/flag"],
     )
     .unwrap();
-    assert_eq!(config.postgres.as_ref().unwrap().data_dir.to_str(), Some("/by/flag"));
+    assert_eq!(config.postgres.data_dir, Some("/by/flag".into()));
     let overridden = config.overridden();
     assert_eq!(overridden.len(), 1);
     assert_eq!(overridden[0].1.to_string(), "--set postgres.data_dir");
@@ -183,7 +206,7 @@ fn every_kind_of_key_can_be_overridden() {
     assert_eq!(config.node, NodeId(2));
     assert_eq!(config.me().peers.to_string(), "127.0.0.1:9000");
     assert!(!config.me().no_failover);
-    let postgres = config.postgres.unwrap();
+    let postgres = &config.postgres;
     assert_eq!(postgres.hba.len(), 2);
     assert_eq!(postgres.parameters["work_mem"], "8MB");
     assert_eq!(postgres.parameters["pg_stat_statements.max"], "7");
@@ -234,8 +257,8 @@ fn with_certificates_a_node_listens_at_its_own_address() {
     let tls = "\n[tls]\nca = \"/t/ca.crt\"\ncert = \"/t/n1.crt\"\nkey = \"/t/n1.key\"\n";
     let text = VALID.replace("127.0.0.1:7401", "db1:7401") + tls;
     let config = read_text(&text).unwrap();
-    assert_eq!(config.api.listen.to_string(), "db1:8008");
-    assert_eq!(config.tls.as_ref().unwrap().key.to_str(), Some("/t/n1.key"));
+    assert_eq!(config.api_listen().to_string(), "db1:8008");
+    assert_eq!(config.tls_files().unwrap().key.to_str(), Some("/t/n1.key"));
     assert!(config.warnings().is_empty());
 }
 
