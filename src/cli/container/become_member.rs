@@ -7,24 +7,24 @@
 //! database also brings the other member's `postgresql.conf`.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
 use clap::Args;
+use itertools::Itertools;
 use pg_replica_host::OsClock;
 use pg_replica_host::postgres::{adopt, leave_until_copied, replace_file, sibling};
 use pg_replica_node::env::Clock;
 use pg_replica_node::http::HttpRequest;
 use pg_replica_node::net::{Certificates, client_config_for_any_member};
-use pg_replica_protocol::ids::SystemId;
+use pg_replica_protocol::ids::{NodeId, SystemId};
 use serde_json::Value;
 use tokio::runtime::Builder;
 use tokio_rustls::TlsConnector;
 
 use crate::config::{
-    API_PORT, ConfigArgs, LogConfig, LogFormat, LogLevel, Overrides, load, read, read_secret,
+    API_PORT, ConfigArgs, ConfigFile, LogConfig, MemberConfig, Overrides, load, read, read_secret,
 };
 use crate::error::{CliError, start_runtime};
 use crate::service;
@@ -78,12 +78,10 @@ pub(crate) struct BecomeMemberArgs {
     pub(super) in_container: Option<InContainer>,
 }
 
-/// What the configuration of a member in a container has in addition.
+/// What a member in a container has in addition.
 pub(super) struct InContainer {
-    /// Lines for the section `[postgres]`.
-    pub(super) postgres: String,
-    /// Further sections.
-    pub(super) sections: String,
+    /// The keys that only a container sets.
+    pub(super) config: Box<ConfigFile>,
     /// The member joins a running cluster with this number.
     pub(super) joins_as: Option<u64>,
 }
@@ -96,7 +94,7 @@ impl BecomeMemberArgs {
         let state = sibling(&self.data_dir, "pg_replica");
         let file = state.join("pg_replica.toml");
         if !file.exists() {
-            service::install_log(LogConfig { format: LogFormat::Text, level: LogLevel::Info });
+            service::install_log(LogConfig::default());
             self.create_member(&state, &file)?;
         }
         let config = ConfigArgs { config: Some(file), set: Vec::new() };
@@ -126,7 +124,7 @@ impl BecomeMemberArgs {
                 state.display()
             ))
         })?;
-        let text = self.configuration(state, None);
+        let text = self.configuration(state, None).map_err(in_settings)?;
         read(&file.display().to_string(), &text, &Overrides::default())
             .map_err(|why| in_settings(why.what))?;
         // The file gets its final name when the member's database is ready.
@@ -138,7 +136,7 @@ impl BecomeMemberArgs {
         if self.joins_as().is_none() {
             let runtime = start_runtime(Builder::new_current_thread())?;
             let system_id = runtime.block_on(self.find_database(&unfinished))?;
-            write(&self.configuration(state, Some(system_id)))?;
+            write(&self.configuration(state, Some(system_id)).map_err(in_settings)?)?;
         }
         fs::rename(&unfinished, file).map_err(cannot_write(file))?;
         let (source, file) = (self.source(), file.display());
@@ -148,10 +146,6 @@ impl BecomeMemberArgs {
 
     fn joins_as(&self) -> Option<u64> {
         self.in_container.as_ref().and_then(|it| it.joins_as)
-    }
-
-    fn number(&self) -> u64 {
-        self.joins_as().unwrap_or(self.node)
     }
 
     /// Where the settings come from.
@@ -169,63 +163,40 @@ impl BecomeMemberArgs {
             .map_or("", String::as_str)
     }
 
-    /// The configuration file.
-    fn configuration(&self, state: &Path, adopt: Option<SystemId>) -> String {
-        let quoted = |path: &Path| Value::from(path.display().to_string());
-        let Self { raft_port, port, .. } = self;
-        let node = self.number();
-        let mut text = format!(
-            "# Created from {}, which no longer count.\n\
-             # `pg_replica init` writes a file with all keys and their descriptions.\n\
-             cluster = \"{CLUSTER}\"\nnode = {node}\nstate_dir = {}\n",
-            self.source(),
-            quoted(&state.join("state"))
-        );
-        if let Some(system_id) = adopt {
-            let _ = writeln!(text, "adopt = \"{}\"", system_id.0);
-            if self.in_container.is_some() {
-                text.push_str("wait_for_first_copy = true\n");
-            }
-        }
-        if self.joins_as().is_some() {
-            text.push_str("join = true\n");
-        }
+    /// The text of the configuration file.
+    fn configuration(&self, state: &Path, adopt: Option<SystemId>) -> Result<String, String> {
+        let mut config = match &self.in_container {
+            Some(container) => ConfigFile::clone(&container.config),
+            None => ConfigFile::default(),
+        };
+        config.cluster = CLUSTER.into();
+        config.node = NodeId(self.joins_as().unwrap_or(self.node));
+        config.state_dir = state.join("state");
+        config.join = self.joins_as().is_some();
+        config.adopt = adopt;
+        config.wait_for_first_copy = adopt.is_some() && self.in_container.is_some();
         let all = || self.peers.iter().map(String::as_str).zip(1..).collect();
-        let members: Vec<(&str, u64)> =
-            self.joins_as().map_or_else(all, |number| vec![(self.own_host(), number)]);
-        for (host, number) in members {
-            let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-            let [peers, postgres] =
-                [raft_port, port].map(|port| Value::from(format!("{host}:{port}")));
-            let _ = write!(text, "\n[members.{number}]\npeers = {peers}\npostgres = {postgres}\n");
+        let own = |number| vec![(self.own_host(), number)];
+        for (host, number) in self.joins_as().map_or_else(all, own) {
+            let member = MemberConfig::on_host(host, self.raft_port, self.port)?;
+            config.members.insert(NodeId(number), member);
         }
         // A container keeps the secret out of its volume.
-        if self.in_container.is_none() {
-            let _ = writeln!(text, "\n[tls]\nsecret_file = {}", Value::from(&*self.secret_file));
-        }
-        let in_container = self.in_container.as_ref();
-        let listen: BTreeSet<&str> = self
-            .listen
-            .iter()
-            .map(String::as_str)
-            .chain([self.own_host()])
-            .filter(|it| !it.is_empty())
-            .collect();
-        let listen: Vec<&str> =
-            if listen.contains("*") { vec!["*"] } else { listen.into_iter().collect() };
-        let _ = write!(
-            text,
-            "\n[postgres]\ndata_dir = {}\nbin_dir = {}\nlisten = {}\n{}\
-             \n[settings]\nmode = {}\nlease_ms = {}\n{}",
-            quoted(&self.data_dir),
-            quoted(&self.bin_dir),
-            Value::from(listen.join(", ")),
-            in_container.map(|it| it.postgres.as_str()).unwrap_or_default(),
-            Value::from(self.mode.as_str()),
-            self.failover_timeout_ms,
-            in_container.map(|it| it.sections.as_str()).unwrap_or_default()
-        );
-        text
+        config.tls.secret_file = self.in_container.is_none().then(|| (&self.secret_file).into());
+        let listen = self.listen.iter().map(String::as_str).chain([self.own_host()]);
+        let listen: BTreeSet<&str> = listen.filter(|it| !it.is_empty()).collect();
+        let listen = if listen.contains("*") { "*".into() } else { listen.iter().join(", ") };
+        config.postgres.listen = Some(listen);
+        config.postgres.data_dir = Some(self.data_dir.clone());
+        config.postgres.bin_dir = Some(self.bin_dir.clone());
+        config.settings.mode = self.mode.parse()?;
+        config.settings.timing.lease_ms = self.failover_timeout_ms;
+        Ok(format!(
+            "# Created from {}, which no longer count.\n\
+             # `pg_replica init` writes a file with all keys and their descriptions.\n{}",
+            self.source(),
+            config.to_toml()?
+        ))
     }
 
     /// The database that the cluster begins with: this member's own, or that of another one.
@@ -280,4 +251,76 @@ async fn database_of(host: &str, tls: &TlsConnector) -> Option<SystemId> {
 
 fn cannot_write(file: &Path) -> impl FnOnce(io::Error) -> CliError {
     move |why| CliError::failed(format!("cannot write {}: {why}", file.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::cluster::own_keys;
+    use super::*;
+
+    /// The file of the second member, and what it means.
+    fn written(in_container: Option<InContainer>, adopt: Option<SystemId>) -> ConfigFile {
+        let member = BecomeMemberArgs {
+            data_dir: "/v/main".into(),
+            bin_dir: "/bin".into(),
+            config_dir: "/v/main".into(),
+            listen: vec!["localhost".into()],
+            port: 5433,
+            node: 2,
+            peers: ["db1", "db2", "fd00::3"].map(str::to_owned).into(),
+            secret_file: "/secret".into(),
+            raft_port: 7401,
+            failover_timeout_ms: 3000,
+            mode: "quorum-sync".into(),
+            bootstrap: false,
+            in_container,
+        };
+        meaning(&member.configuration(Path::new("/v/own"), adopt).unwrap(), "")
+    }
+
+    fn meaning(lines: &str, more: &str) -> ConfigFile {
+        ConfigFile::clone(&read("file", &format!("{lines}{more}"), &Overrides::default()).unwrap())
+    }
+
+    const SHARED: &str = r#"
+        cluster = "main"
+        state_dir = "/v/own/state"
+        postgres.data_dir = "/v/main"
+        postgres.bin_dir = "/bin"
+        postgres.listen = "db2, localhost"
+        settings = { mode = "quorum-sync", lease_ms = 3000 }
+    "#;
+    const INITIAL_MEMBER: &str = r#"
+        node = 2
+        adopt = "18446744073709551615"
+        members.1 = { peers = "db1:7401", postgres = "db1:5433" }
+        members.2 = { peers = "db2:7401", postgres = "db2:5433" }
+        members.3 = { peers = "[fd00::3]:7401", postgres = "[fd00::3]:5433" }
+    "#;
+
+    #[test]
+    fn the_settings_of_plugin_mode_become_a_configuration_file() {
+        let expected = format!("{INITIAL_MEMBER}tls.secret_file = '/secret'");
+        assert_eq!(written(None, Some(SystemId(u64::MAX))), meaning(SHARED, &expected));
+    }
+
+    #[test]
+    fn the_variables_and_options_of_a_container_become_a_configuration_file() {
+        let options = ["-c", "work_mem=8MB", "--auto_explain.log_format=a'\"=b"].map(Into::into);
+        let config = || own_keys(&options, Some(Path::new("/wal"))).unwrap();
+        let container = |joins_as| Some(InContainer { config: config().into(), joins_as });
+        let own = r#"
+            peers.listen = "0.0.0.0:7400"
+            api.listen = "0.0.0.0:8008"
+            postgres.socket_dir = "/var/run/postgresql"
+            postgres.wal_dir = "/wal"
+            postgres.parameters = { work_mem = "8MB", auto_explain.log_format = "a'\"=b" }
+        "#;
+        let initial = format!("{own}{INITIAL_MEMBER}wait_for_first_copy = true");
+        assert_eq!(written(container(None), Some(SystemId(u64::MAX))), meaning(SHARED, &initial));
+        let joining = format!(
+            "{own}node = 5\njoin = true\nmembers.5 = {{ peers = 'db2:7401', postgres = 'db2:5433' }}"
+        );
+        assert_eq!(written(container(Some(5)), None), meaning(SHARED, &joining));
+    }
 }

@@ -1,7 +1,7 @@
 //! A member of a cluster with automatic failover. All members have the same variables: they find
 //! their own number by their host name.
 
-use std::fmt::Write as _;
+use std::ffi::OsString;
 use std::fs;
 use std::path::Path;
 use std::thread::sleep;
@@ -12,9 +12,8 @@ use pg_replica_host::postgres::sibling;
 use pg_replica_host::priority;
 use pg_replica_node::certificate_authority::SharedSecret;
 use pg_replica_protocol::control::Timing;
-use serde_json::Value;
 
-use crate::config::{API_PORT, PEERS_PORT, POSTGRES_PORT};
+use crate::config::{API_PORT, ConfigFile, PEERS_PORT, POSTGRES_PORT};
 use crate::container::become_member::{BecomeMemberArgs, InContainer};
 
 use super::database::{self, DatabaseOptions, TemporaryServer};
@@ -27,7 +26,8 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
     let (secret, lease_ms) = (secret(environment)?, lease_ms(environment)?);
     priority::lower_programs();
     check_parent(&server.data)?;
-    let mut in_container = configuration(server)?;
+    let config = own_keys(&server.options, server.wal_parent.as_deref())?;
+    let mut in_container = InContainer { config: Box::new(config), joins_as: None };
     let state = sibling(&server.data, "pg_replica");
     let hosts = Hosts { all: members.clone(), position: node };
     let mut is_first_primary = false;
@@ -165,13 +165,15 @@ fn prepare_first_primary(
     TemporaryServer::start(server, &[])?.stop()
 }
 
-/// The options `-c name=value` of the container become the first parameters of the cluster.
-fn configuration(server: &LocalServer) -> Result<InContainer, CliError> {
-    let mut sections = format!(
-        "\n[peers]\nlisten = \"0.0.0.0:{PEERS_PORT}\"\n\n[api]\nlisten = \"0.0.0.0:{API_PORT}\"\n"
-    );
-    let mut words = server.options.iter().map(|word| word.to_string_lossy().into_owned());
-    let mut parameters = String::new();
+/// The keys that only a container sets. Its options `-c name=value` become the first parameters of
+/// the cluster.
+pub(super) fn own_keys(options: &[OsString], wal: Option<&Path>) -> Result<ConfigFile, CliError> {
+    let mut config = ConfigFile::default();
+    config.peers.listen = format!("0.0.0.0:{PEERS_PORT}").parse().ok();
+    config.api.listen = format!("0.0.0.0:{API_PORT}").parse().ok();
+    config.postgres.socket_dir = Some(SOCKET_FOLDER.into());
+    config.postgres.wal_dir = wal.map(Path::to_owned);
+    let mut words = options.iter().map(|word| word.to_string_lossy().into_owned());
     while let Some(word) = words.next() {
         let setting = match word.strip_prefix("-c").or(word.strip_prefix("--")) {
             Some("") => words.next(),
@@ -182,16 +184,9 @@ fn configuration(server: &LocalServer) -> Result<InContainer, CliError> {
                 "a member of a cluster accepts only options such as `-c work_mem=8MB`, not {word}"
             )));
         };
-        let _ = writeln!(parameters, "{} = {}", Value::from(name), Value::from(value));
+        config.postgres.parameters.insert(name.into(), value.into());
     }
-    if !parameters.is_empty() {
-        let _ = write!(sections, "\n[postgres.parameters]\n{parameters}");
-    }
-    let mut postgres = format!("socket_dir = \"{SOCKET_FOLDER}\"\n");
-    if let Some(folder) = &server.wal_parent {
-        let _ = writeln!(postgres, "wal_dir = {}", Value::from(folder.display().to_string()));
-    }
-    Ok(InContainer { postgres, sections, joins_as: None })
+    Ok(config)
 }
 
 #[cfg(test)]

@@ -15,11 +15,13 @@ use pg_replica_node::api::requests::Switchover;
 use pg_replica_node::env::Entropy;
 use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::ids::NodeId;
 use pg_replica_router::{CertificateFiles, Listen, Options, Router};
 use rustix::process::geteuid;
 use tokio::time::{Instant, sleep};
 
 use crate::client::{ApiArgs, ApiClient};
+use crate::config::{ConfigFile, MemberConfig};
 
 use super::lab::{Lab, unmount};
 use super::processes::kill_member;
@@ -120,7 +122,8 @@ impl DemoCluster {
             let folder = self.folder.join(format!("n{number}"));
             fs::create_dir(folder.join("state"))?;
             give_to_nodes(&folder.join("state"))?;
-            fs::write(folder.join("pg_replica.toml"), self.configuration(number, ports))?;
+            let text = self.configuration(number, ports).map_err(io::Error::other)?;
+            fs::write(folder.join("pg_replica.toml"), text)?;
             let host = self.host(number);
             let api = format!("{host}:{}", ports[MEMBERS + number - 1]);
             let postgres = (host, ports[2 * MEMBERS + number - 1]);
@@ -143,31 +146,26 @@ impl DemoCluster {
         self.folder.join("token")
     }
 
-    fn configuration(&self, number: usize, ports: &[u16]) -> String {
-        let folder = self.folder.display();
-        let mode = self.mode;
-        let mut text = format!(
-            "cluster = \"demo\"\nnode = {number}\nstate_dir = \"{folder}/n{number}/state\"\n"
-        );
+    fn configuration(&self, number: usize, ports: &[u16]) -> Result<String, String> {
+        let (node, state_dir) = (NodeId(number as u64), self.folder_of(number).join("state"));
+        let mut config =
+            ConfigFile { cluster: "demo".into(), node, state_dir, ..Default::default() };
         for member in 1..=MEMBERS {
             let (peers, postgres) = (ports[member - 1], ports[2 * MEMBERS + member - 1]);
-            let host = self.host(member);
-            text += &format!(
-                "\n[members.{member}]\npeers = \"{host}:{peers}\"\n\
-                 postgres = \"{host}:{postgres}\"\n"
-            );
+            let addresses = MemberConfig::on_host(&self.host(member), peers, postgres)?;
+            config.members.insert(NodeId(member as u64), addresses);
         }
-        let (api, role, host) = (ports[MEMBERS + number - 1], &self.user.role, self.host(number));
-        text += &format!(
-            "\n[api]\nlisten = \"{host}:{api}\"\ntoken_file = \"{folder}/token\"\n\n\
-             [tls]\nallow_cleartext = true\nsecret_file = \"{folder}/secret\"\n\n[postgres]\n\
-             data_dir = \"{folder}/n{number}/state/data\"\n\
-             hba = [\"host {role} {role} samenet scram-sha-256\"]\n\n\
-             [postgres.parameters]\nshared_buffers = \"32MB\"\n\
-             dynamic_shared_memory_type = \"mmap\"\n\n\
-             [settings]\nmode = \"{mode}\"\n"
-        );
-        text
+        config.api.listen = Some(config.members[&node].peers.at_port(ports[MEMBERS + number - 1]));
+        config.api.token_file = Some(self.token_file());
+        config.tls.allow_cleartext = true;
+        config.tls.secret_file = Some(self.folder.join("secret"));
+        config.postgres.data_dir = Some(config.state_dir.join("data"));
+        config.postgres.hba = vec![format!("host {0} {0} samenet scram-sha-256", self.user.role)];
+        for (name, value) in [("shared_buffers", "32MB"), ("dynamic_shared_memory_type", "mmap")] {
+            config.postgres.parameters.insert(name.into(), value.into());
+        }
+        config.settings.mode = self.mode;
+        config.to_toml()
     }
 
     pub(super) fn folder(&self) -> &Path {

@@ -4,7 +4,6 @@ mod api_client;
 pub mod raft_history;
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -13,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use itertools::Itertools;
-use pg_replica_protocol::control::OrderOutcome;
+use pg_replica_cli::config::{ConfigFile, LogFormat, LogLevel, MemberConfig, SettingsConfig};
+use pg_replica_protocol::control::{MemberKind, OrderOutcome};
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use sim::scenario::{Order, Process};
 
@@ -76,78 +76,68 @@ impl NodeCluster {
         command
     }
 
-    fn configuration(&self, node: NodeId, joining: bool) -> String {
-        let (folder, cluster) = (self.folder(node), &self.setup.plan.cluster);
-        let (folder, own) = (folder.display(), host_address(node));
-        let root = self.setup.folder.display();
-        let witness = |member: NodeId| {
-            if joining {
-                let mut known = self.setup.plan.joining();
-                known.any(|(new, witness)| new == member && witness)
-            } else {
-                !cluster.keeps_data(member)
-            }
+    fn configuration(&self, node: NodeId, joining: bool) -> Result<String, String> {
+        let cluster = &self.setup.plan.cluster;
+        let mut config = ConfigFile {
+            cluster: "chaos".into(),
+            node,
+            state_dir: self.state_dir(node),
+            zone: cluster.zone_of(node),
+            join: joining,
+            ..ConfigFile::default()
         };
-        let mut text = format!(
-            "cluster = \"chaos\"\nnode = {}\nstate_dir = \"{folder}/state\"\njoin = {joining}\n",
-            node.0
-        );
-        text.extend(cluster.zone_of(node).map(|zone| format!("zone = \"{zone}\"\n")));
         let members: Vec<NodeId> = if joining { vec![node] } else { cluster.members().collect() };
         for member in members {
-            let (peers, postgres) = Self::listens(member);
-            let _ = write!(text, "\n[members.{}]\npeers = \"{peers}\"\n", member.0);
-            if witness(member) {
-                text += "kind = \"witness\"\n";
-                continue;
-            }
-            let _ = writeln!(text, "postgres = \"{postgres}\"");
-            let priority = cluster.priorities.get(&member).copied().unwrap_or(1);
-            let no_failover = cluster.no_failover.contains(&member);
-            let _ = writeln!(text, "priority = {priority}\nno_failover = {no_failover}");
-            let _ = writeln!(text, "no_vote = {}", cluster.no_vote.contains(&member));
+            config.members.insert(member, self.member(member, joining)?);
         }
-        let _ = write!(
-            text,
-            "\n[api]\nlisten = \"{own}:{API}\"\ntoken_file = \"{root}/token\"\n\
-             \n[tls]\nallow_cleartext = true\nsecret_file = \"{root}/secret\"\n"
-        );
-        if !witness(node) {
-            let (role, bin) = (&self.setup.writer.role, self.programs(node));
-            let _ = write!(
-                text,
-                "\n[postgres]\ndata_dir = \"{data}\"\n\
-                 bin_dir = \"{}\"\n\
-                 hba = [\"host all {role} 10.77.0.0/16 trust\", \"local {role} {role} trust\", \
-                 \"local all {superuser} trust\", \"local replication {superuser} trust\", \
-                 \"host all,replication backup 10.77.0.0/16 scram-sha-256\"]\n\
-                 \n[postgres.parameters]\nshared_buffers = \"32MB\"\n\
-                 dynamic_shared_memory_type = \"mmap\"\n",
-                bin.0.display(),
-                data = self.data_dir(node).display(),
-                superuser = self.setup.superuser.role,
-            );
+        config.api.listen = Some(format!("{}:{API}", host_address(node)).parse()?);
+        config.api.token_file = Some(self.setup.folder.join("token"));
+        config.tls.allow_cleartext = true;
+        config.tls.secret_file = Some(self.setup.folder.join("secret"));
+        if config.members.get(&node).is_some_and(|me| me.kind == MemberKind::Data) {
+            let (role, superuser) = (&self.setup.writer.role, &self.setup.superuser.role);
+            config.postgres.data_dir = Some(self.data_dir(node));
+            config.postgres.bin_dir = Some(self.programs(node).0);
+            config.postgres.hba = vec![
+                format!("host all {role} 10.77.0.0/16 trust"),
+                format!("local {role} {role} trust"),
+                format!("local all {superuser} trust"),
+                format!("local replication {superuser} trust"),
+                "host all,replication backup 10.77.0.0/16 scram-sha-256".into(),
+            ];
+            let parameters = [("shared_buffers", "32MB"), ("dynamic_shared_memory_type", "mmap")];
+            config.postgres.parameters = parameters.map(|(k, v)| (k.into(), v.into())).into();
         }
         if !joining {
-            text += &self.settings();
+            let (mode, max_lag_bytes) = (cluster.mode, cluster.max_lag_bytes);
+            config.settings =
+                SettingsConfig { mode, max_lag_bytes, timing: cluster.timing.clone() };
         }
-        text += "\n[log]\nformat = \"json\"\n";
-        match self.log {
-            LogDetail::EveryRaftEntry => text + "level = \"debug\"\n",
-            LogDetail::Normal => text,
-        }
+        config.log.format = LogFormat::Json;
+        config.log.level = match self.log {
+            LogDetail::EveryRaftEntry => LogLevel::Debug,
+            LogDetail::Normal => LogLevel::Info,
+        };
+        config.to_toml()
     }
 
-    fn settings(&self) -> String {
-        let cluster = &self.setup.plan.cluster;
-        let mode = cluster.mode;
-        let timing = &cluster.timing;
-        let mut text =
-            format!("\n[settings]\nmode = \"{mode}\"\nmax_lag_bytes = {}\n", cluster.max_lag_bytes);
-        for (key, value) in timing.durations().chain([("clock_rate_ppm", timing.clock_rate_ppm)]) {
-            let _ = writeln!(text, "{key} = {value}");
+    fn member(&self, member: NodeId, joining: bool) -> Result<MemberConfig, String> {
+        let (plan, host) = (&self.setup.plan, host_address(member).to_string());
+        let config = MemberConfig::on_host(&host, PEERS, POSTGRES)?;
+        let is_witness = if joining {
+            plan.joining().any(|(new, witness)| new == member && witness)
+        } else {
+            !plan.cluster.keeps_data(member)
+        };
+        if is_witness {
+            return Ok(MemberConfig { kind: MemberKind::Witness, postgres: None, ..config });
         }
-        text
+        Ok(MemberConfig {
+            priority: plan.cluster.priorities.get(&member).copied().unwrap_or(1),
+            no_failover: plan.cluster.no_failover.contains(&member),
+            no_vote: plan.cluster.no_vote.contains(&member),
+            ..config
+        })
     }
 }
 
@@ -157,7 +147,8 @@ impl ClusterUnderTest for NodeCluster {
         write_private(&self.setup.folder.join("token"), &self.token)?;
         create_server_folder(&self.state_dir(node))?;
         create_server_folder(&self.server(node))?;
-        fs::write(self.folder(node).join("pg_replica.toml"), self.configuration(node, joining))
+        let text = self.configuration(node, joining).map_err(io::Error::other)?;
+        fs::write(self.folder(node).join("pg_replica.toml"), text)
     }
 
     fn services(&self, node: NodeId) -> io::Result<Vec<Command>> {
