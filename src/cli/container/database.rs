@@ -200,9 +200,14 @@ pub(super) fn is_standby(server: &LocalServer) -> bool {
     server.data.join("standby.signal").exists()
 }
 
+/// Whether a node has configured this database.
+pub(super) fn belongs_to_cluster(server: &LocalServer) -> bool {
+    server.data.join("pg_replica.conf").exists()
+}
+
 /// A member of a cluster must not be started without its cluster, which may have another primary.
 pub(super) fn refuse_member_of_cluster(server: &LocalServer) -> Result<(), CliError> {
-    if !server.data.join("pg_replica.conf").exists() {
+    if !belongs_to_cluster(server) {
         return Ok(());
     }
     Err(CliError::usage(format!(
@@ -292,14 +297,15 @@ fn initdb(server: &LocalServer, new: &Path, options: &DatabaseOptions) -> Result
     command.args(&options.initdb_options).stdout(Stdio::null());
     let password = options.password.as_deref().unwrap_or_default();
     run_with_input("initdb", &mut command, Some(&format!("{password}\n")))?;
-    let hba = new.join("pg_hba.conf");
-    let mut hba =
-        fs::OpenOptions::new().append(true).open(hba).map_err(failed("cannot open pg_hba.conf"))?;
-    let written = writeln!(hba, "\nhost all all all {}", options.auth_method);
-    written.map_err(failed("cannot write pg_hba.conf"))?;
-    let settings = fs::OpenOptions::new().append(true).open(new.join("postgresql.conf"));
-    let listen = settings.and_then(|mut file| writeln!(file, "listen_addresses = '*'"));
-    listen.map_err(failed("cannot write postgresql.conf"))
+    append_line(new, "pg_hba.conf", &format!("\nhost all all all {}", options.auth_method))?;
+    append_line(new, "postgresql.conf", "listen_addresses = '*'")
+}
+
+/// Adds a line to a file of the data directory.
+pub(super) fn append_line(data: &Path, file: &str, line: &str) -> Result<(), CliError> {
+    let opened = fs::OpenOptions::new().append(true).open(data.join(file));
+    let written = opened.and_then(|mut opened| writeln!(opened, "{line}"));
+    written.map_err(failed(&format!("cannot write {file}")))
 }
 
 /// Runs a program to its end.

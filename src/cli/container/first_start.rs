@@ -89,8 +89,7 @@ impl Volume {
         let read = File::open(&file).and_then(|mut file| file.read_exact(&mut first));
         read.map_err(failed(&format!("cannot read {}", file.display())))?;
         // An interrupted first start may have made a standby of the first primary.
-        let is_replica =
-            database::is_standby(server) && !server.data.join("pg_replica.conf").exists();
+        let is_replica = database::is_standby(server) && !database::belongs_to_cluster(server);
         let system_id = u64::from_ne_bytes(first);
         Ok(if is_replica { Self::Replica(system_id) } else { Self::Primary(system_id) })
     }

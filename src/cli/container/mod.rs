@@ -116,12 +116,10 @@ impl LocalServer {
     }
 
     /// Replaces this process by the server.
-    fn serve(&self, more: &[(&str, String)]) -> Result<(), CliError> {
+    fn serve(&self, settings: &[&str]) -> Result<(), CliError> {
         let mut command = self.command("postgres");
         command.env_remove("PGHOST").arg("-D").arg(&self.data);
-        for (name, value) in more {
-            command.args(["-c", &format!("{name}={value}")]);
-        }
+        command.args(settings.iter().flat_map(|setting| ["-c", setting]));
         Err(failed("cannot start PostgreSQL")(command.args(&self.options).exec()))
     }
 }

@@ -2,9 +2,8 @@
 //! the primary.
 
 use std::fs;
-use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -85,13 +84,12 @@ fn start_primary(
 }
 
 fn serve_primary(server: &LocalServer) -> Result<(), CliError> {
-    let settings = [
-        ("wal_level", "replica"),
-        ("max_wal_senders", "10"),
-        ("wal_keep_size", "256MB"),
-        ("hot_standby", "on"),
-    ];
-    server.serve(&settings.map(|(name, value)| (name, value.to_owned())))
+    server.serve(&[
+        "wal_level=replica",
+        "max_wal_senders=10",
+        "wal_keep_size=256MB",
+        "hot_standby=on",
+    ])
 }
 
 /// Creates the role for replicas, or gives it the present password.
@@ -108,9 +106,7 @@ fn allow_replication(
     let line = format!("host replication \"{user}\" all scram-sha-256");
     let hba = fs::read_to_string(&file).map_err(failed("cannot read pg_hba.conf"))?;
     if !hba.lines().any(|present| present == line) {
-        let appended = fs::OpenOptions::new().append(true).open(&file);
-        let appended = appended.and_then(|mut file| writeln!(file, "{line}"));
-        appended.map_err(failed("cannot write pg_hba.conf"))?;
+        database::append_line(&server.data, "pg_hba.conf", &line)?;
     }
     let temporary = TemporaryServer::start(server, &[])?;
     let variables = [("user", user.as_str()), ("password", password)];
@@ -139,7 +135,7 @@ fn start_replica(
             server.data.display()
         )));
     }
-    server.serve(&[("hot_standby", "on".to_owned())])
+    server.serve(&["hot_standby=on"])
 }
 
 fn copy_primary(
@@ -161,7 +157,7 @@ fn copy_primary(
     }
     let new = empty_new_folder(server)?;
     say(&format!("copying the database of {host}"));
-    let mut command: Command = server.command("pg_basebackup");
+    let mut command = server.command("pg_basebackup");
     command
         .args(["--format=plain", "--wal-method=stream", "--write-recovery-conf"])
         .args(["--checkpoint=fast", "--no-password", "--host", host, "--port", port])
@@ -181,7 +177,7 @@ fn forget_promotion(data: &Path) -> Result<(), CliError> {
 
 /// `pg_replica container --promote`, beside the running server.
 pub(super) fn promote(server: &LocalServer) -> Result<(), CliError> {
-    if server.data.join("pg_replica.conf").exists() {
+    if database::belongs_to_cluster(server) {
         return Err(CliError::usage(
             "this is a member of a cluster: `pg_replica switchover` makes it the primary",
         ));

@@ -1,8 +1,9 @@
 //! The log of a node, on its standard error: one line per event.
 
 use std::io::{self, Write};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use pg_replica_node::api::StatusBoard;
 use pg_replica_protocol::control::MemberNames;
 use tracing::subscriber::set_global_default;
@@ -18,7 +19,7 @@ static NAMES: RwLock<Option<(Arc<StatusBoard>, MemberNames)>> = RwLock::new(None
 
 /// From now on, the log calls the members by their names.
 pub(super) fn use_names(board: Arc<StatusBoard>, of_file: MemberNames) {
-    *NAMES.write().unwrap_or_else(PoisonError::into_inner) = Some((board, of_file));
+    *NAMES.write() = Some((board, of_file));
 }
 
 /// The standard error. It gets one whole line at a time.
@@ -27,7 +28,7 @@ struct WithNames;
 impl Write for WithNames {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut text = String::from_utf8_lossy(line).into_owned();
-        if let Some((board, of_file)) = &*NAMES.read().unwrap_or_else(PoisonError::into_inner) {
+        if let Some((board, of_file)) = &*NAMES.read() {
             let control = board.snapshot().control.clone();
             let names = if control.members.is_empty() { of_file } else { &control.names() };
             text = names.put_into(&text);

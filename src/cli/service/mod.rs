@@ -48,45 +48,24 @@ const HTTP_API: &str = "the HTTP API";
 
 /// Why a node cannot run.
 #[derive(Debug, thiserror::Error)]
-pub enum ServiceError {
+enum ServiceError {
     /// The configuration does not fit this host.
     #[error("{0}")]
     Config(#[from] ConfigError),
-    /// A port is not available.
-    #[error("cannot listen on {address} for {purpose}: {cause}")]
-    Listen {
-        /// The address.
-        address: Address,
-        /// What the port is for.
-        purpose: &'static str,
-        /// The cause.
-        cause: io::Error,
-    },
-    /// A directory cannot be used.
-    #[error(
-        "cannot use {}: {cause}; the user that runs the node must be able to write there",
-        folder.display()
-    )]
-    Folder {
-        /// The directory.
-        folder: PathBuf,
-        /// The cause.
-        cause: io::Error,
-    },
     /// The main loop failed.
     #[error("{0}")]
     Node(#[from] RunError),
-    /// Anything else, for example PostgreSQL could not be stopped.
+    /// A port or a directory cannot be used, or PostgreSQL cannot be stopped.
     #[error("{0}")]
-    Process(String),
+    Host(String),
 }
 
 /// Runs the node until a signal arrives, and then stops its PostgreSQL.
 ///
 /// With `with_parent`, the node and its guard also end when the standard input is closed.
-pub async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError> {
+async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError> {
     let mut signals = Signals::listen(with_parent)
-        .map_err(|cause| ServiceError::Process(format!("cannot handle signals: {cause}")))?;
+        .map_err(|cause| ServiceError::Host(format!("cannot handle signals: {cause}")))?;
     let config = &loaded.config;
     let instance = instance_to_run(&loaded).await?;
     let postgres = match &instance {
@@ -143,7 +122,7 @@ pub async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceE
     if let Some(postgres) = postgres {
         postgres.retire();
         let limit = Duration::from_millis(board.snapshot().control.settings.timing.stop_ms);
-        stop_postgres(&postgres, limit).await.map_err(ServiceError::Process)?;
+        stop_postgres(&postgres, limit).await.map_err(ServiceError::Host)?;
     }
     if let Some(guard) = guard {
         guard.shut_down().await;
@@ -262,18 +241,19 @@ fn hooks(config: &Config) -> Vec<Hook> {
 }
 
 fn folder(folder: PathBuf) -> impl FnOnce(io::Error) -> ServiceError {
-    move |cause| ServiceError::Folder { folder, cause }
+    move |cause| {
+        ServiceError::Host(format!(
+            "cannot use {}: {cause}; the user that runs the node must be able to write there",
+            folder.display()
+        ))
+    }
 }
 
-fn cannot_listen(
-    address: &Address,
-    purpose: &'static str,
-) -> impl FnOnce(io::Error) -> ServiceError {
-    let address = address.clone();
-    move |cause| ServiceError::Listen { address, purpose, cause }
+fn cannot_listen(address: &Address, purpose: &str) -> impl FnOnce(io::Error) -> ServiceError {
+    move |cause| ServiceError::Host(format!("cannot listen on {address} for {purpose}: {cause}"))
 }
 
-async fn resolve(address: &Address, purpose: &'static str) -> Result<SocketAddr, ServiceError> {
+async fn resolve(address: &Address, purpose: &str) -> Result<SocketAddr, ServiceError> {
     let found = lookup_host((address.host(), address.port()))
         .await
         .map_err(cannot_listen(address, purpose))?;
@@ -297,7 +277,7 @@ async fn without_names(listen: &str) -> Result<String, ServiceError> {
             continue;
         }
         let found = lookup_host((host, 0)).await.map_err(|cause| {
-            ServiceError::Process(format!(
+            ServiceError::Host(format!(
                 "cannot listen on {host} for PostgreSQL: {cause}; correct that name in the \
                  configuration, or add it to /etc/hosts"
             ))
