@@ -159,7 +159,7 @@ impl Cluster {
 
     async fn start(&mut self, id: u64, disk: MemoryDisk) {
         let node = NodeId(id);
-        let (send, mut inbox) = mpsc::unbounded_channel();
+        let (send, mut inbox) = mpsc::unbounded_channel::<Incoming<Request, Response>>();
         let network = TestNetwork { node, hub: self.hub.clone() };
         let env = TestEnv { network, disk: disk.clone(), entropy: FixedEntropy(id) };
         let config = Arc::new(NodeConfig::joining(node, "blue"));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
+use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::{EntryOf, LogIdOf};
 use pg_replica_node::env::Disk;
 use pg_replica_node::runtime::raft::{OpenError, Store, StoreOwner, TypeConfig};

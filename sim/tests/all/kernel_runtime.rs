@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use madsim::runtime::Handle;
-use openraft_rt::AsyncRuntime;
 use openraft_rt::testing::Suite;
+use openraft_rt::{AsyncRuntime, Instant};
 use pg_replica_protocol::ids::NodeId;
 use sim::env::clock::{HostClock, true_now};
 use sim::env::rt::{self, SimRt};

@@ -483,17 +483,11 @@ fn progress_by(time: Duration) -> Progress {
 
 /// What the node observes of the server, whose process is in the state `process`.
 fn observation_of(state: &mut State, process: Process) -> Observation {
-    let mut observation = Observation {
-        process,
-        parameters: state.parameters.clone(),
-        details: Details {
-            pending_restart: state.pending.clone(),
-            // Only whether there is anything matters: a purge is refused otherwise.
-            moved_aside_bytes: u64::from(!state.moved_aside.is_empty()),
-            ..Details::default()
-        },
-        ..Observation::of_empty_directory()
-    };
+    let mut observation = Observation { process, ..Observation::of_empty_directory() };
+    observation.parameters = state.parameters.clone();
+    observation.details.pending_restart = state.pending.clone();
+    // Only whether there is anything matters: a purge is refused otherwise.
+    observation.details.moved_aside_bytes = u64::from(!state.moved_aside.is_empty());
     let Some(directory) = &state.directory else {
         observation.side = Side::Primary;
         return observation;

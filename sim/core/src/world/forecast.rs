@@ -107,7 +107,7 @@ mod tests {
 
     fn plan() -> Plan {
         let file = "/../../scenarios/orders/lagging-standbys-during-change-to-quorum-sync.toml";
-        read_file(format!("{}{file}", env!("CARGO_MANIFEST_DIR"))).expect("a good file").plan(0)
+        read_file(&format!("{}{file}", env!("CARGO_MANIFEST_DIR"))).expect("a good file").plan(0)
     }
 
     #[test]
