@@ -3,7 +3,7 @@
 //!
 //! These tests read the source files and documents as text.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, iter};
 
@@ -284,6 +284,23 @@ fn every_file_begins_with_a_module_header() {
         .map(|source| source.path)
         .collect();
     assert_none("a source file begins with `//!`", &bare);
+}
+
+#[test]
+fn no_two_types_of_the_product_have_the_same_name() {
+    let (mut first_in, mut violations) = (BTreeMap::new(), Vec::new());
+    for source in sources("src").iter().filter(|source| !source.path.contains("/tests")) {
+        let product = source.code.split("\nmod tests {").next().unwrap_or_default();
+        let words: Vec<&str> = product.split([' ', '\n', '(', '<', ';', ':']).collect();
+        for pair in words.windows(2).filter(|pair| ["struct", "enum", "trait"].contains(&pair[0])) {
+            let name = pair[1].to_owned();
+            if let Some(other) = first_in.insert(name.clone(), source.path.clone()) {
+                violations.push(format!("`{name}` is in {other} and in {}", source.path));
+            }
+        }
+    }
+    assert!(first_in.contains_key("Agent"), "the search finds types");
+    assert_none("one name means one type", &violations);
 }
 
 /// Words that readers did not understand or could not search for, and what to write instead. Each
