@@ -150,8 +150,7 @@ impl Entries {
         }
         serde_path_to_error::deserialize(&self.table).map_err(|error| {
             let name = error.path().to_string();
-            let why = error.inner().to_string().replacen("unknown variant", "unknown value", 1);
-            invalid(&name, &self.source(&name), &why)
+            invalid(&name, &self.source(&name), &error.inner().to_string())
         })
     }
 

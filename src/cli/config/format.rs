@@ -265,8 +265,7 @@ mod address {
     pub(super) fn deserialize<'de, D: Deserializer<'de>, T: From<Address>>(
         from: D,
     ) -> Result<T, D::Error> {
-        let address = parse(&String::deserialize(from)?);
-        address.map(T::from).map_err(|why| D::Error::custom(format!("{why}; write `host:port`")))
+        parse(&String::deserialize(from)?).map(T::from).map_err(D::Error::custom)
     }
 }
 

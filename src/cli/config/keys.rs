@@ -94,7 +94,7 @@ pub(super) fn of_variable(rest: &str) -> Result<(&'static Key, String), String> 
     let name = if let Some(parameter) = lower.strip_prefix("postgres_parameters_") {
         Some(format!("postgres.parameters.{}", parameter.replace("__", ".")))
     } else if let Some(of_member) = lower.strip_prefix("members_") {
-        Some(format!("members.{}", of_member.replacen('_', ".", 1)))
+        of_member.split_once('_').map(|(number, key)| format!("members.{number}.{key}"))
     } else {
         all().find(|key| key.path.join("_") == lower).map(|key| key.path.join("."))
     };

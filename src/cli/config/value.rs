@@ -1,10 +1,11 @@
 //! Checks one value against the kind of its key, and says what is wrong with it.
-//!
-//! The types in `format` check the rest: addresses, and words from a list.
 
+use itertools::Itertools;
+use pg_replica_protocol::control::Mode;
 use serde_json::Value;
 use toml::de::DeValue;
 
+use super::Address;
 use super::error::quoted;
 use super::keys::Key;
 
@@ -20,6 +21,10 @@ pub(super) enum ValueKind {
     Text,
     /// An absolute path.
     Path,
+    /// `host:port`.
+    Address,
+    /// One of these words.
+    Choice(&'static [&'static str]),
     /// An integer from the first to the second bound.
     Integer(i64, i64),
     /// `true` or `false`.
@@ -36,6 +41,12 @@ impl ValueKind {
         match (key.name, key.example) {
             _ if key.is_parameter() => Self::Parameter,
             ("cluster", _) => Self::ClusterName,
+            ("listen", _) if key.path[0] == "postgres" => Self::Text,
+            ("listen" | "peers" | "postgres", _) => Self::Address,
+            ("kind", _) => Self::Choice(&["data", "witness"]),
+            ("mode", _) => Self::Choice(&Mode::NAMES),
+            ("format", _) => Self::Choice(&["text", "json"]),
+            ("level", _) => Self::Choice(&["error", "warn", "info", "debug", "trace"]),
             ("node", _) => Self::Integer(1, 999_999),
             ("priority", _) => Self::Integer(0, 1_000_000),
             ("keep_moved_aside_days", _) => Self::Integer(1, 36_500),
@@ -52,10 +63,10 @@ impl ValueKind {
     /// Checks a value in a file.
     pub(super) fn accept(self, value: &DeValue<'_>) -> Result<Value, String> {
         match (self, value) {
-            (
-                Self::ClusterName | Self::Text | Self::Path | Self::Parameter,
-                DeValue::String(text),
-            ) => self.parse(text),
+            (Self::Integer(..) | Self::Flag | Self::Lines, DeValue::String(_)) => {
+                Err(self.mismatch(description(value)))
+            }
+            (_, DeValue::String(text)) => self.parse(text),
             (Self::Integer(..) | Self::Parameter, DeValue::Integer(number)) => {
                 let decimal = i64::from_str_radix(number.as_str(), number.radix());
                 self.parse(&decimal.map_or_else(|_| number.to_string(), |it| it.to_string()))
@@ -98,6 +109,9 @@ impl ValueKind {
             }
             Self::ClusterName => check_cluster_name(text)?,
             Self::Path => check_path(text)?,
+            Self::Address => check_address(text)?,
+            Self::Choice(words) if words.contains(&text) => {}
+            Self::Choice(_) => return Err(mismatch()),
             Self::Text | Self::Parameter => check_line(text)?,
         }
         Ok(text.into())
@@ -107,6 +121,8 @@ impl ValueKind {
         let expected = match self {
             Self::ClusterName | Self::Text => "text",
             Self::Path => "an absolute path",
+            Self::Address => "`host:port`",
+            Self::Choice(words) => &format!("`{}`", words.iter().join("` or `")),
             Self::Integer(least, i64::MAX) => &format!("an integer from {least}"),
             Self::Integer(least, most) => &format!("an integer from {least} to {most}"),
             Self::Flag => "true or false",
@@ -144,6 +160,11 @@ fn check_path(text: &str) -> Result<(), String> {
         return Err(format!("{} contains `..`; write the path without it", quoted(text)));
     }
     check_line(text)
+}
+
+fn check_address(text: &str) -> Result<(), String> {
+    let address = text.parse::<Address>();
+    address.map(drop).map_err(|why| format!("{} {why}; write `host:port`", quoted(text)))
 }
 
 fn check_line(text: &str) -> Result<(), String> {

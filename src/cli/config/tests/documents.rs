@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use itertools::Itertools;
 use serde_json::{Value, json};
 
+use super::super::entries::Entries;
 use super::super::format::REQUIRED;
 use super::super::keys::{Key, SECTIONS};
 use super::super::value::ValueKind;
@@ -83,13 +84,14 @@ fn every_key_has_a_description_and_a_valid_example() {
 }
 
 #[test]
-fn the_description_of_a_choice_names_all_of_its_words() {
+fn every_word_of_a_choice_is_described_and_can_be_decoded() {
     let mut choices = 0;
     for key in keys::all() {
-        let Err(error) = read_with(&[], &[&format!("{}=x", name_of(key))]) else { continue };
-        let Some((_, words)) = error.what.split_once("unknown value `x`") else { continue };
+        let ValueKind::Choice(words) = ValueKind::of(key) else { continue };
         choices += 1;
-        for word in words.split('`').skip(1).step_by(2) {
+        for word in words {
+            let set = overrides(&[], &[&format!("{}={word}", name_of(key))]).unwrap();
+            Entries::read("node.toml", VALID, &set).unwrap().decode().unwrap();
             assert!(key.about.contains(&format!("`{word}`")), "{:?} lacks {word}", key.path);
         }
     }

@@ -188,6 +188,15 @@ fn a_variable_overrides_the_file_and_an_option_overrides_the_variable() {
 }
 
 #[test]
+fn a_wrong_value_is_refused_also_if_it_is_overridden() {
+    for (key, right) in [("settings.mode", "async"), ("members.1.peers", "127.0.0.1:7401")] {
+        let (wrong, right) = ("x".repeat(1_000), format!("{key}={right}"));
+        let error = read_with(&[(&variable_of(key), &wrong)], &[&right]).unwrap_err();
+        assert!(error.what.contains(key) && error.what.len() < 200, "{error}");
+    }
+}
+
+#[test]
 fn every_kind_of_key_can_be_overridden() {
     let config = read_with(
         &[
