@@ -175,11 +175,17 @@ impl BecomeMemberArgs {
         config.join = self.joins_as().is_some();
         config.adopt = adopt;
         config.wait_for_first_copy = adopt.is_some() && self.in_container.is_some();
+        let (hosts, mode) = match self.in_container {
+            Some(_) => ("CLUSTER_MEMBERS", "CLUSTER_MODE"),
+            None => ("pg_replica.peers", "--mode"),
+        };
         let all = || self.peers.iter().map(String::as_str).zip(1..).collect();
         let own = |number| vec![(self.own_host(), number)];
         for (host, number) in self.joins_as().map_or_else(all, own) {
-            let member = MemberConfig::on_host(host, self.raft_port, self.port)?;
-            config.members.insert(NodeId(number), member);
+            let member = MemberConfig::on_host(host, self.raft_port, self.port);
+            let wrong =
+                |why: String| format!("{hosts}: {why}; list only host names or IP addresses");
+            config.members.insert(NodeId(number), member.map_err(wrong)?);
         }
         // A container keeps the secret out of its volume.
         config.tls.secret_file = self.in_container.is_none().then(|| (&self.secret_file).into());
@@ -189,7 +195,7 @@ impl BecomeMemberArgs {
         config.postgres.listen = Some(listen);
         config.postgres.data_dir = Some(self.data_dir.clone());
         config.postgres.bin_dir = Some(self.bin_dir.clone());
-        config.settings.mode = self.mode.parse()?;
+        config.settings.mode = self.mode.parse().map_err(|why: String| format!("{mode}: {why}"))?;
         config.settings.timing.lease_ms = self.failover_timeout_ms;
         Ok(format!(
             "# Created from {}, which no longer count.\n\
