@@ -247,11 +247,11 @@ fn socket(config: &Config) -> Checked {
 
 fn timings(config: &Config) -> Checked {
     let timing = &config.settings.timing;
-    timing.check().map_err(|why| {
-        // The text names the durations; the error belongs to the first one that was set.
-        let mut names = why.split(' ').map(|word| format!("settings.{word}"));
+    timing.check().map_err(|wrong| {
+        // The error belongs to the first field that was set.
+        let mut names = wrong.fields.iter().map(|field| format!("settings.{field}"));
         let set = names.find(|name| config.entries.has(name));
-        config.error(set.as_deref().unwrap_or("settings"), why)
+        config.error(set.as_deref().unwrap_or("settings"), wrong.why)
     })?;
     let pace = &config.raft;
     if pace.election_min_ms < pace.heartbeat_ms * 2 {

@@ -78,7 +78,7 @@ fn lease_ms(environment: &Environment) -> Result<u64, CliError> {
     };
     let wrong = |why: &str| CliError::usage(format!("CLUSTER_LEASE_MS={text}: {why}"));
     let lease_ms = text.parse().map_err(|_| wrong("expected milliseconds, such as 5000"))?;
-    Timing { lease_ms, ..Timing::default() }.check().map_err(|why| wrong(&why))?;
+    Timing { lease_ms, ..Timing::default() }.check().map_err(|error| wrong(&error.why))?;
     Ok(lease_ms)
 }
 

@@ -46,7 +46,7 @@ pub use parameters::{
 };
 pub use refusal::Refusal;
 pub use rights::{ANYBODY, AccessRole, Author, Credential, Grant};
-pub use settings::{Mode, Settings, SettingsChange, Timing};
+pub use settings::{Mode, Settings, SettingsChange, Timing, TimingError};
 pub use snapshot::{FORMAT, SnapshotError, decode, encode};
 pub use state::{
     ControlState, ElectedPrimary, Handover, HandoverKind, Member, MemberKind, MemberTags,

@@ -301,7 +301,7 @@ impl ControlState {
         }
         let mut next = self.settings.clone();
         if let Some(timing) = &change.timing {
-            timing.check()?;
+            timing.check().map_err(|wrong| wrong.why)?;
             next.timing = timing.clone();
             next.longest_lease_ms = next.longest_lease_ms.max(timing.lease_ms);
         }

@@ -97,6 +97,15 @@ pub struct Timing {
     pub gather_ms: u64,
 }
 
+/// Why a [`Timing`] is refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TimingError {
+    /// The fields whose values break a rule. The first one is the most likely to be wrong.
+    pub fields: Vec<&'static str>,
+    /// Names the fields and says what they have to be.
+    pub why: String,
+}
+
 impl Default for Timing {
     fn default() -> Self {
         Self {
@@ -164,78 +173,86 @@ impl Timing {
         Duration::from_micros(lease_ms * 1_000 + lease_ms * self.clock_rate_ppm / 1_000)
     }
 
-    /// Checks the durations, each alone and then together. The error names the fields and says what
-    /// they have to be.
-    pub fn check(&self) -> Result<(), String> {
+    /// Checks the durations, each alone and then together.
+    pub fn check(&self) -> Result<(), TimingError> {
         let t = self;
         // The bounds come first, so that the sums below cannot overflow.
         t.check_bounds()?;
         if t.heartbeat_ms * 3 > t.lease_ms {
-            return Err(format!(
+            let why = format!(
                 "lease_ms is {} and heartbeat_ms is {}: a lease must be at least three heartbeats \
                  long",
                 t.lease_ms, t.heartbeat_ms
-            ));
+            );
+            return Err(TimingError { fields: vec!["lease_ms", "heartbeat_ms"], why });
         }
         if t.guard_margin_ms >= t.fence_margin_ms {
-            return Err(format!(
+            let why = format!(
                 "guard_margin_ms is {} and fence_margin_ms is {}: guard_margin_ms must be smaller, \
                  so that the node can stop PostgreSQL before the guard kills it",
                 t.guard_margin_ms, t.fence_margin_ms
-            ));
+            );
+            return Err(TimingError { fields: vec!["guard_margin_ms", "fence_margin_ms"], why });
         }
         if t.fence_margin_ms + t.heartbeat_ms * 2 > t.lease_ms {
-            return Err(format!(
+            let why = format!(
                 "lease_ms is {} and fence_margin_ms is {}: the lease must be at least \
                  fence_margin_ms and two heartbeats long, or one lost heartbeat stops the primary",
                 t.lease_ms, t.fence_margin_ms
-            ));
+            );
+            return Err(TimingError { fields: vec!["lease_ms", "fence_margin_ms"], why });
         }
         if t.suspect_ms < t.heartbeat_ms * 2 {
-            return Err(format!(
+            let why = format!(
                 "suspect_ms is {} and heartbeat_ms is {}: suspect_ms must be at least two \
                  heartbeats, or one lost heartbeat looks like a failure",
                 t.suspect_ms, t.heartbeat_ms
-            ));
+            );
+            return Err(TimingError { fields: vec!["suspect_ms", "heartbeat_ms"], why });
         }
         let ping_ms = u64::try_from(KEEPALIVE.as_millis()).unwrap_or(u64::MAX);
         let least_ms = t.heartbeat_ms.saturating_add(ping_ms);
         if t.suspect_ms <= least_ms {
-            return Err(format!(
+            let why = format!(
                 "suspect_ms is {} and heartbeat_ms is {}: suspect_ms must be more than {least_ms}, \
                  because standbys check the primary every {ping_ms} ms and report the result one \
                  heartbeat later",
                 t.suspect_ms, t.heartbeat_ms
-            ));
+            );
+            return Err(TimingError { fields: vec!["suspect_ms", "heartbeat_ms"], why });
         }
         Ok(())
     }
 
-    fn check_bounds(&self) -> Result<(), String> {
+    fn check_bounds(&self) -> Result<(), TimingError> {
         for (name, value) in self.durations() {
             if value == 0 || value > DURATION_MAX_MS {
-                return Err(format!("{name} is {value}: it must be from 1 to {DURATION_MAX_MS}"));
+                let why = format!("{name} is {value}: it must be from 1 to {DURATION_MAX_MS}");
+                return Err(TimingError { fields: vec![name], why });
             }
         }
         if self.unresponsive_ms < UNRESPONSIVE_MIN_MS {
-            return Err(format!(
+            let why = format!(
                 "unresponsive_ms is {}: it must be at least {UNRESPONSIVE_MIN_MS}, or one slow \
                  login or sync causes a failover",
                 self.unresponsive_ms
-            ));
+            );
+            return Err(TimingError { fields: vec!["unresponsive_ms"], why });
         }
         if self.promote_ms < PROMOTE_MIN_MS {
-            return Err(format!(
+            let why = format!(
                 "promote_ms is {}: it must be at least {PROMOTE_MIN_MS}, or every elected member \
                  would be given up before its promotion",
                 self.promote_ms
-            ));
+            );
+            return Err(TimingError { fields: vec!["promote_ms"], why });
         }
         if self.clock_rate_ppm > CLOCK_RATE_MAX_PPM {
-            return Err(format!(
+            let why = format!(
                 "clock_rate_ppm is {}: it must be at most {CLOCK_RATE_MAX_PPM}",
                 self.clock_rate_ppm
-            ));
+            );
+            return Err(TimingError { fields: vec!["clock_rate_ppm"], why });
         }
         Ok(())
     }
@@ -266,7 +283,7 @@ pub struct Settings {
 impl Settings {
     /// Checks the durations and the parameters. The error says what they have to be.
     pub fn check(&self) -> Result<(), String> {
-        self.timing.check()?;
+        self.timing.check().map_err(|wrong| wrong.why)?;
         if self.longest_lease_ms > DURATION_MAX_MS {
             return Err(format!(
                 "longest_lease_ms is {}: it must be at most {DURATION_MAX_MS}",
@@ -331,7 +348,9 @@ mod tests {
     fn error(change: impl FnOnce(&mut Timing)) -> String {
         let mut timing = Timing::default();
         change(&mut timing);
-        timing.check().expect_err("the durations are wrong")
+        let TimingError { fields, why } = timing.check().expect_err("the durations are wrong");
+        assert!(fields.iter().all(|field| why.contains(field)), "{fields:?}: {why}");
+        why
     }
 
     #[test]

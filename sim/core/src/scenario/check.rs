@@ -95,7 +95,7 @@ fn check_cluster(cluster: &Cluster) -> Result<(), Wrong> {
     must_be(have_members, "zones", "lists of members, such as [[1, 2], [3]]")?;
     must_be((1..=1_000).contains(&cluster.size), "size", "from 1 to 1000")?;
     must_be(cluster.snapshot_every >= 10, "snapshot_every", "at least 10")?;
-    cluster.timing.check().map_err(|why| Wrong::at("", why))
+    cluster.timing.check().map_err(|wrong| Wrong::at("", wrong.why))
 }
 
 /// Checks the number of members that vote.
