@@ -325,7 +325,8 @@ mod tests {
         let initial = format!("{own}{INITIAL_MEMBER}wait_for_first_copy = true");
         assert_eq!(written(container(None), Some(SystemId(u64::MAX))), meaning(SHARED, &initial));
         let joining = format!(
-            "{own}node = 5\njoin = true\nmembers.5 = {{ peers = 'db2:7401', postgres = 'db2:5433' }}"
+            "{own}node = 5\njoin = true\n\
+             members.5 = {{ peers = 'db2:7401', postgres = 'db2:5433' }}"
         );
         assert_eq!(written(container(Some(5)), None), meaning(SHARED, &joining));
     }
