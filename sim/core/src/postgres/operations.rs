@@ -20,9 +20,9 @@ use pg_replica_node::env::Postgres;
 use pg_replica_node::event_log::{RecentHistory, entry_number};
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
-    AttachedStandby, Check, CheckFailure, Details, OBSERVE_TIMEOUT, Observation, PostgresError,
-    Process, Progress, ReplayHold, RewindReport, Side, StartMode, StopMode, SyncStandbys,
-    TimelineOrigin, Upstream, WalReceiver,
+    AttachedStandby, Check, CheckFailure, OBSERVE_TIMEOUT, Observation, PostgresError, Process,
+    Progress, ReplayHold, RewindReport, Side, StartMode, StopMode, SyncStandbys, TimelineOrigin,
+    Upstream, WalReceiver,
 };
 use tokio::sync::oneshot;
 
