@@ -36,16 +36,11 @@ pub(super) fn arm_as_asked(bench: &mut Bench, ms: u64) {
 }
 
 pub(super) fn finish(bench: &mut Bench, ms: u64) {
-    let id = bench.actions.iter().rev().find_map(|action| match action {
-        Action::Postgres { id, .. } => Some(*id),
-        _ => None,
-    });
-    let id = id.expect("an operation is in progress");
-    bench.step(ms, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    finish_as(bench, ms, Outcome::Done(OperationResult::Plain));
 }
 
 pub(super) fn finish_as(bench: &mut Bench, ms: u64, outcome: Outcome<OperationResult>) {
-    let id = bench.operation_id();
+    let id = bench.core.agent.running.as_ref().expect("an operation is in progress").id;
     bench.step(ms, Event::OperationDone { id, outcome });
 }
 
@@ -53,7 +48,7 @@ pub(super) fn finish_as(bench: &mut Bench, ms: u64, outcome: Outcome<OperationRe
 fn detach(bench: &mut Bench, ms: u64) {
     bench.sees(ms, standby(101));
     assert_eq!(bench.operations(), [Operation::Detach], "an upstream may be configured");
-    finish_as(bench, ms + 1, Outcome::Done(OperationResult::Plain));
+    finish(bench, ms + 1);
 }
 
 /// Node 2 is elected primary of epoch 2 and was not promoted yet.
@@ -192,8 +187,7 @@ fn a_standby_detaches_before_it_reports_its_wal_position() {
     bench.sees(110, streaming_from(1, 1, 120));
     assert!(bench.reports().iter().all(|report| report.detached.is_none()));
     assert_eq!(bench.operations(), [Operation::Detach]);
-    let id = bench.operation_id();
-    bench.step(120, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    finish(&mut bench, 120);
     bench.sees(130, standby(140));
     let promised = bench.reports().into_iter().find(|r| r.detached == Some(Epoch(1)));
     assert_eq!(promised.expect("a report").position, Some(position(1, 140)));
@@ -239,8 +233,7 @@ fn a_former_primary_with_more_wal_is_stopped_and_rewound() {
     bench.sees(10, Observation { flush_lsn: Some(crate::ids::Lsn(160)), ..standby(160) });
     bench.confirmed(12);
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Fast)]);
-    let id = bench.operation_id();
-    bench.step(20, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    finish(&mut bench, 20);
     let down = Observation { process: Process::Down { clean: true }, ..standby(160) };
     bench.sees(30, down);
     assert!(matches!(bench.operations()[..], [Operation::Rewind(_)]));
@@ -437,14 +430,11 @@ fn synchronous_standbys_are_reported_only_if_no_others_can_come_into_force() {
     bench.step(220, Event::Wake);
     assert_ne!(reported(&bench), target);
     assert_eq!(bench.operations(), [Operation::SetSyncStandbys(target.clone())]);
-    let id = bench.operation_id();
-    bench.step(230, Event::OperationDone { id, outcome: Outcome::Unknown });
+    finish_as(&mut bench, 230, Outcome::Unknown);
     bench.sees(430, alone.clone());
     assert_ne!(reported(&bench), target);
     assert_eq!(bench.operations(), [Operation::SetSyncStandbys(target.clone())]);
-    let id = bench.operation_id();
-    let outcome = Outcome::Done(OperationResult::Plain);
-    bench.step(440, Event::OperationDone { id, outcome });
+    finish(&mut bench, 440);
     bench.sees(640, alone);
     bench.step(850, Event::Wake);
     assert_eq!(reported(&bench), target);
@@ -504,7 +494,7 @@ fn only_an_observation_after_the_last_operation_disarms_the_guard() {
 fn a_former_primary_disarms_its_guard_before_its_lease_ends() {
     let mut bench = leased_primary(1_000);
     bench.step(1_100, Event::Control(Arc::new(epoch_ended(3, Mode::Async))));
-    finish_as(&mut bench, 1_150, Outcome::Done(OperationResult::Plain));
+    finish(&mut bench, 1_150);
     bench.actions.clear();
     bench.answer_observation(1_160, down());
     bench.answer_observation(1_170, down());
@@ -528,7 +518,7 @@ fn an_old_answer_of_a_disarmed_guard_gives_no_lease() {
     let mut bench = leased_primary(1_000);
     renew_lease(&mut bench, 1_050, 1_060, 1);
     bench.step(1_100, Event::Control(Arc::new(epoch_ended(3, Mode::Async))));
-    finish_as(&mut bench, 1_150, Outcome::Done(OperationResult::Plain));
+    finish(&mut bench, 1_150);
     bench.answer_observation(1_160, down());
     bench.answer_observation(1_170, down());
     assert!(disarms(&bench));
@@ -590,7 +580,7 @@ fn a_standby_that_may_still_be_promoted_does_not_report_itself_detached() {
     bench.actions.clear();
     bench.step(320, Event::Control(Arc::new(control)));
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
-    finish_as(&mut bench, 330, Outcome::Done(OperationResult::Plain));
+    finish(&mut bench, 330);
     bench.sees(350, Observation { process: Process::Down { clean: true }, ..standby(100) });
     assert!(bench.reports().iter().any(|report| report.detached == Some(Epoch(2))));
 }
@@ -599,16 +589,7 @@ fn a_standby_that_may_still_be_promoted_does_not_report_itself_detached() {
 fn adopting() -> ControlState {
     let mut control = bootstrapped(3, Mode::Async);
     control.system_id = Some(SYSTEM);
-    let elect = Command::Elect {
-        after: Epoch(0),
-        primary: NodeId(2),
-        sync: sync_standbys(&control, 1, &[]),
-        sync_version: 0,
-        reports: std::collections::BTreeMap::new(),
-        proof: crate::control::FencingProof::LeaseExpired,
-        not_gathered: [].into(),
-    };
-    do_it(&mut control, &elect);
+    elect_first(&mut control, 2, &[]);
     control
 }
 
@@ -633,7 +614,7 @@ fn an_adopted_database_is_promoted_like_any_other() {
         Observation { process: Process::Down { clean: true }, side: Side::Primary, ..adopted(100) };
     bench.sees(10, down);
     assert_eq!(bench.operations(), [Operation::Start(StartMode::Standby { upstream: None })]);
-    finish_as(&mut bench, 20, Outcome::Done(OperationResult::Plain));
+    finish(&mut bench, 20);
     bench.sees(30, adopted(100));
     assert!(matches!(bench.operations()[..], [Operation::Promote(_)]));
 }

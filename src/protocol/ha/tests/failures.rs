@@ -8,24 +8,16 @@ use super::agent::{
     second_elected,
 };
 use super::fixtures::*;
-use crate::control::{Command, ControlState, EndReason, FencingProof, Mode, Order, OrderOutcome};
+use crate::control::{Command, ControlState, EndReason, Mode, Order, OrderOutcome};
 use crate::ha::{
     Action, Ask, Divergence, Event, HeartbeatReply, LeasePromise, Operation, OperationResult,
     OperatorRequest, RaftView, RequestId, Role,
 };
-use crate::ids::{ActionId, ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Term};
+use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Term};
 use crate::postgres::{Observation, Outcome, PostgresError, Process, Side, StartMode, StopMode};
 
 fn fails() -> Outcome<OperationResult> {
     Outcome::Failed(PostgresError::Transient("no".into()))
-}
-
-fn last_operation(bench: &Bench) -> ActionId {
-    let id = bench.actions.iter().rev().find_map(|action| match action {
-        Action::Postgres { id, .. } => Some(*id),
-        _ => None,
-    });
-    id.expect("an operation is in progress")
 }
 
 fn fail_observation(bench: &mut Bench, ms: u64) {
@@ -91,9 +83,8 @@ fn a_switchover_goes_on_after_a_clean_shutdown_only() {
 fn a_failed_stop_is_tried_again_after_a_short_wait() {
     let mut bench = leased_primary(1_000);
     bench.step(2_801, Event::Wake);
-    let id = last_operation(&bench);
     bench.actions.clear();
-    bench.step(2_802, Event::OperationDone { id, outcome: fails() });
+    finish_as(&mut bench, 2_802, fails());
     bench.step(2_803, Event::Wake);
     assert_eq!(bench.operations(), []);
     assert_eq!(bench.core.role(), Role::Fencing);
@@ -111,8 +102,9 @@ fn a_hung_primary_that_answers_again_before_its_lease_ends_goes_on() {
         bench.sees(ms, hung.clone());
     }
     assert_eq!(bench.core.role(), Role::Fencing);
-    let id = last_operation(&bench);
-    bench.step(2_260, Event::OperationDone { id, outcome: fails() });
+    let why = "killing PostgreSQL: it has not answered for 1 s";
+    assert!(bench.actions.contains(&Action::Log(why.into())), "{:?}", bench.actions);
+    finish_as(&mut bench, 2_260, fails());
     bench.sees(2_270, seen);
     assert_eq!(bench.core.role(), Role::Primary);
 }
@@ -172,8 +164,7 @@ fn a_primary_steps_down_if_its_restart_takes_too_long() {
     assert_eq!(bench.operations(), []);
     stay_down(&mut bench, 6_300, 6_300, &starting);
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
-    let id = bench.operation_id();
-    bench.step(6_350, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    finish(&mut bench, 6_350);
     bench.actions.clear();
     bench.sees(6_360, down(false, seen));
     assert!(matches!(bench.commands()[..], [Command::StepDown { epoch: Epoch(1), .. }]));
@@ -189,8 +180,7 @@ fn the_restart_limit_of_a_hung_server_begins_with_its_end() {
         bench.sees(ms, hung.clone());
     }
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
-    let id = bench.operation_id();
-    bench.step(2_260, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    finish(&mut bench, 2_260);
     bench.sees(2_270, shut_down(seen.clone()));
     assert!(matches!(bench.operations()[..], [Operation::Start(StartMode::Primary { .. })]));
     let starting = Observation { process: Process::Starting, flush_lsn: None, ..seen };
@@ -228,12 +218,11 @@ fn a_primary_whose_step_down_is_blocked_renews_no_lease() {
     stay_down(&mut bench, 1_400, 8_200, &down(false, seen.clone()));
     assert!(renews(&bench));
     stay_down(&mut bench, 8_600, 8_600, &down(false, seen.clone()));
-    let id = last_operation(&bench);
     bench.actions.clear();
     bench.step(8_900, Event::Wake);
     assert!(!renews(&bench));
     // After the operation has ended, it steps down. That needs no lease.
-    bench.step(20_000, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    finish(&mut bench, 20_000);
     bench.actions.clear();
     bench.sees(20_300, down(false, seen));
     assert!(!renews(&bench));
@@ -246,8 +235,7 @@ fn start_fails(bench: &mut Bench, ms: u64) -> bool {
     bench.sees(ms, down(true, standby(100)));
     let tried = bench.operations() == [Operation::Start(StartMode::Standby { upstream: None })];
     if tried {
-        let id = bench.operation_id();
-        bench.step(ms + 1, Event::OperationDone { id, outcome: fails() });
+        finish_as(bench, ms + 1, fails());
     }
     tried
 }
@@ -284,9 +272,8 @@ fn a_primary_that_cannot_be_observed_is_stopped_and_steps_down() {
     }
     fail_observation(&mut bench, 2_260);
     assert!(!renews(&bench));
-    let id = last_operation(&bench);
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
-    bench.step(2_300, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    finish(&mut bench, 2_300);
     assert!(matches!(
         &bench.commands()[..],
         [Command::StepDown { epoch: Epoch(1), why: EndReason::PostgresFailed(why), .. }]
@@ -303,10 +290,9 @@ fn a_restarted_node_that_cannot_observe_its_primary_steps_down() {
     }
     assert_eq!(bench.operations(), []);
     fail_observation(&mut bench, 1_060);
-    let id = last_operation(&bench);
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
     bench.actions.clear();
-    bench.step(1_100, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    finish(&mut bench, 1_100);
     assert!(matches!(
         bench.commands()[..],
         [Command::StepDown { epoch: Epoch(1), why: EndReason::PostgresFailed(_), .. }]
@@ -346,8 +332,7 @@ fn a_standby_gets_a_base_backup_if_its_upstream_keeps_refusing() {
     assert_eq!(bench.operations(), []);
     bench.sees(5_400, stream_refusal()).confirmed(5_410);
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Fast)]);
-    let id = bench.operation_id();
-    bench.step(5_500, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    finish(&mut bench, 5_500);
     bench.sees(5_600, down(true, standby(100)));
     let said = bench.actions.iter().any(|action| match action {
         Action::Log(line) => line.contains("moved aside") && line.contains("the WAL was removed"),
@@ -386,10 +371,9 @@ fn diverged_wal_is_announced_before_a_base_backup() {
     bench.sees(10, seen.clone()).confirmed(12);
     finish(&mut bench, 20);
     bench.sees(30, down(true, seen.clone()));
-    let id = last_operation(&bench);
     assert!(matches!(bench.operations()[..], [Operation::Stop(_), Operation::Rewind(_)]));
     let outcome = Outcome::Failed(PostgresError::Permanent("no common ancestor".into()));
-    bench.step(40, Event::OperationDone { id, outcome });
+    finish_as(&mut bench, 40, outcome);
     bench.actions.clear();
     bench.sees(1_000, down(true, seen));
     let said = bench.actions.iter().any(|action| match action {
@@ -410,8 +394,7 @@ fn a_slow_stop_before_a_rewind_is_interrupted_once() {
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Fast)]);
     bench.step(2_020, Event::Wake);
     assert_eq!(bench.operations(), [Operation::Stop(StopMode::Immediate)]);
-    let id = bench.operation_id();
-    bench.step(2_050, Event::OperationDone { id, outcome: Outcome::Done(OperationResult::Plain) });
+    finish(&mut bench, 2_050);
     bench.sees(2_060, down(false, seen)).confirmed(2_070);
     assert!(matches!(bench.operations()[..], [Operation::Rewind(_)]));
 }
@@ -504,17 +487,7 @@ fn a_primary_of_an_unrecorded_epoch_is_fenced() {
 #[test]
 fn the_first_primary_may_take_long_to_create_its_database() {
     let mut control = bootstrapped(3, Mode::QuorumSync);
-    let sync = sync_standbys(&control, 1, &[2, 3]);
-    let elect = Command::Elect {
-        after: Epoch(0),
-        primary: NodeId(1),
-        sync,
-        sync_version: control.sync.version,
-        reports: std::collections::BTreeMap::new(),
-        proof: FencingProof::LeaseExpired,
-        not_gathered: [].into(),
-    };
-    do_it(&mut control, &elect);
+    elect_first(&mut control, 1, &[2, 3]);
     let made = down(true, primary(&control, 100));
     let mut bench = Bench::new(1, control);
     hears_leader(&mut bench, 1_000, 2);

@@ -11,7 +11,7 @@ use crate::control::{
 use crate::ha::coordinator::Coordinator;
 use crate::ha::{Action, Core, Event, HeartbeatReply, Operation, Report};
 use crate::ids::{
-    ActionId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Term, Timeline, UnixTime, WalPosition,
+    Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Term, Timeline, UnixTime, WalPosition,
 };
 use crate::postgres::{
     Observation, Outcome, Process, Side, SyncStandbys, TimelineOrigin, WalReceiver,
@@ -85,20 +85,25 @@ pub(super) fn sync_standbys(control: &ControlState, epoch: u64, standbys: &[u64]
     SyncStandbys { epoch: Epoch(epoch), confirmations, standbys }
 }
 
-/// Node 1 is primary of epoch 1; the others are its standbys.
-pub(super) fn with_primary(nodes: u64, mode: Mode) -> ControlState {
-    let mut control = bootstrapped(nodes, mode);
-    let standbys: Vec<u64> = (2..=nodes).collect();
+/// The first election of a new cluster.
+pub(super) fn elect_first(control: &mut ControlState, primary: u64, standbys: &[u64]) {
     let elect = Command::Elect {
         after: Epoch(0),
-        primary: NodeId(1),
-        sync: sync_standbys(&control, 1, &standbys),
-        sync_version: 0,
+        primary: NodeId(primary),
+        sync: sync_standbys(control, 1, standbys),
+        sync_version: control.sync.version,
         reports: BTreeMap::new(),
         proof: FencingProof::LeaseExpired,
         not_gathered: [].into(),
     };
-    do_it(&mut control, &elect);
+    do_it(control, &elect);
+}
+
+/// Node 1 is primary of epoch 1; the others are its standbys.
+pub(super) fn with_primary(nodes: u64, mode: Mode) -> ControlState {
+    let mut control = bootstrapped(nodes, mode);
+    let standbys: Vec<u64> = (2..=nodes).collect();
+    elect_first(&mut control, 1, &standbys);
     let origin_epoch =
         Command::Promoted { epoch: Epoch(1), system_id: SYSTEM, history: vec![origin(1, 1, 0)] };
     do_it(&mut control, &origin_epoch);
@@ -117,18 +122,9 @@ pub(super) fn standby(flush_lsn: u64) -> Observation {
         system_id: Some(SYSTEM),
         ever_started: true,
         process: Process::Up,
-        side: Side::Standby,
-        promoting: None,
         history: vec![origin(1, 1, 0)],
-        complete: true,
-        parameters: BTreeMap::new(),
         flush_lsn: Some(Lsn(flush_lsn)),
         replay_lsn: Some(Lsn(flush_lsn)),
-        awaits_upstream: false,
-        receiver: None,
-        stream_refusal: None,
-        attached_standbys: Vec::new(),
-        sync: SyncStandbys::default(),
         accepts_clients: true,
         ..Observation::of_empty_directory()
     }
@@ -251,11 +247,6 @@ impl Bench {
         let nothing = HeartbeatReply::nothing(Some(NodeId(2)));
         let answer = Some(HeartbeatReply { current_version: Some(version), ..nothing });
         self.step(ms, Event::HeartbeatAnswered { to: NodeId(2), sent: at(ms), answer })
-    }
-
-    /// The operation in progress.
-    pub(super) fn operation_id(&self) -> ActionId {
-        self.core.agent.running.as_ref().expect("an operation is in progress").id
     }
 
     pub(super) fn operations(&mut self) -> Vec<Operation> {

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use super::agent::{
-    arm_as_asked, down, elect_second, finish_as, hears_leader, renew_lease, second_elected,
+    arm_as_asked, down, elect_second, finish, finish_as, hears_leader, renew_lease, second_elected,
 };
 use super::fixtures::*;
 use crate::control::{Command, EndReason, Mode, Writes};
-use crate::ha::{Event, Operation, OperationResult, Standing};
+use crate::ha::{Event, Operation, Standing};
 use crate::ids::{Epoch, NodeId};
 use crate::postgres::{Observation, Outcome, PostgresError, Process, StopMode};
 
@@ -25,7 +25,7 @@ fn a_restarted_node_detaches_its_standby_although_nothing_streams() {
     bench.sees(230, standby(100));
     assert!(bench.reports().iter().all(|report| report.detached.is_none()));
     assert_eq!(bench.operations(), [Operation::Detach], "the outcome was unknown");
-    finish_as(&mut bench, 240, Outcome::Done(OperationResult::Plain));
+    finish(&mut bench, 240);
     bench.sees(440, standby(100));
     assert!(bench.reports().iter().any(|report| report.detached == Some(Epoch(1))));
 }
@@ -49,11 +49,11 @@ fn a_copy_of_a_running_standby_is_detached_and_says_why() {
     hears_leader(&mut bench, 1, 3);
     bench.sees(10, standby(100));
     assert!(matches!(bench.operations()[..], [Operation::Follow(_)]));
-    finish_as(&mut bench, 20, Outcome::Done(OperationResult::Plain));
+    finish(&mut bench, 20);
     bench.step(30, Event::Standing(Standing::Copy("this host is a copy".into())));
     bench.sees(40, standby(100));
     assert_eq!(bench.operations(), [Operation::Detach]);
-    finish_as(&mut bench, 50, Outcome::Done(OperationResult::Plain));
+    finish(&mut bench, 50);
     bench.sees(60, standby(100));
     assert_eq!(bench.operations(), []);
     assert_eq!(bench.core.problem().as_deref(), Some("this host is a copy"));
@@ -124,7 +124,7 @@ fn an_upstream_that_may_be_configured_is_removed_before_a_promotion() {
     bench.actions.clear();
     bench.sees(330, standby(100));
     assert_eq!(bench.operations(), [Operation::Detach]);
-    finish_as(&mut bench, 340, Outcome::Done(OperationResult::Plain));
+    finish(&mut bench, 340);
     bench.sees(550, standby(100));
     assert_eq!(bench.operations(), [Operation::Promote(target)]);
 }
@@ -144,7 +144,7 @@ fn a_starting_standby_that_waits_for_a_former_primary_is_stopped() {
         hears_leader(&mut bench, 1, 2);
         bench.sees(10, standby(100));
         assert!(matches!(bench.operations()[..], [Operation::Follow(_)]));
-        finish_as(&mut bench, 20, Outcome::Done(OperationResult::Plain));
+        finish(&mut bench, 20);
         bench.sees(300, starting());
         assert_eq!(bench.operations(), [], "its primary is still the elected one");
         bench.step(310, Event::Control(Arc::new(later)));
@@ -170,7 +170,7 @@ fn a_standby_connects_before_the_promotion_unless_it_has_more_wal() {
         bench.sees(10, standby(end - 1));
         // I3: the former primary may still send WAL.
         assert_eq!(bench.operations(), [Operation::Detach]);
-        finish_as(&mut bench, 20, Outcome::Done(OperationResult::Plain));
+        finish(&mut bench, 20);
         bench.sees(230, standby(flush_lsn));
         let operations = bench.operations();
         let connects = matches!(&operations[..], [Operation::Follow(it)] if it.node == NodeId(2));
@@ -185,7 +185,7 @@ fn a_standby_follows_its_primary_to_a_new_address() {
     hears_leader(&mut bench, 1, 3);
     bench.sees(10, standby(100));
     assert!(matches!(bench.operations()[..], [Operation::Follow(_)]));
-    finish_as(&mut bench, 20, Outcome::Done(OperationResult::Plain));
+    finish(&mut bench, 20);
     bench.sees(220, streaming_from(1, 1, 100));
     assert_eq!(bench.operations(), []);
     let (address, postgres) = ("new:7400".to_owned(), "new:5432".to_owned());

@@ -2,9 +2,9 @@
 
 use super::agent::{finish, finish_as};
 use super::fixtures::*;
-use crate::control::{Command, EndReason, FencingProof, Mode};
+use crate::control::{Command, EndReason, Mode};
 use crate::ha::{Activity, Event, Operation, OperatorRequest, Report, RequestId};
-use crate::ids::{Epoch, NodeId};
+use crate::ids::Epoch;
 use crate::postgres::{Observation, Outcome, PostgresError, Process, StartMode, StopMode};
 
 const KILL: Operation = Operation::Stop(StopMode::Immediate);
@@ -181,20 +181,7 @@ fn a_start_that_keeps_failing_names_the_cause_and_the_command() {
 #[test]
 fn the_first_primary_is_not_given_up_while_initdb_runs() {
     let mut control = bootstrapped(3, Mode::Async);
-    let (sync, proof) = (sync_standbys(&control, 1, &[]), FencingProof::LeaseExpired);
-    let (after, primary, reports) = (Epoch(0), NodeId(1), [].into());
-    do_it(
-        &mut control,
-        &Command::Elect {
-            after,
-            primary,
-            sync,
-            sync_version: 0,
-            reports,
-            proof,
-            not_gathered: [].into(),
-        },
-    );
+    elect_first(&mut control, 1, &[]);
     let decide = |problem: Option<&str>| {
         let mut coordinator = leading(&control);
         let activity = Some(Activity { what: "initdb".into(), for_ms: 90_000, progress: None });
