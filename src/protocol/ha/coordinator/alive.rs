@@ -1,6 +1,5 @@
 //! What the reports of the members that are alive show when they are taken together. They contain
-//! the results of the members' checks, and only all of them tell a dead server
-//! from a broken link.
+//! the results of the members' checks, and only all of them tell a dead server from a broken link.
 //!
 //! The election, the replacement of a primary that cannot serve, and the forecast all draw their
 //! conclusions here.
