@@ -197,7 +197,7 @@ pub enum Ask {
 }
 
 /// The answer to a heartbeat.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatReply {
     /// The Raft leader, as far as the answering member knows.
     pub leader: Option<NodeId>,
@@ -221,15 +221,7 @@ impl HeartbeatReply {
     /// The answer of a member that is not the Raft leader, or grants nothing.
     #[must_use]
     pub fn nothing(leader: Option<NodeId>) -> Self {
-        Self {
-            leader,
-            heard: false,
-            renewed: None,
-            lease_ms: 0,
-            current_version: None,
-            promise: None,
-            down_ms: 0,
-        }
+        Self { leader, ..Self::default() }
     }
 }
 

@@ -27,32 +27,21 @@ pub enum Role {
 }
 
 impl Role {
-    /// Whether this role may change to `next`. A member becomes primary only after it has been
-    /// preparing, because that is when it gets its lease, arms its guard and sets the synchronous
-    /// standbys.
-    #[must_use]
-    pub const fn may_become(self, next: Self) -> bool {
-        use Role::{
-            Detached, Fencing, Idle, Preparing, Primary, Rejoining, Removed, Standby, Witness,
-        };
-        match (self, next) {
-            // The node was restarted while its PostgreSQL and its lease lived on.
-            (Idle, Primary) => true,
-            // A hung PostgreSQL could not be stopped, and answers again before its lease ends.
-            (Fencing, Primary) => true,
-            (Standby | Detached | Rejoining | Witness | Removed, Primary) => false,
-            (Removed, Standby | Detached | Rejoining | Preparing) => false,
-            (Witness, Standby | Detached | Rejoining | Preparing | Fencing) => false,
-            (Standby | Detached | Rejoining | Preparing | Primary | Fencing | Removed, Witness) => {
-                false
+    /// Whether this role may change to another one.
+    pub(super) fn may_become(self, next: Self) -> bool {
+        match next {
+            // While it prepares, it gets its lease, arms its guard and sets the synchronous
+            // standbys. But the node may have been restarted while its PostgreSQL and its lease
+            // lived on. Or a hung PostgreSQL could not be stopped, and answers again in time.
+            Self::Primary => matches!(self, Self::Preparing | Self::Idle | Self::Fencing),
+            Self::Witness => self == Self::Idle,
+            // A primary is fenced before.
+            Self::Rejoining => !matches!(self, Self::Witness | Self::Removed | Self::Primary),
+            Self::Standby | Self::Detached | Self::Preparing => {
+                !matches!(self, Self::Witness | Self::Removed)
             }
-            (Primary, Rejoining) => false, // It is fenced before.
-            (
-                Idle | Witness | Standby | Detached | Rejoining | Preparing | Primary | Fencing
-                | Removed,
-                Idle | Witness | Standby | Detached | Rejoining | Preparing | Primary | Fencing
-                | Removed,
-            ) => true,
+            Self::Fencing => self != Self::Witness,
+            Self::Idle | Self::Removed => true,
         }
     }
 }
