@@ -229,9 +229,10 @@ impl fmt::Display for MemberChange {
 }
 
 /// An entry of the Raft log.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
 pub enum Command {
     /// The first command of a cluster.
+    #[display("cluster {cluster} bootstrapped with {}{}", list(members.keys()), adopted(*adopts))]
     Bootstrap {
         /// The cluster's name.
         cluster: String,
@@ -246,6 +247,7 @@ pub enum Command {
         waits_for_first_copy: bool,
     },
     /// The Raft leader gives the primary up. From here on, its lease is not renewed (L2).
+    #[display("epoch {} ended: {why}", epoch.0)]
     EndEpoch {
         /// The epoch that ends.
         epoch: Epoch,
@@ -255,6 +257,7 @@ pub enum Command {
         down_ms: u64,
     },
     /// The primary's own node ends the epoch, after its PostgreSQL has stopped.
+    #[display("the primary of epoch {} stepped down: {why}", epoch.0)]
     StepDown {
         /// The epoch that ends.
         epoch: Epoch,
@@ -264,6 +267,12 @@ pub enum Command {
         down_ms: u64,
     },
     /// Elects the primary of the next epoch.
+    #[display(
+        "{primary} elected primary of epoch {}: {}; commits wait for {}",
+        sync.epoch.0,
+        election_basis(reports, proof, not_gathered),
+        awaited_standbys(sync)
+    )]
     Elect {
         /// The epoch that ended; the new one follows it.
         after: Epoch,
@@ -284,6 +293,7 @@ pub enum Command {
         not_gathered: BTreeSet<NodeId>,
     },
     /// The elected member was promoted.
+    #[display("the primary of epoch {} was promoted{}", epoch.0, new_timeline(history))]
     Promoted {
         /// Its epoch.
         epoch: Epoch,
@@ -294,6 +304,7 @@ pub enum Command {
     },
     /// Starts a change of the synchronous standbys. Until it is settled, an election has to satisfy
     /// the old and the new set.
+    #[display("commits of epoch {} are to wait for {}", epoch.0, awaited_standbys(target))]
     ProposeSync {
         /// The epoch of the primary.
         epoch: Epoch,
@@ -304,6 +315,7 @@ pub enum Command {
     },
     /// Ends a change of the synchronous standbys: those of the target have every acknowledged
     /// commit, so the earlier sets are dropped.
+    #[display("change {version} of the synchronous standbys settled in epoch {}", epoch.0)]
     SettleSync {
         /// The epoch of the primary.
         epoch: Epoch,
@@ -312,6 +324,7 @@ pub enum Command {
     },
     /// A new data member has almost caught up with the primary. From here on commits may wait for
     /// it.
+    #[display("{node} has caught up with the primary of epoch {}", epoch.0)]
     Join {
         /// The epoch of the primary from which it receives WAL.
         epoch: Epoch,
@@ -319,6 +332,7 @@ pub enum Command {
         node: NodeId,
     },
     /// A member does not answer at its recorded address, and another member has found it elsewhere.
+    #[display("{node} has moved from {from} to {address}")]
     MemberMoved {
         /// The member that has moved.
         node: NodeId,
@@ -330,6 +344,7 @@ pub enum Command {
         postgres: String,
     },
     /// Records the zone that a member's node has reported.
+    #[display("{}", zone_sentence(*node, zone.as_deref()))]
     NoteZone {
         /// The member.
         node: NodeId,
@@ -337,6 +352,7 @@ pub enum Command {
         zone: Option<String>,
     },
     /// Says which members stream from a standby instead of the primary.
+    #[display("{}", relays_sentence(relays))]
     SetRelays {
         /// The epoch of the primary.
         epoch: Epoch,
@@ -344,6 +360,7 @@ pub enum Command {
         relays: BTreeMap<NodeId, NodeId>,
     },
     /// Records a recent WAL position of the primary.
+    #[display("the primary of epoch {} has flushed WAL to {}", epoch.0, position.flush_lsn)]
     NotePrimaryPosition {
         /// The epoch of the primary.
         epoch: Epoch,
@@ -351,6 +368,7 @@ pub enum Command {
         position: WalPosition,
     },
     /// Records WAL that members have on their disks.
+    #[display("members have WAL: {}", wal_ends(known))]
     NoteKnownWal {
         /// The epoch of the primary that wrote it.
         epoch: Epoch,
@@ -358,6 +376,7 @@ pub enum Command {
         known: BTreeMap<NodeId, WalPosition>,
     },
     /// Clients cannot commit, although the epoch goes on.
+    #[display("clients cannot write in epoch {}: {why}", epoch.0)]
     WritesStopped {
         /// The epoch of the primary.
         epoch: Epoch,
@@ -367,6 +386,7 @@ pub enum Command {
         down_ms: u64,
     },
     /// Clients can commit.
+    #[display("clients can write in epoch {}", epoch.0)]
     WritesResumed {
         /// The epoch of the primary.
         epoch: Epoch,
@@ -374,6 +394,7 @@ pub enum Command {
         up_ms: u64,
     },
     /// Carries out an operator's order.
+    #[display("order {}: {order}", id.0)]
     Operate {
         /// The ID that the sender gave to the order. A repetition has the same ID; later orders
         /// have higher ones.
@@ -384,6 +405,7 @@ pub enum Command {
         by: Option<Author>,
     },
     /// Gives up a switchover or failover that did not finish in time.
+    #[display("order {} ended: {outcome}", id.0)]
     EndHandover {
         /// The ID of the order.
         id: CommandId,
@@ -391,6 +413,7 @@ pub enum Command {
         outcome: OrderOutcome,
     },
     /// Ends the pending removal of a synchronous standby.
+    #[display("commits {} the member in order {}", need(*is_needed), id.0)]
     EndRemoval {
         /// The ID of the order.
         id: CommandId,
@@ -411,74 +434,24 @@ pub struct LogEntry {
     pub written_history: u64,
 }
 
-impl fmt::Display for Command {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Bootstrap { cluster, members, adopts, .. } => {
-                write!(f, "cluster {cluster} bootstrapped with {}", list(members.keys()))?;
-                adopts.map_or(Ok(()), |system_id| {
-                    write!(f, " on the database with system identifier {}", system_id.0)
-                })
-            }
-            Self::EndEpoch { epoch, why, .. } => write!(f, "epoch {} ended: {why}", epoch.0),
-            Self::StepDown { epoch, why, .. } => {
-                write!(f, "the primary of epoch {} stepped down: {why}", epoch.0)
-            }
-            Self::Elect { primary, sync, proof, reports, not_gathered, .. } => write!(
-                f,
-                "{primary} elected primary of epoch {}: {}; commits wait for {}",
-                sync.epoch.0,
-                election_basis(reports, proof, not_gathered),
-                awaited_standbys(sync)
-            ),
-            Self::Promoted { epoch, history, .. } => {
-                write!(f, "the primary of epoch {} was promoted", epoch.0)?;
-                history.last().map_or(Ok(()), |origin| {
-                    write!(f, ": timeline {} starts at {}", origin.timeline.0, origin.start_lsn)
-                })
-            }
-            Self::ProposeSync { epoch, target, .. } => {
-                let standbys = awaited_standbys(target);
-                write!(f, "commits of epoch {} are to wait for {standbys}", epoch.0)
-            }
-            Self::SettleSync { epoch, version } => write!(
-                f,
-                "change {version} of the synchronous standbys settled in epoch {}",
-                epoch.0
-            ),
-            Self::Join { epoch, node } => {
-                write!(f, "{node} has caught up with the primary of epoch {}", epoch.0)
-            }
-            Self::MemberMoved { node, from, address, .. } => {
-                write!(f, "{node} has moved from {from} to {address}")
-            }
-            Self::NoteZone { node, zone } => f.write_str(&zone_sentence(*node, zone.as_deref())),
-            Self::SetRelays { relays, .. } => f.write_str(&relays_sentence(relays)),
-            Self::NotePrimaryPosition { epoch, position } => {
-                write!(
-                    f,
-                    "the primary of epoch {} has flushed WAL to {}",
-                    epoch.0, position.flush_lsn
-                )
-            }
-            Self::NoteKnownWal { known, .. } => {
-                let known = known.iter().map(|(node, end)| format!("{node} to {}", end.flush_lsn));
-                write!(f, "members have WAL: {}", known.format(", "))
-            }
-            Self::WritesStopped { epoch, why, .. } => {
-                write!(f, "clients cannot write in epoch {}: {why}", epoch.0)
-            }
-            Self::WritesResumed { epoch, .. } => {
-                write!(f, "clients can write in epoch {}", epoch.0)
-            }
-            Self::Operate { id, order, .. } => write!(f, "order {}: {order}", id.0),
-            Self::EndHandover { id, outcome } => write!(f, "order {} ended: {outcome}", id.0),
-            Self::EndRemoval { id, is_needed } => {
-                let need = if *is_needed { "still need" } else { "do not need" };
-                write!(f, "commits {need} the member in order {}", id.0)
-            }
-        }
-    }
+fn adopted(database: Option<SystemId>) -> String {
+    database
+        .map(|it| format!(" on the database with system identifier {}", it.0))
+        .unwrap_or_default()
+}
+
+fn new_timeline(history: &[TimelineOrigin]) -> String {
+    let text =
+        |it: &TimelineOrigin| format!(": timeline {} starts at {}", it.timeline.0, it.start_lsn);
+    history.last().map(text).unwrap_or_default()
+}
+
+fn wal_ends(known: &BTreeMap<NodeId, WalPosition>) -> String {
+    known.iter().map(|(node, end)| format!("{node} to {}", end.flush_lsn)).join(", ")
+}
+
+fn need(is_needed: bool) -> &'static str {
+    if is_needed { "still need" } else { "do not need" }
 }
 
 /// The reasons for an election, for logs and for the history.
