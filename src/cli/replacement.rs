@@ -40,9 +40,9 @@ impl Replacement {
             return ReplacementStep::Send(self.make_room_or_add(old));
         };
         let tags = |of: &MemberStatus| MemberChange {
-            no_sync: Some(of.no_sync),
-            no_load_balance: Some(of.no_load_balance),
-            delay_seconds: Some(of.delay_seconds),
+            no_sync: Some(of.tags.no_sync),
+            no_load_balance: Some(of.tags.no_load_balance),
+            delay_seconds: Some(of.tags.delay_seconds),
             ..MemberChange::default()
         };
         if tags(new) != tags(old) {
@@ -78,7 +78,7 @@ impl Replacement {
             witness: postgres.is_none(),
             priority: Some(old.priority),
             no_failover: old.no_failover,
-            no_vote: old.no_vote,
+            no_vote: old.tags.no_vote,
             address,
             postgres,
         };

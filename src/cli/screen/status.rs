@@ -125,7 +125,7 @@ pub(crate) fn status_notes(status: &Status) -> Vec<String> {
 fn leaving_voter_note(status: &Status, voter: &str) -> Option<String> {
     let what = match status.member(voter) {
         None if !status.members.is_empty() => "was removed",
-        Some(member) if member.no_vote => "has the tag no_vote",
+        Some(member) if member.tags.no_vote => "has the tag no_vote",
         Some(_) | None => return None,
     };
     Some(format!("{voter} {what}, but still votes: if its host runs, keep it running"))
@@ -177,11 +177,11 @@ fn member_notes(member: &MemberStatus) -> Vec<String> {
     let node = &member.node;
     lines.extend(member.notices.iter().map(|notice| format!("{node}: {notice}")));
     lines.extend(member.in_progress.iter().map(|in_progress| format!("{node}: {in_progress}")));
-    if member.delay_seconds > 0 {
+    if member.tags.delay_seconds > 0 {
         lines.push(format!(
             "{node}: replays {} s late; after a failover or a restart, the primary has to keep \
              that much WAL for it",
-            member.delay_seconds
+            member.tags.delay_seconds
         ));
     }
     lines.extend(member.relay.iter().map(|relay| format!("{node}: streams from {relay}")));

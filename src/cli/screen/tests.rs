@@ -178,7 +178,7 @@ fn a_cluster_that_does_not_respond_can_be_drawn_in_any_size() {
 fn the_status_names_the_hosts_whose_votes_still_count() {
     let mut status = status();
     status.raft_voters = ["n2", "n3", "n4"].map(str::to_owned).into();
-    (status.members[0].no_vote, status.members[2].no_vote) = (true, true);
+    (status.members[0].tags.no_vote, status.members[2].tags.no_vote) = (true, true);
     let expected = [
         "n3 has the tag no_vote, but still votes: if its host runs, keep it running",
         "n4 was removed, but still votes: if its host runs, keep it running",

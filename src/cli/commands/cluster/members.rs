@@ -261,12 +261,12 @@ pub(super) fn text(status: &Status) -> String {
 fn tags(member: &MemberStatus) -> String {
     let all = [
         ("no_failover", member.no_failover),
-        ("no_load_balance", member.no_load_balance),
-        ("no_sync", member.no_sync),
-        ("no_vote", member.no_vote),
+        ("no_load_balance", member.tags.no_load_balance),
+        ("no_sync", member.tags.no_sync),
+        ("no_vote", member.tags.no_vote),
     ];
     let set = all.into_iter().filter(|(_, is_set)| *is_set).map(|(tag, _)| tag.to_owned());
-    let delay = Some(member.delay_seconds).filter(|seconds| *seconds > 0);
+    let delay = Some(member.tags.delay_seconds).filter(|seconds| *seconds > 0);
     let set: Vec<String> = set
         .chain(delay.map(|seconds| format!("delay {seconds} s")))
         .chain(member.zone.iter().map(|zone| format!("zone {zone}")))

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use pg_replica_protocol::control::{ControlState, Member, Mode, Writes};
+use pg_replica_protocol::control::{ControlState, Member, MemberTags, Mode, Writes};
 use pg_replica_protocol::ha::{Activity, Forecast, Report, Role, ZoneLoss};
 pub(super) use pg_replica_protocol::ids::millis;
 use pg_replica_protocol::ids::{Lsn, Moment, NodeId};
@@ -177,14 +177,9 @@ pub struct MemberStatus {
     pub priority: u32,
     /// Whether it must not become primary.
     pub no_failover: bool,
-    /// Whether load balancers send it no queries.
-    pub no_load_balance: bool,
-    /// Whether commits wait for it only if too few other standbys are connected.
-    pub no_sync: bool,
-    /// Whether it has the tag `no_vote`.
-    pub no_vote: bool,
-    /// For how long it delays its replay.
-    pub delay_seconds: u32,
+    /// Its further tags.
+    #[serde(flatten)]
+    pub tags: MemberTags,
     /// Its zone.
     pub zone: Option<String>,
     /// The standby from which it streams; `None` if it streams from the primary.
@@ -461,10 +456,7 @@ fn member(
         postgres: known.postgres.clone(),
         priority: known.priority,
         no_failover: known.no_failover,
-        no_load_balance: known.tags.no_load_balance,
-        no_sync: known.tags.no_sync,
-        no_vote: known.tags.no_vote,
-        delay_seconds: known.tags.delay_seconds,
+        tags: known.tags,
         zone: known.zone.clone(),
         relay: control.relay_of(node).map(|relay| relay.to_string()),
     }

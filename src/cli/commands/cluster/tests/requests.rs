@@ -97,14 +97,8 @@ fn client(addresses: &[&str], token_file: Option<PathBuf>) -> ApiClient {
 
 #[tokio::test]
 async fn a_client_certificate_without_its_key_is_refused() {
-    let args = ApiArgs {
-        api: vec![CLOSED_PORT.into()],
-        token_file: None,
-        ca: None,
-        cert: Some("n1.crt".into()),
-        key: None,
-        json: false,
-    };
+    let (api, cert) = (vec![CLOSED_PORT.into()], Some("n1.crt".into()));
+    let args = ApiArgs { api, cert, ..ApiArgs::default() };
     let refused = ApiClient::new(&args).get::<Value>("/status").await.unwrap_err();
     assert_eq!(refused.exit_code(), 2);
     assert!(refused.to_string().contains("--cert and --key must be used together"), "{refused}");
