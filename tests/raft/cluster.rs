@@ -251,219 +251,192 @@ async fn within<T, F: Future<Output = Option<T>>>(what: &str, mut look: impl FnM
     panic!("timed out: {what}");
 }
 
-#[test]
-fn a_proposal_is_applied_on_every_member_once() {
-    OrderedRuntime::run(async {
-        let cluster = Cluster::of(3).await;
-        let leader = cluster.leader().await;
-        assert_eq!(
-            cluster.handle(leader).propose(bootstrap_command()).await,
-            Proposal::Applied(Applied::Done)
-        );
-        assert!(matches!(
-            cluster.handle(leader).propose(bootstrap_command()).await,
-            Proposal::Applied(Applied::Refused(_))
-        ));
-        for id in 1..=3 {
-            let handle = cluster.handle(id);
-            within("every member applies the command", || async {
-                (handle.control().cluster == "blue").then_some(())
-            })
-            .await;
-        }
-        let other = cluster.handle(leader % 3 + 1);
-        assert_eq!(
-            other.propose(bootstrap_command()).await,
-            Proposal::NotLeader(Some(NodeId(leader)))
-        );
-        assert_eq!(other.confirm().await, None);
-    });
-}
-
-#[test]
-fn leadership_can_be_transferred_without_an_election_timeout() {
-    OrderedRuntime::run(async {
-        let cluster = Cluster::of(3).await;
-        let leader = cluster.leader().await;
-        let next = leader % 3 + 1;
-        cluster.handle(leader).transfer_leadership(NodeId(99)).await;
-        assert_eq!(cluster.leader().await, leader);
-        let began = <OrderedRuntime as AsyncRuntime>::Instant::now();
-        cluster.handle(leader).transfer_leadership(NodeId(next)).await;
-        within("the next leader", || async { cluster.handle(next).view().leads.then_some(()) })
-            .await;
-        assert!(began.elapsed() < Duration::from_millis(200), "the transfer waited for a timeout");
-    });
-}
-
-#[test]
-fn an_isolated_leader_cannot_confirm_its_leadership() {
-    OrderedRuntime::run(async {
-        let cluster = Cluster::of(3).await;
-        let old = cluster.leader().await;
-        cluster.cut(old);
-        // It does not know yet that it is isolated.
-        assert!(cluster.handle(old).view().leads);
-        assert_eq!(cluster.handle(old).confirm().await, None);
-        let lost = cluster.handle(old).propose(bootstrap_command()).await;
-        assert!(!matches!(lost, Proposal::Applied(_)), "{lost:?}");
-        let new = within("a new leader is elected", || async {
-            let mut others = cluster.members.iter().filter(|(id, _)| id.0 != old);
-            others.find(|(_, (handle, _))| handle.view().leads).map(|(id, _)| id.0)
+#[tokio::test(start_paused = true)]
+async fn a_proposal_is_applied_on_every_member_once() {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    assert_eq!(
+        cluster.handle(leader).propose(bootstrap_command()).await,
+        Proposal::Applied(Applied::Done)
+    );
+    assert!(matches!(
+        cluster.handle(leader).propose(bootstrap_command()).await,
+        Proposal::Applied(Applied::Refused(_))
+    ));
+    for id in 1..=3 {
+        let handle = cluster.handle(id);
+        within("every member applies the command", || async {
+            (handle.control().cluster == "blue").then_some(())
         })
         .await;
-        let done = cluster.handle(new).propose(bootstrap_command()).await;
-        assert_eq!(done, Proposal::Applied(Applied::Done));
-        cluster.heal();
-        let healed = cluster.handle(old);
-        within("the old leader catches up", || async {
-            (healed.control().cluster == "blue").then_some(())
-        })
+    }
+    let other = cluster.handle(leader % 3 + 1);
+    assert_eq!(other.propose(bootstrap_command()).await, Proposal::NotLeader(Some(NodeId(leader))));
+    assert_eq!(other.confirm().await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leadership_can_be_transferred_without_an_election_timeout() {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    let next = leader % 3 + 1;
+    cluster.handle(leader).transfer_leadership(NodeId(99)).await;
+    assert_eq!(cluster.leader().await, leader);
+    let began = <OrderedRuntime as AsyncRuntime>::Instant::now();
+    cluster.handle(leader).transfer_leadership(NodeId(next)).await;
+    within("the next leader", || async { cluster.handle(next).view().leads.then_some(()) }).await;
+    assert!(began.elapsed() < Duration::from_millis(200), "the transfer waited for a timeout");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_isolated_leader_cannot_confirm_its_leadership() {
+    let cluster = Cluster::of(3).await;
+    let old = cluster.leader().await;
+    cluster.cut(old);
+    // It does not know yet that it is isolated.
+    assert!(cluster.handle(old).view().leads);
+    assert_eq!(cluster.handle(old).confirm().await, None);
+    let lost = cluster.handle(old).propose(bootstrap_command()).await;
+    assert!(!matches!(lost, Proposal::Applied(_)), "{lost:?}");
+    let new = within("a new leader is elected", || async {
+        let mut others = cluster.members.iter().filter(|(id, _)| id.0 != old);
+        others.find(|(_, (handle, _))| handle.view().leads).map(|(id, _)| id.0)
+    })
+    .await;
+    let done = cluster.handle(new).propose(bootstrap_command()).await;
+    assert_eq!(done, Proposal::Applied(Applied::Done));
+    cluster.heal();
+    let healed = cluster.handle(old);
+    within("the old leader catches up", || async {
+        (healed.control().cluster == "blue").then_some(())
+    })
+    .await;
+    assert!(!healed.view().leads);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_lease_is_promised_while_the_end_of_the_epoch_may_be_committed() {
+    let (cluster, member) = isolated_leader_in_first_epoch().await;
+    let promise = || member.promise_lease(NodeId(1), Epoch(1), None);
+    assert!(promise().is_some());
+    let end = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 0 };
+    assert_eq!(member.propose(end).await, Proposal::Unknown);
+    assert_eq!(promise(), None);
+    cluster.leader().await;
+    cluster.heal();
+    within("the next leader discards the entry", || async { promise() }).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_lease_is_promised_while_a_change_of_the_membership_may_be_committed() {
+    let (_cluster, member) = isolated_leader_in_first_epoch().await;
+    assert!(member.promise_lease(NodeId(1), Epoch(1), None).is_some());
+    member.change_voters(voters(1..=3), nodes(1..=4)).await.unwrap_err();
+    assert_eq!(member.promise_lease(NodeId(1), Epoch(1), None), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn voters_are_added_and_removed() {
+    let mut cluster = Cluster::of(3).await;
+    for id in 4..=5 {
+        cluster.start(id, MemoryDisk::default()).await;
+    }
+    let leader = cluster.leader().await;
+    let handle = cluster.handle(leader);
+    assert_eq!(handle.propose(bootstrap_command()).await, Proposal::Applied(Applied::Done));
+    handle.change_voters(voters(1..=3), nodes(1..=4)).await.unwrap();
+    assert_eq!(handle.view().learners, voters([4]));
+    handle.change_voters(voters(1..=5), nodes(1..=5)).await.unwrap();
+    assert_eq!(handle.view().voters, voters(1..=5));
+    assert!(!handle.view().changing);
+    assert!(cluster.handle(5).is_initialised().await);
+    // Keep only a majority of the members, without the leader.
+    let stay = [leader % 3 + 1, 4, 5];
+    handle.change_voters(voters(stay), nodes(stay)).await.unwrap();
+    let member = cluster.handle(4);
+    within("the remaining members elect a leader", || async {
+        let view = member.view();
+        let leads = view.leader.is_some_and(|id| stay.contains(&id.0));
+        (leads && view.voters == voters(stay) && view.learners.is_empty()).then_some(())
+    })
+    .await;
+    let refused = member.change_voters(voters([9]), nodes([4])).await.unwrap_err();
+    assert!(refused.contains("n9"), "{refused}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_missed_many_entries_gets_a_snapshot() {
+    let mut cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    let handle = cluster.handle(leader);
+    let absent = leader % 3 + 1;
+    let disk = cluster.stop(absent).await;
+    for _ in 0..1_200 {
+        assert!(matches!(handle.propose(bootstrap_command()).await, Proposal::Applied(_)));
+    }
+    cluster.start(absent, disk).await;
+    let late = cluster.handle(absent);
+    within("the member catches up", || async { (late.control().cluster == "blue").then_some(()) })
         .await;
-        assert!(!healed.view().leads);
-    });
+    within("the leader knows that the member has caught up", || async {
+        (handle.view().behind.get(&NodeId(absent)) == Some(&0)).then_some(())
+    })
+    .await;
 }
 
-#[test]
-fn no_lease_is_promised_while_the_end_of_the_epoch_may_be_committed() {
-    OrderedRuntime::run(async {
-        let (cluster, member) = isolated_leader_in_first_epoch().await;
-        let promise = || member.promise_lease(NodeId(1), Epoch(1), None);
-        assert!(promise().is_some());
-        let end = Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 0 };
-        assert_eq!(member.propose(end).await, Proposal::Unknown);
-        assert_eq!(promise(), None);
-        cluster.leader().await;
-        cluster.heal();
-        within("the next leader discards the entry", || async { promise() }).await;
-    });
+#[tokio::test(start_paused = true)]
+async fn the_control_state_survives_a_power_loss_of_all_members() {
+    let mut cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    let done = cluster.handle(leader).propose(bootstrap_command()).await;
+    assert_eq!(done, Proposal::Applied(Applied::Done));
+    let term = cluster.handle(leader).view().term;
+    let mut disks = Vec::new();
+    for id in 1..=3 {
+        disks.push((id, cluster.stop(id).await));
+    }
+    for (id, disk) in disks {
+        cluster.start(id, disk).await;
+    }
+    let again = cluster.leader().await;
+    assert!(cluster.handle(again).view().term > term, "a leader returned without an election");
+    assert_eq!(cluster.handle(again).control().cluster, "blue");
+    assert_eq!(cluster.handle(again).store_id(), StoreId(again));
 }
 
-#[test]
-fn no_lease_is_promised_while_a_change_of_the_membership_may_be_committed() {
-    OrderedRuntime::run(async {
-        let (_cluster, member) = isolated_leader_in_first_epoch().await;
-        assert!(member.promise_lease(NodeId(1), Epoch(1), None).is_some());
-        member.change_voters(voters(1..=3), nodes(1..=4)).await.unwrap_err();
-        assert_eq!(member.promise_lease(NodeId(1), Epoch(1), None), None);
-    });
+#[tokio::test(start_paused = true)]
+async fn a_member_reports_that_its_disk_has_failed() {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    let (handle, disk) = &cluster.members[&NodeId(leader)];
+    disk.0.fail_writes();
+    let _ = handle.propose(bootstrap_command()).await;
+    let noticed =
+        OrderedRuntime::timeout(Duration::from_secs(5), async { while handle.changed().await {} });
+    noticed.await.expect("the failure was never reported");
+    assert_eq!(handle.confirm().await, None);
+    assert_eq!(handle.propose(bootstrap_command()).await, Proposal::Unknown);
 }
 
-#[test]
-fn voters_are_added_and_removed() {
-    OrderedRuntime::run(async {
-        let mut cluster = Cluster::of(3).await;
-        for id in 4..=5 {
-            cluster.start(id, MemoryDisk::default()).await;
-        }
-        let leader = cluster.leader().await;
-        let handle = cluster.handle(leader);
-        assert_eq!(handle.propose(bootstrap_command()).await, Proposal::Applied(Applied::Done));
-        handle.change_voters(voters(1..=3), nodes(1..=4)).await.unwrap();
-        assert_eq!(handle.view().learners, voters([4]));
-        handle.change_voters(voters(1..=5), nodes(1..=5)).await.unwrap();
-        assert_eq!(handle.view().voters, voters(1..=5));
-        assert!(!handle.view().changing);
-        assert!(cluster.handle(5).is_initialised().await);
-        // Keep only a majority of the members, without the leader.
-        let stay = [leader % 3 + 1, 4, 5];
-        handle.change_voters(voters(stay), nodes(stay)).await.unwrap();
-        let member = cluster.handle(4);
-        within("the remaining members elect a leader", || async {
-            let view = member.view();
-            let leads = view.leader.is_some_and(|id| stay.contains(&id.0));
-            (leads && view.voters == voters(stay) && view.learners.is_empty()).then_some(())
-        })
-        .await;
-        let refused = member.change_voters(voters([9]), nodes([4])).await.unwrap_err();
-        assert!(refused.contains("n9"), "{refused}");
-    });
-}
-
-#[test]
-fn a_member_that_missed_many_entries_gets_a_snapshot() {
-    OrderedRuntime::run(async {
-        let mut cluster = Cluster::of(3).await;
-        let leader = cluster.leader().await;
-        let handle = cluster.handle(leader);
-        let absent = leader % 3 + 1;
-        let disk = cluster.stop(absent).await;
-        for _ in 0..1_200 {
-            assert!(matches!(handle.propose(bootstrap_command()).await, Proposal::Applied(_)));
-        }
-        cluster.start(absent, disk).await;
-        let late = cluster.handle(absent);
-        within("the member catches up", || async {
-            (late.control().cluster == "blue").then_some(())
-        })
-        .await;
-        within("the leader knows that the member has caught up", || async {
-            (handle.view().behind.get(&NodeId(absent)) == Some(&0)).then_some(())
-        })
-        .await;
-    });
-}
-
-#[test]
-fn the_control_state_survives_a_power_loss_of_all_members() {
-    OrderedRuntime::run(async {
-        let mut cluster = Cluster::of(3).await;
-        let leader = cluster.leader().await;
-        let done = cluster.handle(leader).propose(bootstrap_command()).await;
-        assert_eq!(done, Proposal::Applied(Applied::Done));
-        let term = cluster.handle(leader).view().term;
-        let mut disks = Vec::new();
-        for id in 1..=3 {
-            disks.push((id, cluster.stop(id).await));
-        }
-        for (id, disk) in disks {
-            cluster.start(id, disk).await;
-        }
-        let again = cluster.leader().await;
-        assert!(cluster.handle(again).view().term > term, "a leader returned without an election");
-        assert_eq!(cluster.handle(again).control().cluster, "blue");
-        assert_eq!(cluster.handle(again).store_id(), StoreId(again));
-    });
-}
-
-#[test]
-fn a_member_reports_that_its_disk_has_failed() {
-    OrderedRuntime::run(async {
-        let cluster = Cluster::of(3).await;
-        let leader = cluster.leader().await;
-        let (handle, disk) = &cluster.members[&NodeId(leader)];
-        disk.0.fail_writes();
-        let _ = handle.propose(bootstrap_command()).await;
-        let noticed = OrderedRuntime::timeout(Duration::from_secs(5), async {
-            while handle.changed().await {}
-        });
-        noticed.await.expect("the failure was never reported");
-        assert_eq!(handle.confirm().await, None);
-        assert_eq!(handle.propose(bootstrap_command()).await, Proposal::Unknown);
-    });
-}
-
-#[test]
-fn changes_are_reported_but_heartbeats_are_not() {
-    OrderedRuntime::run(async {
-        let cluster = Cluster::of(3).await;
-        let leader = cluster.leader().await;
-        let handle = cluster.handle(leader);
-        let settle = |wait| {
-            let handle = handle.clone();
-            async move {
-                let mut reports = 0;
-                while OrderedRuntime::timeout(wait, handle.changed()).await.is_ok() {
-                    reports += 1;
-                }
-                reports
+#[tokio::test(start_paused = true)]
+async fn changes_are_reported_but_heartbeats_are_not() {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    let handle = cluster.handle(leader);
+    let settle = |wait| {
+        let handle = handle.clone();
+        async move {
+            let mut reports = 0;
+            while OrderedRuntime::timeout(wait, handle.changed()).await.is_ok() {
+                reports += 1;
             }
-        };
-        settle(Duration::from_millis(300)).await;
-        // There are still heartbeats, but they change nothing.
-        let quiet = OrderedRuntime::timeout(Duration::from_secs(1), handle.changed()).await;
-        assert!(quiet.is_err(), "a heartbeat was reported as a change");
-        assert_eq!(handle.propose(bootstrap_command()).await, Proposal::Applied(Applied::Done));
-        assert!(settle(Duration::from_millis(300)).await > 0);
-    });
+            reports
+        }
+    };
+    settle(Duration::from_millis(300)).await;
+    // There are still heartbeats, but they change nothing.
+    let quiet = OrderedRuntime::timeout(Duration::from_secs(1), handle.changed()).await;
+    assert!(quiet.is_err(), "a heartbeat was reported as a change");
+    assert_eq!(handle.propose(bootstrap_command()).await, Proposal::Applied(Applied::Done));
+    assert!(settle(Duration::from_millis(300)).await > 0);
 }

@@ -8,7 +8,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, VoteOf};
 use openraft::{EntryPayload, StorageError};
-use openraft_rt::{AsyncRuntime, WatchReceiver};
+use openraft_rt::WatchReceiver;
 use openraft_rt_tokio::TokioRuntime;
 use redb::{ReadableDatabase, TableDefinition};
 
@@ -115,76 +115,64 @@ async fn used_store() -> Vec<u8> {
     disk.0.synced()
 }
 
-#[test]
-fn the_store_passes_the_librarys_test_suite() {
-    TokioRuntime::run(async {
-        Suite::<C, MemoryStore, MemoryMachine, Builder, ()>::test_all(Builder).await.unwrap();
-    });
+#[tokio::test]
+async fn the_store_passes_the_librarys_test_suite() {
+    Suite::<C, MemoryStore, MemoryMachine, Builder, ()>::test_all(Builder).await.unwrap();
 }
 
-#[test]
-fn vote_and_log_survive_a_power_loss() {
-    TokioRuntime::run(async {
-        let disk = MemoryDisk::default();
-        let (mut store, _) = open(&disk).await;
-        save_vote(&mut store, vote(7, 2)).await.unwrap();
-        append(&mut store, vec![bootstrap_entry(0)]).await.unwrap();
-        let (mut store, _) = open(&after_power_loss(&disk)).await;
-        assert_eq!(read_vote(&mut store).await, Some(vote(7, 2)));
-        assert_eq!(last_log_id(&mut store).await, Some(log_id(0)));
-    });
+#[tokio::test]
+async fn vote_and_log_survive_a_power_loss() {
+    let disk = MemoryDisk::default();
+    let (mut store, _) = open(&disk).await;
+    save_vote(&mut store, vote(7, 2)).await.unwrap();
+    append(&mut store, vec![bootstrap_entry(0)]).await.unwrap();
+    let (mut store, _) = open(&after_power_loss(&disk)).await;
+    assert_eq!(read_vote(&mut store).await, Some(vote(7, 2)));
+    assert_eq!(last_log_id(&mut store).await, Some(log_id(0)));
 }
 
-#[test]
-fn an_applied_state_survives_a_power_loss() {
-    TokioRuntime::run(async {
-        let (store, stored) = open(&MemoryDisk::holding(used_store().await)).await;
-        let (mut machine, published) = StateMachine::new(store, stored, Arc::new(NoObserver));
-        assert_eq!(published.borrow_watched().cluster, "blue");
-        let (applied, _) = RaftStateMachine::<C>::applied_state(&mut machine).await.unwrap();
-        assert_eq!(applied, Some(log_id(1)));
-    });
+#[tokio::test]
+async fn an_applied_state_survives_a_power_loss() {
+    let (store, stored) = open(&MemoryDisk::holding(used_store().await)).await;
+    let (mut machine, published) = StateMachine::new(store, stored, Arc::new(NoObserver));
+    assert_eq!(published.borrow_watched().cluster, "blue");
+    let (applied, _) = RaftStateMachine::<C>::applied_state(&mut machine).await.unwrap();
+    assert_eq!(applied, Some(log_id(1)));
 }
 
-#[test]
-fn the_store_id_never_changes() {
-    TokioRuntime::run(async {
-        let disk = MemoryDisk::default();
-        let (store, _) = try_open(&disk, owner(11)).await.unwrap();
-        assert_eq!(store.store_id(), StoreId(11));
-        let (store, _) = try_open(&after_power_loss(&disk), owner(12)).await.unwrap();
-        assert_eq!(store.store_id(), StoreId(11));
-    });
+#[tokio::test]
+async fn the_store_id_never_changes() {
+    let disk = MemoryDisk::default();
+    let (store, _) = try_open(&disk, owner(11)).await.unwrap();
+    assert_eq!(store.store_id(), StoreId(11));
+    let (store, _) = try_open(&after_power_loss(&disk), owner(12)).await.unwrap();
+    assert_eq!(store.store_id(), StoreId(11));
 }
 
-#[test]
-fn the_store_of_another_cluster_or_member_is_refused_and_not_changed() {
-    TokioRuntime::run(async {
-        let bytes = used_store().await;
-        let disk = MemoryDisk::holding(bytes.clone());
-        let other = StoreOwner { cluster: "green".into(), ..owner(1) };
-        let refusal = try_open(&disk, other).await.unwrap_err();
-        assert!(matches!(refusal, OpenError::OtherCluster { .. }));
-        assert!(refusal.to_string().contains("\"blue\""), "{refusal}");
-        let other = StoreOwner { node: NodeId(2), ..owner(1) };
-        let refusal = try_open(&disk, other).await.unwrap_err();
-        assert!(matches!(refusal, OpenError::OtherNode { .. }));
-        assert!(disk.0.bytes() == bytes, "a refused file was written to");
-    });
+#[tokio::test]
+async fn the_store_of_another_cluster_or_member_is_refused_and_not_changed() {
+    let bytes = used_store().await;
+    let disk = MemoryDisk::holding(bytes.clone());
+    let other = StoreOwner { cluster: "green".into(), ..owner(1) };
+    let refusal = try_open(&disk, other).await.unwrap_err();
+    assert!(matches!(refusal, OpenError::OtherCluster { .. }));
+    assert!(refusal.to_string().contains("\"blue\""), "{refusal}");
+    let other = StoreOwner { node: NodeId(2), ..owner(1) };
+    let refusal = try_open(&disk, other).await.unwrap_err();
+    assert!(matches!(refusal, OpenError::OtherNode { .. }));
+    assert!(disk.0.bytes() == bytes, "a refused file was written to");
 }
 
-#[test]
-fn newer_formats_are_refused_and_not_changed() {
-    TokioRuntime::run(async {
-        for key in ["identity", "control"] {
-            let file = MemoryFile::holding(used_store().await);
-            rewrite(&file, key, "\"format\":1", "\"format\":9");
-            let bytes = file.bytes();
-            let refusal = try_open(&MemoryDisk(file.clone()), owner(1)).await.unwrap_err();
-            assert!(matches!(refusal, OpenError::Newer(_)), "{key}: {refusal}");
-            assert!(file.bytes() == bytes, "a refused file was written to");
-        }
-    });
+#[tokio::test]
+async fn newer_formats_are_refused_and_not_changed() {
+    for key in ["identity", "control"] {
+        let file = MemoryFile::holding(used_store().await);
+        rewrite(&file, key, "\"format\":1", "\"format\":9");
+        let bytes = file.bytes();
+        let refusal = try_open(&MemoryDisk(file.clone()), owner(1)).await.unwrap_err();
+        assert!(matches!(refusal, OpenError::Newer(_)), "{key}: {refusal}");
+        assert!(file.bytes() == bytes, "a refused file was written to");
+    }
 }
 
 fn rewrite(file: &MemoryFile, key: &str, old: &str, new: &str) {
@@ -200,79 +188,69 @@ fn rewrite(file: &MemoryFile, key: &str, old: &str, new: &str) {
     writing.commit().unwrap();
 }
 
-#[test]
-fn a_newer_snapshot_is_refused() {
-    TokioRuntime::run(async {
-        let (store, stored) = open(&MemoryDisk::default()).await;
-        let (mut machine, _) = StateMachine::new(store, stored, Arc::new(NoObserver));
-        let meta = SnapshotMetaOf::<C> {
-            last_log_id: Some(log_id(5)),
-            last_membership: Default::default(),
-        };
-        let data = br#"{"format":9,"state":{}}"#.to_vec();
-        let refusal = RaftStateMachine::<C>::install_snapshot(&mut machine, &meta, data).await;
-        assert!(refusal.unwrap_err().to_string().contains("format 9"));
-    });
+#[tokio::test]
+async fn a_newer_snapshot_is_refused() {
+    let (store, stored) = open(&MemoryDisk::default()).await;
+    let (mut machine, _) = StateMachine::new(store, stored, Arc::new(NoObserver));
+    let meta =
+        SnapshotMetaOf::<C> { last_log_id: Some(log_id(5)), last_membership: Default::default() };
+    let data = br#"{"format":9,"state":{}}"#.to_vec();
+    let refusal = RaftStateMachine::<C>::install_snapshot(&mut machine, &meta, data).await;
+    assert!(refusal.unwrap_err().to_string().contains("format 9"));
 }
 
-#[test]
-fn random_data_is_refused_and_not_changed() {
-    TokioRuntime::run(async {
-        let garbage: Vec<u8> = (0..100_000_u32).map(|i| (i * 7 + 13) as u8).collect();
-        let disk = MemoryDisk::holding(garbage.clone());
-        let refusal = try_open(&disk, owner(1)).await.unwrap_err();
-        assert!(refusal.to_string().starts_with("raft.redb is damaged ("), "{refusal}");
-        assert!(disk.0.bytes() == garbage, "a refused file was written to");
-    });
+#[tokio::test]
+async fn random_data_is_refused_and_not_changed() {
+    let garbage: Vec<u8> = (0..100_000_u32).map(|i| (i * 7 + 13) as u8).collect();
+    let disk = MemoryDisk::holding(garbage.clone());
+    let refusal = try_open(&disk, owner(1)).await.unwrap_err();
+    assert!(refusal.to_string().starts_with("raft.redb is damaged ("), "{refusal}");
+    assert!(disk.0.bytes() == garbage, "a refused file was written to");
 }
 
-#[test]
-fn a_damaged_file_causes_no_panic_and_is_not_changed() {
-    TokioRuntime::run(async {
-        let sound = used_store().await;
-        let mut damaged = Vec::new();
-        for step in 1..120 {
-            // Denser at the beginning of the file, where the data is.
-            let mut flipped = sound.clone();
-            flipped[(step * step * 7) % sound.len()] ^= 0x5a;
-            damaged.push(flipped);
-            damaged.push(sound[..sound.len() * step / 120].to_vec());
+#[tokio::test]
+async fn a_damaged_file_causes_no_panic_and_is_not_changed() {
+    let sound = used_store().await;
+    let mut damaged = Vec::new();
+    for step in 1..120 {
+        // Denser at the beginning of the file, where the data is.
+        let mut flipped = sound.clone();
+        flipped[(step * step * 7) % sound.len()] ^= 0x5a;
+        damaged.push(flipped);
+        damaged.push(sound[..sound.len() * step / 120].to_vec());
+    }
+    let mut refused = 0;
+    for bytes in damaged {
+        let disk = MemoryDisk::holding(bytes.clone());
+        match try_open(&disk, owner(1)).await {
+            Ok(_) => {}
+            Err(OpenError::Damaged(_)) => {
+                refused += 1;
+                assert!(disk.0.bytes() == bytes, "a damaged file was written to");
+            }
+            Err(other) => panic!("unexpected refusal: {other}"),
         }
-        let mut refused = 0;
-        for bytes in damaged {
-            let disk = MemoryDisk::holding(bytes.clone());
-            match try_open(&disk, owner(1)).await {
-                Ok(_) => {}
-                Err(OpenError::Damaged(_)) => {
-                    refused += 1;
-                    assert!(disk.0.bytes() == bytes, "a damaged file was written to");
-                }
-                Err(other) => panic!("unexpected refusal: {other}"),
+    }
+    assert!(refused > 100, "only {refused} damaged files were refused");
+}
+
+#[tokio::test]
+async fn a_power_loss_while_the_store_is_created_leaves_a_usable_disk() {
+    let disk = MemoryDisk::default();
+    drop(open(&disk).await);
+    let mut bytes = Vec::new();
+    for change in disk.0.changes() {
+        if let Change::Write(offset, data) = &change {
+            for cut in [1, 4, 9, 64, data.len() / 2] {
+                let part = data[..cut.min(data.len())].to_vec();
+                let mut torn = bytes.clone();
+                Change::Write(*offset, part).apply(&mut torn);
+                open(&MemoryDisk::holding(torn)).await;
             }
         }
-        assert!(refused > 100, "only {refused} damaged files were refused");
-    });
-}
-
-#[test]
-fn a_power_loss_while_the_store_is_created_leaves_a_usable_disk() {
-    TokioRuntime::run(async {
-        let disk = MemoryDisk::default();
-        drop(open(&disk).await);
-        let mut bytes = Vec::new();
-        for change in disk.0.changes() {
-            if let Change::Write(offset, data) = &change {
-                for cut in [1, 4, 9, 64, data.len() / 2] {
-                    let part = data[..cut.min(data.len())].to_vec();
-                    let mut torn = bytes.clone();
-                    Change::Write(*offset, part).apply(&mut torn);
-                    open(&MemoryDisk::holding(torn)).await;
-                }
-            }
-            change.apply(&mut bytes);
-            open(&MemoryDisk::holding(bytes.clone())).await;
-        }
-    });
+        change.apply(&mut bytes);
+        open(&MemoryDisk::holding(bytes.clone())).await;
+    }
 }
 
 /// A possible content of the file after a power loss that follows the first `upto` changes:
@@ -302,44 +280,36 @@ fn disk_after_power_loss(
     bytes
 }
 
-#[test]
-fn a_power_loss_at_any_moment_loses_nothing_that_was_acknowledged() {
-    TokioRuntime::run(async {
-        let disk = MemoryDisk::default();
-        let (mut store, _) = open(&disk).await;
-        let mut acknowledged = vec![(disk.0.changes().len(), 0)];
-        for term in 1..=60 {
-            save_vote(&mut store, vote(term, 1)).await.unwrap();
-            append(&mut store, vec![bootstrap_entry(term)]).await.unwrap();
-            acknowledged.push((disk.0.changes().len(), term));
-        }
-        let changes = disk.0.changes();
-        let mut state = 1_usize;
-        let mut draw = |below: usize| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (state >> 33) % below.max(1)
-        };
-        for _ in 0..400 {
-            let upto = acknowledged[0].0 + draw(changes.len() - acknowledged[0].0 + 1);
-            let left = MemoryDisk::holding(disk_after_power_loss(&changes, upto, &mut draw));
-            let (mut store, _) = open(&left).await;
-            let known = acknowledged.iter().rfind(|(at, _)| *at <= upto).unwrap().1;
-            let kept = read_vote(&mut store).await.map_or(0, |vote| vote.leader_id.term);
-            let last = last_log_id(&mut store).await.map_or(0, |id| id.index);
-            assert!(
-                kept == known || kept == known + 1,
-                "vote {kept}, but {known} was acknowledged"
-            );
-            assert!(
-                last == known || last == known + 1,
-                "entry {last}, but {known} was acknowledged"
-            );
-        }
-    });
+#[tokio::test]
+async fn a_power_loss_at_any_moment_loses_nothing_that_was_acknowledged() {
+    let disk = MemoryDisk::default();
+    let (mut store, _) = open(&disk).await;
+    let mut acknowledged = vec![(disk.0.changes().len(), 0)];
+    for term in 1..=60 {
+        save_vote(&mut store, vote(term, 1)).await.unwrap();
+        append(&mut store, vec![bootstrap_entry(term)]).await.unwrap();
+        acknowledged.push((disk.0.changes().len(), term));
+    }
+    let changes = disk.0.changes();
+    let mut state = 1_usize;
+    let mut draw = |below: usize| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (state >> 33) % below.max(1)
+    };
+    for _ in 0..400 {
+        let upto = acknowledged[0].0 + draw(changes.len() - acknowledged[0].0 + 1);
+        let left = MemoryDisk::holding(disk_after_power_loss(&changes, upto, &mut draw));
+        let (mut store, _) = open(&left).await;
+        let known = acknowledged.iter().rfind(|(at, _)| *at <= upto).unwrap().1;
+        let kept = read_vote(&mut store).await.map_or(0, |vote| vote.leader_id.term);
+        let last = last_log_id(&mut store).await.map_or(0, |id| id.index);
+        assert!(kept == known || kept == known + 1, "vote {kept}, but {known} was acknowledged");
+        assert!(last == known || last == known + 1, "entry {last}, but {known} was acknowledged");
+    }
 }
 
-#[test]
-fn the_same_operations_write_the_same_bytes_in_the_same_order() {
+#[tokio::test]
+async fn the_same_operations_write_the_same_bytes_in_the_same_order() {
     async fn work() -> Vec<Change> {
         let disk = MemoryDisk::default();
         for round in 0..4 {
@@ -354,58 +324,50 @@ fn the_same_operations_write_the_same_bytes_in_the_same_order() {
         }
         disk.0.changes()
     }
-    TokioRuntime::run(async {
-        let first = work().await;
-        assert!(first == work().await, "the store is not deterministic");
-    });
+    let first = work().await;
+    assert!(first == work().await, "the store is not deterministic");
 }
 
-#[test]
-fn closing_the_store_writes_nothing() {
-    TokioRuntime::run(async {
-        let disk = MemoryDisk::default();
-        let opened = open(&disk).await;
-        let bytes = disk.0.bytes();
-        drop(opened);
-        assert!(disk.0.bytes() == bytes, "closing the store wrote to its file");
-    });
+#[tokio::test]
+async fn closing_the_store_writes_nothing() {
+    let disk = MemoryDisk::default();
+    let opened = open(&disk).await;
+    let bytes = disk.0.bytes();
+    drop(opened);
+    assert!(disk.0.bytes() == bytes, "closing the store wrote to its file");
 }
 
-#[test]
-fn a_failing_disk_causes_errors_and_no_panic() {
-    TokioRuntime::run(async {
-        let disk = MemoryDisk::default();
-        let (mut store, _) = open(&disk).await;
-        save_vote(&mut store, vote(1, 1)).await.unwrap();
-        disk.0.fail_writes();
-        save_vote(&mut store, vote(2, 1)).await.unwrap_err();
-        append(&mut store, vec![bootstrap_entry(0)]).await.unwrap_err();
-        // The copy in memory has not changed either.
-        assert_eq!(read_vote(&mut store).await, Some(vote(1, 1)));
-    });
+#[tokio::test]
+async fn a_failing_disk_causes_errors_and_no_panic() {
+    let disk = MemoryDisk::default();
+    let (mut store, _) = open(&disk).await;
+    save_vote(&mut store, vote(1, 1)).await.unwrap();
+    disk.0.fail_writes();
+    save_vote(&mut store, vote(2, 1)).await.unwrap_err();
+    append(&mut store, vec![bootstrap_entry(0)]).await.unwrap_err();
+    // The copy in memory has not changed either.
+    assert_eq!(read_vote(&mut store).await, Some(vote(1, 1)));
 }
 
-#[test]
-fn each_mutant_of_the_store_loses_the_data_that_its_rule_protects() {
-    TokioRuntime::run(async {
-        let disk = MemoryDisk::default();
-        let (mut store, _) = open_mutant(&disk, Mutant::ForgetVote).await;
-        save_vote(&mut store, vote(3, 1)).await.unwrap();
-        let (mut store, _) = open(&after_power_loss(&disk)).await;
-        assert_eq!(read_vote(&mut store).await, None);
+#[tokio::test]
+async fn each_mutant_of_the_store_loses_the_data_that_its_rule_protects() {
+    let disk = MemoryDisk::default();
+    let (mut store, _) = open_mutant(&disk, Mutant::ForgetVote).await;
+    save_vote(&mut store, vote(3, 1)).await.unwrap();
+    let (mut store, _) = open(&after_power_loss(&disk)).await;
+    assert_eq!(read_vote(&mut store).await, None);
 
-        let disk = MemoryDisk::default();
-        let (mut store, _) = open_mutant(&disk, Mutant::AckLogBeforeSync).await;
-        append(&mut store, vec![bootstrap_entry(0)]).await.unwrap();
-        let (mut store, _) = open(&after_power_loss(&disk)).await;
-        assert_eq!(last_log_id(&mut store).await, None);
+    let disk = MemoryDisk::default();
+    let (mut store, _) = open_mutant(&disk, Mutant::AckLogBeforeSync).await;
+    append(&mut store, vec![bootstrap_entry(0)]).await.unwrap();
+    let (mut store, _) = open(&after_power_loss(&disk)).await;
+    assert_eq!(last_log_id(&mut store).await, None);
 
-        let disk = MemoryDisk::default();
-        let (store, stored) = open_mutant(&disk, Mutant::ForgetAppliedState).await;
-        let (mut machine, published) = StateMachine::new(store, stored, Arc::new(NoObserver));
-        apply(&mut machine, vec![bootstrap_entry(0)]).await.unwrap();
-        assert_eq!(published.borrow_watched().cluster, "blue");
-        let (store, stored) = open(&after_power_loss(&disk)).await;
-        assert_eq!(control(store, stored).cluster, "");
-    });
+    let disk = MemoryDisk::default();
+    let (store, stored) = open_mutant(&disk, Mutant::ForgetAppliedState).await;
+    let (mut machine, published) = StateMachine::new(store, stored, Arc::new(NoObserver));
+    apply(&mut machine, vec![bootstrap_entry(0)]).await.unwrap();
+    assert_eq!(published.borrow_watched().cluster, "blue");
+    let (store, stored) = open(&after_power_loss(&disk)).await;
+    assert_eq!(control(store, stored).cluster, "");
 }

@@ -1,7 +1,7 @@
 //! A recovery: the remaining members go on after an operator has declared a majority lost.
 //!
 //! Raft cannot decide that, because it has no majority. So one member computes the first control
-//! state of a new Raft group here, and the others fetch it (`runtime::lost_majority`). Every member
+//! state of a new Raft group here, and the others fetch it (`runtime::recover`). Every member
 //! gets a new store ID, so the old group and the new one cannot talk to each other (I8).
 
 use std::collections::{BTreeMap, BTreeSet};
