@@ -1,9 +1,9 @@
 //! I8: a Raft store may be older than it was, because its host was restored from a snapshot. The
 //! member has then forgotten votes and entries that the others rely on, and cannot tell by itself.
 //!
-//! So after a start it first asks the other voters how far they are ([`RaftProgress`]). Whatever it has
-//! voted for or acknowledged, another voter has, too. It gives no vote in their newest term, and
-//! helps to elect no leader that lacks their entries. `questions::standing` does the asking.
+//! So after a start it first asks the other voters how far they are ([`RaftProgress`]). Whatever it
+//! has voted for or acknowledged, another voter has, too. It gives no vote in their newest term,
+//! and helps to elect no leader that lacks their entries. `questions::standing` does the asking.
 
 use std::time::Duration;
 
