@@ -6,24 +6,13 @@ use pg_replica_protocol::control::{Mode, Writes};
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::Moment;
 use pg_replica_protocol::postgres::{Observation, Process, Side};
+use strum::VariantArray;
 
 use super::health;
 use super::patroni::{self, PATRONI_VERSION, dcs_last_seen, own_lag};
 use super::reports::ClusterReports;
 use super::status::{forecast, is_synchronous, lease_left};
 use crate::api::board::{Counters, Snapshot};
-
-const ROLES: [Role; 9] = [
-    Role::Idle,
-    Role::Witness,
-    Role::Standby,
-    Role::Detached,
-    Role::Rejoining,
-    Role::Preparing,
-    Role::Primary,
-    Role::Fencing,
-    Role::Removed,
-];
 
 /// The inputs of the page.
 pub(super) struct MetricsPage<'a> {
@@ -199,7 +188,7 @@ impl MetricsPage<'_> {
         let snapshot = self.snapshot;
         let control = &snapshot.control;
         out.header("pg_replica_role", "gauge", "1 for the current role of this node, else 0.");
-        for role in ROLES {
+        for &role in Role::VARIANTS {
             let current = u8::from(role == snapshot.role);
             out.sample("pg_replica_role", &[("role", &role.to_string())], current);
         }
@@ -283,7 +272,7 @@ impl MetricsPage<'_> {
         let counters = self.counters;
         let name = "pg_replica_role_changes_total";
         out.header(name, "counter", "Role changes of this node, by the new role.");
-        for role in ROLES {
+        for &role in Role::VARIANTS {
             let count = counters.role_changes.get(&role).copied().unwrap_or_default();
             out.sample(name, &[("role", &role.to_string())], count);
         }
@@ -312,18 +301,13 @@ impl MetricsPage<'_> {
 
     fn operation_counters(&self, out: &mut MetricsWriter) {
         let counters = self.counters;
-        let seen = self.observed();
+        let details = self.observed().map(|seen| seen.details.clone()).unwrap_or_default();
         let help =
             "Commits whose clients cancelled the wait for a standby. A failover can lose them.";
-        let cancelled = seen.map_or(0, |seen| seen.details.cancelled_waits);
-        out.counter("pg_replica_cancelled_waits_total", help, cancelled);
+        out.counter("pg_replica_cancelled_waits_total", help, details.cancelled_waits);
         let help = "The size of the data directories and WAL that were moved aside.";
-        out.gauge(
-            "pg_replica_moved_aside_bytes",
-            help,
-            seen.map_or(0, |seen| seen.details.moved_aside_bytes),
-        );
-        let archive = seen.and_then(|seen| seen.details.archive.as_ref());
+        out.gauge("pg_replica_moved_aside_bytes", help, details.moved_aside_bytes);
+        let archive = details.archive.as_ref();
         let help = "How many WAL files the primary has yet to archive.";
         let waiting = archive.map(|archive| archive.waiting_files);
         out.optional("pg_replica_archive_waiting_files", help, waiting);
