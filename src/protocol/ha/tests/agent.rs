@@ -369,17 +369,7 @@ fn a_crashed_primary_steps_down_and_restarts_as_a_standby() {
 }
 
 pub(super) fn elect_second(control: &mut crate::control::ControlState) {
-    let reports = [(NodeId(2), Some(position(1, 100)))].into();
-    let elect = Command::Elect {
-        after: Epoch(1),
-        primary: NodeId(2),
-        sync: sync_standbys(control, 2, &[1, 3]),
-        sync_version: control.sync.version,
-        reports,
-        proof: crate::control::FencingProof::LeaseExpired,
-        not_gathered: [].into(),
-    };
-    do_it(control, &elect);
+    elect(control, 2, &[(2, 100)]);
 }
 
 #[test]
@@ -589,7 +579,7 @@ fn a_standby_that_may_still_be_promoted_does_not_report_itself_detached() {
 fn adopting() -> ControlState {
     let mut control = bootstrapped(3, Mode::Async);
     control.system_id = Some(SYSTEM);
-    elect_first(&mut control, 2, &[]);
+    elect(&mut control, 2, &[]);
     control
 }
 

@@ -179,16 +179,7 @@ fn a_member_counts_as_alive_until_several_heartbeats_are_lost() {
 #[test]
 fn a_first_primary_that_creates_no_database_is_replaced() {
     let mut control = bootstrapped(3, Mode::Async);
-    let elect = Command::Elect {
-        after: Epoch(0),
-        primary: NodeId(1),
-        sync: sync_standbys(&control, 1, &[2, 3]),
-        sync_version: 0,
-        reports: std::collections::BTreeMap::new(),
-        proof: crate::control::FencingProof::LeaseExpired,
-        not_gathered: [].into(),
-    };
-    do_it(&mut control, &elect);
+    elect(&mut control, 1, &[]);
     let mut coordinator = leading(&control);
     let empty = |node: u64| Report {
         system_id: None,

@@ -21,7 +21,10 @@ struct Given {
 
 impl Given {
     fn after_a_failure(nodes: u64, mode: Mode, reports: Vec<Report>) -> Self {
-        let control = epoch_ended(nodes, mode);
+        Self::new(epoch_ended(nodes, mode), reports)
+    }
+
+    fn new(control: ControlState, reports: Vec<Report>) -> Self {
         Self {
             control,
             reports,
@@ -152,23 +155,7 @@ fn quorum_sync_needs_reports_for_every_set_of_synchronous_standbys() {
 /// Node 2 was elected after node 1, and the change of synchronous standbys is still pending.
 #[test]
 fn wal_of_a_later_epoch_includes_all_commits_of_earlier_ones() {
-    let mut given = Given::after_a_failure(3, Mode::QuorumSync, vec![]);
-    let elect = Command::Elect {
-        after: Epoch(1),
-        primary: NodeId(2),
-        sync: sync_standbys(&given.control, 2, &[1, 3]),
-        sync_version: given.control.sync.version,
-        reports: [2, 3].map(|node| (NodeId(node), Some(position(1, 1_000)))).into(),
-        proof: FencingProof::LeaseExpired,
-        not_gathered: [].into(),
-    };
-    do_it(&mut given.control, &elect);
-    let history = vec![origin(1, 1, 0), origin(2, 2, 1_000)];
-    do_it(&mut given.control, &Command::Promoted { epoch: Epoch(2), system_id: SYSTEM, history });
-    do_it(
-        &mut given.control,
-        &Command::EndEpoch { epoch: Epoch(2), why: EndReason::Silent, down_ms: 0 },
-    );
+    let mut given = after_two_epochs(Mode::QuorumSync);
     let position = |origin_epoch, flush_lsn| Some(position(origin_epoch, flush_lsn));
     let begun = after_epoch_2(Report { position: position(2, 1_100), ..detached(2, 1_100) });
     given.reports = vec![begun];
@@ -222,43 +209,19 @@ fn too_much_loss_is_refused_with_numbers() {
 #[test]
 fn the_wal_of_an_elected_member_counts_even_if_it_was_never_promoted() {
     let mut given = Given::after_a_failure(3, Mode::Async, vec![]);
-    let elect = Command::Elect {
-        after: Epoch(1),
-        primary: NodeId(1),
-        sync: sync_standbys(&given.control, 2, &[2, 3]),
-        sync_version: given.control.sync.version,
-        reports: [(NodeId(1), Some(position(1, 100 + (2 << 20))))].into(),
-        proof: FencingProof::LeaseExpired,
-        not_gathered: [].into(),
-    };
-    do_it(&mut given.control, &elect);
-    do_it(
-        &mut given.control,
-        &Command::EndEpoch { epoch: Epoch(2), why: EndReason::Silent, down_ms: 0 },
-    );
+    elect(&mut given.control, 1, &[(1, 100 + (2 << 20))]);
+    end_epoch(&mut given.control);
     given.reports = vec![after_epoch_2(detached(2, 100))];
     assert_eq!(behind(&given), 2 << 20);
 }
 
 /// Node 1 was primary of epoch 1, and node 2 of epoch 2 from LSN 1000 on. Epoch 2 has ended.
-fn after_two_epochs() -> Given {
-    let mut given = Given::after_a_failure(3, Mode::Async, vec![]);
-    let elect = Command::Elect {
-        after: Epoch(1),
-        primary: NodeId(2),
-        sync: sync_standbys(&given.control, 2, &[1, 3]),
-        sync_version: given.control.sync.version,
-        reports: [(NodeId(2), Some(position(1, 1_000)))].into(),
-        proof: FencingProof::LeaseExpired,
-        not_gathered: [].into(),
-    };
-    do_it(&mut given.control, &elect);
+fn after_two_epochs(mode: Mode) -> Given {
+    let mut given = Given::after_a_failure(3, mode, vec![]);
+    elect(&mut given.control, 2, &[(2, 1_000), (3, 1_000)]);
     let history = vec![origin(1, 1, 0), origin(2, 2, 1_000)];
     do_it(&mut given.control, &Command::Promoted { epoch: Epoch(2), system_id: SYSTEM, history });
-    do_it(
-        &mut given.control,
-        &Command::EndEpoch { epoch: Epoch(2), why: EndReason::Silent, down_ms: 0 },
-    );
+    end_epoch(&mut given.control);
     given
 }
 
@@ -276,7 +239,7 @@ fn behind(given: &Given) -> u64 {
 /// I4: WAL that the successor never had does not make up for WAL that the successor wrote.
 #[test]
 fn lag_is_measured_on_common_history() {
-    let mut given = after_two_epochs();
+    let mut given = after_two_epochs(Mode::Async);
     given.reports = vec![after_epoch_2(detached(1, 20 << 20))];
     given.primary_position = Some(position(2, 1_000 + (3 << 20)));
     assert_eq!(behind(&given), 3 << 20);
@@ -291,7 +254,7 @@ fn lag_is_measured_on_common_history() {
 /// What the first primary had beyond LSN 1000 was given up when its successor was elected.
 #[test]
 fn a_loss_that_was_accepted_once_is_not_counted_again() {
-    let mut given = after_two_epochs();
+    let mut given = after_two_epochs(Mode::Async);
     given.primary_position = Some(position(1, 1_000 + (9 << 20)));
     given.reports = vec![after_epoch_2(detached(3, 1_000))];
     assert_eq!(given.elected().0, NodeId(3));
@@ -300,7 +263,7 @@ fn a_loss_that_was_accepted_once_is_not_counted_again() {
 /// Its WAL before that is common history.
 #[test]
 fn an_unrecorded_timeline_counts_up_to_its_start() {
-    let mut given = after_two_epochs();
+    let mut given = after_two_epochs(Mode::Async);
     given.control.elected.epoch = Epoch(4);
     given.control.timeline_history.push(origin(3, 4, 5_000));
     given.primary_position = Some(position(4, 5_000 + (3 << 20)));
@@ -388,15 +351,7 @@ fn the_first_primary_needs_every_member_to_be_empty() {
         report.origin = None;
         report
     };
-    let mut given = Given {
-        control: bootstrapped(3, Mode::Async),
-        reports: vec![empty(1), empty(2)],
-        now_ms: 0,
-        lease_clear_ms: 0,
-        primary_position: None,
-        failed: BTreeMap::new(),
-        user_slots: BTreeSet::new(),
-    };
+    let mut given = Given::new(bootstrapped(3, Mode::Async), vec![empty(1), empty(2)]);
     assert_eq!(given.decide(), Err(Obstacle::BootstrapAwaits([NodeId(3)].into())));
     given.reports.push(empty(3));
     assert_eq!(given.elected().0, NodeId(1));
@@ -429,15 +384,7 @@ fn only_the_member_with_the_adopted_database_becomes_first_primary() {
     let mut control = bootstrapped(3, Mode::Async);
     control.system_id = Some(SystemId(7));
     control.members.get_mut(&NodeId(3)).expect("a member").priority = 200;
-    let mut given = Given {
-        control,
-        reports: vec![report(1, None), report(2, Some(7))],
-        now_ms: 0,
-        lease_clear_ms: 0,
-        primary_position: None,
-        failed: BTreeMap::new(),
-        user_slots: BTreeSet::new(),
-    };
+    let mut given = Given::new(control, vec![report(1, None), report(2, Some(7))]);
     assert_eq!(given.decide(), Err(Obstacle::BootstrapAwaits([NodeId(3)].into())));
     given.reports.push(report(3, None));
     assert_eq!(given.elected().0, NodeId(2));

@@ -1,6 +1,6 @@
 //! Control states, observations and reports for the tests.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -85,25 +85,33 @@ pub(super) fn sync_standbys(control: &ControlState, epoch: u64, standbys: &[u64]
     SyncStandbys { epoch: Epoch(epoch), confirmations, standbys }
 }
 
-/// The first election of a new cluster.
-pub(super) fn elect_first(control: &mut ControlState, primary: u64, standbys: &[u64]) {
-    let elect = Command::Elect {
-        after: Epoch(0),
-        primary: NodeId(primary),
-        sync: sync_standbys(control, 1, standbys),
+/// Elects `node` after these members have reported where their WAL of epoch 1 ends. All others
+/// become its synchronous standbys.
+pub(super) fn elect(control: &mut ControlState, node: u64, reports: &[(u64, u64)]) {
+    let after = control.elected.epoch;
+    let others: Vec<u64> = control.members.keys().map(|it| it.0).filter(|it| *it != node).collect();
+    let command = Command::Elect {
+        after,
+        primary: NodeId(node),
+        sync: sync_standbys(control, after.0 + 1, &others),
         sync_version: control.sync.version,
-        reports: BTreeMap::new(),
+        reports: reports.iter().map(|(it, end)| (NodeId(*it), Some(position(1, *end)))).collect(),
         proof: FencingProof::LeaseExpired,
         not_gathered: [].into(),
     };
-    do_it(control, &elect);
+    do_it(control, &command);
+}
+
+/// Ends the current epoch, because its primary is silent.
+pub(super) fn end_epoch(control: &mut ControlState) {
+    let epoch = control.elected.epoch;
+    do_it(control, &Command::EndEpoch { epoch, why: EndReason::Silent, down_ms: 0 });
 }
 
 /// Node 1 is primary of epoch 1; the others are its standbys.
 pub(super) fn with_primary(nodes: u64, mode: Mode) -> ControlState {
     let mut control = bootstrapped(nodes, mode);
-    let standbys: Vec<u64> = (2..=nodes).collect();
-    elect_first(&mut control, 1, &standbys);
+    elect(&mut control, 1, &[]);
     let origin_epoch =
         Command::Promoted { epoch: Epoch(1), system_id: SYSTEM, history: vec![origin(1, 1, 0)] };
     do_it(&mut control, &origin_epoch);
@@ -113,7 +121,7 @@ pub(super) fn with_primary(nodes: u64, mode: Mode) -> ControlState {
 /// The same, after epoch 1 has ended.
 pub(super) fn epoch_ended(nodes: u64, mode: Mode) -> ControlState {
     let mut control = with_primary(nodes, mode);
-    do_it(&mut control, &Command::EndEpoch { epoch: Epoch(1), why: EndReason::Silent, down_ms: 0 });
+    end_epoch(&mut control);
     control
 }
 

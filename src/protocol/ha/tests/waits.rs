@@ -181,7 +181,7 @@ fn a_start_that_keeps_failing_names_the_cause_and_the_command() {
 #[test]
 fn the_first_primary_is_not_given_up_while_initdb_runs() {
     let mut control = bootstrapped(3, Mode::Async);
-    elect_first(&mut control, 1, &[]);
+    elect(&mut control, 1, &[]);
     let decide = |problem: Option<&str>| {
         let mut coordinator = leading(&control);
         let activity = Some(Activity { what: "initdb".into(), for_ms: 90_000, progress: None });
