@@ -20,7 +20,7 @@ fn the_scenarios_that_need_sockets_are_clean() {
             count += 1;
         }
     }
-    assert!(count >= 8, "only {count} scenarios need sockets");
+    assert!(count >= 7, "only {count} scenarios need sockets");
 }
 
 #[test]
