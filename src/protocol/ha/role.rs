@@ -1,10 +1,10 @@
 //! The roles of a member, as far as its PostgreSQL is concerned, and which changes between them are
 //! legal.
 
+use strum::{Display, VariantArray};
+
 /// The role of a member.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::VariantArray,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Display, VariantArray)]
 #[strum(serialize_all = "lowercase")]
 pub enum Role {
     /// It is not a member yet, or the cluster has had no primary yet.
