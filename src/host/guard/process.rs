@@ -232,7 +232,7 @@ impl GuardProcess {
                 GuardReply::Done
             }
             GuardRequest::Disarm(epoch) => {
-                // A node that has just started cannot see such a server, and takes it for ended.
+                // A restarted node cannot find a server whose data directory was moved away.
                 if let Some(server) = self.server.take_if(|it| it.has_left(&self.plan.data)) {
                     server.kill();
                 }

@@ -70,8 +70,8 @@ impl Agent {
     /// stopped.
     ///
     /// The control state names the cluster's database once a primary was promoted, or since the
-    /// cluster was created from an existing database. A database that the cluster has created is
-    /// its own in any case. If a failed first start left it behind, it may be replaced.
+    /// cluster was created from an existing database. A database from this cluster's `initdb`
+    /// always belongs to the cluster. If a failed first start left it behind, it may be replaced.
     pub(crate) fn is_of_other_cluster(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.last() else { return false };
         let control = &cx.control;

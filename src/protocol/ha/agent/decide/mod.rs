@@ -1,8 +1,18 @@
-//! What a member does next, and why: [`Agent::review`] is the whole answer.
+//! What a member does next with its PostgreSQL, and why: see [`Agent::review`].
 //!
-//! PostgreSQL is killed in two cases only: [`fencing`] finds that it may no longer write, or a row
-//! of the table in [`remedies`] says so. [`stop`] orders every stop, and logs its reason. (Outside
-//! the node, the guard kills PostgreSQL if the lease ends and the node has not fenced it.)
+//! # When is PostgreSQL killed?
+//!
+//! The agent has two reasons. [`stop`] orders the kill, and logs which one it was.
+//!
+//! * [`fencing`] finds that the server may no longer accept writes.
+//! * A row of the table in [`remedies`] says so, because the server hangs or makes no progress.
+//!
+//! Three other parts kill it without an order of the agent:
+//!
+//! * The guard, if the lease ends and the node has not fenced the server (`src/host/guard`).
+//! * A single operation that cannot finish otherwise, such as a start that is stuck
+//!   (`src/host/postgres`; search for `kill`).
+//! * A node that is shutting down, if the server's shutdown stalls (`src/cli/service/shutdown.rs`).
 
 pub(super) mod fencing;
 mod primary;
@@ -24,10 +34,10 @@ impl Agent {
     pub(crate) fn review(&mut self, cx: &mut Context) {
         self.note_waits(cx);
         if let Some(why) = self.must_fence(cx) {
-            // I5: it may no longer accept writes, whatever else is in progress.
+            // I5, self-fencing: it may no longer accept writes, whatever else is in progress.
             self.kill(StopReason::Fenced(why), cx);
         } else if let Some(due) = self.due_remedy(cx) {
-            // I9: it does not get on, and waiting has not helped.
+            // I9, liveness: PostgreSQL has had a problem for longer than its limit.
             self.apply(due, cx);
         } else if let Some(step) = self.reconcile(cx) {
             // One step towards the primary or standby that the control state demands.

@@ -17,7 +17,7 @@ use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
 use crate::ha::context::Context;
 use crate::ha::event::OperatorRequest;
 
-/// The limit of a symptom that no waiting ends.
+/// The limit of a symptom that does not go away by itself.
 const AT_ONCE: Duration = Duration::ZERO;
 /// How long PostgreSQL may fail to answer: longer than a moment of high load, and short enough for
 /// a failover within seconds.
@@ -67,7 +67,7 @@ impl Agent {
     fn table(&self, is_idle: bool, cx: &Context) -> [RemedyRow; 30] {
         use {Process::{Starting, Stopping}, Remedy::*, Stance::*, StopMode::*, Symptom::*};
         let (waits, secs, millis) = (&self.waits, Duration::from_secs, Duration::from_millis);
-        let doubled = |first| secs(first) * (1 << waits.restarts.min(DOUBLINGS_MAX));
+        let doubling_s = |first| secs(first) * (1 << waits.restarts.min(DOUBLINGS_MAX));
         let (stop, restart) = (millis(cx.timing().stop_ms), cx.control.restart_limit());
         let unresponsive = millis(cx.timing().unresponsive_ms);
         let of_operation = self.operation_limit(cx);
@@ -77,7 +77,7 @@ impl Agent {
         let starts_primary = matches!(operation, Some(Operation::Start(StartMode::Primary { .. })));
         let may_run = operation.is_none() && !down;
         let blocks_failover = !promoted && self.retry.failures > 0;
-        // A purge comes first: it only begins, and the next base backup may need the space.
+        // A requested purge goes first, because the next base backup may need the space.
         let has_turn = free && !self.is_requested(OperatorRequest::Purge);
         let may_stop = has_turn && !self.postgres.is_stopped;
         let reinit = self.is_reinitialise_due(cx);
@@ -101,7 +101,7 @@ impl Agent {
             (PrimaryDown,     starts_primary,           restart,          Kill),
             // I5: a primary that cannot be observed may write, or may be dead.
             (Unobservable,    elected && may_run,       ANSWER_LIMIT,     Kill),
-            // A primary waits twice as long, because a failover is better.
+            // A primary gets twice the time, so that a failover can come before the kill.
             (NoLogin,         blocks_failover,          AT_ONCE,          Kill),
             (NoLogin,         elected,                  unresponsive * 2, Kill),
             (NoLogin,         !elected,                 unresponsive,     Kill),
@@ -111,18 +111,18 @@ impl Agent {
             // start. A standby that may still confirm commits gets more time.
             (Unobservable,    reinit_waits,             ANSWER_LIMIT,     Kill),
             (Unobservable,    restart_waits,            ANSWER_LIMIT,     Restart(Immediate)),
-            (Unobservable,    confirms_nothing,         doubled(3),       Restart(Immediate)),
-            (Unobservable,    may_restart,              doubled(45),      Restart(Immediate)),
-            // No operation is in progress whose limit would end these.
+            (Unobservable,    confirms_nothing,         doubling_s(3),    Restart(Immediate)),
+            (Unobservable,    may_restart,              doubling_s(45),   Restart(Immediate)),
+            // Without an operation in progress, the first row does not cover these.
             (Hung,            managed,                  ANSWER_LIMIT,     Kill),
             (StuckShutdown,   managed,                  stop,             Kill),
             (PrimaryDown,     managed && in_transition, restart,          Kill),
             (OldUpstream,     managed && !elected,      AT_ONCE,          Kill),
-            // The first limit is longer than a restart of the primary. While connecting again
-            // fails, the member is not idle, so no restart ends the queries of its clients.
+            // The first limit is longer than a restart of the primary. A standby that cannot reach
+            // the primary is not idle, so it is not restarted, and keeps serving its clients.
             (NoStream,        is_idle && !reconnected,  secs(15),         Reconnect),
-            (NoStream,        is_idle && may_copy,      doubled(45),      BaseBackup),
-            (NoStream,        is_idle,                  doubled(45),      Restart(Fast)),
+            (NoStream,        is_idle && may_copy,      doubling_s(45),   BaseBackup),
+            (NoStream,        is_idle,                  doubling_s(45),   Restart(Fast)),
             // A primary that is down keeps its lease, to restart or step down at once. But a
             // stalled disk can block the start, the stop, or this member's part in Raft.
             (Unobservable,    true,             ANSWER_LIMIT,      Meanwhile(GiveUpLease)),

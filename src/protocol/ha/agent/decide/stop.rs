@@ -1,4 +1,4 @@
-//! The one place that orders PostgreSQL stopped. Every stop has a reason, and the log names it.
+//! The one place where the agent stops PostgreSQL. Every stop has a reason, and the log names it.
 
 use std::fmt;
 use std::time::Duration;

@@ -8,9 +8,10 @@
 //!    position final (`Alive::detached`).
 //! 3. It is left out if it would probably fail as primary, and the others can do without its WAL
 //!    (`Election::is_unfit`).
-//! 4. It is no candidate without a database, or with the tag `no_failover` or `no_vote`. And of the
-//!    candidates, only the one with the highest `Rank` is considered: the most WAL first (`rank`).
-//! 5. That one is refused, and so is everybody else, if (`Election::choose`)
+//! 4. It is not a candidate without a database, or with the tag `no_failover` or `no_vote`. The
+//!    last primary is a candidate despite such a tag. A forced failover has only one candidate.
+//! 5. Only the candidate with the highest `Rank` is considered: the most WAL first (`rank`).
+//! 6. `Election::choose` refuses that candidate, and elects nobody, if
 //!    * the last primary may still acknowledge commits, or the reports do not show that the
 //!      candidate has all confirmed ones (`control::evidence`);
 //!    * failover is paused;
@@ -270,8 +271,8 @@ impl Coordinator {
         elected.ok()
     }
 
-    /// I4: a voter promises no lease after the end of the epoch. So a report from that `version` of
-    /// the control state on has the last WAL position that the primary has sent to this voter.
+    /// I4: a voter promises no lease after the end of the epoch. The epoch ended in `version` of
+    /// the control state. So a voter that has applied it reports the primary's final WAL position.
     fn unheard_majority(&self, version: Option<u64>) -> Option<BTreeSet<NodeId>> {
         let version_of = |node: &NodeId| self.last_reports.get(node).map(|it| it.report.version);
         let unheard = self.voters.iter().filter(|node| version_of(node) < version);

@@ -44,8 +44,8 @@ impl Election<'_> {
         if missing.is_empty() { Ok(()) } else { Err(Obstacle::RecoveryAwaits(missing)) }
     }
 
-    /// I1: a site may get its power back before its long link. If it was declared lost meanwhile,
-    /// only the far zone knows that.
+    /// I1: after a power failure, a site may run again before it reaches the other sites. If it was
+    /// declared lost meanwhile, only the far zone knows that.
     pub(super) fn await_far_zones(&self) -> Result<(), Obstacle> {
         let control = self.control;
         let voters = control.voters();
