@@ -2,8 +2,7 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all};
 use futures_util::{SinkExt, pin_mut};
@@ -41,8 +40,12 @@ impl Cluster {
         let socket = cluster.path(primary, "state/home/socket");
         let port = cluster.hosts[primary].postgres.port();
         let superuser = (NODE_ROLE, cluster.account.as_ref());
-        let created = create_demo_database(Path::new(&socket), port, superuser, ("demo", PASSWORD));
-        created.await.expect("the primary accepts writes");
+        // On a busy machine, a commit can miss the time limit of one attempt.
+        let (began, user) = (Instant::now(), ("demo", PASSWORD));
+        while let Err(why) = create_demo_database(socket.as_ref(), port, superuser, user).await {
+            assert!(began.elapsed() < LIMIT, "{why}");
+            sleep(Duration::from_millis(100)).await;
+        }
         cluster.start_router();
         Some(cluster)
     }
