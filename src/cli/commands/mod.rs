@@ -8,7 +8,6 @@ mod adopt;
 mod certs;
 mod check;
 mod cluster;
-mod demo;
 mod guard;
 mod help;
 mod init;
@@ -28,6 +27,7 @@ use pg_replica_protocol::control::FORMAT;
 use tokio::runtime::Builder;
 
 use crate::container::{BecomeMemberArgs, ContainerArgs};
+use crate::demo::DemoArgs;
 use crate::error::{CliError, start_runtime};
 use crate::screen::print;
 
@@ -45,7 +45,7 @@ enum CliCommand {
     ///
     /// It runs three nodes with PostgreSQL in a temporary directory, and clients that write all the
     /// time. Ctrl-C stops it and deletes the directory.
-    Demo(demo::DemoArgs),
+    Demo(DemoArgs),
     /// Run the node of this host. This is the command for the service manager.
     Run(run::RunArgs),
     /// Lead the sessions of an application to the primary, also through a failover.
@@ -136,7 +136,7 @@ pub fn main() -> ExitCode {
     let parsed = Cli::from_arg_matches(&command_line.get_matches_mut());
     let subcommand = match parsed.unwrap_or_else(|error| error.exit()).subcommand {
         Some(subcommand) => subcommand,
-        None if is_called_node() => CliCommand::Demo(demo::DemoArgs::default()),
+        None if is_called_node() => CliCommand::Demo(DemoArgs::default()),
         None => {
             // An error means that nobody reads the output any more.
             let _ = command_line.print_help();

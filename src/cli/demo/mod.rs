@@ -25,9 +25,11 @@ use pg_replica_host::postgres::NODE_ROLE;
 use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_protocol::control::Mode;
 use strum::VariantArray;
+use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
+use crate::error::{CliError, start_runtime};
 use crate::screen::{self, Chart, Picture, Sample, Terminal};
 
 use faults::{DemoFault, Experiment};
@@ -40,22 +42,41 @@ use writer::{WriteResults, Writers};
 const INTERVAL: Duration = Duration::from_millis(250);
 /// How long the cluster may take to elect its first primary.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Enough clients to notice every outage, without slowing the host down.
+const WRITERS: u32 = 4;
 
-/// The options of the demo.
-#[derive(Clone, Copy, Debug)]
-pub struct DemoOptions {
-    /// Whether commits wait for a standby.
-    pub mode: Mode,
-    /// How many clients write.
-    pub writers: u32,
-    /// How long they write. `None`: until a signal arrives.
-    pub duration: Option<Duration>,
-    /// Whether to print the result as JSON.
-    pub json: bool,
+/// The arguments of `pg_replica demo`.
+#[derive(Clone, Copy, clap::Args)]
+pub(crate) struct DemoArgs {
+    /// Stop after N seconds of writing, count the rows, and fail if an acknowledged row is lost.
+    #[arg(long, value_name = "N")]
+    seconds: Option<u64>,
+    /// Replication mode: with `quorum-sync` a commit waits for a standby, with `async` it does not.
+    /// Your own cluster uses `async`, unless you change that.
+    #[arg(long, value_name = "MODE", default_value_t = Mode::QuorumSync)]
+    mode: Mode,
+    /// Number of clients that write all the time.
+    #[arg(long, value_name = "N", default_value_t = WRITERS)]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=64))]
+    writers: u32,
+    /// At the end, print the acknowledged rows, the lost rows and the outages as JSON.
+    #[arg(long, requires = "seconds")]
+    json: bool,
 }
 
-/// Runs the demo.
-pub async fn run(options: DemoOptions) -> Result<(), String> {
+impl Default for DemoArgs {
+    fn default() -> Self {
+        Self { seconds: None, mode: Mode::QuorumSync, writers: WRITERS, json: false }
+    }
+}
+
+impl DemoArgs {
+    pub(crate) fn run(self) -> Result<(), CliError> {
+        start_runtime(Builder::new_current_thread())?.block_on(run(self)).map_err(CliError::failed)
+    }
+}
+
+async fn run(options: DemoArgs) -> Result<(), String> {
     let failed = |error: std::io::Error| format!("cannot handle signals: {error}");
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
@@ -70,7 +91,7 @@ pub async fn run(options: DemoOptions) -> Result<(), String> {
         _ = hang_up.recv() => Ok(()),
     };
     let ended = match (ended, &demo.writers) {
-        (Ok(()), Some(writers)) if options.duration.is_some() => {
+        (Ok(()), Some(writers)) if options.seconds.is_some() => {
             lines::print_result(&writers.stop_and_count().await?, options.json)
         }
         (ended, _) => ended,
@@ -81,7 +102,7 @@ pub async fn run(options: DemoOptions) -> Result<(), String> {
 
 /// The clients of the demo, and what they saw.
 struct DemoRun {
-    options: DemoOptions,
+    options: DemoArgs,
     began: Instant,
     poller: Poller,
     writers: Option<Writers>,
@@ -95,7 +116,7 @@ struct DemoRun {
 }
 
 impl DemoRun {
-    fn new(cluster: &DemoCluster, options: DemoOptions) -> Self {
+    fn new(cluster: &DemoCluster, options: DemoArgs) -> Self {
         Self {
             options,
             began: Instant::now(),
@@ -140,7 +161,7 @@ impl DemoRun {
 
     fn has_ended(&self) -> bool {
         let written_for = self.writers.as_ref().map(Writers::age);
-        self.options.duration.is_some_and(|duration| written_for.is_some_and(|age| age >= duration))
+        written_for.zip(self.options.seconds).is_some_and(|(age, limit)| age.as_secs() >= limit)
     }
 
     /// Restarts dead nodes, and starts the writers once the cluster is ready.
