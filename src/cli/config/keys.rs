@@ -1,6 +1,6 @@
 //! The names of the keys, with their descriptions and examples, as `keys.toml` has them.
 //!
-//! That file is the one that `pg_replica init` fills in. Each of its paragraphs is a comment,
+//! `pg_replica init` uses that file as its template. Each of its paragraphs is a comment,
 //! followed by the name of a section or by a key with its default value, or else with an example.
 //! `N` stands for a member's number, `NAME` for a PostgreSQL parameter. Tests compare the file with
 //! [`ConfigFile`](super::ConfigFile) and with `docs/configuration.md`.

@@ -165,7 +165,7 @@ struct RequestedMember {
 }
 
 /// `POST /restart`, `/reload`, `/reinitialize` and `/purge`. They do not go through Raft, so an ID
-/// has no effect. Patroni's `force` has none either.
+/// has no effect. Patroni's `force` is ignored, too.
 pub(super) async fn operator_request(
     request: OperatorRequest,
     mut received: Received,
@@ -244,8 +244,8 @@ fn answer_of_member(outcome: OrderOutcome) -> ApiResult {
     }
 }
 
-/// Adds a request to the history. Without a Raft leader, only the log has it: an operator must be
-/// able to repair a cluster that has none.
+/// Adds a request to the history. Without a Raft leader, only the node's log records it: an
+/// operator must be able to repair a cluster in that state.
 async fn record_request(
     api: &ApiState,
     by: Author,
@@ -288,7 +288,9 @@ pub(super) async fn add_member(received: Received) -> ApiResult {
     let mut new: AddMember = received.decode()?;
     let node = received.node(&new.node)?;
     if new.postgres.is_none() && !new.witness {
-        return Err(ApiError::bad_request("postgres is missing; only a witness has none"));
+        return Err(ApiError::bad_request(
+            "postgres is missing; give its host:port, or set witness",
+        ));
     }
     if node == NodeId::default() {
         return Err(ApiError::bad_request("the numbers of members begin with 1"));

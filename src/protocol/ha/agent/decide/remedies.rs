@@ -1,4 +1,4 @@
-//! The table of waits and remedies: what the node does, and when, if PostgreSQL does not get on.
+//! The table of waits and remedies: what the node does, and when, if PostgreSQL hangs or stalls.
 //!
 //! The remedies are always the same, and each costs more than the last: connect again, restart
 //! PostgreSQL, take a base backup or step down, and tell the operator. [`super::symptoms`] says

@@ -16,7 +16,7 @@ use crate::ha::context::Context;
 pub enum StopReason {
     /// It may no longer accept writes.
     Fenced(FenceReason),
-    /// It does not get on.
+    /// It hangs, or makes no progress.
     Overdue(Overdue),
     /// Only a shutdown sends all WAL to the next primary.
     #[display("an operator has ordered a switchover")]
