@@ -53,6 +53,36 @@ pg_replica() {
     esac
 }
 
+# Prints the names of the other members that have a PostgreSQL.
+other_servers() {
+    grep -oP 'n\d+(?=/state/)' <<<"$SERVERS" | grep -vx "$NODE"
+}
+
+# Fails unless the input names this file of the data directory, and the line that has the word `typo`.
+names_the_typo() {
+    local line
+    line=$(grep -n -m 1 typo "$DATA/$2" | cut -d : -f 1)
+    grep -F "$2" | grep -w "line $line" >/dev/null || fail "$1 does not name line $line of $2"
+}
+
+# Writes postgresql.conf as a configuration manager does, which knows nothing of the node, and lets PostgreSQL reload.
+apply_template() {
+    printf '%s\n' '# Managed by a template.' 'max_connections = 100' 'work_mem = 8MB' >"$DATA/postgresql.conf"
+    signal_postgres HUP
+}
+
+# Runs a statement so many times on the primary, with a number in the place of %s.
+for_each_number() {
+    primary_sql "do \$\$ begin for n in 1..$1 loop execute format('$2', n); if n % 200 = 0 then commit; end if; end loop; end \$\$"
+}
+
+# For `before_start`: gives the host its own folder of locales, which has en_DK.utf8.
+install_locale() {
+    mkdir -p "$HOST/locales"
+    cp -aT /usr/lib/locale/C.utf8 "$HOST/locales/C.utf8"
+    cp -aT /usr/lib/locale/C.utf8 "$HOST/locales/en_DK.utf8"
+}
+
 # Prints its arguments, and fails.
 fail() {
     echo "$*" >&2
@@ -192,7 +222,7 @@ login_message() {
         text+="$word\\x00"
         length=$((length + ${#word} + 1))
     done
-    printf '\\x00\\x00\\x00\\x%02x\\x00\\x03\\x00\\x00%s\\x00' "$length" "$text"
+    printf '\\x00\\x00\\x%02x\\x%02x\\x00\\x03\\x00\\x00%s\\x00' $((length / 256)) $((length % 256)) "$text"
 }
 
 # Copies the member's data volume and its node's state into a new folder, as a snapshot at one instant would. A long stop

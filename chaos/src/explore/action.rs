@@ -18,6 +18,10 @@ use super::plan::{Layout, duration_text};
 const HELPERS: &str = "helpers.sh";
 /// The file with the faults of the primary, one of which ends each run.
 const FAULTS: &str = "faults.toml";
+/// The file with the shapes that a database can have before the actions.
+const SHAPES: &str = "shapes.toml";
+/// The places that an action reaches, unless it gives a reason.
+const EVERY_PLACE: [Place; 4] = [Place::Primary, Place::Standby, Place::Standbys, Place::Servers];
 
 /// Who does something. Each actor has a file, and its scripts run with its rights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,15 +74,33 @@ pub enum Place {
     Witness,
 }
 
+/// What kind of event follows the actions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FaultKind {
+    /// The primary fails.
+    #[default]
+    Crash,
+    /// The primary hands over to a standby.
+    Switchover,
+    /// The servers read their configuration again.
+    Reload,
+    /// The members restart, one after the other.
+    RollingRestart,
+}
+
 /// What may follow from an action without breaking a rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Effect {
     /// The member is out of order for a while.
     Impair,
+    /// A server on its own would stop serving, or the member cannot vote or confirm commits. This
+    /// includes `FailOver`, unless the cluster can spare the members that it is done to.
+    Disable,
     /// PostgreSQL restarts on a member (R4).
     Restart,
-    /// Another primary is elected (R4).
+    /// The primary stops serving (R8), and another one is elected (R4).
     FailOver,
     /// A member needs a base backup (R6).
     TakeBaseBackup,
@@ -136,8 +158,14 @@ pub struct Action {
     pub actor: Actor,
     /// What happens, in one sentence.
     pub what: String,
-    /// The places from which a seed draws one. Empty: the primary.
+    /// The only places from which a seed draws one. Empty: one member, the standbys, or all.
     pub on: Vec<Place>,
+    /// Why `on` leaves places out.
+    pub because: String,
+    /// Whether it is done once, on the primary, and reaches all members from there.
+    pub spreads: bool,
+    /// For a fault: its kind.
+    pub kind: FaultKind,
     /// Runs on every host with a PostgreSQL, before the cluster starts for the first time.
     pub before_start: Option<String>,
     /// What the lab does to the host, before `run`.
@@ -179,7 +207,11 @@ impl Action {
     /// The places to choose from in this layout.
     #[must_use]
     pub fn places(&self, layout: Layout) -> Vec<Place> {
-        let all = if self.on.is_empty() { &[Place::Primary][..] } else { &self.on };
+        let all = match &self.on[..] {
+            [] if self.spreads => &[Place::Primary][..],
+            [] => &EVERY_PLACE,
+            listed => listed,
+        };
         all.iter().copied().filter(|place| layout.has(*place)).collect()
     }
 
@@ -209,6 +241,8 @@ impl Action {
             "does nothing: it needs `run`, `inject` or `before_start`"
         } else if has_rights && !self.actor.is_privileged() {
             "cannot have `may` or `inject`: by R4, nothing may follow from what this actor does"
+        } else if !self.on.is_empty() && self.because.is_empty() {
+            "needs `because`, the reason why it cannot reach the places that `on` leaves out"
         } else {
             let unknown = self.faults.iter().find(|fault| !faults.contains_key(*fault))?;
             return Some(format!("names the fault `{unknown}`, which is not in {FAULTS}"));
@@ -224,6 +258,8 @@ pub struct Catalog {
     pub actions: BTreeMap<String, Action>,
     /// The faults of the primary by name.
     pub faults: BTreeMap<String, Action>,
+    /// The shapes of the database by name.
+    pub shapes: BTreeMap<String, Action>,
     /// The shell functions for their scripts.
     pub helpers: String,
 }
@@ -235,6 +271,8 @@ impl Catalog {
         let mut catalog = Self { helpers: read_text(&path(HELPERS))?, ..Self::default() };
         let file = path(FAULTS);
         catalog.faults = catalog.parse(&file, &read_text(&file)?, Actor::Platform)?;
+        let file = path(SHAPES);
+        catalog.shapes = catalog.parse(&file, &read_text(&file)?, Actor::Dba)?;
         for (name, actor) in Actor::FILES {
             let file = path(name);
             let actions = catalog.parse(&file, &read_text(&file)?, actor)?;
@@ -255,7 +293,7 @@ impl Catalog {
         let mut actions: BTreeMap<String, Action> = parse_toml(file, text)?;
         for (name, action) in &mut actions {
             action.actor = actor;
-            let is_taken = self.actions.contains_key(name) || self.faults.contains_key(name);
+            let is_taken = self.find(name).is_some();
             let taken = is_taken.then(|| "has the same name as one in another file".to_owned());
             if let Some(flaw) = taken.or_else(|| action.flaw(&self.faults)) {
                 return Err(BadInput::about(file, format!("the action `{name}` {flaw}")));
@@ -264,11 +302,14 @@ impl Catalog {
         Ok(actions)
     }
 
-    /// The action or the fault with this name, which a plan has checked.
+    /// The action, fault or shape with this name, which a plan has checked.
     #[must_use]
     pub fn named(&self, name: &str) -> &Action {
-        let found = self.actions.get(name).or_else(|| self.faults.get(name));
-        found.expect("a plan names only what its catalog has")
+        self.find(name).expect("a plan names only what its catalog has")
+    }
+
+    fn find(&self, name: &str) -> Option<&Action> {
+        [&self.actions, &self.faults, &self.shapes].into_iter().find_map(|all| all.get(name))
     }
 }
 
@@ -305,7 +346,7 @@ pub(super) mod tests {
     #[test]
     fn every_script_is_valid_bash() {
         let catalog = catalog();
-        for (name, it) in catalog.actions.iter().chain(&catalog.faults) {
+        for (name, it) in catalog.actions.iter().chain(&catalog.faults).chain(&catalog.shapes) {
             let checks = [&it.check, &it.check_in_fault, &it.check_at_end];
             for script in [&it.before_start, &it.run, &it.while_off, &it.undo]
                 .into_iter()
@@ -329,6 +370,7 @@ pub(super) mod tests {
             ("[a]\nwhat = 'x'", "`a` does nothing"),
             ("[a]\nwhat = 'x'\nrun = 'true'\nmay = ['restart']", "by R4"),
             ("[a]\nwhat = 'x'\nrun = 'true'\nfaults = ['flood']", "the fault `flood`"),
+            ("[a]\nwhat = 'x'\nrun = 'true'\non = ['standby']", "needs `because`"),
             ("[host-lost]\nwhat = 'x'\nrun = 'true'", "the same name"),
         ] {
             let said = catalog.parse("f", text, Actor::Role).unwrap_err().to_string();

@@ -12,13 +12,15 @@ use serde::{Deserialize, Serialize};
 use sim::scenario::{BadInput, Plan};
 use sim::streams::{Concern, Stream, Streams};
 
-use super::action::{Action, Catalog, Effect, Place, parse_toml, read_text};
+use super::action::{Action, Catalog, Effect, FaultKind, Place, parse_toml, read_text};
 use crate::world::plan_without_events;
 
 /// A step's `chance` is below this number.
 pub const CHANCES: u64 = 1_000;
 /// The most actions that a seed draws.
 const ACTIONS_MAX: u64 = 3;
+/// How many shapes a seed draws. Each costs a run some seconds.
+const SHAPE_COUNTS: [usize; 4] = [0, 1, 1, 2];
 /// How long a long fault lasts.
 const LONG: Duration = Duration::from_secs(15 * 60);
 /// One of so many seeds has a long fault, if those are asked for.
@@ -79,6 +81,14 @@ pub enum Layout {
 }
 
 impl Layout {
+    fn servers(self) -> u32 {
+        match self {
+            Self::Three => 3,
+            Self::Five => 5,
+            Self::TwoAndWitness => 2,
+        }
+    }
+
     pub(super) fn has(self, place: Place) -> bool {
         place != Place::Witness || self == Self::TwoAndWitness
     }
@@ -101,9 +111,11 @@ pub struct PowerFailure {
 pub struct Step {
     /// The action.
     pub name: String,
-    /// The members that it is done to. `None`: the first place that the action names.
+    /// The members that it is done to. `None`: the primary, or the first place in its `on`.
     pub on: Option<Place>,
-    /// Chooses the standby, and whatever the action's script leaves to chance.
+    /// On all servers: how many standbys come before the primary. `None`: all of them.
+    pub primary_after: Option<usize>,
+    /// Chooses the order of the standbys, and whatever the action's script leaves to chance.
     #[serde(default)]
     pub chance: u64,
     /// For an action with `while_off`. `None`: only the hosts that it is done to lose power.
@@ -125,6 +137,9 @@ pub struct Exploration {
     pub layout: Layout,
     /// The replication mode.
     pub mode: Mode,
+    /// The shapes that the database gets before the actions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shapes: Vec<String>,
     /// The faults of the primary. Each round has the next one, and after the last the first again.
     pub faults: Vec<String>,
     /// How often the primary fails. `None`: once for each fault.
@@ -151,37 +166,41 @@ impl Exploration {
         let stream = Streams::new(seed).stream(Concern::Plan);
         let (layout, mode) = *stream.pick(&choice.clusters(catalog));
         let mut faults: Vec<&String> = catalog.faults.keys().collect();
-        let mut chosen: Vec<(&String, &Action)> = Vec::new();
+        let mut steps: Vec<Step> = Vec::new();
+        let is_harmful = |step: &Step| !catalog.named(&step.name).may.is_empty();
         for _ in 0..=stream.below(ACTIONS_MAX) {
             // Two harmful actions and a fault are more than any of these layouts has to survive.
-            let has_harm = chosen.iter().any(|(_, action)| !action.may.is_empty());
+            let has_harm = steps.iter().any(is_harmful);
             let possible = catalog.actions.iter().filter(|(name, action)| {
                 action.fits(layout, mode)
-                    && (choice.asks_for(name) || !chosen.is_empty())
+                    && (choice.asks_for(name) || !steps.is_empty())
                     && (action.may.is_empty() || !has_harm)
                     && faults.iter().any(|fault| goes_with(action, fault))
-                    && chosen.iter().all(|(other, _)| other != name)
+                    && steps.iter().all(|other| other.name != **name)
             });
-            let possible: Vec<(&String, &Action)> = possible.collect();
+            let mut possible: Vec<(&String, &Action)> = possible.collect();
+            let reaches_all = |(_, it): &(_, &Action)| it.places(layout).contains(&Place::Servers);
+            // Half of the seeds, and half of every tenth seed.
+            let on_all = steps.is_empty() && seed % 4 < 2 && possible.iter().any(reaches_all);
+            possible.retain(|it| !on_all || reaches_all(it));
             if !possible.is_empty() {
                 let (name, action) = *stream.pick(&possible);
                 faults.retain(|fault| goes_with(action, fault));
-                chosen.push((name, action));
+                let on = if on_all { Place::Servers } else { *stream.pick(&action.places(layout)) };
+                steps.push(Step::draw(name, action, on, layout, &stream));
             }
         }
         // The harmless ones come first, while every member can still take part.
-        chosen.sort_by_key(|(_, action)| !action.may.is_empty());
+        steps.sort_by_key(is_harmful);
         Self {
             name: format!("seed-{seed}"),
-            claim: "R1 to R7 hold.".into(),
+            claim: "R1 to R8 hold.".into(),
             seed: Some(seed),
             layout,
             mode,
-            faults: vec![(*stream.pick(&faults)).clone()],
-            steps: chosen
-                .into_iter()
-                .map(|(name, it)| Step::draw(name, it, layout, &stream))
-                .collect(),
+            shapes: draw_shapes(catalog, layout, mode, &stream),
+            faults: vec![draw_fault(&faults, catalog, &stream)],
+            steps,
             lasts: (choice.long && seed.is_multiple_of(LONG_EVERY)).then_some(LONG),
             ..Self::default()
         }
@@ -206,7 +225,11 @@ impl Exploration {
             let known = catalog.faults.keys().join(", ");
             return Some(format!("unknown fault `{fault}`; expected one of {known}"));
         }
-        self.steps.iter().find_map(|Step { name, on, chance, power_failure }| {
+        if let Some(shape) = self.shapes.iter().find(|it| !catalog.shapes.contains_key(*it)) {
+            let known = catalog.shapes.keys().join(", ");
+            return Some(format!("unknown shape `{shape}`; expected one of {known}"));
+        }
+        self.steps.iter().find_map(|Step { name, on, chance, power_failure, .. }| {
             let Some(action) = catalog.actions.get(name) else {
                 return Some(format!("unknown action `{name}`; they are in chaos/actions"));
             };
@@ -238,27 +261,46 @@ impl Exploration {
         self.faults.iter().cycle().take(self.rounds.unwrap_or(self.faults.len()))
     }
 
-    /// Its actions and its faults.
+    /// The steps that give the database its shapes: on all servers, unless a shape spreads.
+    #[must_use]
+    pub fn shaping(&self, catalog: &Catalog) -> Vec<Step> {
+        let step = |name: &String| Step {
+            name: name.clone(),
+            on: catalog.named(name).places(self.layout).pop(),
+            ..Step::default()
+        };
+        self.shapes.iter().map(step).collect()
+    }
+
+    /// Its actions, faults and shapes.
     pub fn everything<'a>(&'a self, catalog: &'a Catalog) -> impl Iterator<Item = &'a Action> {
-        let names = self.steps.iter().map(|step| &step.name).chain(&self.faults);
+        let names =
+            self.steps.iter().map(|step| &step.name).chain(&self.faults).chain(&self.shapes);
         names.map(|name| catalog.named(name))
     }
 
     /// What may follow from its actions.
     #[must_use]
     pub fn effects(&self, catalog: &Catalog) -> BTreeSet<Effect> {
-        self.steps.iter().flat_map(|step| &catalog.named(&step.name).may).copied().collect()
+        let has_spare = self.layout.servers() > 2 || self.mode == Mode::Async;
+        let mut effects = BTreeSet::new();
+        for step in &self.steps {
+            let action = catalog.named(&step.name);
+            let is_one_standby =
+                matches!(step.place(action, self.layout), Place::Standby | Place::Follower);
+            effects.extend(&action.may);
+            if action.may.contains(&Effect::Disable) && !(is_one_standby && has_spare) {
+                effects.insert(Effect::FailOver);
+            }
+        }
+        effects
     }
 
     /// The same cluster as a plan of the simulator, without events, and with an address for one
     /// client per server.
     #[must_use]
     pub fn cluster(&self) -> Plan {
-        let (nodes, witnesses) = match self.layout {
-            Layout::Three => (3, 0),
-            Layout::Five => (5, 0),
-            Layout::TwoAndWitness => (2, 1),
-        };
+        let (nodes, witnesses) = (self.layout.servers(), self.layout.has(Place::Witness).into());
         plan_without_events(nodes, witnesses, self.mode, nodes)
     }
 }
@@ -270,25 +312,58 @@ impl fmt::Display for Exploration {
             Layout::Five => "five",
             Layout::TwoAndWitness => "two and a witness",
         };
-        write!(f, "{layout}, {}: ", self.mode)?;
-        for Step { name, power_failure, .. } in &self.steps {
-            write!(f, "{name}{}, ", power_failure.map_or("", |_| " in a power failure"))?;
+        write!(f, "{layout}, {}", self.mode)?;
+        self.shapes.iter().try_for_each(|shape| write!(f, ", {shape}"))?;
+        write!(f, ": ")?;
+        for Step { name, on, power_failure, .. } in &self.steps {
+            let on = on.map_or(String::new(), |on| format!(" ({on:?})").to_lowercase());
+            write!(f, "{name}{on}{}, ", power_failure.map_or("", |_| " in a power failure"))?;
         }
         write!(f, "then {}", self.faults.join(", "))
     }
 }
 
 impl Step {
-    fn draw(name: &str, action: &Action, layout: Layout, stream: &Stream) -> Self {
+    /// The members that it is done to.
+    #[must_use]
+    pub fn place(&self, action: &Action, layout: Layout) -> Place {
+        self.on.unwrap_or(action.places(layout)[0])
+    }
+
+    fn draw(name: &str, action: &Action, on: Place, layout: Layout, stream: &Stream) -> Self {
         use Place::{Follower, Primary, Servers, Standby, Standbys};
-        let on = Some(*stream.pick(&action.places(layout)));
+        let positions = (0..layout.servers() as usize).collect_vec();
+        let primary_after = (on == Servers).then(|| *stream.pick(&positions));
         let fails_everywhere = action.while_off.is_some() && stream.below(2) == 0;
         let power_failure = fails_everywhere.then(|| PowerFailure {
             late: *stream.pick(&[Primary, Primary, Standby, Follower, Standbys, Servers]),
             by: Some(Duration::from_secs(*stream.pick(&LATE_SECONDS))),
         });
-        Self { name: name.to_owned(), on, chance: stream.below(CHANCES), power_failure }
+        Self {
+            name: name.to_owned(),
+            on: Some(on),
+            primary_after,
+            chance: stream.below(CHANCES),
+            power_failure,
+        }
     }
+}
+
+fn draw_shapes(catalog: &Catalog, layout: Layout, mode: Mode, stream: &Stream) -> Vec<String> {
+    let possible = catalog.shapes.iter().filter(|(_, it)| it.fits(layout, mode)).collect_vec();
+    let count = possible.len().min(*stream.pick(&SHAPE_COUNTS));
+    (0..count).map(|_| stream.pick(&possible).0.clone()).sorted().dedup().collect()
+}
+
+/// Draws the kind first, because most faults are crashes.
+fn draw_fault(faults: &[&String], catalog: &Catalog, stream: &Stream) -> String {
+    use FaultKind::{Crash, Reload, RollingRestart, Switchover};
+    let of_kind =
+        |kind| faults.iter().copied().filter(|it| catalog.named(it).kind == kind).collect_vec();
+    let kinds = [Crash, Crash, Crash, Switchover, Reload, RollingRestart].map(of_kind);
+    let kinds = kinds.into_iter().filter(|it| !it.is_empty()).collect_vec();
+    let faults: &Vec<&String> = stream.pick(&kinds);
+    (*stream.pick(faults)).clone()
 }
 
 fn goes_with(action: &Action, fault: &String) -> bool {
@@ -366,9 +441,37 @@ mod tests {
             assert!((1..=3).contains(&plan.steps.len()) && harmful.count() <= 1, "{plan}");
             clusters.insert((plan.cluster().cluster.nodes, plan.mode.name()));
             names.extend(plan.steps.into_iter().map(|step| step.name).chain(plan.faults));
+            names.extend(plan.shapes);
         }
-        assert_eq!(names.len(), catalog.actions.len() + catalog.faults.len());
+        assert_eq!(
+            names.len(),
+            catalog.actions.len() + catalog.faults.len() + catalog.shapes.len()
+        );
         assert_eq!(clusters.len(), 6);
+    }
+
+    #[test]
+    fn half_of_the_seeds_reach_all_servers_in_any_order_and_half_end_in_a_crash() {
+        let catalog = catalog();
+        let plans = (1..=300).map(|seed| Exploration::draw(seed, &long(), &catalog)).collect_vec();
+        let on_all =
+            |plan: &&Exploration| plan.steps.iter().any(|it| it.on == Some(Place::Servers));
+        assert!(plans.iter().filter(on_all).count() >= 150);
+        let orders = plans.iter().flat_map(|plan| &plan.steps).filter_map(|it| it.primary_after);
+        assert_eq!(orders.collect::<BTreeSet<_>>().len(), 5);
+        let crashes =
+            plans.iter().filter(|it| catalog.named(&it.faults[0]).kind == FaultKind::Crash);
+        assert!((120..180).contains(&crashes.count()));
+    }
+
+    #[test]
+    fn the_cluster_has_to_spare_one_disabled_standby() {
+        let catalog = catalog();
+        for (on, expected) in [(Place::Standby, false), (Place::Standbys, true)] {
+            let step = Step { name: "standby-lost".into(), on: Some(on), ..Step::default() };
+            let plan = Exploration { steps: vec![step], ..Exploration::default() };
+            assert_eq!(plan.effects(&catalog).contains(&Effect::FailOver), expected);
+        }
     }
 
     #[test]
@@ -399,6 +502,7 @@ mod tests {
             ("faults = []".into(), "at least one fault"),
             ("faults = ['flood']".into(), "unknown fault `flood`; expected one of"),
             ("faults = ['host-lost']\nlast = '1s'".into(), "f:5:1: unknown field `last`"),
+            ("faults = ['reload']\nshapes = ['round']".into(), "unknown shape `round`"),
             (action("'dance'"), "unknown action `dance`"),
             (action("'witness-lost'"), "not possible in this layout"),
             (action("'pause-replay'\non = 'primary'"), "does not list this place"),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use pg_replica_protocol::ids::NodeId;
 use sim::report::Violation;
 
-use super::action::Effect;
+use super::action::{Effect, FaultKind};
 use super::status::Promise;
 
 /// How much longer an outage can look than it was: a client writes every 50 ms, and tries to
@@ -61,6 +61,10 @@ pub struct Prelude {
 pub struct Round {
     /// The name of the fault.
     pub fault: String,
+    /// Its kind.
+    pub kind: FaultKind,
+    /// The members whose PostgreSQL ended while it lasted.
+    pub ended_servers: Vec<NodeId>,
     /// What `status` said right before it.
     pub promise: Promise,
     /// How long R1 allows writes to stop.

@@ -1,6 +1,8 @@
 //! Reads `GET /status` as an operator would: what it promises, what it complains about, and which
 //! commands it names.
 
+use std::time::Duration;
+
 use serde_json::Value;
 
 /// The commands that only show something.
@@ -11,6 +13,8 @@ const HARMLESS: [&str; 3] = ["status", "explain", "history"];
 pub struct Promise {
     /// Whether writes would go on.
     pub writes_go_on: bool,
+    /// After about how long. `None`: it names no time.
+    pub expected: Option<Duration>,
     /// Everything that it names as wrong.
     pub complaints: Vec<String>,
 }
@@ -20,7 +24,8 @@ impl Promise {
     #[must_use]
     pub fn of(status: &Value) -> Self {
         let complaints = complaints(status);
-        Self { writes_go_on: status["failover"]["writes_go_on"] == true, complaints }
+        let expected = status["failover"]["expected_ms"].as_u64().map(Duration::from_millis);
+        Self { writes_go_on: status["failover"]["writes_go_on"] == true, expected, complaints }
     }
 
     /// The commands of `pg_replica` that the complaints name in backticks, and that change
@@ -52,6 +57,9 @@ fn complaints(status: &Value) -> Vec<String> {
     let mut all = of_members(status, &["problem", "failover_obstacles", "waiting_for"]);
     all.extend(texts(&status["failover"]["obstacles"]).map(str::to_owned));
     all.extend(texts(&status["election_obstacle"]).map(str::to_owned));
+    all.extend(texts(&status["raft_leader_unreachable"]).map(str::to_owned));
+    // The command line says that, too.
+    all.extend(status.is_null().then(|| "no member answers".to_owned()));
     all
 }
 

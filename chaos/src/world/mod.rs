@@ -13,8 +13,9 @@ mod operator;
 pub(crate) mod sql;
 
 use std::collections::BTreeMap;
+use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fmt, fs, io};
@@ -125,6 +126,15 @@ pub(crate) fn run<T>(
         tokio::spawn(world.clone().poll_replication());
         act(world).await
     })
+}
+
+/// An action can flood a log, so only its end is saved.
+fn end_of_log(path: &Path) -> io::Result<Vec<u8>> {
+    const BYTES_MAX: u64 = 32 << 20;
+    let (mut file, mut end) = (fs::File::open(path)?, Vec::new());
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(BYTES_MAX)))?;
+    file.read_to_end(&mut end)?;
+    Ok(end)
 }
 
 /// Removes the lab when a run ends, however it ends. Tasks that still hold the world run in one of
@@ -251,7 +261,7 @@ impl World {
                 (format!("{node}.toml"), self.cluster.folder(node).join("pg_replica.toml")),
             ]
         });
-        files.filter_map(|(name, path)| Some((name, fs::read(path).ok()?))).collect()
+        files.filter_map(|(name, path)| Some((name, end_of_log(&path).ok()?))).collect()
     }
 
     fn shared(&self) -> Arc<Self> {

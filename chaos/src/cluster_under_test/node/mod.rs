@@ -28,8 +28,11 @@ pub use api_client::page;
 /// The port for other nodes.
 const PEERS: u16 = 7400;
 /// If a host's folder has a file with such a name, the host sees it in this place of the machine.
-const OWN_FILES: [(&str, &str); 2] =
-    [("hosts", "/etc/hosts"), ("boot_id", "/proc/sys/kernel/random/boot_id")];
+const OWN_FILES: [(&str, &str); 3] = [
+    ("locales", "/usr/lib/locale"),
+    ("hosts", "/etc/hosts"),
+    ("boot_id", "/proc/sys/kernel/random/boot_id"),
+];
 
 /// The cluster of a plan.
 #[derive(Debug)]

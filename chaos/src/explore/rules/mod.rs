@@ -1,4 +1,4 @@
-//! The rules R1 to R7, one file each. They read the record of a run and observe nothing.
+//! The rules R1 to R8, one file each. They read the record of a run and observe nothing.
 
 mod r1_promise_kept;
 mod r2_heals;
@@ -7,6 +7,7 @@ mod r4_others_do_no_harm;
 mod r5_stays_flat;
 mod r6_no_needless_base_backup;
 mod r7_history_is_true;
+mod r8_no_worse_than_one_server;
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ pub use r4_others_do_no_harm::spoilt_by_busy_machine;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Display)]
 #[display("{rule}: {what}")]
 pub struct BrokenRule {
-    /// `R1` to `R7`.
+    /// `R1` to `R8`.
     pub rule: &'static str,
     /// How it broke, in one sentence.
     pub what: String,
@@ -39,6 +40,7 @@ pub fn judge(record: &Record) -> Vec<BrokenRule> {
         ("R5", r5_stays_flat::check(record)),
         ("R6", r6_no_needless_base_backup::check(record)),
         ("R7", r7_history_is_true::check(record)),
+        ("R8", r8_no_worse_than_one_server::check(record)),
     ];
     found.into_iter().filter_map(|(rule, what)| Some(BrokenRule { rule, what: what? })).collect()
 }
@@ -71,11 +73,11 @@ mod testing {
             },
             rounds: vec![Round {
                 fault: "host-lost".into(),
-                promise: Promise { writes_go_on: true, complaints: Vec::new() },
+                promise: Promise { writes_go_on: true, ..Promise::default() },
                 limit: limit(false, Duration::from_secs(15)),
-                spares_open_sessions: false,
                 fault_span: span(10_000, 40_000),
                 ended: Duration::from_secs(45),
+                ..Round::default()
             }],
             history: Some(Ok(vec![span(10_000, 10_000 + ms)])),
             ..Record::default()

@@ -1,13 +1,15 @@
 //! **R1 the promise is kept.** If `status` said that writes would go on, they do, within 5 s (plus
-//! `unresponsive_ms` if the primary only hangs). If it said no, it named the cause.
+//! `unresponsive_ms` if the primary only hangs). If it named a time, a failover takes at most twice
+//! that, plus 2 s. If it said no, it named the cause.
 
 use std::time::Duration;
 
 use super::seconds;
-use crate::explore::action::Effect;
+use crate::explore::action::{Effect, FaultKind};
 use crate::explore::record::{Record, Round};
 
 const WRITABLE_WITHIN: Duration = Duration::from_secs(5);
+const FORECAST_MARGIN: Duration = Duration::from_secs(2);
 
 /// How long writes may stop after a fault.
 #[must_use]
@@ -28,11 +30,10 @@ fn check_round(record: &Record, round: &Round) -> Option<String> {
         return Some(format!("before {fault}, `status` promised no writes and named no cause"));
     }
     let is_promised = promise.writes_go_on && !record.effects.contains(&Effect::DelayFailover);
-    let (limit, because) = match record.writable_within {
-        Some(limit) => (limit, "the plan expects"),
-        None if is_promised => (round.limit, "`status` said"),
-        None => return None,
-    };
+    let of_plan = record.writable_within.map(|limit| (limit, "the plan expects"));
+    let of_rule = is_promised.then_some((round.limit, "`status` said"));
+    let of_forecast = forecast_limit(round).filter(|_| is_promised).map(|it| (it, "`status` said"));
+    let (limit, because) = of_plan.or(of_rule).into_iter().chain(of_forecast).min()?;
     let outage = record.outage(round);
     let open = if outage.to == round.fault_span.to { ", until the fault was ended" } else { "" };
     (outage.length() > limit + record.uncertainty(outage)).then(|| {
@@ -45,11 +46,27 @@ fn check_round(record: &Record, round: &Round) -> Option<String> {
     })
 }
 
+/// The time that `status` names is for a lost host, so a primary that hangs keeps its extra time.
+fn forecast_limit(round: &Round) -> Option<Duration> {
+    let is_failover = matches!(round.kind, FaultKind::Crash | FaultKind::Switchover);
+    let expected = round.promise.expected.filter(|_| is_failover)?;
+    Some(2 * expected + FORECAST_MARGIN + round.limit.saturating_sub(WRITABLE_WITHIN))
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::testing::{broken, run_with_outage, span};
     use super::*;
     use crate::explore::status::Promise;
+
+    #[test]
+    fn a_failover_takes_at_most_twice_the_named_time_plus_two_seconds() {
+        for (named, ms, expected) in [(1, 4_000, false), (1, 4_500, true), (3, 5_500, true)] {
+            let mut record = run_with_outage(ms);
+            record.rounds[0].promise.expected = Some(Duration::from_secs(named));
+            assert_eq!(check(&record).is_some(), expected);
+        }
+    }
 
     #[test]
     fn writes_that_return_late_or_never_break_the_promise() {
@@ -91,6 +108,6 @@ mod tests {
     fn writes_that_stop_without_a_fault_need_a_cause() {
         let mut record = run_with_outage(1_000);
         record.prelude.stoppage = Some(Promise::default());
-        assert_eq!(broken(&record), ["R1"]);
+        assert_eq!(broken(&record), ["R1", "R8"]);
     }
 }

@@ -95,7 +95,7 @@ mod tests {
     fn only_a_dba_or_the_platform_may_turn_a_yes_into_a_no() {
         let mut record = run_with_outage(20_000);
         let complaints = vec!["n2: a query blocks the replay".into()];
-        record.rounds[0].promise = Promise { writes_go_on: false, complaints };
+        record.rounds[0].promise = Promise { complaints, ..Promise::default() };
         assert_eq!(check(&record), None);
         record.prelude.is_privileged = false;
         assert_eq!(broken(&record), ["R4"]);

@@ -23,13 +23,13 @@ use sim::scenario::wall_time;
 use tokio::time::sleep;
 
 use crate::cluster_under_test::node::{self, raft_history};
-use crate::explore::action::{Action, Effect};
+use crate::explore::action::{Action, Effect, FaultKind};
 use crate::explore::plan::{CHANCES, Step};
 use crate::explore::record::{Record, Round, Span, longest_gap};
 use crate::explore::status::Promise;
 use crate::explore::{Catalog, Exploration, PlannedRun, rules};
 use crate::verdict;
-use crate::world::{LABORATORY, POLL_INTERVAL, World};
+use crate::world::{LABORATORY, POLL_INTERVAL, RECOVERY_LIMIT, World};
 
 use gauges::Gauges;
 use scripts::Context;
@@ -150,8 +150,8 @@ impl<'a> Explorer<'a> {
 
     /// Returns whether the cluster became ready.
     async fn start_cluster(&mut self) -> Result<bool, String> {
-        let mut is_hindered = false;
-        for Step { name, chance, .. } in &self.plan.steps {
+        let (shaping, mut is_hindered) = (self.plan.shaping(self.catalog), false);
+        for Step { name, chance, .. } in shaping.iter().chain(&self.plan.steps) {
             let action = self.catalog.named(name);
             let Some(script) = &action.before_start else { continue };
             is_hindered = true;
@@ -170,6 +170,13 @@ impl<'a> Explorer<'a> {
             let why = format!("the new cluster did not become ready: {why}");
             self.record.unhealed = Some(why.clone());
             return if is_hindered { Ok(false) } else { Err(why) };
+        }
+        for step in &shaping {
+            self.do_step(step).await?;
+            if let Some(why) = self.world.wait_for_recovery(RECOVERY_LIMIT).await {
+                self.record.unhealed = Some(format!("with the shape {}: {why}", step.name));
+                return Ok(false);
+            }
         }
         self.note("the cluster is ready".into());
         self.world.begin();
@@ -194,9 +201,7 @@ impl<'a> Explorer<'a> {
             self.record.prelude.stoppage = Some(self.promise().await);
         }
         self.record.prelude.elections = self.epoch().await.saturating_sub(epoch);
-        let now = self.postmasters();
-        let ended = servers.into_iter().filter(|server| !now.contains(server));
-        self.record.prelude.ended_servers = ended.map(|(node, _)| node).collect();
+        self.record.prelude.ended_servers = self.ended_of(servers);
         self.record.prelude.span = Span { from, to: self.world.now() };
         Ok(())
     }
@@ -218,20 +223,21 @@ impl<'a> Explorer<'a> {
 
     /// One fault, until the cluster has healed. The last round undoes the actions, too.
     async fn run_round(&mut self, fault: &str, is_last: bool) -> Result<(), String> {
-        let may = &self.catalog.named(fault).may;
+        let Action { may, kind, .. } = self.catalog.named(fault);
         let only_hangs = may.contains(&Effect::Hang);
         let spares_open_sessions = may.contains(&Effect::SpareOpenSessions);
         let limit = rules::limit(only_hangs, self.unresponsive());
         let (promise, primary) = (self.promise().await, self.world.primary());
         let first = if is_last { 0 } else { self.done.len() };
         self.do_steps(true).await?;
-        let from = self.world.now();
+        let (from, servers) = (self.world.now(), self.postmasters());
         let chance = self.plan.seed.unwrap_or_default() % CHANCES;
         self.do_step(&Step { name: fault.to_owned(), chance, ..Step::default() }).await?;
         if only_hangs {
             self.gauges.reconnect();
         }
-        let (struck, is_expected) = (self.world.now(), promise.writes_go_on);
+        let struck = self.world.now();
+        let is_expected = promise.writes_go_on || *kind != FaultKind::Crash;
         let patience = if is_expected { limit + OVERTIME } else { limit + STEADY };
         loop {
             sleep(POLL_INTERVAL).await;
@@ -245,12 +251,15 @@ impl<'a> Explorer<'a> {
         let failed = self.failed_checks(|action| action.check_in_fault.as_ref()).await;
         self.record.failed_checks.extend(failed);
         let fault_span = Span { from, to: self.world.now() };
+        let ended_servers = self.ended_of(servers);
         let outage = longest_gap(&self.gauges.commits.lock(), fault_span);
         self.note(format!("no commit from {:.3?} to {:.3?}", outage.from, outage.to));
         self.record.unhealed = self.heal(first).await;
         let (fault, ended) = (fault.to_owned(), self.world.now());
         self.record.rounds.push(Round {
             fault,
+            kind: *kind,
+            ended_servers,
             promise,
             limit,
             spares_open_sessions,
@@ -294,8 +303,12 @@ impl<'a> Explorer<'a> {
 
     async fn promise(&self) -> Promise {
         let promise = Promise::of(&self.status().await);
-        let Promise { writes_go_on, complaints } = &promise;
-        self.note(format!("status: writes would go on: {writes_go_on}; {}", complaints.join("; ")));
+        let Promise { writes_go_on, expected, complaints } = &promise;
+        let (after, why) = (expected.map(|it| format!(", after {it:?}")), complaints.join("; "));
+        self.note(format!(
+            "status: writes would go on: {writes_go_on}{}; {why}",
+            after.unwrap_or_default()
+        ));
         promise
     }
 
@@ -333,6 +346,12 @@ impl<'a> Explorer<'a> {
     fn postmasters(&self) -> Vec<(NodeId, Pid)> {
         let of = |node| Some((node, self.world.with_host(node, |host| host.postmaster())?));
         self.servers().into_iter().filter_map(of).collect()
+    }
+
+    /// The members whose postmaster is no longer one of these.
+    fn ended_of(&self, postmasters: Vec<(NodeId, Pid)>) -> Vec<NodeId> {
+        let now = self.postmasters();
+        postmasters.into_iter().filter(|it| !now.contains(it)).map(|(node, _)| node).collect()
     }
 
     /// The members that have a PostgreSQL.

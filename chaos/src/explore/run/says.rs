@@ -24,7 +24,8 @@ impl Explorer<'_> {
 
     /// Who has not said any of them.
     pub(super) fn unsaid(&self, watch: &JoinHandle<()>) -> Option<FailedCheck> {
-        let (node, texts) = (self.done.first()?.context.node, &self.plan.says);
+        let first = self.done.iter().find(|it| !self.plan.shapes.contains(&it.name))?;
+        let (node, texts) = (first.context.node, &self.plan.says);
         let log = |host| fs::read_to_string(self.world.cluster.node_log(host)).unwrap_or_default();
         let logs = log(node) + &log(copy_of(node));
         let silent = if !watch.is_finished() {

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use itertools::Itertools;
 use pg_replica_protocol::ids::NodeId;
 use sim::env::endpoint::Endpoint;
 use sim::nemesis::FaultInjector;
@@ -19,7 +20,7 @@ use crate::world::host::Host;
 
 /// An action that was done to one member.
 pub(super) struct Done<'a> {
-    name: String,
+    pub(super) name: String,
     action: &'a Action,
     pub(super) context: Context,
     /// What it has left in the background.
@@ -38,8 +39,10 @@ impl<'a> Explorer<'a> {
     pub(super) async fn do_step(&mut self, step: &Step) -> Result<(), String> {
         let (name, action) = (&step.name, self.catalog.named(&step.name));
         let first = self.done.len();
-        let place = step.on.unwrap_or(action.places(self.plan.layout)[0]);
-        let members = self.members_at(place, step.chance);
+        let mut members = self.members_at(step.place(action, self.plan.layout), step.chance);
+        if let Some(rest) = step.primary_after.and_then(|count| members.get_mut(count..)) {
+            rest.rotate_right(rest.len().min(1));
+        }
         for node in members.iter().copied() {
             self.note(format!("{name} on {node}: {}", action.what));
             let context = Context { actor: action.actor, node, chance: step.chance };
@@ -172,20 +175,22 @@ impl<'a> Explorer<'a> {
         failed
     }
 
+    /// The standbys are in the order that `chance` chooses, and the primary is the last.
     fn members_at(&self, place: Place, chance: u64) -> Vec<NodeId> {
         let (servers, primary) = (self.servers(), self.world.primary());
         let standbys = servers.iter().copied().filter(|node| Some(*node) != primary);
         let hosts = self.world.all_hosts().into_iter();
+        let orders = standbys.clone().permutations(standbys.clone().count());
+        let index = usize::try_from(chance).unwrap_or_default();
+        let shuffled = orders.cycle().nth(index).unwrap_or_default();
         match place {
             Place::Primary => primary.into_iter().collect(),
-            Place::Standby => {
-                standbys.cycle().skip(usize::try_from(chance).unwrap_or_default()).take(1).collect()
-            }
+            Place::Standby => standbys.cycle().skip(index).take(1).collect(),
             Place::Follower => {
                 standbys.min_by_key(|node| Some(*node) == self.world.leader()).into_iter().collect()
             }
-            Place::Standbys => standbys.collect(),
-            Place::Servers => servers.clone(),
+            Place::Standbys => shuffled,
+            Place::Servers => shuffled.into_iter().chain(primary).collect(),
             Place::Witness => hosts.filter(|node| !servers.contains(node)).collect(),
         }
     }
