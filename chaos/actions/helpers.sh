@@ -68,7 +68,7 @@ names_the_typo() {
 # Writes postgresql.conf as a configuration manager does, which knows nothing of the node, and lets PostgreSQL reload.
 apply_template() {
     printf '%s\n' '# Managed by a template.' 'max_connections = 100' 'work_mem = 8MB' >"$DATA/postgresql.conf"
-    signal_postgres HUP
+    signal_postgres HUP || true
 }
 
 # Runs a statement so many times on the primary, with a number in the place of %s.

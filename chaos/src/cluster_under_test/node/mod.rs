@@ -28,8 +28,9 @@ pub use api_client::page;
 /// The port for other nodes.
 const PEERS: u16 = 7400;
 /// If a host's folder has a file with such a name, the host sees it in this place of the machine.
-const OWN_FILES: [(&str, &str); 3] = [
+const OWN_FILES: [(&str, &str); 4] = [
     ("locales", "/usr/lib/locale"),
+    ("srv", "/srv"),
     ("hosts", "/etc/hosts"),
     ("boot_id", "/proc/sys/kernel/random/boot_id"),
 ];
