@@ -108,7 +108,8 @@ moment() {
 # Prints the process ID of the member's postmaster. An old file may name somebody else's process.
 postmaster() {
     local pid
-    read -r pid <"$DATA/postmaster.pid" && [[ /proc/$pid/cwd -ef $DATA ]] && echo "$pid"
+    read -r pid 2>/dev/null <"$DATA/postmaster.pid" || pid=$(pgrep -o -f "bin/postgres -D $DATA") || return
+    [[ /proc/$pid/cwd -ef $DATA ]] && echo "$pid"
 }
 
 # Sends a signal to the postmaster, or to those of its children whose titles match a pattern.

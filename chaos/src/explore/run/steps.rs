@@ -159,9 +159,16 @@ impl<'a> Explorer<'a> {
     ) -> Vec<FailedCheck> {
         let mut failed = Vec::new();
         for Done { name, action, context, .. } in &self.done {
-            // Another action may have taken the power from the host. In a fault, a check may be
-            // about just that.
-            let is_off = self.world.with_host(context.node, |it| it.is_kept_down(Process::Host));
+            // Another action may have taken the power from the host, or disabled the member. In a
+            // fault, a check may be about just that.
+            let stops_primary = self.record.effects.contains(&Effect::FailOver);
+            let disables = |other: &Done<'_>| {
+                other.name != *name
+                    && other.action.may.contains(&Effect::Disable)
+                    && (stops_primary || other.context.node == context.node)
+            };
+            let is_off = self.world.with_host(context.node, |it| it.is_kept_down(Process::Host))
+                || self.done.iter().any(disables);
             let is_pointless = |script| is_off && action.check.as_ref() == Some(script);
             if let Some(script) =
                 check_of(action).filter(|_| !self.record.impossible.contains(name))
