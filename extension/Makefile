@@ -2,8 +2,8 @@
 #   make && make install
 #   make PG_CONFIG=/usr/lib/postgresql/16/bin/pg_config install
 MODULE_big = pg_replica
-OBJS = commit_fence.o commit_marker.o drain.o hand_over.o lease.o node_api.o pg_replica.o \
-	routed_session.o session_settings.o
+OBJS = commit_fence.o commit_marker.o confirmation.o drain.o hand_over.o lease.o node_api.o \
+	pg_replica.o routed_session.o session_settings.o
 EXTENSION = pg_replica
 # One script for the first version, and one for each upgrade: pg_replica--0.1.0--0.2.0.sql.
 DATA = $(wildcard pg_replica--*.sql)

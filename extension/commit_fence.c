@@ -8,7 +8,7 @@
  * is unknown, and the session ends.
  *
  * The second check also covers a commit whose wait for a standby was cancelled. PostgreSQL would
- * report it as successful, although a failover can lose it.
+ * report it as successful, although a failover can lose it (confirmation.c).
  */
 #include "postgres.h"
 
@@ -16,14 +16,13 @@
 #include "access/xlog.h"
 #include "client_hooks.h"
 #include "commit_fence.h"
+#include "confirmation.h"
 #include "executor/executor.h"
 #include "lease.h"
 #include "miscadmin.h"
-#include "replication/syncrep.h"
-#include "replication/walsender_private.h"
-#include "storage/lwlock.h"
 #include "tcop/utility.h"
 #include "utils/guc.h"
+#include "utils/snapmgr.h"
 
 bool		commit_fence = true;
 
@@ -32,9 +31,6 @@ static bool confirms_commit;
 
 /* Whether the wait of that commit for standbys was cancelled. */
 static bool wait_cancelled;
-
-/* Whether commits waited for standbys when the present one began. */
-static bool began_with_standbys;
 
 /* Whether this session began without a lease, and was made read-only. */
 static bool began_without_lease;
@@ -65,61 +61,6 @@ refuse(void)
 			(errcode(ERRCODE_READ_ONLY_SQL_TRANSACTION),
 			 errmsg("cannot commit: this server has no valid lease, and another one may be the primary"),
 			 errhint("Connect again with target_session_attrs=read-write.")));
-}
-
-/* The minor releases of May 2025 changed this field from a bool to a set of flags. */
-#ifdef SYNC_STANDBY_DEFINED
-#define STANDBYS_DEFINED (*(volatile uint8 *) &WalSndCtl->sync_standbys_status)
-#else
-#define STANDBYS_DEFINED (*(volatile uint8 *) &WalSndCtl->sync_standbys_defined)
-#endif
-
-/* Whether this server, which may be older or newer than the headers, has the flags. */
-static bool has_flags;
-
-static bool
-server_has_flags(void)
-{
-	static const int first_minor[] = {18, 13, 9, 5};
-	int			version = atoi(GetConfigOption("server_version_num", false, false));
-	int			major = version / 10000;
-
-	return major >= 18 || version % 10000 >= first_minor[major - 14];
-}
-
-/* Whether commits of this session wait for standbys. */
-static bool
-waits_for_standbys(void)
-{
-	uint8		defined = has_flags ? STANDBYS_DEFINED & 2 : STANDBYS_DEFINED;
-
-	return defined != 0 && synchronous_commit >= SYNCHRONOUS_COMMIT_REMOTE_WRITE;
-}
-
-/*
- * Whether the session went on without the confirmation of the WAL up to this LSN, for which it had
- * to wait. PostgreSQL waits until standbys have replayed the WAL for commits only.
- */
-static bool
-lacks_confirmation(XLogRecPtr end, bool is_commit)
-{
-	volatile XLogRecPtr *confirmed = WalSndCtl->lsn;
-	int			mode = SYNC_REP_WAIT_FLUSH;
-	bool		lacks;
-
-	if (!began_with_standbys || !waits_for_standbys())
-		return false;
-	if (synchronous_commit == SYNCHRONOUS_COMMIT_REMOTE_WRITE)
-		mode = SYNC_REP_WAIT_WRITE;
-	else if (synchronous_commit == SYNCHRONOUS_COMMIT_REMOTE_APPLY && is_commit)
-		mode = SYNC_REP_WAIT_APPLY;
-	if (confirmed[mode] >= end)
-		return false;
-	/* While PostgreSQL holds this lock, it may be ending all waits because there are no standbys. */
-	LWLockAcquire(SyncRepLock, LW_SHARED);
-	lacks = waits_for_standbys() && confirmed[mode] < end;
-	LWLockRelease(SyncRepLock);
-	return lacks;
 }
 
 static inline bool
@@ -183,7 +124,7 @@ checked_putmessage(char type, const char *message, size_t length)
 				 errmsg("the wait for a standby was cancelled during the commit") :
 				 errmsg("the lease of this server ended during the commit"),
 				 errdetail("The transaction is committed here, but a failover may lose it."),
-				 errhint("Connect again and check whether its changes are there.")));
+				 errhint("Connect to the primary again, and check whether its changes are there.")));
 	}
 	ready_is_unsent = ready_is_unsent || (confirms_commit && type == 'Z');
 	success_is_buffered = success_is_buffered || (confirms_commit && type == 'C');
@@ -206,6 +147,8 @@ checked_putmessage_noblock(char type, const char *message, size_t length)
 static void
 check_result(XLogRecPtr end, bool is_commit)
 {
+	bool		is_unconfirmed = lacks_confirmation(end, is_commit);
+
 	/* Background processes have no client. */
 	if (MyProcPort == NULL)
 		return;
@@ -219,33 +162,38 @@ check_result(XLogRecPtr end, bool is_commit)
 		checking_methods.putmessage_noblock = checked_putmessage_noblock;
 		PqCommMethods = &checking_methods;
 	}
-	wait_cancelled = (confirms_commit && wait_cancelled) || lacks_confirmation(end, is_commit);
+	wait_cancelled = (confirms_commit && wait_cancelled) || is_unconfirmed;
 	success_is_buffered = confirms_commit && success_is_buffered;
 	confirms_commit = true;
 	ready_is_unsent = false;
 }
 
 static void
+before_commit(bool has_xid)
+{
+	/* An INSERT can meet a row that became visible after its start. SET and SHOW take no snapshot. */
+	if (FirstSnapshotSet)
+		await_visible_commits();
+	if (has_xid && must_refuse())
+		refuse();
+	/* A transaction that has written no WAL does not wait, for example one with temporary tables. */
+	if (has_xid && XactLastRecEnd != 0)
+		begin_confirmed_commit();
+}
+
+static void
 on_transaction(XactEvent event, void *unused)
 {
-	bool		begins = event == XACT_EVENT_PRE_COMMIT || event == XACT_EVENT_PRE_PREPARE;
+	bool		has_xid = commit_fence && TransactionIdIsValid(GetTopTransactionIdIfAny());
 
-	if (begins)
-		began_with_standbys = false;
-	if (!commit_fence || !TransactionIdIsValid(GetTopTransactionIdIfAny()))
-		return;
-	if (begins)
-	{
-		if (must_refuse())
-			refuse();
-		/* A transaction that has written no WAL does not wait, for example one with temporary tables. */
-		began_with_standbys = XactLastRecEnd != 0 && waits_for_standbys();
-	}
-	else if (event == XACT_EVENT_COMMIT)
+	if (has_xid && event == XACT_EVENT_COMMIT)
 		check_result(XactLastCommitEnd, true);
-	else if (event == XACT_EVENT_PREPARE)
+	else if (has_xid && event == XACT_EVENT_PREPARE)
 		/* Its end is not known any more, but its record begins here. */
 		check_result(ProcLastRecPtr + 1, false);
+	end_confirmed_commit();
+	if (commit_fence && (event == XACT_EVENT_PRE_COMMIT || event == XACT_EVENT_PRE_PREPARE))
+		before_commit(has_xid);
 }
 
 /* Changes the default for sessions that have not chosen another one. */
@@ -287,6 +235,9 @@ static void
 on_executor_start(QueryDesc *query, int flags)
 {
 	allow_writes_again();
+	/* The query has its snapshot by now. */
+	if (commit_fence)
+		await_visible_commits();
 	if (next_executor_start)
 		next_executor_start(query, flags);
 	else
@@ -311,9 +262,14 @@ on_utility(PlannedStmt *planned, const char *text, bool read_only_tree,
 
 		is_commit = kind == TRANS_STMT_COMMIT_PREPARED;
 		ends_prepared = commit_fence && (is_commit || kind == TRANS_STMT_ROLLBACK_PREPARED);
-		if (ends_prepared && must_refuse())
-			refuse();
-		began_with_standbys = ends_prepared && waits_for_standbys();
+		if (ends_prepared)
+		{
+			/* The error "does not exist" would tell a retry that its first attempt has succeeded. */
+			await_visible_commits();
+			if (must_refuse())
+				refuse();
+			begin_confirmed_commit();
+		}
 	}
 	else if (!IsA(statement, VariableSetStmt) && must_refuse() && !RecoveryInProgress())
 	{
@@ -345,7 +301,7 @@ define_commit_fence_setting(void)
 void
 install_commit_fence(void)
 {
-	has_flags = server_has_flags();
+	install_confirmation();
 	next_authentication = ClientAuthentication_hook;
 	ClientAuthentication_hook = on_authentication;
 	next_executor_start = ExecutorStart_hook;

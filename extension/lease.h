@@ -16,6 +16,8 @@ typedef struct
 	pg_atomic_uint64 end;
 	pg_atomic_uint64 inverted_end;
 	pg_atomic_uint64 epoch;
+	/* 1 while commits need standbys, whatever synchronous_standby_names says. */
+	pg_atomic_uint64 needs_standbys;
 } Lease;
 
 /* The mapped file; NULL if no node manages this server. */

@@ -87,9 +87,6 @@ pub(crate) trait TestCluster {
     /// Clears `synchronous_standby_names`, as a superuser could.
     async fn clear_sync_standbys(&self, node: u64);
 
-    /// Sets `synchronous_commit` so that commits do not wait for standbys, as a superuser could.
-    async fn weaken_commits(&self, node: u64);
-
     /// Kills the server's process of one client connection.
     async fn kill_session(&self, node: u64);
 

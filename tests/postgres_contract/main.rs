@@ -27,6 +27,7 @@ mod simulated;
 mod stale_history;
 mod subscriptions;
 mod sync_standbys;
+mod unconfirmed;
 
 /// Each case with the number of hosts that it needs. `with commit_fence` turns the servers' commit
 /// fence on. Without it, the case need not extend leases.
@@ -90,7 +91,6 @@ cases! {
     sync_standbys::a_promoted_primary_reports_synchronous_standbys_only_after_they_have_settled(2),
     sync_standbys::a_standby_that_was_removed_from_the_set_does_not_count(3),
     sync_standbys::synchronous_standbys_that_a_user_removed_are_restored(1),
-    sync_standbys::commits_that_a_user_made_asynchronous_wait_again(1),
     commit_fence::a_primary_commits_only_during_its_lease(1, with commit_fence),
     commit_fence::a_lease_of_another_epoch_does_not_count(2, with commit_fence),
     commit_fence::a_restarted_primary_has_no_lease(1, with commit_fence),

@@ -363,10 +363,6 @@ impl TestCluster for RealCluster {
         self.alter_system(node, "synchronous_standby_names = ''").await;
     }
 
-    async fn weaken_commits(&self, node: u64) {
-        self.alter_system(node, "synchronous_commit = local").await;
-    }
-
     async fn kill_session(&self, node: u64) {
         let client = self.client(node).await.unwrap();
         let row = client.query_one("select pg_backend_pid()", &[]).await.unwrap();

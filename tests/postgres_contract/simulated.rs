@@ -173,10 +173,6 @@ impl TestCluster for SimulatedCluster {
         self.server(node).set_sync_standbys(&SyncStandbys::default()).await.unwrap();
     }
 
-    async fn weaken_commits(&self, node: u64) {
-        self.clear_sync_standbys(node).await;
-    }
-
     async fn kill_session(&self, node: u64) {
         assert!(self.model(node).kill_process("a session that was killed"));
     }

@@ -133,19 +133,11 @@ pub(crate) async fn a_standby_that_was_removed_from_the_set_does_not_count(
 pub(crate) async fn synchronous_standbys_that_a_user_removed_are_restored(
     cluster: impl TestCluster,
 ) {
-    commits_wait_again_after(&cluster, async || cluster.clear_sync_standbys(1).await).await;
-}
-
-pub(crate) async fn commits_that_a_user_made_asynchronous_wait_again(cluster: impl TestCluster) {
-    commits_wait_again_after(&cluster, async || cluster.weaken_commits(1).await).await;
-}
-
-async fn commits_wait_again_after(cluster: &impl TestCluster, change: impl AsyncFnOnce()) {
     let wanted = sync(1, 1, &[2]);
     cluster.bootstrap(1, wanted.clone()).await;
     let server = cluster.server(1);
     assert_eq!(cluster.write(1, 1, SHORT_TIME).await, WriteResult::Unknown);
-    change().await;
+    cluster.clear_sync_standbys(1).await;
     cluster.wait_until(1, "reports the change", |seen| seen.sync != wanted).await;
     server.set_sync_standbys(&wanted).await.unwrap();
     assert_eq!(server.observe().await.unwrap().sync, wanted);

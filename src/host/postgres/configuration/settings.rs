@@ -38,6 +38,21 @@ const EMPTY: [&str; 7] = [
     "restore_command",
 ];
 
+/// These are also on the server's command line, so that no file changes them even for a moment.
+pub(crate) const DURABILITY: [(&str, &str); 6] = [
+    // A commit that was acknowledged is on the disk.
+    ("fsync", "on"),
+    ("full_page_writes", "on"),
+    ("data_sync_retry", "off"),
+    // pg_rewind needs it to find every page that was changed.
+    ("wal_log_hints", "on"),
+    // A server that restarts by itself would accept clients before the standbys have what it
+    // recovered.
+    ("restart_after_crash", "off"),
+    // A role, a database or a session may still choose another value for itself.
+    ("synchronous_commit", "on"),
+];
+
 /// Defaults, which the cluster's parameters override.
 const DEFAULTS: [(&str, &str); 10] = [
     ("authentication_timeout", "10s"),
@@ -193,6 +208,7 @@ fn text(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<St
     }
     all.extend(cluster.iter().map(|(name, value)| (name.as_str(), value.clone())));
     all.extend(owned(instance));
+    all.extend(DURABILITY.map(|(name, value)| (name, value.to_owned())));
     all.extend(settings.no_apply_delay.then(|| (APPLY_DELAY, "0".to_owned())));
     all.insert(RELOAD_ID, settings.reload_id.to_string());
     all.insert(ACCEPTS_CLIENTS, settings.accepts_clients.to_string());
@@ -210,7 +226,7 @@ pub(super) fn quoted(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n"))
 }
 
-fn owned(instance: &PostgresInstance) -> [(&'static str, String); 21] {
+fn owned(instance: &PostgresInstance) -> [(&'static str, String); 15] {
     let [authority, _, own] = ServerTls::files(&instance.home).map(|it| it.display().to_string());
     [
         // Members log in to each other with their certificates.
@@ -218,12 +234,6 @@ fn owned(instance: &PostgresInstance) -> [(&'static str, String); 21] {
         ("ssl_ca_file", authority),
         ("ssl_cert_file", own.clone()),
         ("ssl_key_file", own),
-        // A commit that was acknowledged is on the disk.
-        ("fsync", "on".into()),
-        ("full_page_writes", "on".into()),
-        ("data_sync_retry", "off".into()),
-        // pg_rewind needs it to find every page that was changed.
-        ("wal_log_hints", "on".into()),
         ("hba_file", instance.hba_file().display().to_string()),
         ("hot_standby", "on".into()),
         // The node reads the server log to learn why an upstream refuses to stream.
@@ -235,11 +245,6 @@ fn owned(instance: &PostgresInstance) -> [(&'static str, String); 21] {
         ("listen_addresses", instance.listen.clone()),
         ("port", instance.port.to_string()),
         ("recovery_target_timeline", "latest".into()),
-        // A server that restarts by itself would accept clients before the standbys have what it
-        // recovered.
-        ("restart_after_crash", "off".into()),
-        // A role, a database or a session may still choose another value for itself.
-        ("synchronous_commit", "on".into()),
         // The node knows unfinished logins by their titles.
         ("update_process_title", "on".into()),
         ("cluster_name", format!("{} {}", instance.cluster, instance.node)),

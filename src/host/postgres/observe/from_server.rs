@@ -105,8 +105,7 @@ fn sync_standbys(
     if state.in_recovery && shown.blocks_commits() {
         return SyncStandbys::default();
     }
-    let has_settled =
-        !state.is_weakened && settled.as_ref().is_some_and(|settled| settled.names == *shown);
+    let has_settled = settled.as_ref().is_some_and(|settled| settled.names == *shown);
     if let Some(settled) = settled.filter(|_| !has_settled) {
         settled.invalidate(instance);
     }

@@ -20,7 +20,7 @@ use super::data_directory::is_unneeded;
 use super::files::{transient, unreadable};
 use super::process::postmaster::{Postmaster, PostmasterStatus, may_serve_clients, postmaster};
 use super::process::server_end::ServerEnd;
-use super::process::session::{KeptSessions, SessionError, connect};
+use super::process::session::{KeptSessions, SessionError};
 use super::process::{pending_promotion, stuck_startup};
 use super::replication::sync_standbys::SettledSync;
 use super::replication::upstream::FollowedUpstream;
@@ -46,15 +46,6 @@ pub(super) struct ServerObserver {
 }
 
 impl ServerObserver {
-    /// Opens a new session for the next observation. If that fails, the old one stays.
-    pub(super) async fn reconnect(&self, instance: &PostgresInstance) {
-        if let Ok(session) = connect(instance).await
-            && let Ok(prepared) = PreparedSession::new(session).await
-        {
-            *self.session.lock().await = Some(prepared);
-        }
-    }
-
     /// Reads in the server log how many clients have cancelled the wait for standbys.
     pub(super) fn count_cancelled_waits(&self, instance: &PostgresInstance) {
         self.cancelled_waits.update(instance);

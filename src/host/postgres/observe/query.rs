@@ -28,9 +28,7 @@ use crate::postgres::wal::timeline_history::newest_with_wal;
 
 /// What the queries for a primary and for a standby have in common.
 const SETTINGS: &str = "current_setting('synchronous_standby_names') as sync_names, \
-     current_setting('pg_replica.sync_epoch', true) as sync_epoch, \
-     current_setting('synchronous_commit') as synchronous_commit, \
-     current_setting('fsync') as fsync, current_setting('full_page_writes') as full_page_writes";
+     current_setting('pg_replica.sync_epoch', true) as sync_epoch";
 
 /// The columns for a standby from `pg_stat_get_wal_receiver()`.
 const RECEIVER: &str = "pid, status, received_tli, latest_end_lsn, conninfo, \
@@ -73,11 +71,6 @@ const RUN: &str = "select current_setting('server_version_num') as version, \
      pg_size_bytes(current_setting('wal_segment_size')) as segment_bytes, \
      current_setting('pg_replica.version', true) as extension";
 
-/// Whether the session's `synchronous_commit` is that of the whole server.
-const IS_SET_FOR_SERVER: &str = "\
-     select source in ('configuration file', 'command line', 'default') \
-     from pg_show_all_settings() where name = 'synchronous_commit'";
-
 /// After a longer pause between two observations, a process ID may mean another process.
 const PID_MEMORY: Duration = Duration::from_secs(1);
 
@@ -87,9 +80,6 @@ pub(super) struct ServerState {
     pub(super) run: ServerRun,
     pub(super) in_recovery: bool,
     pub(super) sync: SyncStandbyNames,
-    /// Whether somebody has changed a parameter on which the safety of commits depends. What was
-    /// set for a role or a database only does not count: `restore_settings` removes that.
-    pub(super) is_weakened: bool,
     /// The timeline that a primary writes to, or the newest that a standby has WAL of.
     pub(super) timeline: Timeline,
     /// The flush LSN of a primary.
@@ -261,8 +251,7 @@ fn stream(row: &Row) -> Option<Stream> {
 
 impl PreparedSession {
     pub(super) async fn new(session: Session) -> Result<Self, SessionError> {
-        // The node's own value would hide that of the server.
-        let prepare = format!("reset synchronous_commit; {}; {RUN}", statements());
+        let prepare = format!("{}; {RUN}", statements());
         let row = session.row(&prepare, LOCAL_TIMEOUT).await?;
         let system = session.row("IDENTIFY_SYSTEM", LOCAL_TIMEOUT).await?;
         let run = ServerRun {
@@ -325,11 +314,6 @@ impl PreparedSession {
         let row = rows.next().filter(|row| row.is_true("has_rights"));
         let row =
             row.ok_or_else(|| SessionError::Failed("the session has lost its rights".into()))?;
-        let is_on = |column| row.text(column) == Some("on");
-        let is_weakened = !is_on("fsync")
-            || !is_on("full_page_writes")
-            || !is_on("synchronous_commit")
-                && self.session.row(IS_SET_FOR_SERVER, LOCAL_TIMEOUT).await?.is_true(0);
         let (walsenders, slots): (Vec<Row>, Vec<Row>) =
             rows.partition(|row| row.text("pid").is_some());
         let state = ServerState {
@@ -338,7 +322,6 @@ impl PreparedSession {
                 names: text(&row, "sync_names"),
                 epoch: text(&row, "sync_epoch"),
             },
-            is_weakened,
             walsenders: self.walsenders(&walsenders).await?,
             user_slots: slots.iter().map(|slot| text(slot, "slot")).collect(),
             ..ServerState::default()

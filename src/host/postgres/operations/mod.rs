@@ -286,6 +286,9 @@ impl OsPostgres {
     ) -> Result<u64, PostgresError> {
         let mut settings = self.0.settings.lock();
         change(&mut settings);
+        if settings.sync.is_async() {
+            self.lease_file().set_needs_standbys(false).map_err(transient)?;
+        }
         settings.reload_id = OsEntropy.next_u64();
         settings::write(self.instance(), &settings).map_err(transient)?;
         server::reload(&self.instance().data);

@@ -35,16 +35,13 @@ impl OsPostgres {
             self.write_settings_again()?;
         }
         if !self.0.settings.lock().sync.is_async() {
-            match remove_overrides(client).await {
-                // A session keeps the settings with which it began.
-                Ok(true) => self.0.observer.reconnect(self.instance()).await,
-                Ok(false) => {}
-                // Any user can lock its own role. That must not prevent anything else.
-                Err(why) => tracing::warn!(
+            // Any user can lock its own role. That must not prevent anything else.
+            if let Err(why) = remove_overrides(client).await {
+                tracing::warn!(
                     "cannot remove synchronous_commit from the settings of a role or a database: \
                      {}",
                     PostgresError::from(why)
-                ),
+                );
             }
             make_subscriptions_wait(client).await?;
         }
@@ -85,9 +82,8 @@ fn supported_way(name: &str) -> String {
 }
 
 /// Removes values of `synchronous_commit` that were set for roles or databases and with which
-/// commits do not wait for standbys. Returns whether there were any. A standby gets this change by
-/// replication.
-async fn remove_overrides(client: &Session) -> Result<bool, SessionError> {
+/// commits do not wait for standbys. A standby gets this change by replication.
+async fn remove_overrides(client: &Session) -> Result<(), SessionError> {
     const OVERRIDES: &str = "select case \
          when setrole = 0 and setdatabase = 0 then 'role all' \
          when setrole = 0 then format('database %I', datname) \
@@ -107,7 +103,7 @@ async fn remove_overrides(client: &Session) -> Result<bool, SessionError> {
         );
         client.execute(&format!("alter {of} reset synchronous_commit"), LOCAL_TIMEOUT).await?;
     }
-    Ok(!overrides.is_empty())
+    Ok(())
 }
 
 /// A subscription commits with a `synchronous_commit` of its own, `off` by default. It then tells

@@ -81,12 +81,18 @@ impl OsPostgres {
         // commits will wait if that was already the case with the previous setting.
         let waited_before = settled.is_some_and(|settled| !settled.is_async());
         if !in_recovery || names.is_async() || waited_before {
-            sync_standbys::store(instance, &names).map_err(transient)?;
+            self.note_settled(&names)?;
         }
         if !in_recovery && !names.is_async() {
             sync_standbys::request_confirmations(&client).await?;
         }
         Ok(())
+    }
+
+    /// Every process of the server uses this setting. From now on the commit fence insists on it.
+    pub(super) fn note_settled(&self, names: &SyncStandbyNames) -> Result<(), PostgresError> {
+        self.lease_file().set_needs_standbys(!names.is_async()).map_err(transient)?;
+        sync_standbys::store(self.instance(), names).map_err(transient)
     }
 
     /// Waits until no commit can be acknowledged. Clients have to wait in the meantime, so if this
@@ -126,7 +132,7 @@ impl OsPostgres {
         self.change_settings(|settings| settings.sync = before.sync.clone())?;
         if had_settled {
             // In between, every process used this setting or one that is stricter.
-            sync_standbys::store(instance, &before.sync).map_err(transient)?;
+            self.note_settled(&before.sync)?;
         }
         Err(why)
     }

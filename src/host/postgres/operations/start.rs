@@ -88,7 +88,7 @@ impl OsPostgres {
             return Err(why);
         }
         // Every process has begun with this setting, so it has settled.
-        sync_standbys::store(instance, &sync).map_err(transient)
+        self.note_settled(&sync)
     }
 }
 

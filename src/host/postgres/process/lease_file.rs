@@ -31,6 +31,9 @@ const SIZE: u64 = 4096;
 /// The number of the file's format. The library refuses to start with another one.
 const FORMAT: u64 = 1;
 
+/// Where the file says whether commits need standbys.
+const NEEDS_STANDBYS_OFFSET: u64 = 32;
+
 /// The lease file of the running server; none before its first start.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseFile(Mutex<Option<OpenFile>>);
@@ -113,6 +116,12 @@ impl LeaseFile {
             }
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// I3: while this is set, an empty `synchronous_standby_names` confirms no commit.
+    pub(crate) fn set_needs_standbys(&self, needs_standbys: bool) -> io::Result<()> {
+        let Some(opened) = &*self.0.lock() else { return Ok(()) };
+        opened.file.write_all_at(&u64::from(needs_standbys).to_ne_bytes(), NEEDS_STANDBYS_OFFSET)
     }
 
     /// The server is about to be promoted in this epoch.

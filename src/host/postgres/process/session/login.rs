@@ -51,24 +51,24 @@ const NO_DATABASE: &str = "";
 ///   example a promotion. Only the wait for a lock is short, because others decide when it ends.
 /// - A session whose node or host is gone would keep its slot: `wal_sender_timeout` does not end
 ///   it.
+/// - A session that waits for standbys would keep its slot for as long as they are away. And they
+///   may need `pg_rewind` to come back.
 const OPTIONS: &str = "-c search_path=pg_catalog -c standard_conforming_strings=on -c role=none \
      -c local_preload_libraries= -c jit=off -c max_parallel_workers_per_gather=0 \
      -c default_transaction_read_only=off -c default_transaction_isolation=read\\ committed \
      -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 -c idle_session_timeout=0 \
      -c exit_on_error=off -c lock_timeout=200ms -c client_connection_check_interval=1s \
-     -c tcp_keepalives_idle=5 -c tcp_keepalives_interval=2 -c tcp_keepalives_count=3";
+     -c tcp_keepalives_idle=5 -c tcp_keepalives_interval=2 -c tcp_keepalives_count=3 \
+     -c synchronous_commit=local";
 
 /// The same for settings that only a superuser may change. The node queries its own server ten
 /// times a second, which would fill the log.
 const SUPERUSER_OPTIONS: &str = "-c session_preload_libraries= -c log_statement=none \
      -c log_duration=off -c log_min_duration_statement=-1 -c log_replication_commands=off";
 
-/// The first statements of a local session.
-///
-/// - A commit that waits for standbys would keep its slot for as long as they are away.
-/// - The session takes the role that `initdb` has created, which nobody can drop. So it keeps its
-///   rights, whatever happens to the role that has logged in.
-const BEGIN: &str = "set synchronous_commit = local; select pg_backend_pid(), \
+/// The first statement of a local session. It takes the role that `initdb` has created, which
+/// nobody can drop. So the session keeps its rights, whatever happens to the role of its login.
+const BEGIN: &str = "select pg_backend_pid(), \
      (select set_config('role', rolname, false) from pg_authid where oid = 10 and rolsuper)";
 
 /// Logs in to this host's server. Operations use a kept session instead ([`super::KeptSessions`]).

@@ -1,0 +1,21 @@
+/* Whether the standbys have confirmed a commit, and the commits that a transaction has seen. */
+#ifndef PG_REPLICA_CONFIRMATION_H
+#define PG_REPLICA_CONFIRMATION_H
+
+#include "postgres.h"
+
+#include "access/xlogdefs.h"
+
+/* Call these two around a commit that has written WAL. The second is harmless without the first. */
+extern void begin_confirmed_commit(void);
+extern void end_confirmed_commit(void);
+
+/* Between them: whether the session went on without the confirmation of its WAL up to `end`. */
+extern bool lacks_confirmation(XLogRecPtr end, bool is_commit);
+
+/* Waits until the standbys have confirmed every commit that this session may have seen. */
+extern void await_visible_commits(void);
+
+extern void install_confirmation(void);
+
+#endif
