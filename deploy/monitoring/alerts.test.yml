@@ -145,3 +145,17 @@ tests:
             exp_annotations:
               summary: The certificate or the CA of n1 (main) expires in 10 days.
               description: Replace its files, which needs no restart. After that day, new connections between members fail.
+  - name: a configuration file gets an invalid line
+    interval: 15s
+    input_series:
+      - series: pg_replica_configuration_broken{scope="main",name="n1"}
+        values: "0 0 1"
+    alert_rule_test:
+      - {eval_time: 15s, alertname: ConfigurationBroken}
+      - eval_time: 30s
+        alertname: ConfigurationBroken
+        exp_alerts:
+          - exp_labels: {severity: warning, scope: main, name: n1}
+            exp_annotations:
+              summary: A configuration file of PostgreSQL on n1 of main is invalid.
+              description: Its last good version stays in use. `pg_replica status` names the file and the line.

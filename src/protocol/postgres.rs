@@ -370,6 +370,9 @@ pub struct Details {
     pub extension: Option<String>,
     /// The names of the parameters whose new values need a restart.
     pub pending_restart: Vec<String>,
+    /// The file and line of the user's configuration that PostgreSQL would refuse, and why; `None`
+    /// if all files are valid.
+    pub broken_file: Option<String>,
 }
 
 /// The state of the server and its data directory.

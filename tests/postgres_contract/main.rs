@@ -28,6 +28,7 @@ mod stale_history;
 mod subscriptions;
 mod sync_standbys;
 mod unconfirmed;
+mod user_files;
 
 /// Each case with the number of hosts that it needs. `with commit_fence` turns the servers' commit
 /// fence on. Without it, the case need not extend leases.

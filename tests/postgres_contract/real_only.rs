@@ -69,8 +69,8 @@ fn changed_hba_lines_apply_from_the_next_start() {
         cluster.start_primary(1, &as_primary(1)).await;
         assert!(cluster.client(1).await.is_none());
         cluster.restart_node_with_hba(1, "local all postgres believe");
-        let why = cluster.server(1).accept_clients().await.unwrap_err();
-        assert!(why.to_string().contains("believe") && why.is_transient(), "{why}");
+        let why = cluster.server(1).broken_file().await.unwrap();
+        assert!(why.starts_with("postgres.hba line 1: invalid authentication method"), "{why}");
     });
 }
 

@@ -74,6 +74,13 @@ groups:
         annotations:
           summary: "{{ $labels.name }} of {{ $labels.scope }} cannot do its work."
           description: Run `pg_replica explain {{ $labels.name }}`. It names the reason.
+      - alert: ConfigurationBroken
+        expr: pg_replica_configuration_broken == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "A configuration file of PostgreSQL on {{ $labels.name }} of {{ $labels.scope }} is invalid."
+          description: Its last good version stays in use. `pg_replica status` names the file and the line.
       - alert: NoRaftLeader
         expr: pg_replica_raft_leader_known == 0
         for: 1m

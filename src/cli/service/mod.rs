@@ -206,6 +206,7 @@ fn log_start(config: &Config, installation: Option<&Installation>) {
 /// Starts the tasks that look after PostgreSQL beside the node's loop.
 fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>) {
     drop(tokio::spawn(logins::update_postgres(board.clone(), postgres.clone())));
+    drop(tokio::spawn(postgres.clone().watch_user_files()));
     drop(tokio::spawn(shutdown::reload_on_hangup(postgres.clone())));
     drop(tokio::spawn(postgres.clone().watch_disk_space()));
 }

@@ -59,6 +59,10 @@ impl Postgres for OsPostgres {
         self.run_check(check).await
     }
 
+    async fn broken_file(&self) -> Option<String> {
+        self.broken_file_now().await
+    }
+
     async fn initdb(&self, cluster: ClusterId, epoch: Epoch) -> Result<SystemId, PostgresError> {
         self.create_database(cluster, epoch).await
     }

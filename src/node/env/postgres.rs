@@ -46,6 +46,12 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// next check of the disk goes on waiting for the same sync.
     fn check(&self, check: &Check) -> impl Future<Output = Result<(), CheckFailure>> + Send;
 
+    /// Reads the user's configuration files now, and names the first line that PostgreSQL would
+    /// refuse. No operation depends on these files: each uses their last good version.
+    fn broken_file(&self) -> impl Future<Output = Option<String>> + Send {
+        std::future::ready(None)
+    }
+
     /// Runs `initdb`: creates a database in an empty data directory. Its first timeline belongs to
     /// `epoch`. The directory, and every copy of it, names `cluster` as its creator.
     ///

@@ -83,6 +83,7 @@ impl<E: NodeEnv> NodeLoop<E> {
         report.primary_position = report.primary_position.max(self.context.raft.primary_position());
         report.awaited_voters = standing::awaited_voters(&self.context);
         report.notices = self.context.senders.lock().notices(sent);
+        report.notices.extend(report.details.broken_file.clone().map(|it| (report.node, it)));
         report.notices.extend(standing::notice(&self.context, sent).map(|it| (report.node, it)));
         report.notices.extend(self.context.recoveries.notice(sent).map(|it| (report.node, it)));
         report.zone.clone_from(&self.context.config.zone);

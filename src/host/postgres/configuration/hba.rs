@@ -1,23 +1,19 @@
 //! Which clients may connect: the `pg_hba.conf` that the node writes (`hba.conf` in its home).
 //!
-//! The file in the data directory belongs to the user. The node reads it, and writes one with the
-//! lines that members need first. While clients are not accepted, the rest rejects everybody.
-//! `pg_ident.conf` (`ident.conf` in the home) is made in the same way.
+//! The file in the data directory belongs to the user. The node writes the lines that members need,
+//! and then the last good version of that file. While clients are not accepted, the second part
+//! rejects everybody. `pg_ident.conf` (`ident.conf` in the home) is made in the same way.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::{fs, io};
 
-use parking_lot::Mutex;
 use pg_replica_protocol::certificate_names::member_name;
 use pg_replica_protocol::ids::NodeId;
-use ring::digest::{SHA256, digest};
-
-use crate::postgres::files::{remove_file, replace_file};
 
 use super::distrust::Distrust;
 use super::instance::PostgresInstance;
 use super::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
+use super::user_files::UserFile;
 
 /// The line that marks a file which rejects all clients.
 const CLIENTS_REJECTED: &str = "# Clients are not accepted yet.";
@@ -26,37 +22,19 @@ const CLIENTS_REJECTED: &str = "# Clients are not accepted yet.";
 const MEMBERS_MAP: &str = "pg_replica_members";
 /// The file in the node's home with the lines of that map.
 const MEMBERS_FILE: &str = "members.ident";
-/// The file in the node's home with a text of `pg_ident.conf` that PostgreSQL has refused.
-const REFUSED_FILE: &str = "refused.ident";
-
-/// A login may write the files while an operation does.
-static WRITING: Mutex<()> = Mutex::new(());
+/// The map with the Linux user who may log in as the node.
+const NODE_MAP: &str = "pg_replica_node";
 
 /// Writes both files. PostgreSQL reads them when it starts or reloads.
 pub(crate) fn write(instance: &PostgresInstance, accepts_clients: bool) -> io::Result<()> {
-    let _writing = WRITING.lock();
-    write_both(instance, accepts_clients)
-}
-
-fn write_both(instance: &PostgresInstance, accepts_clients: bool) -> io::Result<()> {
-    // PostgreSQL uses the first line that matches, so the configured lines have to precede those of
-    // the data directory.
-    let mut clients: String = instance.hba.iter().map(|line| format!("{line}\n")).collect();
-    clients += &instance.read_text(&instance.data.join("pg_hba.conf"))?;
-    let mut maps = instance.read_text(&instance.home.join(MEMBERS_FILE))?;
-    let of_user = instance.read_text(&instance.data.join("pg_ident.conf"))?;
-    if of_user != instance.read_text(&instance.home.join(REFUSED_FILE))? {
-        maps += &of_user;
-    }
-    // If PostgreSQL refuses the file, it keeps the old maps, with the members of that time. The
-    // name of the node's own map changes with the text, so that its next login finds that out.
-    let hash = digest(&SHA256, maps.as_bytes());
-    let hash: String = hash.as_ref()[..4].iter().map(|byte| format!("{byte:02x}")).collect();
-    let map = format!("pg_replica_node_{hash}");
-    let own = [NODE_ROLE, SPARE_ROLE].map(|role| format!("{map} \"{}\" {role}\n", instance.user));
-    write_if_changed(instance, &instance.ident_file(), &(own.concat() + &maps))?;
-    write_if_changed(instance, &instance.hba_file(), &text(&clients, accepts_clients, &map))?;
-    Ok(())
+    let own = |role| format!("{NODE_MAP} \"{}\" {role}\n", instance.user);
+    let mut maps = [NODE_ROLE, SPARE_ROLE].map(own).concat();
+    maps += &instance.read_text(&instance.home.join(MEMBERS_FILE))?;
+    maps.extend(UserFile::Ident.last_good(instance));
+    instance.write_if_changed(&instance.ident_file(), &maps)?;
+    let clients = UserFile::Hba.last_good(instance);
+    let clients = clients.unwrap_or_else(|| UserFile::Hba.present(instance));
+    instance.write_if_changed(&instance.hba_file(), &text(&clients, accepts_clients)).map(drop)
 }
 
 /// Notes whose certificates may log in. Returns whether that is a change.
@@ -69,33 +47,7 @@ pub(crate) fn set_members(
         names.map(|name| format!("{MEMBERS_MAP} \"{name}\" {REPLICATION_ROLE}\n")).collect();
     let file = instance.home.join(MEMBERS_FILE);
     Distrust::Member.note(instance, &instance.read_text(&file).unwrap_or_default(), &lines)?;
-    write_if_changed(instance, &file, &lines)
-}
-
-/// Writes both files without the user's maps, until their text changes. One invalid line makes
-/// PostgreSQL ignore all maps, and then neither the node nor another member can log in.
-pub(crate) fn leave_out_maps_of_user(instance: &PostgresInstance) -> io::Result<()> {
-    let _writing = WRITING.lock();
-    let of_user = instance.read_text(&instance.data.join("pg_ident.conf"))?;
-    if write_if_changed(instance, &instance.home.join(REFUSED_FILE), &of_user)? {
-        tracing::warn!(
-            "ignoring pg_ident.conf, because PostgreSQL refuses it; the server log names the \
-             invalid line. Correct it, and run `pg_replica reload {}`",
-            instance.node
-        );
-    }
-    write_both(instance, accepts_clients(instance))
-}
-
-/// The next files have the user's maps again. The cause of the refusal may have been another one.
-pub(crate) fn try_maps_of_user_again(instance: &PostgresInstance) -> io::Result<()> {
-    remove_file(&instance.home.join(REFUSED_FILE))
-}
-
-/// A failover changes the settings several times, and would wait for the disk each time.
-fn write_if_changed(instance: &PostgresInstance, file: &Path, text: &str) -> io::Result<bool> {
-    let is_same = instance.read_text(file).is_ok_and(|present| present == text);
-    if is_same { Ok(false) } else { replace_file(file, text.as_bytes()).map(|()| true) }
+    instance.write_if_changed(&file, &lines)
 }
 
 /// Whether the file that was written last accepts clients.
@@ -104,13 +56,13 @@ pub(crate) fn accepts_clients(instance: &PostgresInstance) -> bool {
 }
 
 /// No login needs a password: the node is known by its Linux user, and a member by its certificate.
-fn text(clients: &str, accepts_clients: bool, own_map: &str) -> String {
+fn text(clients: &str, accepts_clients: bool) -> String {
     let databases = DATABASES[..2].join(",");
     let mut text = format!(
         "# Written by pg_replica, which overwrites changes. To change who may connect, edit\n\
          # pg_hba.conf in the data directory and run `pg_replica reload`, or edit postgres.hba in\n\
          # the node's configuration and restart the node.\n\
-         local all {NODE_ROLE},{SPARE_ROLE} peer map={own_map}\n\
+         local all {NODE_ROLE},{SPARE_ROLE} peer map={NODE_MAP}\n\
          hostssl replication {REPLICATION_ROLE} all cert map={MEMBERS_MAP}\n\
          hostssl {databases} {REPLICATION_ROLE} all cert map={MEMBERS_MAP}\n\
          local all {REPLICATION_ROLE} reject\n\
@@ -135,9 +87,9 @@ mod tests {
 
     #[test]
     fn members_may_connect_while_clients_are_rejected() {
-        let closed = text("host all all all trust\n", false, "map");
+        let closed = text("host all all all trust\n", false);
         assert!(closed.contains(CLIENTS_REJECTED) && !closed.contains("trust"));
-        let open = text("host all all all trust\n", true, "map");
+        let open = text("host all all all trust\n", true);
         assert!(!open.contains(CLIENTS_REJECTED) && open.ends_with("host all all all trust\n"));
         let of_members = |line: &&str| line.contains(REPLICATION_ROLE) && !line.ends_with("reject");
         assert!(open.lines().filter(of_members).all(|line| line.starts_with("hostssl ")));

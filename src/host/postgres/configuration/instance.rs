@@ -15,10 +15,11 @@ use tokio::process::Command;
 
 use crate::account::SECRET_VARIABLES;
 use crate::mounts::Disks;
-use crate::postgres::files::remove_file;
+use crate::postgres::files::{remove_file, replace_file};
 
 use super::installation::Installation;
 use super::tls::ServerTls;
+use super::user_files;
 
 /// The longest path of a Unix socket that the kernel accepts.
 const SOCKET_PATH_MAX: usize = 107;
@@ -108,6 +109,11 @@ impl PostgresInstance {
         UnixListener::bind(&socket)
     }
 
+    /// The file that the server reads in the place of `postgresql.conf`.
+    pub(crate) fn config_file(&self) -> PathBuf {
+        self.data.join(user_files::FOLDER).join("server.conf")
+    }
+
     /// The `pg_hba.conf` that the node writes.
     pub(crate) fn hba_file(&self) -> PathBuf {
         self.home.join("hba.conf")
@@ -150,6 +156,13 @@ impl PostgresInstance {
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
+    /// Returns whether the file has changed. A failover changes the settings several times, and
+    /// would otherwise wait for the disk each time.
+    pub(crate) fn write_if_changed(&self, file: &Path, text: &str) -> io::Result<bool> {
+        let is_same = self.read_text(file).is_ok_and(|present| present == text);
+        if is_same { Ok(false) } else { replace_file(file, text.as_bytes()).map(|()| true) }
+    }
+
     /// How many bytes the disk with the WAL has left; `u64::MAX` if that is unknown.
     pub(crate) fn free_wal_bytes(&self) -> u64 {
         free_bytes(&self.data.join("pg_wal"))
@@ -158,6 +171,15 @@ impl PostgresInstance {
     /// The same for the disk on which base backups are made.
     pub(crate) fn free_bytes(&self) -> u64 {
         free_bytes(self.data.parent().unwrap_or(&self.data))
+    }
+
+    /// `postgres` with these first arguments, the data directory and the node's configuration.
+    pub(crate) fn server_command(&self, first: &[&str]) -> Command {
+        let mut command = self.command("postgres");
+        command.args(first).arg("-D").arg(&self.data);
+        command.arg(format!("--data_directory={}", self.data.display()));
+        command.arg(format!("--config_file={}", self.config_file().display()));
+        command
     }
 
     /// One of PostgreSQL's programs, with messages in English.

@@ -11,3 +11,4 @@ pub(super) mod parameters;
 pub(super) mod settings;
 pub(super) mod sync_standby_names;
 pub(super) mod tls;
+pub(super) mod user_files;

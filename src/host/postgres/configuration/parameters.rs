@@ -133,9 +133,9 @@ pub(crate) async fn check_libraries(
     for (name, list) in parameters.iter().filter(|(name, _)| preloads(name)) {
         // Where the node cannot tell how PostgreSQL searches, it refuses nothing.
         let Some(libdir) = instance.installation.library_folder() else { break };
-        let mut command = instance.command("postgres");
-        command.arg("-D").arg(&instance.data).args(["-C", SEARCH_PATH]);
-        let Ok(configured) = run(command).await else { break };
+        let Ok(configured) = run(instance.server_command(&["-C", SEARCH_PATH])).await else {
+            break;
+        };
         let mut path = parameters.get(SEARCH_PATH).unwrap_or(&configured.stdout).trim();
         if name.eq_ignore_ascii_case("local_preload_libraries") {
             path = "$libdir/plugins";
@@ -172,11 +172,7 @@ pub(crate) async fn libraries(instance: &PostgresInstance) -> Result<String, Pos
     let of_cluster = load(instance).map_err(transient)?.remove(LIBRARIES);
     let chosen = match of_cluster {
         Some(libraries) => libraries,
-        None => {
-            let mut command = instance.command("postgres");
-            command.arg("-D").arg(&instance.data).args(["-C", LIBRARIES]);
-            run(command).await?.stdout
-        }
+        None => run(instance.server_command(&["-C", LIBRARIES])).await?.stdout,
     };
     let others = chosen.split(',').map(str::trim);
     let mut all: Vec<&str> = others.filter(|library| !["", OWN].contains(library)).collect();
@@ -194,11 +190,8 @@ pub(crate) async fn below_minimum(
     minimums: Vec<(&'static str, u64)>,
 ) -> Result<Vec<(&'static str, u64)>, PostgresError> {
     let mut unmet = minimums;
-    let configured = join_all(unmet.iter().map(|(name, _)| {
-        let mut command = instance.command("postgres");
-        command.arg("-D").arg(&instance.data).args(["-C", name]);
-        run(command)
-    }));
+    let configured =
+        join_all(unmet.iter().map(|(name, _)| run(instance.server_command(&["-C", name]))));
     let configured: Result<Vec<_>, PostgresError> = configured.await.into_iter().collect();
     let mut configured =
         configured?.into_iter().map(|printed| printed.stdout.trim().parse::<u64>().ok());

@@ -1,8 +1,7 @@
 //! `pg_replica.conf`, the configuration file that the node writes into the data directory.
 //!
-//! The user's files stay as they are, except for one line at the end of `postgresql.conf` that
-//! includes `pg_replica.conf`. PostgreSQL reads `postgresql.auto.conf` (`ALTER SYSTEM`) after that,
-//! so the node removes from it the parameters that safety depends on.
+//! PostgreSQL reads it after `postgresql.conf` (see [`super::user_files`]), but before
+//! `postgresql.auto.conf` (`ALTER SYSTEM`). So the node removes its own parameters from that file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -148,13 +147,12 @@ impl ServerSettings {
 
 /// Writes all configuration files. PostgreSQL reads them when it starts or reloads.
 pub(crate) fn write(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<()> {
-    include_last(instance)?;
     let mut managed = managed_names(instance)?;
     managed.extend(settings.no_apply_delay.then(|| APPLY_DELAY.to_owned()));
     remove_managed(instance, &managed)?;
     instance.write_tls_files()?;
     hba::write(instance, settings.accepts_clients)?;
-    let text = text(instance, settings)?;
+    let text = text(instance, settings, parameters::load(instance)?)?;
     replace_file(&instance.data.join(FILE), text.as_bytes())
 }
 
@@ -191,12 +189,17 @@ pub(crate) fn managed_names(instance: &PostgresInstance) -> io::Result<BTreeSet<
     Ok(own.map(|name| (*name).to_owned()).chain(cluster).collect())
 }
 
-fn text(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<String> {
-    let mut cluster = parameters::load(instance)?;
+/// The content of the file, with these parameters of the cluster.
+pub(super) fn text(
+    instance: &PostgresInstance,
+    settings: &ServerSettings,
+    mut cluster: BTreeMap<String, String>,
+) -> io::Result<String> {
     cluster.remove(LIBRARIES);
     // The later ones override the earlier ones.
     let mut all: BTreeMap<&str, String> = BTreeMap::new();
     all.extend(DEFAULTS.map(|(name, value)| (name, value.to_owned())));
+    all.insert(COMMIT_FENCE, "on".into());
     let keep_mb = WAL_KEEP_MB_MAX.min((instance.free_wal_bytes() / 8) >> 20);
     all.insert("wal_keep_size", format!("{keep_mb}MB"));
     if is_logical(&cluster) {
@@ -251,30 +254,11 @@ fn owned(instance: &PostgresInstance) -> [(&'static str, String); 15] {
     ]
 }
 
-/// Makes `pg_replica.conf` the last file that `postgresql.conf` includes: if a parameter is set
-/// twice, PostgreSQL uses the later value.
-fn include_last(instance: &PostgresInstance) -> io::Result<()> {
-    let file = instance.data.join("postgresql.conf");
-    match with_include(&instance.read_text(&file)?) {
-        Some(text) => replace_file(&file, text.as_bytes()),
-        None => Ok(()),
-    }
-}
-
-/// The text with the include as its last line; `None` if it has that already.
-fn with_include(text: &str) -> Option<String> {
-    let include = format!("include_if_exists = '{FILE}'");
-    if text.lines().rev().find(|line| !line.trim().is_empty()).is_some_and(|last| last == include) {
-        return None;
-    }
-    let others: Vec<&str> = text.lines().filter(|line| line.trim() != include).collect();
-    Some(format!("{}\n\n{include}\n", others.join("\n").trim_end()))
-}
-
 /// Removes these parameters from `postgresql.auto.conf`.
 fn remove_managed(instance: &PostgresInstance, names: &BTreeSet<String>) -> io::Result<()> {
     let file = instance.data.join("postgresql.auto.conf");
-    match without_managed(&instance.read_text(&file)?, names) {
+    // PostgreSQL cannot read such a file either.
+    match without_managed(&instance.read_text(&file).unwrap_or_default(), names) {
         Some(text) => replace_file(&file, text.as_bytes()),
         None => Ok(()),
     }
@@ -303,8 +287,5 @@ mod tests {
         let kept = "# x\nwork_mem = '8MB'\n";
         assert_eq!(without_managed(auto, &managed).as_deref(), Some(kept));
         assert_eq!(without_managed(kept, &managed), None);
-        let included = with_include("include_if_exists = 'pg_replica.conf'\nport = 1\n").unwrap();
-        assert_eq!(included, "port = 1\n\ninclude_if_exists = 'pg_replica.conf'\n");
-        assert_eq!(with_include(&included), None);
     }
 }

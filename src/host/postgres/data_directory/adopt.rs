@@ -11,6 +11,7 @@ use rustix::process::geteuid;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::NODE_ROLE;
 use crate::postgres::configuration::settings::{self, ServerSettings};
+use crate::postgres::configuration::user_files;
 use crate::postgres::files::{remove_file, replace_file, sync_file_system};
 use crate::postgres::process::postmaster::is_running;
 use crate::postgres::wal::completeness;
@@ -60,12 +61,19 @@ pub async fn adopt(
     instance.prepare().map_err(cannot_prepare)?;
     remove_file(&unneeded_file(&instance.data)).map_err(cannot_prepare)?;
     copy_configuration(instance, config_dir)?;
+    if let Some(broken) = user_files::check(instance).await.map_err(cannot_prepare)?.first() {
+        return Err(format!("{}: {}; correct that, and try again", broken.place, broken.why));
+    }
+    user_files::write_config_file(instance, &[]).map_err(cannot_prepare)?;
     settings::write(instance, &ServerSettings::default()).map_err(cannot_prepare)?;
     if !is_standby {
         // The roles are created by a single-user server, which does not start as a standby.
         remove_file(&signal).map_err(cannot_prepare)?;
-        create_roles(instance, &instance.data).await.map_err(|why| why.to_string())?;
+        let single_user = instance.server_command(&["--single"]);
+        create_roles(instance, single_user).await.map_err(|why| why.to_string())?;
     }
+    // Only now: after a failure above, the server still starts as it did before.
+    user_files::include_for_start_by_hand(instance);
     replace_file(&signal, b"").map_err(cannot_prepare)?;
     let mark = if lacks_commits { completeness::set_restored } else { completeness::set_complete };
     mark(&instance.data).map_err(cannot_prepare)?;

@@ -50,7 +50,9 @@ pub(crate) async fn initdb(
         // Of two contradicting options, the last one counts.
         .args(&instance.initdb_options);
     progress.watch(&new, run(command)).await?;
-    create_roles(instance, &new).await?;
+    let mut single_user = instance.command("postgres");
+    single_user.args(["--single", "-D"]).arg(&new);
+    create_roles(instance, single_user).await?;
     TimelineEpochs::of_new_cluster(cluster, epoch).write(&new).map_err(transient)?;
     let new_instance = PostgresInstance { data: new.clone(), ..instance.clone() };
     settings::write(&new_instance, &ServerSettings::default()).map_err(transient)?;

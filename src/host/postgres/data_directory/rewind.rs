@@ -119,8 +119,8 @@ async fn recover(instance: &PostgresInstance, control: &ControlFile) -> Result<(
     unfinished_rewind::set_recovered(&instance.data).map_err(transient)?;
     // Single-user mode refuses a standby.
     remove_file(&instance.data.join("standby.signal")).map_err(transient)?;
-    let mut command = instance.command("postgres");
-    command.args(["--single", "-D"]).arg(&instance.data).arg("template1");
+    let mut command = instance.server_command(&["--single"]);
+    command.arg("template1");
     run(command).await.map(drop)
 }
 

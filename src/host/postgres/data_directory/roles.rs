@@ -3,11 +3,11 @@
 //! They are replicated like all other roles, so one statement of an administrator, or one restored
 //! dump, changes them on every member. The primary's node takes such changes back.
 
-use std::path::Path;
 use std::process::Stdio;
 
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
@@ -185,22 +185,20 @@ fn grants(database: &str) -> String {
     )
 }
 
-/// Creates the roles in the stopped database cluster at `data`, or restores them as
-/// [`Roles::restore`] does. Uses single-user mode, in which nobody else can connect.
+/// Creates the roles in a stopped database cluster, or restores them as [`Roles::restore`] does.
+/// `single_user` is `postgres --single` for it. Nobody else can connect to such a server.
 pub(super) async fn create_roles(
     instance: &PostgresInstance,
-    data: &Path,
+    mut single_user: Command,
 ) -> Result<(), PostgresError> {
-    let mut command = instance.command("postgres");
-    command
-        .args(["--single", "-j", "-D"])
-        .arg(data)
+    single_user
+        .arg("-j")
         .arg(DATABASES[0])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .kill_on_drop(true);
-    let mut child = command.spawn().map_err(transient)?;
+    let mut child = single_user.spawn().map_err(transient)?;
     if let Some(mut pipe) = child.stdin.take() {
         // With -j, a statement ends with a semicolon and an empty line.
         let sql = statements_for_roles(instance).replace(";\n", ";\n\n");

@@ -41,6 +41,7 @@ impl OsPostgres {
             check_version(self.instance())?;
             seen.damage().map_or(Ok(()), |why| Err(PostgresError::Permanent(why.into())))?;
             // The rewind may start PostgreSQL, which must not load an extension that was removed.
+            self.use_good_files().await?;
             settings::write(self.instance(), &self.0.settings.lock()).map_err(transient)?;
             rewind(self.instance(), source, &seen, queries, progress, &self.0.attempts).await
         };

@@ -20,6 +20,7 @@ mod set_parameters;
 mod set_sync_standbys;
 mod stale_history;
 mod start;
+mod watch_files;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -33,7 +34,7 @@ use pg_replica_protocol::ids::{Epoch, Moment, NodeId};
 use pg_replica_protocol::postgres::{
     ArchiveState, Details, Observation, PostgresError, Process, Side, SyncStandbys,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::OsEntropy;
@@ -43,6 +44,7 @@ use super::configuration::hba;
 use super::configuration::instance::PostgresInstance;
 use super::configuration::parameters::{self, ClusterParameters};
 use super::configuration::settings::{self, ServerSettings};
+use super::configuration::user_files::BrokenFile;
 use super::data_directory::attempts::Attempts;
 use super::data_directory::copy_progress::CopyProgress;
 use super::data_directory::moved_aside::MovedAside;
@@ -54,13 +56,16 @@ use super::process::postmaster::postmaster;
 use super::process::session::{
     KeptSessions, LOCAL_TIMEOUT, LentSession, Session, SessionError, wait_for_postmaster,
 };
-use super::process::{POLL_INTERVAL, progress, server, stuck_startup};
+use super::process::{progress, server, stuck_startup};
 use super::replication::upstream::{FollowedUpstream, UpstreamQueries};
 use super::replication::user_slots;
 
 use check::DiskCheck;
 use copy_user_slots::UserSlotNotes;
 use operation_lock::OperationLock;
+
+/// How often an operation asks for a reload before it fails. Waiting would get the server killed.
+const RELOADS_MAX: u32 = 5;
 
 /// The PostgreSQL server of this host. Clones share their state.
 #[derive(Clone)]
@@ -75,6 +80,9 @@ struct Managed {
     /// The settings that were written last.
     settings: Mutex<ServerSettings>,
     parameters: Mutex<ClusterParameters>,
+    /// Held while the user's files are checked.
+    checking_files: tokio::sync::Mutex<()>,
+    broken_files: Mutex<Vec<BrokenFile>>,
     /// The synchronous standbys that were requested last; `None` if none were since the last start.
     requested_sync: Mutex<Option<SyncStandbys>>,
     /// After a change of the synchronous standbys has failed, the next attempt waits until then.
@@ -119,6 +127,8 @@ impl OsPostgres {
             observer: ServerObserver::default(),
             sessions: KeptSessions::default(),
             operations: OperationLock::default(),
+            checking_files: tokio::sync::Mutex::default(),
+            broken_files: Mutex::default(),
             requested_sync: Mutex::default(),
             retry_sync_at: Mutex::default(),
             upstream: Mutex::default(),
@@ -145,7 +155,9 @@ impl OsPostgres {
     /// server read them. Does nothing while no server runs: its start does the same.
     pub async fn reload(&self) -> Result<(), PostgresError> {
         let operation = async {
-            hba::try_maps_of_user_again(self.instance()).map_err(transient)?;
+            if let Some(why) = self.broken_file_now().await {
+                return Err(PostgresError::Transient(why));
+            }
             let runs = postmaster(&self.instance().data).is_some();
             if runs { self.write_settings_again() } else { Ok(()) }
         };
@@ -262,6 +274,7 @@ impl OsPostgres {
         };
         let details = Details {
             pending_restart,
+            broken_file: self.0.broken_files.lock().first().map(BrokenFile::sentence),
             cancelled_waits: self.0.observer.cancelled_waits(),
             moved_aside_bytes: self.0.moved_aside.total_bytes(),
             archive: self.0.archive.lock().clone().filter(|_| seen.side == Side::Primary),
@@ -297,17 +310,20 @@ impl OsPostgres {
 
     /// Waits until the postmaster has read the configuration files with this ID and has told all
     /// its processes to read them. Returns a session that has read them.
-    async fn reloaded(&self, reload_id: u64) -> Result<LentSession, PostgresError> {
-        wait_for_postmaster(self.instance()).await?;
-        let session = self.session().await?;
+    async fn reloaded(&self, mut reload_id: u64) -> Result<LentSession, PostgresError> {
         let query = format!("select current_setting('{}', true)", settings::RELOAD_ID);
-        loop {
-            let row = session.row(&query, LOCAL_TIMEOUT).await?;
-            if row.text(0) == Some(reload_id.to_string().as_str()) {
+        for _ in 0..RELOADS_MAX {
+            wait_for_postmaster(self.instance()).await?;
+            let session = self.session().await?;
+            if session.row(&query, LOCAL_TIMEOUT).await?.number(0) == Some(reload_id) {
                 return Ok(session);
             }
-            sleep(POLL_INTERVAL).await;
+            // A file may have been broken since it was last checked.
+            self.use_good_files().await?;
+            reload_id = self.change_settings(|_| {})?;
         }
+        let why = "PostgreSQL does not reload its configuration; the server log says why";
+        Err(PostgresError::Transient(why.into()))
     }
 }
 

@@ -4,11 +4,12 @@
 use pg_replica_protocol::postgres::{PostgresError, StartMode};
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::configuration::parameters;
 use crate::postgres::configuration::settings::ServerSettings;
 use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
+use crate::postgres::configuration::{parameters, user_files};
 use crate::postgres::data_directory::{check_startable, note_started};
 use crate::postgres::files::{remove_file, replace_file, transient};
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session};
 use crate::postgres::process::{server, server_log, stuck_startup};
 use crate::postgres::replication::{sync_standbys, user_slots};
 use crate::postgres::wal::control_file::ControlFile;
@@ -16,6 +17,9 @@ use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
 use super::{OsPostgres, stale_history};
+
+/// A parameter, and the file in the node's home with its value at the last start.
+const BUFFERS: &str = "shared_buffers";
 
 impl OsPostgres {
     /// Starts the server and waits until it answers. `standby_sync` is for a standby that is about
@@ -30,6 +34,8 @@ impl OsPostgres {
         *self.0.requested_sync.lock() = None;
         server_log::rotate(instance).map_err(transient)?;
         check_startable(instance)?;
+        self.use_good_files().await?;
+        user_files::include_for_start_by_hand(instance);
         let signal = instance.data.join("standby.signal");
         // An interrupted restore leaves it behind. With it, the next start as a primary would fail.
         remove_file(&instance.data.join("recovery.signal")).map_err(transient)?;
@@ -70,18 +76,24 @@ impl OsPostgres {
         sync_standbys::forget(instance).map_err(transient)?;
         self.change_settings(|present| *present = settings)?;
         note_started(instance).map_err(transient)?;
-        let overrides = prepare_start(instance, mode, upstream_history.as_ref()).await?;
+        let mut overrides = prepare_start(instance, mode, upstream_history.as_ref()).await?;
         let (epoch, has_no_upstream) = match mode {
             StartMode::Primary { epoch, .. } => (Some(*epoch), false),
             StartMode::Standby { upstream } => (None, upstream.is_none()),
         };
         let lease_file = self.0.lease_file.create(instance, epoch).map_err(transient)?;
-        let accepts_sessions =
-            server::start(instance, &lease_file, &overrides, has_no_upstream).await?;
+        let mut started = server::start(instance, &lease_file, &overrides, has_no_upstream).await;
+        if let Some(less) = started.as_ref().err().and_then(|why| less_memory(instance, why)) {
+            overrides.extend(less);
+            started = server::start(instance, &lease_file, &overrides, has_no_upstream).await;
+        }
+        let accepts_sessions = started?;
         self.0.parameters.lock().pending_restart =
             overrides.iter().map(|(name, _)| (*name).to_owned()).collect();
         if accepts_sessions {
-            self.restore_access_at_once(&*self.session().await?).await;
+            let session = self.session().await?;
+            self.restore_access_at_once(&session).await;
+            note_memory(instance, &session).await;
         } else if let Err(why) = stuck_startup::store(instance).await {
             // Without this information the node could not use the server.
             server::kill(&instance.data).await;
@@ -89,6 +101,33 @@ impl OsPostgres {
         }
         // Every process has begun with this setting, so it has settled.
         self.note_settled(&sync)
+    }
+}
+
+/// The memory of the last start, if the user's files ask for more than the host has. Only a real
+/// start shows that. New parameters of the cluster are taken back first.
+fn less_memory(
+    instance: &PostgresInstance,
+    why: &PostgresError,
+) -> Option<[(&'static str, u64); 2]> {
+    let lacks_memory = why.to_string().contains("could not map anonymous shared memory");
+    if !lacks_memory || parameters::load(instance).ok() != parameters::load_proven(instance).ok() {
+        return None;
+    }
+    let buffers = instance.read_text(&instance.home.join(BUFFERS)).ok()?.parse().ok()?;
+    tracing::warn!(
+        "{why}; starting with the previous shared_buffers and without huge_pages. Correct these \
+         parameters in postgresql.conf or with ALTER SYSTEM"
+    );
+    Some([(BUFFERS, buffers), ("huge_pages", 0)])
+}
+
+/// The server runs, so a failure here must not fail its start.
+async fn note_memory(instance: &PostgresInstance, session: &Session) {
+    let query = format!("select setting from pg_show_all_settings() where name = '{BUFFERS}'");
+    if let Ok(row) = session.row(&query, LOCAL_TIMEOUT).await {
+        let buffers = row.text(0).unwrap_or_default();
+        let _ = instance.write_if_changed(&instance.home.join(BUFFERS), buffers);
     }
 }
 

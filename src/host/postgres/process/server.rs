@@ -44,10 +44,8 @@ pub(crate) async fn start(
     let log = server_log::open(instance).map_err(transient)?;
     let log_from = log.metadata().map_err(transient)?.len();
     let libraries = parameters::libraries(instance).await?;
-    let mut command = instance.command("postgres");
+    let mut command = instance.server_command(&[]);
     command
-        .arg("-D")
-        .arg(&instance.data)
         // The command line takes precedence over all configuration files.
         .args(["-c", &format!("{LIBRARIES}={libraries}")])
         .args(["-c", &format!("hba_file={}", instance.hba_file().display())])

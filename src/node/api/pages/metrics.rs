@@ -202,6 +202,9 @@ impl MetricsPage<'_> {
         let fence = self.observed().is_some_and(|observed| observed.details.extension.is_some());
         let help = "1 if PostgreSQL has loaded the extension with the commit fence.";
         out.flag("pg_replica_commit_fence", help, fence);
+        let is_broken = self.observed().is_some_and(|it| it.details.broken_file.is_some());
+        let help = "1 if PostgreSQL would refuse a configuration file; /status names the line.";
+        out.flag("pg_replica_configuration_broken", help, is_broken);
         let quorum = control.settings.mode == Mode::QuorumSync;
         out.flag("pg_replica_quorum_sync", "1 if the mode is quorum-sync, 0 if async.", quorum);
         let help = "How many standbys must confirm a commit.";

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pg_replica_protocol::control::Command;
-use pg_replica_protocol::ha::{Ask, HeartbeatReply, Report};
+use pg_replica_protocol::ha::{Ask, HeartbeatReply, OperatorRequest, Report};
 use pg_replica_protocol::ids::NodeId;
 
-use crate::env::{Clock, Incoming, Network, ReplyTo};
+use crate::env::{Clock, Incoming, Network, Postgres, ReplyTo};
 use crate::runtime::context::{NodeContext, NodeInput};
 use crate::runtime::execute::{promise_lease, submit_command};
 use crate::runtime::questions::recoveries;
@@ -78,6 +78,12 @@ async fn answer<E: NodeEnv>(
         }
         Request::Reports => context.send(NodeInput::Reports { reply }).await,
         Request::OperatorRequest(operator_request) => {
+            if operator_request == OperatorRequest::Reload
+                && let Some(postgres) = context.env.postgres()
+                && let Some(why) = postgres.broken_file().await
+            {
+                return reply.send(Response::Refused(why));
+            }
             context.send(NodeInput::OperatorRequest { operator_request, reply }).await;
         }
         Request::Recover(request) => {

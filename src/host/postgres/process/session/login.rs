@@ -21,10 +21,9 @@ use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{Config, NoTls};
 
 use crate::postgres::configuration::conninfo::host_and_port;
-use crate::postgres::configuration::hba;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
-use crate::postgres::process::{POLL_INTERVAL, server};
+use crate::postgres::process::POLL_INTERVAL;
 
 use super::turns::Turn;
 use super::unfinished_logins::{has_room_for_node, make_room};
@@ -37,9 +36,6 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A local login that takes longer may be waiting for a lock on its database, which is being
 /// dropped or renamed. The node then tries the next database at the same time.
 const DATABASE_PATIENCE: Duration = Duration::from_millis(250);
-
-/// How long a refused login waits for the server to read its files again.
-const RELOAD_PAUSE: Duration = Duration::from_millis(100);
 
 /// The database of a login for streaming.
 const NO_DATABASE: &str = "";
@@ -214,23 +210,12 @@ async fn connect_locally(
             "too many earlier sessions of the node still hang".into(),
         ));
     }
-    let mut has_reloaded = false;
     loop {
         let why = match connect_locally_as(instance, NODE_ROLE, database, options).await {
             Err(why) => why,
             session => return session,
         };
-        let SessionError::Refused(code, text) = &why else { return Err(why) };
-        if text.contains("Peer authentication failed") {
-            // The first time, the server may only have read its files while they were written.
-            if std::mem::replace(&mut has_reloaded, true) {
-                let left_out = hba::leave_out_maps_of_user(instance);
-                left_out.map_err(|error| SessionError::Failed(error.to_string()))?;
-            }
-            server::reload(&instance.data);
-            sleep(RELOAD_PAUSE).await;
-            continue;
-        }
+        let SessionError::Refused(code, _) = &why else { return Err(why) };
         if is_about_role(code) || *code == SqlState::INSUFFICIENT_PRIVILEGE {
             return connect_locally_as(instance, SPARE_ROLE, database, options).await;
         }

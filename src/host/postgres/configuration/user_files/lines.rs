@@ -1,0 +1,161 @@
+//! Reads a file of the user's together with all files that it includes. The result means the same
+//! in any folder, and after those files are gone. PostgreSQL judges whether it is valid.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::settings;
+
+use super::{BrokenFile, UserFile};
+
+/// PostgreSQL's own limit for files that include each other.
+const DEPTH_MAX: u8 = 10;
+
+/// A line that is more than a comment.
+#[derive(Debug)]
+pub(super) struct Line {
+    pub(super) text: String,
+    /// Its file and its number there.
+    pub(super) place: String,
+}
+
+#[derive(Clone, Copy)]
+struct LineReader<'a> {
+    instance: &'a PostgresInstance,
+    file: UserFile,
+    depth: u8,
+}
+
+pub(super) fn text(lines: &[Line]) -> String {
+    lines.iter().map(|line| format!("{}\n", line.text)).collect()
+}
+
+pub(super) fn read(instance: &PostgresInstance, file: UserFile) -> Result<Vec<Line>, BrokenFile> {
+    let (reader, path) = (LineReader { instance, file, depth: 0 }, instance.data.join(file.name()));
+    let mut lines = Vec::new();
+    if file == UserFile::Hba {
+        // PostgreSQL uses the first line that matches.
+        lines = reader.expand(&instance.hba.join("\n"), "postgres.hba", &instance.data)?;
+    }
+    if path.exists() || matches!(file, UserFile::Parameters | UserFile::Hba) {
+        lines.extend(reader.read(&path, file.name())?);
+    }
+    Ok(lines)
+}
+
+impl LineReader<'_> {
+    /// `place` is the line that names this path.
+    fn read(self, path: &Path, place: &str) -> Result<Vec<Line>, BrokenFile> {
+        let text = match self.depth {
+            ..=DEPTH_MAX => fs::metadata(path).and_then(|_| self.instance.read_text(path)),
+            _ => Err(io::Error::other("the files include each other")),
+        };
+        let text = text.map_err(|why| self.cannot_read(path, place, &why))?;
+        let deeper = Self { depth: self.depth + 1, ..self };
+        deeper.expand(&text, &path.to_string_lossy(), path.parent().unwrap_or(path))
+    }
+
+    fn expand(self, text: &str, name: &str, folder: &Path) -> Result<Vec<Line>, BrokenFile> {
+        let (mut lines, mut numbered) = (Vec::new(), text.lines().zip(1..));
+        while let Some((first, number)) = numbered.next() {
+            let (mut text, place) = (first.to_owned(), format!("{name} line {number}"));
+            while !self.file.has_parameters() && text.ends_with('\\') {
+                text.pop();
+                text.extend(numbered.next().map(|(continued, _)| continued));
+            }
+            if let Some(paths) = self.included_by(&text, folder, &place)? {
+                for path in paths.iter().filter(|path| !path.ends_with(settings::FILE)) {
+                    lines.extend(self.read(path, &place)?);
+                }
+            } else if self.words(&text).next().is_some() || text.trim().starts_with(['=', ',']) {
+                lines.push(Line { text: self.with_lists(text, folder, &place)?, place });
+            }
+        }
+        Ok(lines)
+    }
+
+    /// The files that this line includes; `None` for any other line.
+    fn included_by(
+        self,
+        line: &str,
+        folder: &Path,
+        place: &str,
+    ) -> Result<Option<Vec<PathBuf>>, BrokenFile> {
+        let [directive, name] = self.words(line).collect::<Vec<_>>()[..] else { return Ok(None) };
+        let name = match self.file.has_parameters() {
+            true => name.strip_prefix('\'').and_then(|name| name.strip_suffix('\'')),
+            false => Some(name.trim_matches('"')),
+        };
+        let Some(name) = name.filter(|name| !name.is_empty()) else { return Ok(None) };
+        let path = folder.join(name);
+        Ok(Some(match directive.to_ascii_lowercase().as_str() {
+            "include" => vec![path],
+            "include_if_exists" => Vec::from_iter(path.exists().then_some(path)),
+            "include_dir" => files_in(&path).map_err(|why| self.cannot_read(&path, place, &why))?,
+            _ => return Ok(None),
+        }))
+    }
+
+    /// Replaces each `@file` by the names in that file.
+    fn with_lists(self, line: String, folder: &Path, place: &str) -> Result<String, BrokenFile> {
+        if self.file.has_parameters() {
+            return Ok(line);
+        }
+        let mut expanded = String::new();
+        for (word, separator) in self.pieces(&line) {
+            if let Some(name) = word.strip_prefix('@').filter(|name| !name.is_empty()) {
+                let list = self.read(&folder.join(name.replace('"', "")), place)?;
+                let names: Vec<_> = list.iter().flat_map(|line| self.words(&line.text)).collect();
+                // An empty name matches nobody, and keeps the other columns in their places.
+                expanded += &if names.is_empty() { "\"\"".into() } else { names.join(",") };
+            } else {
+                expanded += word;
+            }
+            expanded += separator;
+        }
+        Ok(expanded)
+    }
+
+    fn words(self, line: &str) -> impl Iterator<Item = &str> {
+        self.pieces(line).into_iter().map(|(word, _)| word).filter(|word| !word.is_empty())
+    }
+
+    /// The words before a comment, each with the character that ends it. A word may be empty.
+    fn pieces(self, line: &str) -> Vec<(&str, &str)> {
+        let (quote, separator) = if self.file.has_parameters() { ('\'', '=') } else { ('"', ',') };
+        let (mut pieces, mut start, mut end, mut is_quoted) = (Vec::new(), 0, line.len(), false);
+        for (at, character) in line.char_indices() {
+            is_quoted ^= character == quote;
+            if !is_quoted && character == '#' {
+                end = at;
+                break;
+            }
+            if !is_quoted && [' ', '\t', '\r', separator].contains(&character) {
+                pieces.push((&line[start..at], &line[at..=at]));
+                start = at + 1;
+            }
+        }
+        pieces.push((&line[start..end], ""));
+        pieces
+    }
+
+    fn cannot_read(self, path: &Path, place: &str, why: &io::Error) -> BrokenFile {
+        let why = format!("cannot read {}: {why}", path.display());
+        BrokenFile { file: self.file, place: place.into(), why }
+    }
+}
+
+/// What `include_dir` reads, in its order.
+fn files_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.ends_with(".conf") && !name.starts_with('.') && !entry.path().is_dir() {
+            files.push(entry.path());
+        }
+    }
+    files.sort();
+    Ok(files)
+}

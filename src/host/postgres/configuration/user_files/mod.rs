@@ -1,0 +1,171 @@
+//! The user's configuration files. They cannot change a promise, and cannot block a step.
+//!
+//! The server's `config_file` belongs to the node. It includes `postgresql.conf` and then
+//! `pg_replica.conf`, so a template cannot remove the node's settings.
+//!
+//! One invalid line makes PostgreSQL refuse a whole reload or start. So each new version of a file
+//! gets a [`trial`], and the node keeps the last version that has passed. PostgreSQL reads that
+//! copy while the user's file is broken. The copies are in the data directory, because base backups
+//! and rewinds bring broken files along, too.
+
+mod lines;
+mod trial;
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use crate::postgres::files::{blocking, replace_file, sibling};
+
+use super::instance::{PostgresInstance, make_folder};
+use super::settings;
+
+use lines::Line;
+
+/// The folder in the data directory with the server's `config_file` and the good copies.
+pub(super) const FOLDER: &str = "pg_replica.d";
+
+/// A file of the user's in the data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UserFile {
+    Parameters,
+    AlterSystem,
+    Hba,
+    Ident,
+}
+
+/// Why PostgreSQL would refuse a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct BrokenFile {
+    pub(crate) file: UserFile,
+    /// The path of that file or of an included file, and the line.
+    pub(crate) place: String,
+    /// It may quote the line, and so a password.
+    pub(crate) why: String,
+}
+
+impl UserFile {
+    const ALL: [Self; 4] = [Self::Parameters, Self::AlterSystem, Self::Hba, Self::Ident];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Parameters => "postgresql.conf",
+            Self::AlterSystem => "postgresql.auto.conf",
+            Self::Hba => "pg_hba.conf",
+            Self::Ident => "pg_ident.conf",
+        }
+    }
+
+    /// The last version that has passed its trial; `None` if no version has.
+    pub(crate) fn last_good(self, instance: &PostgresInstance) -> Option<String> {
+        fs::read_to_string(self.copy(instance)).ok()
+    }
+
+    /// The present version, whether it is valid or not; empty if it cannot be read.
+    pub(crate) fn present(self, instance: &PostgresInstance) -> String {
+        lines::text(&lines::read(instance, self).unwrap_or_default())
+    }
+
+    fn has_parameters(self) -> bool {
+        matches!(self, Self::Parameters | Self::AlterSystem)
+    }
+
+    fn copy(self, instance: &PostgresInstance) -> PathBuf {
+        instance.data.join(FOLDER).join(format!("{}.good", self.name()))
+    }
+}
+
+impl BrokenFile {
+    /// The sentence for `status`, which every viewer may read. It ends before the first quotation.
+    pub(crate) fn sentence(&self) -> String {
+        let why = self.why.split('"').next().unwrap_or_default().trim_end_matches([' ', ':']);
+        format!(
+            "{}: {why}; the last good version of {} stays in use until you correct that and reload",
+            self.place,
+            self.file.name()
+        )
+    }
+}
+
+/// Tries the files that have changed, keeps copies of the good ones, and returns the broken ones.
+pub(crate) async fn check(instance: &PostgresInstance) -> io::Result<Vec<BrokenFile>> {
+    let own = instance.clone();
+    let read = move || {
+        make_folder(&own.data.join(FOLDER))?;
+        Ok(UserFile::ALL.map(|file| (file, lines::read(&own, file), file.last_good(&own))))
+    };
+    let mut broken = Vec::new();
+    for (file, present, good) in blocking(read).await? {
+        broken.extend(match present {
+            Ok(present) if good == Some(lines::text(&present)) => None,
+            Ok(present) => try_and_keep(instance, file, &present, good).await?,
+            Err(unreadable) => Some(unreadable),
+        });
+    }
+    Ok(broken)
+}
+
+/// Writes the server's `config_file`, and returns whether it has changed.
+pub(crate) fn write_config_file(
+    instance: &PostgresInstance,
+    broken: &[BrokenFile],
+) -> io::Result<bool> {
+    let is_broken = broken.iter().any(|it| it.file == UserFile::Parameters);
+    let uses_copy = is_broken && UserFile::Parameters.copy(instance).exists();
+    let of_user = if uses_copy { "postgresql.conf.good" } else { "../postgresql.conf" };
+    let text = format!(
+        "# Written by pg_replica, which overwrites changes. Edit ../postgresql.conf instead.\n\
+         include '{of_user}'\ninclude '../{}'\n",
+        settings::FILE
+    );
+    instance.write_if_changed(&instance.config_file(), &text)
+}
+
+/// PostgreSQL always reads `postgresql.auto.conf`, so the good copy has to take its place.
+pub(crate) fn restore_alter_system(instance: &PostgresInstance) -> io::Result<()> {
+    let Some(good) = UserFile::AlterSystem.last_good(instance) else { return Ok(()) };
+    let file = instance.data.join(UserFile::AlterSystem.name());
+    let refused = sibling(&file, "refused");
+    replace_file(&refused, instance.read_text(&file).unwrap_or_default().as_bytes())?;
+    replace_file(&file, good.as_bytes())?;
+    tracing::warn!(
+        "restored the last good postgresql.auto.conf, because PostgreSQL refuses the present one; \
+         that is now {}",
+        refused.display()
+    );
+    Ok(())
+}
+
+/// Makes a server that somebody starts by hand read the node's settings, too: its commits then wait
+/// for standbys. The node does not depend on this, so the file may be read-only.
+pub(crate) fn include_for_start_by_hand(instance: &PostgresInstance) {
+    let file = instance.data.join(UserFile::Parameters.name());
+    let include = format!("include_if_exists = '{}'", settings::FILE);
+    if instance.read_text(&file).is_ok_and(|text| text.lines().all(|line| line != include))
+        && let Ok(mut file) = fs::OpenOptions::new().append(true).open(file)
+    {
+        let _ = file.write_all(format!("\n{include}\n").as_bytes());
+    }
+}
+
+async fn try_and_keep(
+    instance: &PostgresInstance,
+    file: UserFile,
+    present: &[Line],
+    good: Option<String>,
+) -> io::Result<Option<BrokenFile>> {
+    let text = lines::text(present);
+    let Some(complaint) = trial::complaint_about(instance, file, &text).await? else {
+        return replace_file(&file.copy(instance), text.as_bytes()).map(|()| None);
+    };
+    // PostgreSQL names no line for an invalid value, but it quotes a part of that line.
+    let good = good.unwrap_or_default();
+    let mut changed = present.iter().filter(|line| good.lines().all(|it| it != line.text));
+    let quoted = complaint.why.split('"').nth(1);
+    let culprit = complaint.line.and_then(|number| present.get(number.checked_sub(1)?));
+    let culprit = culprit
+        .or_else(|| changed.clone().rfind(|line| quoted.is_some_and(|it| line.text.contains(it))))
+        .or_else(|| changed.next());
+    let place = culprit.map_or(file.name(), |line| &line.place).to_owned();
+    Ok(Some(BrokenFile { file, place, why: complaint.why }))
+}

@@ -1,0 +1,130 @@
+//! Asks PostgreSQL whether it would start with a file, while the real server runs or not.
+//!
+//! A second server starts in a temporary folder that has a control file and no data. It reads the
+//! configuration, loads the libraries and the rules for clients, and ends because it finds no WAL.
+//! That takes about 30 ms. `pg_file_settings` could not replace it: that view needs a running
+//! server, knows only the files in use, and accepts a library that does not exist.
+
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use tempfile::TempDir;
+use tokio::time::timeout;
+
+use crate::postgres::configuration::instance::{PostgresInstance, make_folder};
+use crate::postgres::configuration::parameters::{self, LIBRARIES};
+use crate::postgres::configuration::settings::{self, ServerSettings};
+use crate::postgres::files::blocking;
+use crate::postgres::programs::run_with;
+
+use super::UserFile;
+
+/// A library may wait for something while it is loaded.
+const TIME_LIMIT: Duration = Duration::from_secs(5);
+
+/// The folders that PostgreSQL looks for before it starts its recovery.
+const FOLDERS: [&str; 5] = ["base", "global", "pg_dynshmem", "pg_notify", "pg_tblspc"];
+
+/// The trial shares nothing with the real server. PostgreSQL still checks the file's own values.
+const OVERRIDES: [&str; 13] = [
+    "--listen_addresses=",
+    "--external_pid_file=pid",
+    "--shared_buffers=1MB",
+    "--huge_pages=off",
+    "--dynamic_shared_memory_type=mmap",
+    "--pg_replica.commit_fence=off",
+    // These may be relative to the real data directory.
+    "--ssl_crl_file=",
+    "--ssl_dh_params_file=",
+    // Each message begins with its SQLSTATE.
+    "--log_line_prefix=%e ",
+    "--log_min_messages=log",
+    "--log_error_verbosity=default",
+    "--log_destination=stderr",
+    "--logging_collector=off",
+];
+
+/// What PostgreSQL says about a file that it refuses.
+#[derive(Debug)]
+pub(super) struct Complaint {
+    pub(super) why: String,
+    /// The number of the line; `None` if the message has none.
+    pub(super) line: Option<usize>,
+}
+
+/// `None` if PostgreSQL accepts this text in the place of the file.
+pub(super) async fn complaint_about(
+    instance: &PostgresInstance,
+    file: UserFile,
+    text: &str,
+) -> io::Result<Option<Complaint>> {
+    let (own, text) = (instance.clone(), text.to_owned());
+    let folder = blocking(move || prepare(&own, file, &text)).await?;
+    let data = folder.path().join("data");
+    let mut command = instance.command("postgres");
+    command.arg("-D").arg(&data).args(OVERRIDES);
+    let paths =
+        [("data_directory", ""), ("hba_file", "pg_hba.conf"), ("ident_file", "pg_ident.conf")];
+    command.args(paths.map(|(name, file)| format!("--{name}={}", data.join(file).display())));
+    // A server needs some socket. An abstract one has no path that could be too long.
+    let unique = folder.path().file_name().unwrap_or_default();
+    command.arg(format!("--unix_socket_directories=@{}", unique.display()));
+    if parameters::load(instance)?.contains_key(LIBRARIES) {
+        // The real server ignores the libraries in files then.
+        command.arg(format!("--{LIBRARIES}="));
+    }
+    let mut log = Vec::new();
+    let keep = |line: &str| {
+        log.push(line.to_owned());
+        false
+    };
+    let ended = timeout(TIME_LIMIT, run_with(command, keep)).await?;
+    match ended {
+        Err(why) if log.is_empty() => Err(io::Error::other(why)),
+        Ok(_) | Err(_) => Ok(judge(file, &log)),
+    }
+}
+
+/// The other files are empty or good, so that only this text can be at fault.
+fn prepare(instance: &PostgresInstance, file: UserFile, text: &str) -> io::Result<TempDir> {
+    let folder = tempfile::tempdir_in(instance.socket_folder())?;
+    let data = folder.path().join("data");
+    FOLDERS.iter().try_for_each(|name| make_folder(&data.join(name)))?;
+    for name in ["PG_VERSION", "global/pg_control"].map(Path::new) {
+        fs::copy(instance.data.join(name), data.join(name))?;
+    }
+    for other in UserFile::ALL {
+        let good = other.last_good(instance).filter(|_| file.has_parameters());
+        let mut text = match other {
+            _ if other == file => text.to_owned(),
+            UserFile::Parameters | UserFile::AlterSystem => good.unwrap_or_default(),
+            UserFile::Hba => "local all all reject\n".into(),
+            UserFile::Ident => String::new(),
+        };
+        if other == UserFile::Parameters {
+            let proven = parameters::load_proven(instance)?;
+            text += &settings::text(instance, &ServerSettings::default(), proven)?;
+        }
+        fs::write(data.join(other.name()), text)?;
+    }
+    Ok(folder)
+}
+
+fn judge(file: UserFile, log: &[String]) -> Option<Complaint> {
+    let recovery = log.iter().position(|line| line.contains("FATAL:  required WAL directory"));
+    // A server starts in spite of errors in `pg_ident.conf`, but then ignores that whole file.
+    if recovery.is_some() && file != UserFile::Ident {
+        return None;
+    }
+    let start = &log[..recovery.unwrap_or(log.len())];
+    let mut errors = start.iter().filter(|line| !line.starts_with("00000 "));
+    let first = errors.next().or(log.last().filter(|_| recovery.is_none()))?;
+    let number =
+        |line: &String| line.rsplit_once("line ")?.1.split([' ', ',']).next()?.parse().ok();
+    let context = errors.find(|line| !line.contains("HINT:") && !line.contains("DETAIL:"));
+    let context = context.filter(|line| line.contains("CONTEXT:"));
+    let message = first.split_once(":  ").map_or(first.as_str(), |(_, message)| message);
+    let why = message.split(" in file ").next().unwrap_or_default().to_owned();
+    Some(Complaint { why, line: number(first).or_else(|| number(context?)) })
+}
