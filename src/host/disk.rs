@@ -2,14 +2,17 @@
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use pg_replica_node::env::{Disk, DiskError};
-use redb::backends::FileBackend;
-use rustix::fs::{FlockOperation, flock};
+use redb::StorageBackend;
+use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
 use rustix::io::Errno;
+
+/// Several times the usual size of the Raft store.
+const RESERVE_BYTES: u64 = 8 << 20;
 
 /// The directory with the node's files. A lock makes sure that only one node uses it.
 #[derive(Clone, Debug)]
@@ -18,6 +21,10 @@ pub struct OsDisk {
     /// Holds the lock. The kernel releases it when the process ends.
     _lock: Arc<File>,
 }
+
+/// A file with room reserved beyond its end, so that a member can still vote on a full disk.
+#[derive(Debug)]
+pub struct ReservedFile(File);
 
 impl OsDisk {
     /// Opens the directory `folder`, and creates it if it does not exist. Fails if another node
@@ -39,9 +46,9 @@ impl OsDisk {
 }
 
 impl Disk for OsDisk {
-    type File = FileBackend;
+    type File = ReservedFile;
 
-    fn open(&self, name: &str) -> Result<FileBackend, DiskError> {
+    fn open(&self, name: &str) -> Result<ReservedFile, DiskError> {
         let path = self.folder.join(name);
         let open_error =
             |cause: String| DiskError::Open { file: path.display().to_string(), cause };
@@ -56,7 +63,9 @@ impl Disk for OsDisk {
         // Without this sync, the new file's name could be lost in a power failure.
         let folder = File::open(&*self.folder).map_err(|error| open_error(error.to_string()))?;
         folder.sync_all().map_err(|error| open_error(error.to_string()))?;
-        FileBackend::new(file).map_err(|error| open_error(error.to_string()))
+        let file = ReservedFile(file);
+        file.reserve();
+        Ok(file)
     }
 
     fn boot_mark(&self, name: &str) -> Option<String> {
@@ -79,5 +88,36 @@ impl Disk for OsDisk {
                 Err(_) => std::future::pending().await,
             },
         }
+    }
+}
+
+impl ReservedFile {
+    /// Some file systems cannot reserve, and a disk may be full already. Writes may still succeed.
+    fn reserve(&self) {
+        let bytes = self.len().unwrap_or_default() + RESERVE_BYTES;
+        let _ = fallocate(&self.0, FallocateFlags::KEEP_SIZE, 0, bytes);
+    }
+}
+
+impl StorageBackend for ReservedFile {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.0.metadata()?.len())
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.read_exact_at(out, offset)
+    }
+
+    /// A file that shrinks loses its reserve.
+    fn set_len(&self, length: u64) -> io::Result<()> {
+        self.0.set_len(length).map(|()| self.reserve())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.0.write_all_at(data, offset)
     }
 }

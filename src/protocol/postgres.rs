@@ -290,7 +290,7 @@ pub struct ArchiveState {
 /// observation uses an old session and writes nothing, and so cannot show that it works.
 #[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Check {
-    /// Write and sync a small file on the disks with the data directory and the WAL.
+    /// Write and sync a small file on the disks with the data, the WAL and the node's state.
     #[display("write to the disk of PostgreSQL")]
     Disk,
     /// Open a new session with this host's server.

@@ -207,6 +207,7 @@ fn log_start(config: &Config, installation: Option<&Installation>) {
 fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>) {
     drop(tokio::spawn(logins::update_postgres(board.clone(), postgres.clone())));
     drop(tokio::spawn(postgres.clone().watch_user_files()));
+    drop(tokio::spawn(postgres.clone().watch_server_log()));
     drop(tokio::spawn(shutdown::reload_on_hangup(postgres.clone())));
     drop(tokio::spawn(postgres.clone().watch_disk_space()));
 }

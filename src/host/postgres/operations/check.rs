@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
+use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::session::{
     SessionError, check_streaming, connect, greet, greet_member,
 };
@@ -20,6 +21,8 @@ use super::OsPostgres;
 
 /// A promotion needs a new WAL file, and its first checkpoint some more.
 const FREE_BYTES_MIN: u64 = 48 << 20;
+/// A failover writes only a few small files to the state directory.
+const FREE_STATE_BYTES_MIN: u64 = 2 << 20;
 /// How long a login to another member may take. Shorter than the shortest limit of a check.
 const LOGIN_PATIENCE: Duration = Duration::from_secs(2);
 
@@ -31,7 +34,7 @@ pub(super) struct DiskCheck(Mutex<Option<JoinHandle<Result<(), CheckFailure>>>>)
 impl OsPostgres {
     pub(in crate::postgres) async fn run_check(&self, check: &Check) -> Result<(), CheckFailure> {
         match check {
-            Check::Disk => self.0.disk_check.run(&self.instance().data).await,
+            Check::Disk => self.0.disk_check.run(self.instance()).await,
             Check::Login(_, address) => {
                 // As in a failover. Damaged databases show in that member's own login.
                 let login = timeout(LOGIN_PATIENCE, check_streaming(self.instance(), address));
@@ -91,10 +94,13 @@ impl OsPostgres {
 }
 
 impl DiskCheck {
-    async fn run(&self, data: &Path) -> Result<(), CheckFailure> {
+    async fn run(&self, instance: &PostgresInstance) -> Result<(), CheckFailure> {
         let mut running = self.0.lock().await;
-        let data = data.to_owned();
-        let check = move || folders_on_different_disks(&data).try_for_each(|it| sync_in(&it));
+        let (data, home) = (instance.data.clone(), instance.home.clone());
+        let check = move || {
+            folders_on_different_disks(&data).try_for_each(|it| sync_in(&it, FREE_BYTES_MIN))?;
+            sync_in(&home, FREE_STATE_BYTES_MIN)
+        };
         let ended = running.get_or_insert_with(|| spawn_blocking(check)).await;
         *running = None;
         ended.unwrap_or_else(|error| Err(CheckFailure::Refused(error.to_string())))
@@ -111,7 +117,7 @@ fn folders_on_different_disks(data: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// The file has no name, so no base backup or rewind meets it, and a crash leaves nothing behind.
-fn sync_in(folder: &Path) -> Result<(), CheckFailure> {
+fn sync_in(folder: &Path, free_bytes_min: u64) -> Result<(), CheckFailure> {
     let free_bytes = || {
         let mut file = tempfile::tempfile_in(folder)?;
         file.write_all(b"pg_replica checks this disk\n")?;
@@ -121,7 +127,7 @@ fn sync_in(folder: &Path) -> Result<(), CheckFailure> {
     };
     let folder = folder.display();
     match free_bytes() {
-        Ok(free) if free >= FREE_BYTES_MIN => Ok(()),
+        Ok(free) if free >= free_bytes_min => Ok(()),
         Ok(free) => {
             Err(CheckFailure::Refused(format!("{folder}: only {} MB are free", free >> 20)))
         }

@@ -56,7 +56,7 @@ use super::process::postmaster::postmaster;
 use super::process::session::{
     KeptSessions, LOCAL_TIMEOUT, LentSession, Session, SessionError, wait_for_postmaster,
 };
-use super::process::{progress, server, stuck_startup};
+use super::process::{progress, server, server_log, stuck_startup};
 use super::replication::upstream::{FollowedUpstream, UpstreamQueries};
 use super::replication::user_slots;
 
@@ -114,6 +114,8 @@ impl fmt::Debug for OsPostgres {
 impl OsPostgres {
     /// Manages this instance, whose server may be running already.
     pub fn new(instance: PostgresInstance) -> io::Result<Self> {
+        // The server may have filled the disk while no node ran.
+        let _ = server_log::cap(&instance, &instance.server_log());
         instance.prepare()?;
         let values = parameters::load(&instance)?;
         let lease_file = LeaseFile::default();

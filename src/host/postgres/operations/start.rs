@@ -10,7 +10,7 @@ use crate::postgres::configuration::{parameters, user_files};
 use crate::postgres::data_directory::{check_startable, note_started};
 use crate::postgres::files::{remove_file, replace_file, transient};
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session};
-use crate::postgres::process::{server, server_log, stuck_startup};
+use crate::postgres::process::{server, stuck_startup};
 use crate::postgres::replication::{sync_standbys, user_slots};
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
@@ -32,7 +32,6 @@ impl OsPostgres {
         let instance = self.instance();
         self.0.parameters.lock().pending_restart.clear();
         *self.0.requested_sync.lock() = None;
-        server_log::rotate(instance).map_err(transient)?;
         check_startable(instance)?;
         self.use_good_files().await?;
         user_files::include_for_start_by_hand(instance);

@@ -1,19 +1,25 @@
-//! Watching the files that others write: the user's configuration files.
+//! Watching the files that others write: the user's configuration files, and the server log.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use pg_replica_protocol::postgres::PostgresError;
-use tokio::time::sleep;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 
 use crate::postgres::configuration::user_files::{self, BrokenFile, UserFile};
-use crate::postgres::files::{blocking, transient};
+use crate::postgres::files::transient;
 use crate::postgres::process::postmaster::{Postmaster, postmaster};
-use crate::postgres::process::server;
+use crate::postgres::process::{server, server_log};
 
 use super::OsPostgres;
 
 /// How often the user's files are read.
 const FILES_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the length of the server log is read. Clients can add tens of MB in this time.
+const LOG_INTERVAL: Duration = Duration::from_millis(250);
+/// The node warns no more often that it has emptied the server log.
+const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 
 impl OsPostgres {
     /// Runs for as long as the node does, so that `status` names a broken file before it matters.
@@ -24,9 +30,35 @@ impl OsPostgres {
         }
     }
 
+    /// Runs for as long as the node does, and keeps the server log from filling its disk.
+    pub async fn watch_server_log(self) {
+        let mut warned_at: Option<Instant> = None;
+        loop {
+            sleep(LOG_INTERVAL).await;
+            let own = self.clone();
+            let cap = move || {
+                // The server goes on writing to a log that somebody has renamed or deleted.
+                let open =
+                    own.own_server().map(|it| format!("/proc/{}/fd/2", it.pid.as_raw_nonzero()));
+                let log = open.map_or_else(|| own.instance().server_log(), PathBuf::from);
+                server_log::cap(own.instance(), &log)
+            };
+            let was_emptied = matches!(spawn_blocking(cap).await, Ok(Ok(true)));
+            if was_emptied && warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
+                warned_at = Some(Instant::now());
+                tracing::warn!(
+                    "emptied {}, so that it does not fill its disk; postgres.log.1 has its last \
+                     lines, which show who writes so much",
+                    self.instance().server_log().display()
+                );
+            }
+        }
+    }
+
     /// While the server is down, a rewind or a base backup may be replacing the files.
     pub(in crate::postgres) async fn broken_file_now(&self) -> Option<String> {
-        self.own_server().await?;
+        let own = self.clone();
+        spawn_blocking(move || own.own_server()).await.ok()??;
         self.check_user_files().await.ok()?.first().map(BrokenFile::sentence)
     }
 
@@ -55,9 +87,7 @@ impl OsPostgres {
     }
 
     /// The running server, if a node has started it.
-    async fn own_server(&self) -> Option<Postmaster> {
-        let state = self.0.clone();
-        let find = move || Ok(postmaster(&state.instance.data));
-        blocking(find).await.ok()?.filter(|_| self.0.lease_file.is_open())
+    fn own_server(&self) -> Option<Postmaster> {
+        postmaster(&self.instance().data).filter(|_| self.0.lease_file.is_open())
     }
 }

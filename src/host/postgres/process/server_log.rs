@@ -5,22 +5,31 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::files::{replace_file_unsynced, sibling};
 
-/// A log that is longer than this is rotated before the next start.
-const ROTATE_BYTES: u64 = 64 << 20;
+/// The longest log. That is far more than the 64 MB at which the package's `logrotate` acts.
+const LOG_BYTES_MAX: u64 = 1 << 30;
 /// At most so much of the log's end is read.
 const READ_MAX: u64 = 8 << 10;
 /// At most so much is read as lines at a time.
 const LINES_MAX: u64 = 1 << 20;
 
-/// Renames a long log to `postgres.log.1`, which replaces the previous one. A running server would
-/// go on writing to the renamed file, so this is done only before a start.
-pub(crate) fn rotate(instance: &PostgresInstance) -> io::Result<()> {
-    let log = instance.server_log();
-    if fs::metadata(&log).is_ok_and(|log| log.len() > ROTATE_BYTES) {
-        fs::rename(&log, log.with_extension("log.1"))?;
+/// Anybody who reaches the port can make the log grow, and it shares its disk with the Raft store.
+/// So a log that takes more than a quarter of the free space is emptied, and its end replaces
+/// `postgres.log.1`. `log` is a path of the file that the server writes to. Returns whether it was
+/// emptied.
+pub(crate) fn cap(instance: &PostgresInstance, log: &Path) -> io::Result<bool> {
+    let (length, disk) = (fs::metadata(log)?.len(), rustix::fs::statvfs(log)?);
+    let limit = (disk.f_bavail.saturating_mul(disk.f_frsize) / 4).clamp(LINES_MAX, LOG_BYTES_MAX);
+    if length <= limit {
+        return Ok(false);
     }
-    Ok(())
+    let kept_bytes = limit / 32;
+    let (end, first_line) = read_at(log, length - kept_bytes, kept_bytes)?;
+    // The server appends, so it goes on at the new end.
+    fs::OpenOptions::new().write(true).open(log)?.set_len(0)?;
+    let older = sibling(&instance.server_log(), "1");
+    replace_file_unsynced(&older, end.get(first_line..).unwrap_or_default()).map(|()| true)
 }
 
 /// Opens the log for the server.
