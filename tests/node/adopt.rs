@@ -160,3 +160,27 @@ fn a_backup_is_restored_to_a_point_in_time_and_becomes_a_new_cluster() {
     cluster.await_psql(1, "insert into kept values (3)", "");
     assert_eq!(cluster.psql(1, "select string_agg(number::text, ',') from kept"), "1,3");
 }
+
+#[test]
+fn an_adopted_database_keeps_its_logical_slot_and_its_higher_limits() {
+    let Some(mut cluster) = single("logical") else { return };
+    let limits = "wal_level = logical\nmax_wal_senders = 60\nmax_replication_slots = 70\n\
+                  wal_keep_size = 2GB\n";
+    cluster.initdb(1, limits);
+    start_by_hand(&cluster, 1);
+    cluster.psql(1, "select pg_create_logical_replication_slot('feed', 'pgoutput')");
+    stop_by_hand(&cluster, 1, "fast");
+    let lowered = ["postgres.parameters.wal_level=replica"];
+    let refused = outcome(cluster.node("adopt", 1, &lowered).arg("--yes")).unwrap_err();
+    start_by_hand(&cluster, 1);
+    stop_by_hand(&cluster, 1, "fast");
+    assert_contains(&refused, "feed");
+
+    let system_id = adopt(&cluster);
+    start_node(&mut cluster, &system_id);
+    cluster.await_psql(1, "create table kept ()", "");
+    for (name, value) in limits.lines().filter_map(|line| line.split_once(" = ")) {
+        assert_eq!(cluster.psql(1, &format!("show {name}")), value);
+    }
+    assert_eq!(cluster.psql(1, "select slot_name from pg_replication_slots"), "feed");
+}

@@ -82,6 +82,9 @@ pub(super) fn prepare(
         plan.installation,
         adopted.timeline.0
     ));
+    for (name, value) in &adopted.kept {
+        print(&format!("It keeps {name} = {value}, which `pg_replica config set` can change.\n"));
+    }
     if adopted.lacks_commits {
         print(
             "This standby has not seen its primary shut down, so it may lack commits: it will \

@@ -2,6 +2,7 @@
 //! PostgreSQL before they are used.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::{fs, io};
 
 use futures_util::future::join_all;
@@ -13,6 +14,7 @@ use crate::postgres::programs::{run, run_with};
 
 use super::instance::PostgresInstance;
 use super::settings::quoted;
+use super::user_files;
 
 /// The parameters that PostgreSQL has.
 #[derive(Clone, Debug, Default)]
@@ -51,6 +53,17 @@ pub(crate) fn allowed(
 /// The parameters that a server last ran with, or else those of the node's configuration.
 pub(crate) fn load_proven(instance: &PostgresInstance) -> io::Result<BTreeMap<String, String>> {
     Ok(read(instance, PROVEN)?.unwrap_or_else(|| instance.parameters.clone()))
+}
+
+/// The values that a database had before `pg_replica adopt`, where the node's defaults are lower.
+pub(super) fn load_adopted(instance: &PostgresInstance) -> BTreeMap<String, String> {
+    serde_json::from_slice(&fs::read(adopted_file(instance)).unwrap_or_default())
+        .unwrap_or_default()
+}
+
+/// It is in the data directory, so that base backups copy it.
+pub(crate) fn adopted_file(instance: &PostgresInstance) -> PathBuf {
+    instance.data.join(user_files::FOLDER).join("adopted.json")
 }
 
 fn read(instance: &PostgresInstance, name: &str) -> io::Result<Option<BTreeMap<String, String>>> {

@@ -53,7 +53,7 @@ pub(crate) const DURABILITY: [(&str, &str); 6] = [
 ];
 
 /// Defaults, which the cluster's parameters override.
-const DEFAULTS: [(&str, &str); 10] = [
+pub(crate) const DEFAULTS: [(&str, &str); 10] = [
     ("authentication_timeout", "10s"),
     ("recovery_init_sync_method", "syncfs"),
     ("wal_level", "replica"),
@@ -67,7 +67,7 @@ const DEFAULTS: [(&str, &str); 10] = [
 ];
 
 /// The default of `wal_keep_size` is an eighth of the free space, and at most this.
-const WAL_KEEP_MB_MAX: u64 = 1_024;
+pub(crate) const WAL_KEEP_MB_MAX: u64 = 1_024;
 
 /// The parameters that change with the server's role in replication.
 const REPLICATION: [&str; 4] =
@@ -156,15 +156,24 @@ pub(crate) fn write(instance: &PostgresInstance, settings: &ServerSettings) -> i
     replace_file(&instance.data.join(FILE), text.as_bytes())
 }
 
-/// Whether the cluster has logical replication slots.
-pub(crate) fn is_logical(parameters: &BTreeMap<String, String>) -> bool {
-    parameters.get("wal_level").is_some_and(|level| level.eq_ignore_ascii_case("logical"))
-}
-
 impl PostgresInstance {
+    /// Whether the server can have logical replication slots after its next start.
+    pub(crate) fn is_logical(&self) -> io::Result<bool> {
+        const LEVEL: &str = "wal_level";
+        let level = parameters::load(self)?.remove(LEVEL).or_else(|| self.altered(LEVEL));
+        let level = level.or_else(|| parameters::load_adopted(self).remove(LEVEL));
+        Ok(level.is_some_and(|level| level.eq_ignore_ascii_case("logical")))
+    }
+
+    /// The value that `ALTER SYSTEM` has given to this parameter, if any.
+    pub(crate) fn altered(&self, name: &str) -> Option<String> {
+        let text = self.read_text(&self.data.join("postgresql.auto.conf")).ok()?;
+        Some(value_in(&text, name)).filter(|value| !value.is_empty())
+    }
+
     /// Whether PostgreSQL can keep subscribers from getting ahead of the standbys.
     pub(crate) fn has_failover_slots(&self) -> io::Result<bool> {
-        Ok(self.installation.major() >= 17 && is_logical(&parameters::load(self)?))
+        Ok(self.installation.major() >= 17 && self.is_logical()?)
     }
 }
 
@@ -196,20 +205,21 @@ pub(super) fn text(
     mut cluster: BTreeMap<String, String>,
 ) -> io::Result<String> {
     cluster.remove(LIBRARIES);
+    let adopted = parameters::load_adopted(instance);
     // The later ones override the earlier ones.
     let mut all: BTreeMap<&str, String> = BTreeMap::new();
     all.extend(DEFAULTS.map(|(name, value)| (name, value.to_owned())));
     all.insert(COMMIT_FENCE, "on".into());
     let keep_mb = WAL_KEEP_MB_MAX.min((instance.free_wal_bytes() / 8) >> 20);
     all.insert("wal_keep_size", format!("{keep_mb}MB"));
-    if is_logical(&cluster) {
+    if instance.is_logical()? {
         // The primary keeps the catalog rows that the standbys' copies of logical slots need.
         all.insert("hot_standby_feedback", "on".into());
     }
     if instance.has_failover_slots()? {
         all.insert(SUBSCRIBERS_WAIT_FOR, settings.subscribers_wait_for.clone());
     }
-    all.extend(cluster.iter().map(|(name, value)| (name.as_str(), value.clone())));
+    all.extend(adopted.iter().chain(&cluster).map(|(name, value)| (name.as_str(), value.clone())));
     all.extend(owned(instance));
     all.extend(DURABILITY.map(|(name, value)| (name, value.to_owned())));
     all.extend(settings.no_apply_delay.then(|| (APPLY_DELAY, "0".to_owned())));

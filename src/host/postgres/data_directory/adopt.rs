@@ -1,19 +1,24 @@
 //! `pg_replica adopt`: preparing an existing database, or a standby of it, so that a new cluster
 //! can take it over. Repeating it changes nothing.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use pg_replica_protocol::ids::{SystemId, Timeline};
+use pg_replica_protocol::postgres::PostgresError;
 use rustix::process::geteuid;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::names::NODE_ROLE;
-use crate::postgres::configuration::settings::{self, ServerSettings};
-use crate::postgres::configuration::user_files;
+use crate::postgres::configuration::parameters;
+use crate::postgres::configuration::settings::{self, DEFAULTS, ServerSettings, WAL_KEEP_MB_MAX};
+use crate::postgres::configuration::user_files::{self, BrokenFile};
 use crate::postgres::files::{remove_file, replace_file, sync_file_system};
 use crate::postgres::process::postmaster::is_running;
+use crate::postgres::programs::run;
+use crate::postgres::replication::user_slots;
 use crate::postgres::wal::completeness;
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs::{self, TimelineEpochs};
@@ -31,7 +36,7 @@ const PATH_PARAMETERS: [&str; 4] =
     ["data_directory", "hba_file", "ident_file", "external_pid_file"];
 
 /// A database that a cluster can take over.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Adopted {
     /// Its system identifier.
     pub system_id: SystemId,
@@ -41,6 +46,8 @@ pub struct Adopted {
     pub is_standby: bool,
     /// Whether that copy may lack commits. It then cannot become the first primary.
     pub lacks_commits: bool,
+    /// Its parameters that stay in force because they are higher than the node's defaults.
+    pub kept: BTreeMap<String, String>,
 }
 
 /// Prepares the instance's data directory, whose server must be stopped. `config_dir` is the folder
@@ -61,11 +68,7 @@ pub async fn adopt(
     instance.prepare().map_err(cannot_prepare)?;
     remove_file(&unneeded_file(&instance.data)).map_err(cannot_prepare)?;
     copy_configuration(instance, config_dir)?;
-    if let Some(broken) = user_files::check(instance).await.map_err(cannot_prepare)?.first() {
-        return Err(format!("{}: {}; correct that, and try again", broken.place, broken.why));
-    }
-    user_files::write_config_file(instance, &[]).map_err(cannot_prepare)?;
-    settings::write(instance, &ServerSettings::default()).map_err(cannot_prepare)?;
+    let kept = configure(instance, &control).await.map_err(cannot_prepare)?;
     if !is_standby {
         // The roles are created by a single-user server, which does not start as a standby.
         remove_file(&signal).map_err(cannot_prepare)?;
@@ -81,7 +84,52 @@ pub async fn adopt(
     epochs.is_adopted = true;
     epochs.write(&instance.data).map_err(cannot_prepare)?;
     sync_file_system(instance.data.clone()).await.map_err(cannot_prepare)?;
-    Ok(Adopted { system_id: control.system_id, timeline, is_standby, lacks_commits })
+    Ok(Adopted { system_id: control.system_id, timeline, is_standby, lacks_commits, kept })
+}
+
+/// Writes the node's configuration, and returns the values that replace its defaults.
+async fn configure(
+    instance: &PostgresInstance,
+    control: &ControlFile,
+) -> io::Result<BTreeMap<String, String>> {
+    if let Some(BrokenFile { place, why, .. }) = user_files::check(instance).await?.first() {
+        return Err(io::Error::other(format!("{place}: {why}; correct that, and try again")));
+    }
+    let mut kept = values_above_defaults(instance, control).await.map_err(io::Error::other)?;
+    replace_file(&parameters::adopted_file(instance), &serde_json::to_vec_pretty(&kept)?)?;
+    if let Some(slot) = user_slots::unusable(instance)?.first() {
+        return Err(io::Error::other(format!(
+            "the logical replication slot in {} needs wal_level = logical; set that in \
+             [postgres.parameters] on all members",
+            slot.display()
+        )));
+    }
+    user_files::write_config_file(instance, &[])?;
+    settings::write(instance, &ServerSettings::default())?;
+    kept.retain(|name, _| !instance.parameters.contains_key(name));
+    Ok(kept)
+}
+
+/// A default never lowers what the database had. Its control file also knows values that were on
+/// the server's command line.
+async fn values_above_defaults(
+    instance: &PostgresInstance,
+    control: &ControlFile,
+) -> Result<BTreeMap<String, String>, PostgresError> {
+    let mut higher = BTreeMap::new();
+    if control.is_logical {
+        higher.insert("wal_level".to_owned(), "logical".to_owned());
+    }
+    let counts = DEFAULTS.iter().filter_map(|(name, value)| Some((*name, value.parse().ok()?)));
+    for (name, default) in counts.chain([("wal_keep_size", WAL_KEEP_MB_MAX)]) {
+        let mut command = instance.command("postgres");
+        command.args(["-C", name, "-D"]).arg(&instance.data);
+        let configured = run(command).await?.stdout.trim().parse().ok();
+        let recorded = control.standby_minimums.iter().find(|it| it.0 == name).map(|it| it.1);
+        let value = configured.max(recorded).filter(|value| *value > default);
+        higher.extend(value.map(|value| (name.to_owned(), value.to_string())));
+    }
+    Ok(higher)
 }
 
 /// A primary that shuts down sends its last record to the standbys that are connected.

@@ -151,8 +151,7 @@ async fn prepare_start(
         return Ok(Vec::new());
     }
     let control = ControlFile::read(instance).await?;
-    let of_cluster = parameters::load(instance).map_err(transient)?;
-    user_slots::remove_unusable(instance, &of_cluster).map_err(transient)?;
+    user_slots::remove_unusable(instance).map_err(transient)?;
     let (timeline, lsn) = control.min_recovery_point;
     if upstream_history.is_some_and(|history| !history.contains((timeline, lsn))) {
         return Err(PostgresError::Permanent(format!(

@@ -15,14 +15,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::configuration::settings::is_logical;
 use crate::postgres::files::{remove_folder, replace_file, sync_folder, transient};
 use crate::postgres::process::session::{
     LOCAL_TIMEOUT, REMOTE_TIMEOUT, Row, Session, SessionError, literal,
@@ -223,25 +222,25 @@ fn write_state(instance: &PostgresInstance, name: &str, state: &[u8]) -> io::Res
 
 /// Removes the copies of logical slots from a standby whose `wal_level` is too low for them: it
 /// would not start.
-pub(crate) fn remove_unusable(
-    instance: &PostgresInstance,
-    parameters: &BTreeMap<String, String>,
-) -> io::Result<()> {
-    if is_logical(parameters) {
-        return Ok(());
-    }
-    for entry in fs::read_dir(instance.data.join(FOLDER))? {
-        let folder = entry?.path();
-        if is_logical_slot(&folder) {
-            tracing::info!(
-                "removing the logical replication slot in {} on this standby: PostgreSQL would not \
-                 start, because wal_level is not logical",
-                folder.display()
-            );
-            remove_folder(&folder)?;
-        }
+pub(crate) fn remove_unusable(instance: &PostgresInstance) -> io::Result<()> {
+    for folder in unusable(instance)? {
+        tracing::info!(
+            "removing the logical replication slot in {} on this standby: PostgreSQL would not \
+             start, because wal_level is not logical",
+            folder.display()
+        );
+        remove_folder(&folder)?;
     }
     Ok(())
+}
+
+/// The folders of the slots with which PostgreSQL would not start.
+pub(crate) fn unusable(instance: &PostgresInstance) -> io::Result<Vec<PathBuf>> {
+    if instance.is_logical()? {
+        return Ok(Vec::new());
+    }
+    let folders = fs::read_dir(instance.data.join(FOLDER))?.flatten().map(|entry| entry.path());
+    Ok(folders.filter(|folder| is_logical_slot(folder)).collect())
 }
 
 /// The state begins with four numbers and the slot's name. Then follows the ID of its database,

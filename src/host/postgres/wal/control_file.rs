@@ -34,6 +34,8 @@ pub(crate) struct ControlFile {
     pub(crate) min_recovery_point: (Timeline, Lsn),
     /// Where the record of the last checkpoint begins.
     pub(crate) checkpoint: Lsn,
+    /// Whether the last primary had `wal_level = logical`.
+    pub(crate) is_logical: bool,
     /// The size of a WAL file.
     pub(crate) segment_bytes: u64,
     /// Parameters and their values on the primary. A standby does not start with lower ones.
@@ -107,6 +109,7 @@ impl ControlFile {
             timeline: checkpoint_timeline.max(min_recovery_timeline),
             min_recovery_point: (min_recovery_timeline, lsn("Minimum recovery ending location")?),
             checkpoint: lsn("Latest checkpoint location")?,
+            is_logical: field("wal_level setting") == Ok("logical"),
             segment_bytes: number("Bytes per WAL segment")?,
             standby_minimums: STANDBY_MINIMUMS
                 .into_iter()
