@@ -66,7 +66,7 @@ pub(crate) async fn a_new_primary_completes_the_event_log(cluster: impl TestClus
 pub(crate) async fn writes_of_the_event_log_that_are_given_up_keep_no_walsender_slots(
     cluster: impl TestCluster,
 ) {
-    const SLOTS: usize = 12;
+    const SLOTS: usize = 30;
     let primary = cluster.server(1);
     primary.initdb(ClusterId(1), Epoch(1)).await.unwrap();
     cluster.change_parameters(1, &[("max_wal_senders", &SLOTS.to_string())]).await;

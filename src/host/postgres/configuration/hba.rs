@@ -50,6 +50,11 @@ pub(crate) fn set_members(
     instance.write_if_changed(&file, &lines)
 }
 
+/// How many members may log in.
+pub(super) fn member_count(instance: &PostgresInstance) -> usize {
+    instance.read_text(&instance.home.join(MEMBERS_FILE)).unwrap_or_default().lines().count()
+}
+
 /// Whether the file that was written last accepts clients.
 pub(crate) fn accepts_clients(instance: &PostgresInstance) -> bool {
     fs::read_to_string(instance.hba_file()).is_ok_and(|text| !text.contains(CLIENTS_REJECTED))

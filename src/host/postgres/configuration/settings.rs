@@ -195,7 +195,21 @@ const COMMIT_FENCE: &str = "pg_replica.commit_fence";
 pub(crate) fn managed_names(instance: &PostgresInstance) -> io::Result<BTreeSet<String>> {
     let own = OWN_PARAMETERS.iter().chain([&COMMIT_FENCE]);
     let cluster = parameters::load(instance)?.into_keys().filter(|name| name != LIBRARIES);
-    Ok(own.map(|name| (*name).to_owned()).chain(cluster).collect())
+    let too_low = minimums(instance)
+        .into_iter()
+        .filter_map(|(name, minimum)| is_below(&instance.altered(name)?, minimum).then_some(name));
+    Ok(own.copied().chain(too_low).map(str::to_owned).chain(cluster).collect())
+}
+
+/// What the members themselves need. Each has up to four walsenders on the primary, and the node's
+/// own sessions are walsenders, too. A cluster can grow to five members without a restart.
+fn minimums(instance: &PostgresInstance) -> [(&'static str, usize); 2] {
+    let members = hba::member_count(instance).max(5);
+    [("max_wal_senders", 10 + 4 * members), ("max_replication_slots", 5 + members)]
+}
+
+fn is_below(value: &str, minimum: usize) -> bool {
+    value.trim().parse().is_ok_and(|value: usize| value < minimum)
 }
 
 /// The content of the file, with these parameters of the cluster.
@@ -220,6 +234,11 @@ pub(super) fn text(
         all.insert(SUBSCRIBERS_WAIT_FOR, settings.subscribers_wait_for.clone());
     }
     all.extend(adopted.iter().chain(&cluster).map(|(name, value)| (name.as_str(), value.clone())));
+    for (name, minimum) in minimums(instance) {
+        if all.get(name).is_some_and(|value| is_below(value, minimum)) {
+            all.insert(name, minimum.to_string());
+        }
+    }
     all.extend(owned(instance));
     all.extend(DURABILITY.map(|(name, value)| (name, value.to_owned())));
     all.extend(settings.no_apply_delay.then(|| (APPLY_DELAY, "0".to_owned())));
