@@ -308,9 +308,23 @@ pub enum CheckFailure {
     /// sign of life, and a client can cause it, so it never causes a failover.
     #[error("{0}")]
     Refused(String),
+    /// The node gets in, but as primary this server would fail its clients. That is a sign of life.
+    #[error("{0}")]
+    Unfit(String),
     /// No answer came, or one that shows a damaged server or disk.
     #[error("{0}")]
     Dead(String),
+}
+
+impl CheckFailure {
+    /// What a member cannot do if `check` fails in this way.
+    #[must_use]
+    pub fn sentence(&self, check: &Check) -> String {
+        match self {
+            Self::Unfit(why) => format!("cannot serve as primary: {why}"),
+            Self::Refused(why) | Self::Dead(why) => format!("cannot {check}: {why}"),
+        }
+    }
 }
 
 /// Why a standby does not replay the WAL that it has.

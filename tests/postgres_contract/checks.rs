@@ -125,3 +125,16 @@ fn an_observation_names_the_slots_of_users() {
         assert_eq!(Vec::from_iter(seen.user_slots), ["backup"]);
     });
 }
+
+/// PostgreSQL refuses every login to such a database.
+#[test]
+fn a_host_that_lacks_the_locale_of_a_database_fails_its_check() {
+    run(1, false, async |cluster| {
+        cluster.bootstrap_with_standbys(&[]).await;
+        cluster.sql(1, "create database shop").await;
+        assert_eq!(cluster.server(1).check(&Check::OwnLogin).await, Ok(()));
+        cluster.sql(1, "update pg_database set datctype = 'xx_XX' where datname = 'shop'").await;
+        let failed = cluster.server(1).check(&Check::OwnLogin).await;
+        assert!(matches!(&failed, Err(CheckFailure::Unfit(why)) if why.contains("xx_XX")));
+    });
+}

@@ -48,7 +48,7 @@ pub struct Activity {
 
 /// A check whose last attempt has failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
-#[display("cannot {check}: {failure}")]
+#[display("{}", failure.sentence(check))]
 pub struct FailedCheck {
     /// What was tried.
     pub check: Check,
@@ -143,6 +143,12 @@ pub struct Report {
 }
 
 impl Report {
+    /// Why clients could not use this member as their primary; `None` if they could.
+    #[must_use]
+    pub fn unfitness(&self) -> Option<&FailedCheck> {
+        self.failed_checks.iter().find(|it| matches!(it.failure, CheckFailure::Unfit(_)))
+    }
+
     /// Whether its data directory has a database.
     #[must_use]
     pub fn has_data(&self) -> bool {

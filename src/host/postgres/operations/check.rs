@@ -11,10 +11,11 @@ use pg_replica_protocol::postgres::{Check, CheckFailure, PostgresError};
 use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
+use tokio_postgres::error::SqlState;
 
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::session::{
-    SessionError, check_streaming, connect, greet, greet_member,
+    LOCAL_TIMEOUT, Session, SessionError, check_streaming, connect, greet, greet_member,
 };
 
 use super::OsPostgres;
@@ -51,7 +52,9 @@ impl OsPostgres {
                         let _ = self.end_waits_for_catalogs().await;
                         Err(failure)
                     }
-                    Ok(_) => self.check_writable_after_promotion(),
+                    Ok(session) => {
+                        check_locales(&session).await.and(self.check_writable_after_promotion())
+                    }
                     Err(error) => Err(failure_of_login(error)),
                 }
             }
@@ -62,14 +65,10 @@ impl OsPostgres {
     fn check_writable_after_promotion(&self) -> Result<(), CheckFailure> {
         const NAME: &str = "default_transaction_read_only";
         let instance = self.instance();
-        let is_on = |line: &str| {
-            let value = line.strip_prefix(NAME).map(|rest| rest.trim_matches([' ', '=', '\'']));
-            value.is_some_and(|it| ["on", "true", "yes", "1"].contains(&&*it.to_lowercase()))
-        };
-        let altered = instance.read_text(&instance.data.join("postgresql.auto.conf"));
+        let is_on = |it: String| ["on", "true", "yes", "1"].contains(&&*it.to_lowercase());
         let is_standby = instance.data.join("standby.signal").exists();
-        if is_standby && altered.unwrap_or_default().lines().any(is_on) {
-            return Err(CheckFailure::Refused(format!(
+        if is_standby && instance.altered(NAME).is_some_and(is_on) {
+            return Err(CheckFailure::Unfit(format!(
                 "sessions would be read-only after a promotion; run ALTER SYSTEM RESET {NAME} there"
             )));
         }
@@ -104,6 +103,23 @@ impl DiskCheck {
         let ended = running.get_or_insert_with(|| spawn_blocking(check)).await;
         *running = None;
         ended.unwrap_or_else(|error| Err(CheckFailure::Refused(error.to_string())))
+    }
+}
+
+/// A standby replays a database whose locale its host lacks, but refuses every login to it. The node
+/// does not log in there itself, because its session would block `DROP DATABASE`.
+async fn check_locales(session: &Session) -> Result<(), CheckFailure> {
+    const LOAD: &str = "select set_config('lc_time', locale, true) from (select distinct \
+         unnest(array[datcollate, datctype])::text from pg_database where datallowconn) it(locale)";
+    match session.execute(LOAD, LOCAL_TIMEOUT).await {
+        Err(SessionError::Refused(SqlState::INVALID_PARAMETER_VALUE, why)) => {
+            let locale = why.split('"').nth(3).unwrap_or_default();
+            Err(CheckFailure::Unfit(format!(
+                "its host lacks the locale {locale:?} of a database; install the locale, and \
+                 restart PostgreSQL there"
+            )))
+        }
+        Ok(()) | Err(_) => Ok(()),
     }
 }
 

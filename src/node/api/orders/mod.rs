@@ -63,6 +63,10 @@ pub(super) async fn switchover(received: Received) -> ApiResult {
         // The checks were made the first time, and the answer is known.
         return received.execute(order).await;
     }
+    let reports = api.reports().await;
+    if let Some(why) = unfit_successor(&control, reports.latest.values().map(|it| &it.0), to) {
+        return Err(ApiError::new(ErrorCode::Refused, why));
+    }
     if at.is_none() && !request.interrupt_backups {
         check_backups(api, to).await?;
     }
@@ -135,11 +139,31 @@ fn slot_lost_by_switchover<'a>(
     to: Option<NodeId>,
 ) -> Option<(NodeId, &'a String)> {
     let forecaster = Forecaster::new(control, reports.clone(), None);
-    let lacks = reports
+    of_every_successor(control, reports, to, |it| {
+        Some((it.node, forecaster.missing_slots(it).next()?))
+    })
+}
+
+/// Why clients could not use the next primary, whichever standby the switchover chooses.
+fn unfit_successor<'a>(
+    control: &ControlState,
+    reports: impl Iterator<Item = &'a Report>,
+    to: Option<NodeId>,
+) -> Option<String> {
+    of_every_successor(control, reports, to, |it| Some(format!("{} {}", it.node, it.unfitness()?)))
+}
+
+/// The first standby's flaw, if every standby that the switchover could choose has one.
+fn of_every_successor<'a, T>(
+    control: &ControlState,
+    reports: impl Iterator<Item = &'a Report>,
+    to: Option<NodeId>,
+    flaw: impl Fn(&'a Report) -> Option<T>,
+) -> Option<T> {
+    let successors = reports
         .filter(|it| control.elected.primary != Some(it.node) && control.is_candidate(it.node))
-        .filter(|it| to.is_none_or(|to| to == it.node))
-        .map(|it| Some((it.node, forecaster.missing_slots(it).next()?)));
-    lacks.collect::<Option<Vec<_>>>()?.into_iter().next()
+        .filter(|it| to.is_none_or(|to| to == it.node));
+    successors.map(flaw).collect::<Option<Vec<_>>>()?.into_iter().next()
 }
 
 /// `POST /failover`. With `leader` it is a switchover, as in Patroni.

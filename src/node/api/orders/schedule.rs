@@ -8,7 +8,7 @@ use pg_replica_protocol::control::{Credential, Order};
 
 use crate::env::Clock;
 
-use super::slot_lost_by_switchover;
+use super::{slot_lost_by_switchover, unfit_successor};
 use crate::api::board::{Snapshot, StatusBoard};
 use crate::api::cluster_client::{Backend, OrderEnd, WaitUntil};
 
@@ -51,6 +51,7 @@ fn order_that_is_due(snapshot: &Snapshot, wall_ms: u64) -> Option<Order> {
     let reports = snapshot.reports.iter().flat_map(|reports| reports.values());
     let reports = reports.map(|(report, _)| report);
     let must_wait = reports.clone().any(|report| report.details.serves_backup)
+        || unfit_successor(&snapshot.control, reports.clone(), scheduled.to).is_some()
         || slot_lost_by_switchover(&snapshot.control, reports, scheduled.to).is_some();
     (!must_wait).then_some(Order::BeginScheduledSwitchover { scheduled: scheduled.id })
 }

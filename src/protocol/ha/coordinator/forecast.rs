@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::control::{Command, ControlState, EndReason};
 use crate::ids::{Moment, NodeId, UnixTime, WalPosition};
+use crate::postgres::Process;
 use crate::rules::Rules;
 
 use super::alive::{Alive, cannot_report, own_failures, replay_time, too_much_to_replay};
@@ -210,7 +211,7 @@ impl<'a> Forecaster<'a> {
         let mut obstacles: Vec<String> =
             own_failures(report).map(|it| format!("it {it}")).collect();
         obstacles.extend(self.failed_logins_to(report.node));
-        obstacles.extend(self.other_timeline(report));
+        obstacles.extend(self.other_timeline(report).or_else(|| self.no_stream(report)));
         obstacles.extend(self.too_far_behind(report));
         obstacles.extend(too_much_to_replay(report));
         obstacles
@@ -253,7 +254,8 @@ impl<'a> Forecaster<'a> {
     /// Why this member's PostgreSQL runs and cannot serve clients, if that is so.
     #[must_use]
     pub fn why_cannot_serve(&self, node: NodeId) -> Option<String> {
-        self.alive.trouble(node).map(|trouble| trouble.why)
+        let unfitness = || Some(self.alive.get(node)?.unfitness()?.failure.to_string());
+        self.alive.trouble(node).map(|trouble| trouble.why).or_else(unfitness)
     }
 
     fn may_have_most_wal(&self, report: &Report) -> bool {
@@ -272,6 +274,14 @@ impl<'a> Forecaster<'a> {
                 own.timeline.0, own.epoch.0, newest.timeline.0, newest.epoch.0
             )
         })
+    }
+
+    /// What keeps a standby from this primary would probably keep it from the next one, too.
+    fn no_stream(&self, report: &Report) -> Option<String> {
+        let primary = self.alive.get(self.control.elected.primary?)?;
+        let is_attached = primary.attached_standbys.iter().any(|it| it.node == report.node);
+        (primary.process == Process::Up && !is_attached && report.receiver.is_none())
+            .then(|| format!("it does not stream from {}", primary.node))
     }
 
     fn too_far_behind(&self, report: &Report) -> Option<String> {

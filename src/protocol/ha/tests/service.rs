@@ -317,6 +317,8 @@ fn the_loss_of_a_zone_counts_the_voters_that_raft_has_now() {
 fn the_forecast_names_what_a_rehearsal_has_found() {
     let why = obstacles(3, Mode::QuorumSync, |all| all[2].failed_checks.push(refused(login(2))));
     assert!(why.starts_with("n2: n3 cannot log in to PostgreSQL on n2 (pg2): too many"), "{why}");
+    let why = obstacles(3, Mode::QuorumSync, |all| all[0].attached_standbys.truncate(1));
+    assert!(why.starts_with("n3: it does not stream from n1"), "{why}");
     // The other three standbys do not help, because this one may be elected.
     let why = obstacles(5, Mode::QuorumSync, |all| all[1].position = Some(position(1, 1 << 30)));
     assert_eq!(why, "n2: it has 1023 MB of WAL to replay first, which takes about 31 s");

@@ -130,7 +130,8 @@ impl Agent {
         let Some(state) = self.checks.0.get_mut(check) else { return };
         let pace = CheckPace::of(cx.timing());
         let is_dead = matches!(failure, Some(CheckFailure::Dead(_)));
-        let was_refused = matches!(state.failure, Some(CheckFailure::Refused(_)));
+        let was_refused =
+            matches!(state.failure, Some(CheckFailure::Refused(_) | CheckFailure::Unfit(_)));
         if !is_dead {
             state.alive_at = cx.now;
         }
@@ -139,7 +140,7 @@ impl Agent {
         state.due = Some(cx.now + if is_settled { pace.interval } else { pace.retry });
         // One line when the trouble begins and one when it ends, however long it lasts.
         match (&state.failure, &failure) {
-            (None, Some(why)) => cx.log(format!("cannot {check}: {why}")),
+            (None, Some(why)) => cx.log(why.sentence(check)),
             (Some(_), None) => cx.log(format!("can {check} again")),
             (None, None) | (Some(_), Some(_)) => {}
         }

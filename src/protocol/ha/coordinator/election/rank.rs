@@ -71,7 +71,8 @@ impl Election<'_> {
             is_candidate: self.control.is_candidate(node),
             has_not_failed: !self.failed.contains_key(&node),
             has_restarted: self.restarting() == Some(node),
-            passes_checks: self.alive.trouble(node).is_none(),
+            passes_checks: self.alive.trouble(node).is_none()
+                && self.alive.get(node).is_none_or(|report| report.unfitness().is_none()),
             has_slots: (self.alive.get(node))
                 .is_some_and(|report| report.user_slots.is_superset(self.user_slots)),
             has_replayed: replayed()
