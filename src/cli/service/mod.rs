@@ -210,6 +210,7 @@ fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>) {
     drop(tokio::spawn(postgres.clone().watch_server_log()));
     drop(tokio::spawn(shutdown::reload_on_hangup(postgres.clone())));
     drop(tokio::spawn(postgres.clone().watch_disk_space()));
+    drop(tokio::spawn(postgres.clone().watch_volume_ages()));
 }
 
 /// Asks PostgreSQL on this host whether it accepts the new parameters.

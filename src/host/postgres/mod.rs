@@ -44,6 +44,7 @@ pub use data_directory::wal_folder::new_wal_option;
 pub use files::{remove_file, replace_file, sibling};
 pub use operations::OsPostgres;
 
+use process::postmaster::postmaster;
 use process::server;
 
 impl Postgres for OsPostgres {
@@ -138,7 +139,14 @@ impl Postgres for OsPostgres {
     async fn stop(&self, mode: StopMode) -> Result<(), PostgresError> {
         self.cancel_operation().await;
         match mode {
-            StopMode::Fast => server::stop_fast(&self.instance().data).await,
+            StopMode::Fast => {
+                let has_run = postmaster(&self.instance().data).is_some();
+                server::stop_fast(&self.instance().data).await;
+                // No recovery repeats the last checkpoint. The next start reports errors.
+                if has_run {
+                    drop(self.count_on_volumes(operations::CountAt::Shutdown).await);
+                }
+            }
             StopMode::Immediate => server::kill(&self.instance().data).await,
         }
         Ok(())

@@ -78,6 +78,7 @@ pub async fn adopt(
     // Only now: after a failure above, the server still starts as it did before.
     user_files::include_for_start_by_hand(instance);
     replace_file(&signal, b"").map_err(cannot_prepare)?;
+    super::volumes::forget(&instance.data).map_err(cannot_prepare)?;
     let mark = if lacks_commits { completeness::set_restored } else { completeness::set_complete };
     mark(&instance.data).map_err(cannot_prepare)?;
     let mut epochs = TimelineEpochs::read(&instance.data).map_err(cannot_prepare)?;

@@ -23,7 +23,7 @@ use super::tablespaces::{self, CopiedTablespace};
 use super::wal_folder::{new_wal_option, remove_with_wal};
 use super::{
     QUERY_TIMEOUT, SIZE_TIMEOUT, end_leftover_programs, move_into_place, moved_aside,
-    unfinished_rewind, unneeded_file,
+    unfinished_rewind, unneeded_file, volumes,
 };
 
 /// How long a standby may take to replay what the primary has written.
@@ -77,6 +77,7 @@ pub(crate) async fn base_backup(
         drop(remove_unfinished_copy(instance).await);
         return Err(why);
     }
+    volumes::forget(&copy).map_err(transient)?;
     replace_file(&copy.join("standby.signal"), b"").map_err(transient)?;
     let folders = [copy.clone(), copy.join("pg_wal")].into_iter();
     for folder in folders.chain(tablespaces.into_iter().map(|it| it.to)) {

@@ -23,7 +23,7 @@ use crate::postgres::wal::timeline_epochs::{self, TimelineEpochs};
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 
 use super::adopt::check_stopped;
-use super::{check_startable, unfinished_rewind};
+use super::{check_startable, unfinished_rewind, volumes};
 
 /// Where `pg_replica restore` and backup tools write the settings of a recovery.
 const SETTINGS_FILE: &str = "postgresql.auto.conf";
@@ -92,6 +92,7 @@ pub async fn restore(
     let cannot_prepare = |why: io::Error| format!("cannot prepare {data}: {why}");
     // These are about the directory that the backup has replaced.
     unfinished_rewind::remove(&instance.data).map_err(cannot_prepare)?;
+    volumes::forget(&instance.data).map_err(cannot_prepare)?;
     completeness::set_complete(&instance.data).map_err(cannot_prepare)?;
     check_startable(instance).map_err(|why| why.to_string())?;
     instance.prepare().map_err(cannot_prepare)?;

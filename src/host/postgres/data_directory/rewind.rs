@@ -26,7 +26,7 @@ use crate::postgres::wal::{archive, completeness, parse_lsn};
 use super::attempts::Attempts;
 use super::copy_progress::CopyProgress;
 use super::{
-    QUERY_TIMEOUT, check_startable, end_leftover_programs, moved_aside, unfinished_rewind,
+    QUERY_TIMEOUT, check_startable, end_leftover_programs, moved_aside, unfinished_rewind, volumes,
 };
 
 /// A rewind copies at least the WAL files since the last common checkpoint.
@@ -77,6 +77,7 @@ pub(crate) async fn rewind(
         run_pg_rewind(instance, source, database, progress).await
     };
     let printed = attempts.count_rewind(rewound.await)?;
+    volumes::forget(&instance.data).map_err(transient)?;
     completeness::set_inconsistent(&instance.data).map_err(transient)?;
     // It may begin after the point where the histories diverged.
     let archive_slot = instance.data.join("pg_replslot").join(archive::SLOT);

@@ -181,6 +181,7 @@ pub(super) fn delete(folder: &Path) -> io::Result<()> {
     for path in contents(folder)? {
         remove_folder(&path)?;
     }
+    super::volumes::forget(folder)?;
     // It fails if the folder is still needed.
     let _ = fs::remove_dir(folder);
     Ok(())

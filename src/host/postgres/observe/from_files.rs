@@ -8,7 +8,7 @@ use pg_replica_protocol::postgres::{
 use crate::postgres::configuration::hba::accepts_clients;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::settings::ServerSettings;
-use crate::postgres::data_directory::unfinished_rewind;
+use crate::postgres::data_directory::{unfinished_rewind, volumes};
 use crate::postgres::files::unreadable;
 use crate::postgres::wal::completeness::{self, Missing};
 use crate::postgres::wal::control_file::ControlFile;
@@ -49,6 +49,9 @@ async fn read_files(
 ) -> Result<Observation, PostgresError> {
     let control = ControlFile::read(instance).await?;
     let is_down = matches!(process, Process::Down { .. });
+    if is_down {
+        volumes::check(&instance.data)?;
+    }
     let has_signal = instance.data.join("standby.signal").exists();
     let timeline = control.timeline.max(newest_with_wal(&instance.data));
     let history = TimelineHistory::read(&instance.data, timeline).map_err(unreadable)?;

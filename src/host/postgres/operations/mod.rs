@@ -20,6 +20,7 @@ mod set_parameters;
 mod set_sync_standbys;
 mod stale_history;
 mod start;
+mod volume_ages;
 mod watch_files;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,6 +64,7 @@ use super::replication::user_slots;
 use check::DiskCheck;
 use copy_user_slots::UserSlotNotes;
 use operation_lock::OperationLock;
+pub(super) use volume_ages::CountAt;
 
 /// How often an operation asks for a reload before it fails. Waiting would get the server killed.
 const RELOADS_MAX: u32 = 5;
@@ -96,6 +98,8 @@ struct Managed {
     copy_progress: CopyProgress,
     disk_check: DiskCheck,
     attempts: Attempts,
+    /// Held while the counts on the volumes advance.
+    counting: Mutex<()>,
     moved_aside: MovedAside,
     /// What the primary had yet to archive when it was last maintained.
     archive: Mutex<Option<ArchiveState>>,
@@ -140,6 +144,7 @@ impl OsPostgres {
             copy_progress: CopyProgress::default(),
             disk_check: DiskCheck::default(),
             attempts: Attempts::default(),
+            counting: Mutex::default(),
             moved_aside: MovedAside::default(),
             archive: Mutex::default(),
             active_slots: Mutex::default(),

@@ -33,6 +33,7 @@ impl OsPostgres {
         self.0.parameters.lock().pending_restart.clear();
         *self.0.requested_sync.lock() = None;
         check_startable(instance)?;
+        self.count_on_volumes(super::CountAt::Start).await?;
         self.use_good_files().await?;
         user_files::include_for_start_by_hand(instance);
         let signal = instance.data.join("standby.signal");

@@ -1,0 +1,140 @@
+//! L6: whether the data directory, its WAL and its tablespaces have the same age.
+//!
+//! The WAL position shows that a whole member has gone back. It does not show that only one of its
+//! volumes has, and PostgreSQL runs on such a mixture without an error. So the node counts on every
+//! volume while the server runs. It writes the data directory's count last, so after a crash each
+//! other volume has the same count or the next one.
+
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::{fs, io};
+
+use pg_replica_protocol::postgres::PostgresError;
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::mounts::{Disks, is_mount_point};
+use crate::postgres::files::{remove_file, replace_file};
+
+/// The file with the count. In the data directory, further lines name the volumes that have one.
+const FILE: &str = "pg_replica.age";
+
+/// Fails for good if a volume is older than another one.
+pub(crate) fn check(data: &Path) -> Result<(), PostgresError> {
+    // The counts may have advanced while they were read.
+    compare(data, false).or_else(|_| compare(data, false)).map(drop)
+}
+
+/// Compares the counts, and increases them. Only one call may run at a time.
+pub(crate) fn advance(data: &Path, has_started: bool) -> Result<(), PostgresError> {
+    let volumes = volumes_of(data);
+    let count = match compare(data, has_started)? {
+        Some(_) if volumes.is_empty() => return Ok(()),
+        Some(count) => count.saturating_add(1),
+        // No node has started this server, so it may be somebody else's.
+        None if has_started => return Ok(()),
+        // Above every count that an older snapshot can have.
+        None => clock_gettime(ClockId::Realtime).tv_sec.saturating_mul(1_000),
+    };
+    for volume in &volumes {
+        write(&data.join(volume), &format!("{count}\n"))?;
+    }
+    write(data, &format!("{count}\n{}\n", volumes.join("\n")))
+}
+
+/// The files in this folder were copied from elsewhere, so its count means nothing here.
+pub(super) fn forget(folder: &Path) -> io::Result<()> {
+    remove_file(&folder.join(FILE))
+}
+
+/// Returns the count of the data directory; `None` if it has none.
+fn compare(data: &Path, has_started: bool) -> Result<Option<i64>, PostgresError> {
+    let count_in = |text: &str| text.lines().next()?.parse::<i64>().ok();
+    let record = read(data)?;
+    let Some(count) = count_in(&record) else { return Ok(None) };
+    for volume in volumes_of(data).iter().filter(|it| record.lines().any(|line| line == *it)) {
+        let link = data.join(volume);
+        let folder = data.join(fs::read_link(&link).unwrap_or(link));
+        let (older, newer) = match count_in(&read(&folder)?).map(|it| it.saturating_sub(count)) {
+            Some(0 | 1) => continue,
+            Some(2..) => (data, &*folder),
+            Some(..0) => (&*folder, data),
+            // Only the count was deleted, and the same job may have done that on every host.
+            None if has_started && has_files_of_postgres(&folder) => continue,
+            None => {
+                let disks = Disks { folders: vec![folder.clone()], ..Disks::default() };
+                disks.check().map_err(PostgresError::Transient)?;
+                (&*folder, data)
+            }
+        };
+        let [older, newer] = [older, newer].map(Path::display);
+        return Err(PostgresError::Permanent(format!(
+            "{older} is older than {newer} according to their files {FILE}, as after a restored \
+             snapshot or a replaced volume"
+        )));
+    }
+    Ok(Some(count))
+}
+
+/// The paths in the data directory that may lead to another volume.
+fn volumes_of(data: &Path) -> Vec<String> {
+    let links = fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten();
+    let links = links.map(|link| format!("pg_tblspc/{}", link.file_name().display()));
+    let leads_away = |it: &String| data.join(it).is_symlink() || is_mount_point(&data.join(it));
+    links.chain(["pg_wal".into()]).filter(leads_away).collect()
+}
+
+fn has_files_of_postgres(folder: &Path) -> bool {
+    folder.join("archive_status").exists()
+        || super::tablespaces::contents(folder).is_ok_and(|found| !found.is_empty())
+}
+
+fn read(folder: &Path) -> Result<String, PostgresError> {
+    match fs::read(folder.join(FILE)) {
+        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        Err(why) => Err(PostgresError::Transient(format!("{}: {why}", folder.display()))),
+    }
+}
+
+/// In place if possible: that takes only one sync, and works on a full disk.
+fn write(folder: &Path, text: &str) -> Result<(), PostgresError> {
+    let path = folder.join(FILE);
+    let written = match fs::OpenOptions::new().write(true).open(&path) {
+        Ok(file) if file.metadata().is_ok_and(|it| it.len() == text.len() as u64) => {
+            file.write_all_at(text.as_bytes(), 0).and_then(|()| file.sync_data())
+        }
+        Ok(_) | Err(_) => replace_file(&path, text.as_bytes()),
+    };
+    written.map_err(|why| PostgresError::Transient(format!("{}: {why}", path.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_that_went_back_is_damage_and_an_interrupted_count_is_not() {
+        let root = tempfile::tempdir().unwrap();
+        let [data, wal] = ["data", "wal"].map(|name| root.path().join(name));
+        fs::create_dir(&data).unwrap();
+        fs::create_dir_all(wal.join("archive_status")).unwrap();
+        std::os::unix::fs::symlink(&wal, data.join("pg_wal")).unwrap();
+        let goes_back = |folder: &Path, counts| {
+            forget(&data).unwrap();
+            advance(&data, false).unwrap();
+            let snapshot = read(folder).unwrap();
+            (0..counts).for_each(|_| advance(&data, true).unwrap());
+            write(folder, &snapshot).unwrap();
+            advance(&data, false).map_err(|why| why.to_string())
+        };
+        assert!(goes_back(&wal, 1).unwrap_err().contains("/wal is older"));
+        assert!(goes_back(&data, 2).unwrap_err().contains("/data is older"));
+        assert_eq!(goes_back(&data, 1), Ok(()));
+        // A missing count is harmless only below a running server that still has its files.
+        forget(&wal).unwrap();
+        assert!(check(&data).is_err());
+        assert_eq!(advance(&data, true).and_then(|()| check(&data)), Ok(()));
+        fs::remove_dir_all(&wal).unwrap();
+        assert!(!advance(&data, true).unwrap_err().is_transient());
+    }
+}
