@@ -3,8 +3,9 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
+use pg_replica_host::postgres::{OsPostgres, PostgresInstance};
 use pg_replica_node::env::Postgres;
-use pg_replica_protocol::ids::NodeId;
+use pg_replica_protocol::ids::{ClusterId, Epoch, NodeId};
 use pg_replica_protocol::postgres::{StopMode, Unusable};
 
 use super::cluster::{DETACHED, TestCluster, as_primary};
@@ -167,5 +168,22 @@ fn the_wal_of_an_absent_member_is_given_up_when_the_disk_has_less_room_than_it_t
         assert_eq!(text(&cluster, 1, OLDEST).await, oldest);
         server.limit_kept_wal(40 << 20).await.unwrap();
         assert!(text(&cluster, 1, OLDEST).await > oldest);
+    });
+}
+
+#[test]
+fn no_database_is_created_beside_the_wal_of_another_one() {
+    run(1, false, async |cluster| {
+        let instance = cluster.instance(1);
+        let wal_parent = Some(instance.home.join("wal"));
+        let server = OsPostgres::new(PostgresInstance { wal_parent, ..instance.clone() }).unwrap();
+        let initdb = async || server.initdb(ClusterId::default(), Epoch(1)).await;
+        initdb().await.unwrap();
+        fs::rename(&instance.data, instance.home.join("unmounted")).unwrap();
+        let why = initdb().await.unwrap_err().to_string();
+        assert!(why.contains("mount the volume"), "{why}");
+        // The WAL of an interrupted attempt is no obstacle.
+        fs::rename(instance.home.join("unmounted"), instance.data.with_extension("new")).unwrap();
+        initdb().await.unwrap();
     });
 }

@@ -13,7 +13,9 @@ use std::process::{Command, Stdio};
 
 use pg_replica_host::account::Account;
 use pg_replica_host::mounts::{is_mount_point, mount_points_of};
-use pg_replica_host::postgres::{new_wal_option, remove_file, replace_file, sibling};
+use pg_replica_host::postgres::{
+    check_no_old_wal, new_wal_option, remove_file, replace_file, sibling,
+};
 use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, Uid, chownat, fstat, mkdirat, openat};
 use rustix::io::Errno;
 
@@ -220,6 +222,7 @@ pub(super) fn refuse_member_of_cluster(server: &LocalServer) -> Result<(), CliEr
 /// Creates the database and runs the files of [`INIT_FOLDER`].
 pub(super) fn create(server: &LocalServer, options: &DatabaseOptions) -> Result<(), CliError> {
     let new = empty_new_folder(server)?;
+    server.wal_parent.as_deref().map_or(Ok(()), check_no_old_wal).map_err(CliError::usage)?;
     say(&format!("creating a database in {}", server.data.display()));
     initdb(server, &new, options)?;
     let unfinished = LocalServer { data: new, ..server.clone() };
@@ -240,8 +243,11 @@ pub(super) fn empty_new_folder(server: &LocalServer) -> Result<PathBuf, CliError
     };
     let new = server.data.join("new");
     fs::create_dir_all(&server.data).map_err(cannot)?;
-    if new.exists() {
-        fs::remove_dir_all(&new).map_err(cannot)?;
+    // An interrupted attempt has left these behind.
+    let wal = fs::read_link(new.join("pg_wal")).ok();
+    let wal = wal.filter(|wal| wal.parent() == server.wal_parent.as_deref());
+    for folder in wal.iter().chain([&new]).filter(|folder| folder.exists()) {
+        fs::remove_dir_all(folder).map_err(cannot)?;
     }
     for entry in fs::read_dir(&server.data).map_err(cannot)? {
         let name = entry.map_err(cannot)?.file_name();

@@ -40,7 +40,7 @@ pub use data_directory::adopt::{Adopted, adopt};
 pub use data_directory::leave_until_copied;
 pub use data_directory::restore::{Purpose, restore};
 pub use data_directory::roles::statements_for_roles;
-pub use data_directory::wal_folder::new_wal_option;
+pub use data_directory::wal_folder::{check_no_old_wal, new_wal_option};
 pub use files::{remove_file, replace_file, sibling};
 pub use operations::OsPostgres;
 

@@ -13,7 +13,7 @@ use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 
 use super::copy_progress::CopyProgress;
 use super::roles::create_roles;
-use super::wal_folder::{new_wal_option, remove_with_wal};
+use super::wal_folder::{check_no_old_wal, new_wal_option, remove_with_wal};
 use super::{end_leftover_programs, move_into_place};
 
 /// Creates a database cluster for `cluster`, whose first timeline belongs to `epoch`.
@@ -36,6 +36,8 @@ pub(crate) async fn initdb(
         remove_with_wal(&of_instance, &leftover)
     };
     end_leftover_programs(vec![instance.home.clone()], clear).await.map_err(transient)?;
+    let is_new = instance.wal_parent.as_deref().map_or(Ok(()), check_no_old_wal);
+    is_new.map_err(PostgresError::Transient)?;
     let mut command = instance.command("initdb");
     // If the node is killed, the next one finds the program by its working directory.
     command.current_dir(&instance.home);

@@ -19,6 +19,20 @@ pub fn new_wal_option(parent: &Path) -> String {
     format!("--waldir={}/wal-{:08x}", parent.display(), OsEntropy.next_u64() >> 32)
 }
 
+/// Fails if `parent` has the WAL of a database. The volume with its data is then probably not
+/// mounted, and clients would take a new database for the old one.
+pub fn check_no_old_wal(parent: &Path) -> Result<(), String> {
+    let inside = fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path());
+    let old = inside.chain([parent.into()]).find(|it| it.join("archive_status").exists());
+    old.map_or(Ok(()), |old| {
+        Err(format!(
+            "the data directory is empty, but {} has the WAL of a database: mount the volume with \
+             its data. For a new database, choose another folder for the WAL, or delete that WAL",
+            old.display()
+        ))
+    })
+}
+
 /// The folder in `postgres.wal_dir` that has the WAL of `data`, unless the present data directory
 /// uses it, too. Somebody may have made one of them with `cp`.
 pub(super) fn own_folder_of(instance: &PostgresInstance, data: &Path) -> Option<PathBuf> {
