@@ -187,3 +187,22 @@ fn no_database_is_created_beside_the_wal_of_another_one() {
         initdb().await.unwrap();
     });
 }
+
+#[test]
+fn a_slot_of_a_user_is_invalidated_before_it_fills_the_disk() {
+    const STATUS: &str = "select wal_status from pg_replication_slots where slot_name = 'idle'";
+    run(1, false, async |cluster| {
+        cluster.bootstrap_with_standbys(&[]).await;
+        cluster.change_parameters(1, &[("wal_keep_size", "0"), ("max_wal_size", "32MB")]).await;
+        cluster.sql(1, "select pg_create_physical_replication_slot('idle', true)").await;
+        for row in 0..6 {
+            cluster.commit(1, row).await;
+            cluster.sql(1, "select pg_switch_wal()").await;
+        }
+        cluster.server(1).limit_kept_wal(200 << 20).await.unwrap();
+        assert_ne!(text(&cluster, 1, STATUS).await, "lost");
+        cluster.server(1).limit_kept_wal(32 << 20).await.unwrap();
+        assert_eq!(text(&cluster, 1, STATUS).await, "lost");
+        assert_eq!(text(&cluster, 1, "show max_slot_wal_keep_size").await, "-1");
+    });
+}

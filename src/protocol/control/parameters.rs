@@ -25,6 +25,7 @@ pub const OWN_PARAMETERS: &[&str] = &[
     "log_destination",
     "log_line_prefix",
     "logging_collector",
+    "max_slot_wal_keep_size",
     "port",
     "post_auth_delay",
     "pre_auth_delay",

@@ -53,13 +53,12 @@ pub(crate) const DURABILITY: [(&str, &str); 6] = [
 ];
 
 /// Defaults, which the cluster's parameters override.
-pub(crate) const DEFAULTS: [(&str, &str); 10] = [
+pub(crate) const DEFAULTS: [(&str, &str); 9] = [
     ("authentication_timeout", "10s"),
     ("recovery_init_sync_method", "syncfs"),
     ("wal_level", "replica"),
     ("max_wal_senders", "50"),
     ("max_replication_slots", "20"),
-    ("max_slot_wal_keep_size", "16GB"),
     ("wal_receiver_status_interval", "1s"),
     ("wal_receiver_timeout", "1s"),
     ("wal_retrieve_retry_interval", "200ms"),
@@ -75,6 +74,9 @@ const REPLICATION: [&str; 4] =
 
 /// See [`ServerSettings::subscribers_wait_for`].
 const SUBSCRIBERS_WAIT_FOR: &str = "synchronized_standby_slots";
+
+/// See [`ServerSettings::slot_limit_mb`].
+const SLOT_LIMIT: &str = "max_slot_wal_keep_size";
 
 /// See [`ServerSettings::no_apply_delay`].
 const APPLY_DELAY: &str = "recovery_min_apply_delay";
@@ -101,6 +103,8 @@ pub(crate) struct ServerSettings {
     pub(crate) accepts_clients: bool,
     /// Whether the node has turned `recovery_min_apply_delay` off, until the next start.
     pub(crate) no_apply_delay: bool,
+    /// How much WAL a slot may keep while the node frees space; `None` at all other times.
+    pub(crate) slot_limit_mb: Option<u64>,
     /// The value of [`RELOAD_ID`].
     pub(crate) reload_id: u64,
 }
@@ -116,6 +120,7 @@ impl ServerSettings {
             subscribers_wait_for: value_in(&text, SUBSCRIBERS_WAIT_FOR),
             accepts_clients: hba::accepts_clients(instance),
             no_apply_delay: value_in(&text, APPLY_DELAY) == "0",
+            slot_limit_mb: value_in(&text, SLOT_LIMIT).parse().ok(),
             reload_id: value_in(&text, RELOAD_ID).parse().unwrap_or_default(),
         }
     }
@@ -242,6 +247,7 @@ pub(super) fn text(
     all.extend(owned(instance));
     all.extend(DURABILITY.map(|(name, value)| (name, value.to_owned())));
     all.extend(settings.no_apply_delay.then(|| (APPLY_DELAY, "0".to_owned())));
+    all.insert(SLOT_LIMIT, settings.slot_limit_mb.map_or("-1".into(), |mb| mb.to_string()));
     all.insert(RELOAD_ID, settings.reload_id.to_string());
     all.insert(ACCEPTS_CLIENTS, settings.accepts_clients.to_string());
     all.extend(EMPTY.map(|name| (name, String::new())));

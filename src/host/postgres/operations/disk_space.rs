@@ -1,11 +1,15 @@
-//! Giving up the WAL that is kept for an absent member, before this member's disk is full.
+//! Giving up the WAL that replication slots keep, before this member's disk is full.
 //!
-//! A member's replication slot may keep as much WAL as the disk has left, so it takes at most half
-//! of the space that it could. That needs no setting and fits every disk. The absent member then
-//! needs a base backup, which is better than a cluster in which every disk is full.
+//! A slot may keep as much WAL as the disk has left, so it takes at most half of the space that it
+//! could. That needs no setting and fits every disk. Its member then needs a base backup, which is
+//! better than a cluster in which every disk is full.
+//!
+//! WAL that commits wait for is never given up. A fixed `max_slot_wal_keep_size` would do that as
+//! soon as one transaction is larger, so the node sets this parameter only for one checkpoint.
 
 use std::time::Duration;
 
+use pg_replica_protocol::ids::{Lsn, NodeId};
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::time::sleep;
 
@@ -42,16 +46,68 @@ impl OsPostgres {
         }
     }
 
-    /// Gives up the WAL of every absent member that needs more than `free` bytes of it.
+    /// Gives up the WAL of every slot that keeps more than `free` bytes beyond what commits need.
     pub async fn limit_kept_wal(&self, free: u64) -> Result<(), PostgresError> {
         const END: &str = "select case when pg_is_in_recovery() then pg_last_wal_replay_lsn() \
-             else pg_current_wal_lsn() end::text";
+             else pg_current_wal_lsn() end::text, pg_size_bytes(current_setting('max_wal_size'))";
         let client = self.session().await?;
-        let end = client.row(END, LOCAL_TIMEOUT).await?;
-        let end = end.text(0).and_then(parse_lsn).unwrap_or_default();
-        let kept = slots::kept_for_absent(&slots::read(&client).await?, end);
-        let too_much: Vec<_> =
-            kept.into_iter().filter(|(_, bytes)| *bytes > free.max(WORTH_BYTES_MIN)).collect();
+        let row = client.row(END, LOCAL_TIMEOUT).await?;
+        let end = row.text(0).and_then(parse_lsn).unwrap_or_default();
+        let present = slots::read(&client).await?;
+        let sync = self.0.settings.lock().sync.parse().unwrap_or_default();
+        let for_commits = slots::kept_for_commits(&present, &sync, end);
+        // The disk is full before the standbys that commits wait for fall behind by so much.
+        let limit = for_commits.saturating_add(free.max(WORTH_BYTES_MIN));
+        let mut absent = slots::kept_for_absent(&present, end);
+        absent.retain(|(_, bytes)| *bytes > limit);
+        self.replace_slots(&client, absent, free).await?;
+        // No base backup repairs a subscriber or the archive. With less than `max_wal_size`, their
+        // slots are not what fills the disk.
+        let limit = limit.max(for_commits.saturating_add(row.number(1).unwrap_or(u64::MAX)));
+        let invalidated = self.invalidate_slots(&client, end, limit).await;
+        self.set_slot_limit(None).and(invalidated)
+    }
+
+    /// Has PostgreSQL invalidate all slots that keep more than `limit` bytes, also those in use. A
+    /// subscriber would create a dropped slot again, and miss changes without an error.
+    async fn invalidate_slots(
+        &self,
+        client: &Session,
+        end: Lsn,
+        limit: u64,
+    ) -> Result<(), PostgresError> {
+        let names = format!(
+            "select string_agg(slot_name, ', ') from pg_get_replication_slots() \
+             where wal_status <> 'lost' \
+             and '{end}'::pg_lsn - restart_lsn > {limit} + {WORTH_BYTES_MIN}::numeric"
+        );
+        let row = client.row(&names, LOCAL_TIMEOUT).await?;
+        let Some(names) = row.text(0) else { return Ok(()) };
+        self.set_slot_limit(Some(limit >> 20))?;
+        tracing::warn!(
+            "giving up the replication slots {names}: they keep more WAL than the disk has room \
+             left. A member then takes a base backup, and a subscriber has to be created again"
+        );
+        sleep(INTERVAL).await;
+        self.remove_unneeded_wal(client).await
+    }
+
+    fn set_slot_limit(&self, mb: Option<u64>) -> Result<(), PostgresError> {
+        let replace = |mb| std::mem::replace(&mut self.0.settings.lock().slot_limit_mb, mb);
+        let before = replace(mb);
+        if before == mb {
+            return Ok(());
+        }
+        self.write_settings_again().inspect_err(|_| _ = replace(before))
+    }
+
+    /// Lets the slots of these absent members, which keep so many bytes, begin again.
+    async fn replace_slots(
+        &self,
+        client: &Session,
+        too_much: Vec<(NodeId, u64)>,
+        free: u64,
+    ) -> Result<(), PostgresError> {
         if too_much.is_empty() {
             return Ok(());
         }
@@ -62,11 +118,11 @@ impl OsPostgres {
                 bytes >> 20,
                 free >> 20
             );
-            slots::apply(&client, SlotChange::Drop(*node)).await?;
+            slots::apply(client, SlotChange::Drop(*node)).await?;
         }
-        self.remove_unneeded_wal(&client).await?;
+        self.remove_unneeded_wal(client).await?;
         for (node, _) in too_much {
-            slots::apply(&client, SlotChange::Create(node)).await?;
+            slots::apply(client, SlotChange::Create(node)).await?;
         }
         Ok(())
     }

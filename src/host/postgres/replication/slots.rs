@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_replica_protocol::ids::{Lsn, NodeId};
+use pg_replica_protocol::postgres::SyncStandbys;
 
 use crate::postgres::configuration::names::{parse_slot_name, slot_name};
 use crate::postgres::process::session::{
@@ -74,6 +75,17 @@ pub(crate) fn active(slots: &Slots) -> BTreeSet<NodeId> {
 pub(crate) fn kept_for_absent(slots: &Slots, end: Lsn) -> Vec<(NodeId, u64)> {
     let absent = slots.iter().filter(|(_, slot)| !slot.active);
     absent.filter_map(|(node, slot)| Some((*node, end.ahead_of(slot.restart_lsn?)))).collect()
+}
+
+/// How many bytes of WAL before `end` the standbys need for which commits wait. If too few of them
+/// stream, any of them may be the next one.
+pub(crate) fn kept_for_commits(slots: &Slots, sync: &SyncStandbys, end: Lsn) -> u64 {
+    let Some(last) = (sync.confirmations as usize).checked_sub(1) else { return 0 };
+    let kept = |slot: &Slot| Some(end.ahead_of(slot.restart_lsn?));
+    let of_sync = sync.standbys.iter().filter_map(|node| slots.get(node));
+    let mut streaming: Vec<_> = of_sync.clone().filter(|it| it.active).filter_map(kept).collect();
+    streaming.sort_unstable();
+    streaming.get(last).copied().or_else(|| of_sync.filter_map(kept).max()).unwrap_or_default()
 }
 
 /// The last restart point of this host's standby.
@@ -216,6 +228,22 @@ mod tests {
         let relayed = [2, 3, 4].map(|node| (NodeId(node), Lsn(50))).into();
         let changes: Vec<_> = advances_of_relayed(&present, &relayed).collect();
         assert_eq!(changes, [SlotChange::Advance(NodeId(3), Lsn(50))]);
+    }
+
+    #[test]
+    fn commits_need_the_wal_of_the_best_standbys_that_stream() {
+        let present = slots(&[
+            (2, true, Some(60)),
+            (3, true, Some(70)),
+            (4, false, Some(99)),
+            (5, false, Some(5)),
+        ]);
+        let kept = |confirmations| {
+            let standbys = members(&[2, 3, 4, 5]);
+            let sync = SyncStandbys { confirmations, standbys, ..SyncStandbys::default() };
+            kept_for_commits(&present, &sync, Lsn(100))
+        };
+        assert_eq!([0, 1, 2, 3].map(kept), [0, 30, 40, 95]);
     }
 
     #[test]
