@@ -206,3 +206,24 @@ fn a_slot_of_a_user_is_invalidated_before_it_fills_the_disk() {
         assert_eq!(text(&cluster, 1, "show max_slot_wal_keep_size").await, "-1");
     });
 }
+
+#[test]
+fn the_recovery_before_a_rewind_keeps_the_wal_since_the_last_common_checkpoint() {
+    run(2, false, async |cluster| {
+        cluster.bootstrap_pair().await;
+        cluster.change_parameters(1, &[("wal_keep_size", "0")]).await;
+        for row in [2, 3] {
+            cluster.sql(1, "select pg_switch_wal()").await;
+            cluster.commit(1, row).await;
+        }
+        cluster.wait_for_rows(2, &[1, 2, 3]).await;
+        cluster.promote(2, 2).await;
+        // A checkpoint saves the slots when it begins. After that, they keep no older WAL.
+        let free = "select pg_drop_replication_slot(slot_name) from pg_replication_slots";
+        cluster.sql(1, free).await;
+        cluster.commit(1, 100).await;
+        cluster.server(1).stop(StopMode::Immediate).await.unwrap();
+        rewind_and_follow(&cluster, 1, 2, 2).await;
+        cluster.wait_for_rows(1, &[1, 2, 3]).await;
+    });
+}

@@ -121,7 +121,8 @@ async fn recover(instance: &PostgresInstance, control: &ControlFile) -> Result<(
     // Single-user mode refuses a standby.
     remove_file(&instance.data.join("standby.signal")).map_err(transient)?;
     let mut command = instance.server_command(&["--single"]);
-    command.arg("template1");
+    // Its checkpoints would remove WAL that `pg_rewind` reads: all since the last common one.
+    command.args(["-c", &format!("wal_keep_size={}", i32::MAX), "template1"]);
     run(command).await.map(drop)
 }
 
