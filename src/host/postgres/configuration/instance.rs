@@ -203,7 +203,8 @@ impl PostgresInstance {
     }
 }
 
-fn free_bytes(path: &Path) -> u64 {
+/// How many bytes the disk with this path has left; `u64::MAX` if that is unknown.
+pub(crate) fn free_bytes(path: &Path) -> u64 {
     rustix::fs::statvfs(path).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 

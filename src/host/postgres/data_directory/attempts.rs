@@ -39,21 +39,19 @@ impl Attempts {
         self.0.lock().saved_wal = Some((from, to));
     }
 
-    /// Passes the result of a rewind on. Too many failures become a permanent one.
-    pub(super) fn count_rewind<T>(
-        &self,
-        result: Result<T, PostgresError>,
-    ) -> Result<T, PostgresError> {
+    /// The data directory is repaired.
+    pub(super) fn forget(&self) {
+        *self.0.lock() = Failures::default();
+    }
+
+    /// Passes the failure of a rewind on. Too many become a permanent one.
+    pub(super) fn count_failed_rewind(&self, why: PostgresError) -> PostgresError {
         let mut failures = self.0.lock();
-        let Err(why) = result else {
-            *failures = Failures::default();
-            return result;
-        };
         failures.rewinds += 1;
         if failures.rewinds < REWIND_FAILURES_MAX {
-            return Err(why);
+            return why;
         }
-        Err(PostgresError::Permanent(format!("{why} ({REWIND_FAILURES_MAX} times in a row)")))
+        PostgresError::Permanent(format!("{why} ({REWIND_FAILURES_MAX} times in a row)"))
     }
 
     /// Fails if the last base backup has filled the disk, and this one would as well.
@@ -78,7 +76,7 @@ impl Attempts {
         result: &Result<(), PostgresError>,
     ) {
         match result {
-            Ok(()) => *self.0.lock() = Failures::default(),
+            Ok(()) => self.forget(),
             Err(why) if why.to_string().contains("No space left on device") => {
                 self.0.lock().no_space = Some((instance.free_bytes(), Instant::now()));
             }

@@ -11,7 +11,8 @@ use pg_replica_protocol::postgres::PostgresError;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::instance::{PostgresInstance, free_bytes};
+use crate::postgres::files::remove_folder;
 
 use super::tablespaces;
 use super::wal_folder::{own_folder_of, remove_with_wal};
@@ -45,9 +46,15 @@ pub(super) fn replace_data(instance: &PostgresInstance, new: &Path) -> Result<()
     Ok(())
 }
 
-/// An unused name for a folder with WAL.
-pub(super) fn wal_path(instance: &PostgresInstance) -> PathBuf {
-    unused_path(instance, &instance.moved_aside_folder(), WAL)
+/// Unused names for a folder with so many bytes of WAL: while it is filled, and afterwards. It
+/// takes at most half of a disk's free space, because the Raft store and the rewind need room, too.
+pub(super) fn wal_paths(instance: &PostgresInstance, bytes: u64) -> io::Result<(PathBuf, PathBuf)> {
+    let places = [&instance.moved_aside_folder(), data_parent(instance)];
+    let partial = |place: &Path| place.join(name_of(instance, "wal") + "partial");
+    places.iter().try_for_each(|place| remove_folder(&partial(place)))?;
+    let place = places.into_iter().find(|place| bytes <= free_bytes(place) / 2);
+    let no_room = || io::Error::other(format!("no disk has room for its {} MB", bytes >> 20));
+    place.map(|place| (partial(place), unused_path(instance, place, WAL))).ok_or_else(no_room)
 }
 
 fn data_parent(instance: &PostgresInstance) -> &Path {
@@ -126,7 +133,8 @@ impl MovedAside {
 
 fn list(instance: &PostgresInstance) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    let places = [(data_parent(instance), DATA), (&instance.moved_aside_folder(), WAL)];
+    let beside = data_parent(instance);
+    let places = [(beside, DATA), (beside, WAL), (&instance.moved_aside_folder(), WAL)];
     for (folder, what) in places {
         let name = name_of(instance, what);
         for entry in fs::read_dir(folder)? {

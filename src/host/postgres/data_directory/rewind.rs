@@ -5,11 +5,11 @@ use std::{fs, io};
 
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{Observation, PostgresError, RewindReport, Upstream};
-use rustix::fs::{statvfs, syncfs};
+use rustix::fs::syncfs;
 use tokio::process::Command;
 
 use crate::postgres::configuration::conninfo::conninfo;
-use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::instance::{PostgresInstance, free_bytes};
 use crate::postgres::configuration::names::DATABASES;
 use crate::postgres::files::{
     blocking, remove_file, remove_folder, replace_file, sync_folder, transient,
@@ -53,8 +53,11 @@ pub(crate) async fn rewind(
         let why = format!("cannot rewind to {}: it is in recovery", source.node);
         return Err(PostgresError::Transient(why));
     };
-    let control = ControlFile::read(instance).await?;
-    let (fork, end) = find_fork(instance, &control, &history, seen.flush_lsn).await?;
+    // The source answers, so a base backup could succeed where the next steps fail.
+    let count = |why| attempts.count_failed_rewind(why);
+    let control = ControlFile::read(instance).await.map_err(count)?;
+    let (fork, end) =
+        find_fork(instance, &control, &history, seen.flush_lsn).await.map_err(count)?;
     let signal = instance.data.join("standby.signal");
     let Some(fork) = fork else {
         // Crash recovery would add a checkpoint, and only that would make the directory diverge.
@@ -62,21 +65,23 @@ pub(crate) async fn rewind(
         replace_file(&signal, b"").map_err(transient)?;
         return Ok(RewindReport { diverged_from: end, diverged_to: end });
     };
+    // This only waits: a base backup would need more space.
     check_free_space(&instance.data)?;
-    let client = connect_to(instance, &source.address).await?;
-    make_room(&client, source).await?;
-    let database = database_without_limit(&client).await?;
-    drop(client);
-    // Repeated attempts must not fill the disk with copies of the same WAL.
-    if !attempts.has_saved_wal(fork, end) {
-        save_own_wal(instance, &control, fork, end).await?;
-        attempts.note_saved_wal(fork, end);
-    }
     let rewound = async {
+        let client = connect_to(instance, &source.address).await?;
+        make_room(&client, source).await?;
+        let database = database_without_limit(&client).await?;
+        drop(client);
+        // Repeated attempts must not fill the disk with copies of the same WAL.
+        if !attempts.has_saved_wal(fork, end) {
+            save_own_wal(instance, &control, fork, end).await?;
+            attempts.note_saved_wal(fork, end);
+        }
         recover(instance, &control).await?;
         run_pg_rewind(instance, source, database, progress).await
     };
-    let printed = attempts.count_rewind(rewound.await)?;
+    let printed = rewound.await.map_err(count)?;
+    attempts.forget();
     volumes::forget(&instance.data).map_err(transient)?;
     completeness::set_inconsistent(&instance.data).map_err(transient)?;
     // It may begin after the point where the histories diverged.
@@ -94,8 +99,7 @@ pub(crate) async fn rewind(
 /// A rewind that stops halfway leaves a directory that only a base backup can mend.
 fn check_free_space(data: &Path) -> Result<(), PostgresError> {
     for folder in [data.to_owned(), data.join("pg_wal")] {
-        let space = statvfs(&folder).map_err(|error| transient(error.into()))?;
-        let free = space.f_bavail.saturating_mul(space.f_frsize);
+        let free = free_bytes(&folder);
         if free < FREE_BYTES_MIN {
             return Err(PostgresError::Transient(format!(
                 "{} has only {} MB free, and a rewind needs at least {} MB; make room there",
@@ -241,21 +245,20 @@ fn save_wal(
     from: Lsn,
     to: Lsn,
 ) -> io::Result<PathBuf> {
-    let partial = instance.moved_aside_folder().join("wal-aside.partial");
-    remove_folder(&partial)?;
     let files = wal_files(&instance.data)?.into_iter().map(|(_, file)| file);
     let files = files.filter(|file| {
         let start = start_of_file(file, segment_bytes).unwrap_or_default();
         start < to && from.0 < start.0 + segment_bytes
     });
+    let bytes = files.clone().count() as u64 * segment_bytes;
+    let (partial, saved) = moved_aside::wal_paths(instance, bytes)?;
     let copied = copy_files(files, &partial);
     if copied.is_err() {
         remove_folder(&partial)?;
     }
     copied?;
-    let saved = moved_aside::wal_path(instance);
     fs::rename(&partial, &saved)?;
-    sync_folder(&instance.moved_aside_folder())?;
+    sync_folder(&saved.join(".."))?;
     Ok(saved)
 }
 
