@@ -227,3 +227,26 @@ fn the_recovery_before_a_rewind_keeps_the_wal_since_the_last_common_checkpoint()
         cluster.wait_for_rows(1, &[1, 2, 3]).await;
     });
 }
+
+#[test]
+fn a_killed_server_that_never_starts_again_leaves_nothing_in_shared_memory() {
+    run(2, false, async |mut cluster| {
+        cluster.bootstrap_pair().await;
+        cluster.change_parameters(2, &[("dynamic_shared_memory_type", "posix")]).await;
+        cluster.server(2).stop(StopMode::Fast).await.unwrap();
+        cluster.start_detached(2).await;
+        let files = async |node| {
+            let maps = text(&cluster, node, "select pg_read_file('/proc/self/maps')").await;
+            let files = maps.split_whitespace().filter(|it| it.starts_with("/dev/shm/"));
+            let lease = text(&cluster, node, "show pg_replica.lease_file").await;
+            files.map(String::from).chain([lease]).collect::<Vec<_>>()
+        };
+        let (in_use, mut left) = (files(1).await, files(2).await);
+        cluster.restart_node(1);
+        cluster.server(2).stop(StopMode::Immediate).await.unwrap();
+        cluster.add_standby(2, 1, 1).await;
+        left.retain(|file| fs::exists(file).unwrap());
+        assert!(left.is_empty(), "{left:?}");
+        assert!(in_use.iter().all(|file| fs::exists(file).unwrap()));
+    });
+}

@@ -16,6 +16,7 @@ use crate::postgres::files::{
 };
 use crate::postgres::process::POLL_INTERVAL;
 use crate::postgres::process::session::{Session, SessionError, connect_to, session_options};
+use crate::postgres::programs::run;
 use crate::postgres::wal::completeness;
 
 use super::copy_progress::CopyProgress;
@@ -51,6 +52,7 @@ pub(crate) async fn base_backup(
         .await
         .and_then(|()| fs::create_dir(&copy))
         .map_err(transient)?;
+    free_shared_memory(instance).await;
     let tablespaces = tablespaces::plan(instance, source)?;
     // This costs a checkpoint, so everything else that could fail comes before it.
     let source = choose_source(instance, primary, &client, standbys).await;
@@ -106,6 +108,17 @@ async fn remove_unfinished_copy(instance: &PostgresInstance) -> io::Result<()> {
         tablespaces::remove_leftovers(&of_instance)
     };
     end_leftover_programs(folders, clear).await
+}
+
+/// A killed server leaves files in `/dev/shm`, which only a server on the same directory removes.
+/// In this mode, PostgreSQL sets up its shared memory and ends without touching the database.
+async fn free_shared_memory(instance: &PostgresInstance) {
+    let mode: &[_] =
+        if instance.installation.major() < 15 { &["--boot", "-x0"] } else { &["--check"] };
+    let mut command = instance.command("postgres");
+    command.args(mode).args(["-c", "shared_buffers=1MB", "-D"]).arg(&instance.data);
+    // The directory may be empty or damaged.
+    drop(run(command).await);
 }
 
 /// A standby that can be copied, or else the primary.

@@ -81,7 +81,7 @@ impl OsPostgres {
             StartMode::Primary { epoch, .. } => (Some(*epoch), false),
             StartMode::Standby { upstream } => (None, upstream.is_none()),
         };
-        let lease_file = self.0.lease_file.create(instance, epoch).map_err(transient)?;
+        let lease_file = self.0.lease_file.create(epoch).map_err(transient)?;
         let mut started = server::start(instance, &lease_file, &overrides, has_no_upstream).await;
         if let Some(less) = started.as_ref().err().and_then(|why| less_memory(instance, why)) {
             overrides.extend(less);

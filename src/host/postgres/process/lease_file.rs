@@ -3,10 +3,11 @@
 //!
 //! It is in memory: a slow disk cannot delay a renewal, and a reboot, after which the clock starts
 //! again, removes the file. Each start of the server gets a file with a new random name, which no
-//! other user of the host can have taken.
+//! other user of the host can have taken. The node and the server hold a shared lock on it, and
+//! each start removes the files that nobody has locked.
 
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -16,7 +17,6 @@ use pg_replica_protocol::ids::{Epoch, Moment};
 
 use crate::OsEntropy;
 use crate::guard::command_line;
-use crate::postgres::configuration::instance::PostgresInstance;
 
 use super::postmaster::Postmaster;
 
@@ -24,6 +24,7 @@ use super::postmaster::Postmaster;
 pub(crate) const PARAMETER: &str = "pg_replica.lease_file";
 
 const FOLDER: &str = "/dev/shm";
+const PREFIX: &str = "pg_replica-lease-";
 
 /// The server maps one page. If the file were shorter, reading it could crash the server.
 const SIZE: u64 = 4096;
@@ -83,18 +84,12 @@ impl LeaseFile {
 
     /// Creates the file for the next start of the server, without a lease. `epoch` is the one in
     /// which the server will be the primary; `None` for a standby.
-    pub(crate) fn create(
-        &self,
-        instance: &PostgresInstance,
-        epoch: Option<Epoch>,
-    ) -> io::Result<PathBuf> {
-        let home = fs::metadata(&instance.home)?;
-        let prefix = format!("pg_replica-{:x}-{}-", home.dev(), home.ino());
-        remove_files(&prefix);
-        let path = Path::new(FOLDER).join(format!("{prefix}{:016x}", OsEntropy.next_u64()));
+    pub(crate) fn create(&self, epoch: Option<Epoch>) -> io::Result<PathBuf> {
+        let path = Path::new(FOLDER).join(format!("{PREFIX}{:016x}", OsEntropy.next_u64()));
         let create = || {
             let mut options = OpenOptions::new();
             let file = options.read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+            file.lock_shared()?;
             file.set_len(SIZE)?;
             let opened = OpenFile { file, epoch, lease: (Epoch::default(), Moment::default()) };
             opened.write()?;
@@ -104,6 +99,7 @@ impl LeaseFile {
             io::Error::new(why.kind(), format!("cannot create {}: {why}", path.display()))
         })?;
         *self.0.lock() = Some(opened);
+        remove_unused();
         Ok(path)
     }
 
@@ -145,11 +141,23 @@ impl OpenFile {
     }
 }
 
-/// Removes the files of earlier starts. Errors are ignored: another user may have created a file
-/// with such a name.
-fn remove_files(prefix: &str) {
+/// An empty standard input for the server, through which it holds its lock.
+pub(super) fn as_input(path: &Path) -> io::Result<File> {
+    let mut file = File::open(path)?;
+    file.lock_shared()?;
+    file.seek(SeekFrom::End(0))?;
+    Ok(file)
+}
+
+/// Removes this account's files of earlier starts, also those of nodes that never ran again.
+fn remove_unused() {
+    // An empty file is about to be locked.
+    let is_own = |it: fs::Metadata| it.uid() == rustix::process::geteuid().as_raw() && it.len() > 0;
     for entry in fs::read_dir(FOLDER).into_iter().flatten().flatten() {
-        if entry.file_name().to_string_lossy().starts_with(prefix) {
+        if entry.file_name().to_string_lossy().starts_with(PREFIX)
+            && entry.metadata().is_ok_and(is_own)
+            && File::open(entry.path()).is_ok_and(|file| file.try_lock().is_ok())
+        {
             let _ = fs::remove_file(entry.path());
         }
     }

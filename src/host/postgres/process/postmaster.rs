@@ -51,11 +51,13 @@ pub(crate) fn is_running(data: &Path) -> bool {
 /// Whether any process exists that may serve clients. Also `true` if that cannot be determined.
 /// `postgres --single`, which `pg_rewind` runs to recover a directory, serves nobody.
 pub(crate) fn may_serve_clients(data: &Path) -> bool {
+    const ALONE: [&[u8]; 3] = [b"--single", b"--check", b"--boot"];
     let Ok(processes) = server_processes(data) else { return true };
     processes.into_iter().any(|process| {
         let command = command_line(process);
         // The command line of a process that has ended is empty.
         let mut words = command.split(|byte| *byte == 0);
-        words.next().is_some_and(|name| !name.is_empty()) && words.next() != Some(b"--single")
+        words.next().is_some_and(|name| !name.is_empty())
+            && !words.next().is_some_and(|mode| ALONE.contains(&mode))
     })
 }

@@ -54,6 +54,7 @@ pub(crate) async fn start(
         .args(["-c", &format!("pg_replica.api_socket={}", instance.api_socket().display())])
         .args(["-c", &format!("unix_socket_directories={}", socket_folders(instance))])
         .args(DURABILITY.map(|(name, value)| format!("--{name}={value}")))
+        .stdin(lease_file::as_input(lease_file).map_err(transient)?)
         .stdout(Stdio::from(log.try_clone().map_err(transient)?))
         .stderr(Stdio::from(log))
         // Ctrl-C in a terminal must reach the node only.
