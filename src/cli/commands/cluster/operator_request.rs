@@ -26,7 +26,8 @@ pub(super) async fn reload(args: MemberArgs) -> Result<(), ClientError> {
 pub(super) async fn purge(args: MemberArgs) -> Result<(), ClientError> {
     let question = format!(
         "Delete the old data directories and WAL that were moved aside on {}? They may contain \
-         rows that the cluster does not have.",
+         rows that the cluster does not have. If there are none, and a base backup waits for \
+         room, the data directory that it replaces is deleted.",
         args.node
     );
     confirm(&question, args.yes)?;

@@ -1,6 +1,7 @@
 //! What failed rewinds and base backups tell the next attempt, so that no attempt is repeated
 //! without end, and none fills the disk.
 
+use std::io;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -9,6 +10,10 @@ use pg_replica_protocol::postgres::PostgresError;
 use tokio::time::Instant;
 
 use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::files::blocking;
+
+use super::moved_aside;
+use super::tablespaces::Shortage;
 
 /// How often a rewind may fail although its source answers. The pauses between these attempts add
 /// up to more than a restart of the source takes.
@@ -16,6 +21,8 @@ const REWIND_FAILURES_MAX: u32 = 6;
 /// A base backup that did not fit is tried again when more space is free, or after this time: the
 /// database may have become smaller.
 const NO_SPACE_PAUSE: Duration = Duration::from_hours(1);
+/// A purge deletes the data directory only if a base backup lacks room this long before and after.
+const PURGE_WINDOW: Duration = Duration::from_mins(1);
 
 /// The failures since the data directory was last rewound or replaced.
 #[derive(Debug, Default)]
@@ -28,6 +35,10 @@ struct Failures {
     saved_wal: Option<(Lsn, Lsn)>,
     /// How many free bytes were too few for a base backup, and when.
     no_space: Option<(u64, Instant)>,
+    /// When the operator was last told that a purge would delete the data directory.
+    purge_offered: Option<Instant>,
+    /// When the operator ordered that purge.
+    purge_ordered: Option<Instant>,
 }
 
 impl Attempts {
@@ -54,19 +65,45 @@ impl Attempts {
         PostgresError::Permanent(format!("{why} ({REWIND_FAILURES_MAX} times in a row)"))
     }
 
-    /// Fails if the last base backup has filled the disk, and this one would as well.
-    pub(crate) fn check_space(&self, instance: &PostgresInstance) -> Result<(), PostgresError> {
-        let Some((free, at)) = self.0.lock().no_space else { return Ok(()) };
-        if at.elapsed() > NO_SPACE_PAUSE || instance.free_bytes() > free + free / 8 {
-            return Ok(());
-        }
-        Err(PostgresError::Transient(format!(
-            "the copy does not fit into the {} MB that are free beside {}; enlarge the disk, or \
-             delete what was moved aside with `pg_replica purge {}`",
-            free >> 20,
-            instance.data.display(),
-            instance.node
-        )))
+    /// Says so if the last base backup has filled the disk, and this one would as well.
+    pub(super) fn known_shortage(&self, instance: &PostgresInstance) -> Option<Shortage> {
+        let ((too_few, at), free) = (self.0.lock().no_space?, instance.free_bytes());
+        let needed = too_few + too_few / 8;
+        let is_short = at.elapsed() <= NO_SPACE_PAUSE && free <= needed;
+        is_short.then(|| Shortage { folder: instance.data.clone(), needed, free })
+    }
+
+    /// An operator has ordered a purge.
+    pub(crate) fn note_purge(&self) {
+        let mut failures = self.0.lock();
+        failures.purge_ordered = take_recent(&mut failures.purge_offered).then(Instant::now);
+    }
+
+    /// Returns why the base backup cannot begin, and what helps. I7: the old data directory makes
+    /// room only on an operator's order, and only if nothing else is left to delete.
+    pub(super) async fn make_room(
+        &self,
+        instance: &PostgresInstance,
+        shortage: Shortage,
+    ) -> io::Result<String> {
+        let (Shortage { folder, needed, free }, node) = (shortage, instance.node);
+        let (data, instance) = (instance.data.clone(), instance.clone());
+        let next = if !moved_aside::list(&instance)?.is_empty() {
+            format!("enlarge the disk, or delete older copies with `pg_replica purge {node}`")
+        } else if free + blocking(move || moved_aside::size_of(&data)).await? < needed {
+            "enlarge the disk".into()
+        } else if take_recent(&mut self.0.lock().purge_ordered) {
+            blocking(move || moved_aside::delete_data(&instance)).await?;
+            "the old data directory is now deleted, as the operator has ordered".into()
+        } else {
+            self.0.lock().purge_offered = Some(Instant::now());
+            format!(
+                "enlarge the disk, or delete this member's old data directory before the copy with \
+                 `pg_replica purge {node}`"
+            )
+        };
+        let (folder, needed, free) = (folder.display(), needed >> 20, free >> 20);
+        Ok(format!("the copy needs {needed} MB in {folder}, and {free} MB are free; {next}"))
     }
 
     /// Notes the result of a base backup, after what a failed one has copied was removed.
@@ -83,4 +120,8 @@ impl Attempts {
             Err(_) => {}
         }
     }
+}
+
+fn take_recent(time: &mut Option<Instant>) -> bool {
+    time.take().is_some_and(|at| at.elapsed() < PURGE_WINDOW)
 }

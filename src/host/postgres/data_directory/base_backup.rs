@@ -19,6 +19,7 @@ use crate::postgres::process::session::{Session, SessionError, connect_to, sessi
 use crate::postgres::programs::run;
 use crate::postgres::wal::completeness;
 
+use super::attempts::Attempts;
 use super::copy_progress::CopyProgress;
 use super::tablespaces::{self, CopiedTablespace};
 use super::wal_folder::{new_wal_option, remove_with_wal};
@@ -38,6 +39,7 @@ pub(crate) async fn base_backup(
     instance: &PostgresInstance,
     sources: &[Upstream],
     progress: &CopyProgress,
+    attempts: &Attempts,
 ) -> Result<(), PostgresError> {
     let Some((primary, standbys)) = sources.split_last() else {
         return Err(PostgresError::Transient("there is no member to copy".into()));
@@ -53,7 +55,12 @@ pub(crate) async fn base_backup(
         .and_then(|()| fs::create_dir(&copy))
         .map_err(transient)?;
     free_shared_memory(instance).await;
-    let tablespaces = tablespaces::plan(instance, source)?;
+    let shortage = tablespaces::shortage(&instance.data, &source);
+    if let Some(shortage) = shortage.or_else(|| attempts.known_shortage(instance)) {
+        let why = attempts.make_room(instance, shortage).await;
+        return Err(why.map_or_else(transient, PostgresError::Transient));
+    }
+    let tablespaces = tablespaces::plan(source).map_err(transient)?;
     // This costs a checkpoint, so everything else that could fail comes before it.
     let source = choose_source(instance, primary, &client, standbys).await;
     drop(client);

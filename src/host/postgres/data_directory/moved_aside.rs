@@ -12,7 +12,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::postgres::configuration::instance::{PostgresInstance, free_bytes};
-use crate::postgres::files::remove_folder;
+use crate::postgres::files::{remove_folder, sync_folder};
 
 use super::tablespaces;
 use super::wal_folder::{own_folder_of, remove_with_wal};
@@ -97,6 +97,14 @@ pub(crate) fn delete(instance: &PostgresInstance, older_than: Duration) -> io::R
     result
 }
 
+/// Deletes the data directory. It is moved aside first, so that no crash leaves a part in place.
+pub(super) fn delete_data(instance: &PostgresInstance) -> io::Result<()> {
+    let aside = unused_path(instance, data_parent(instance), DATA);
+    fs::rename(&instance.data, &aside)?;
+    sync_folder(data_parent(instance))?;
+    delete_one(instance, &aside)
+}
+
 fn delete_one(instance: &PostgresInstance, folder: &Path) -> io::Result<()> {
     for tablespace in tablespaces::used_by(folder).unwrap_or_default() {
         // If an earlier deletion was interrupted, a newer copy may use the same folder.
@@ -131,7 +139,7 @@ impl MovedAside {
     }
 }
 
-fn list(instance: &PostgresInstance) -> io::Result<Vec<PathBuf>> {
+pub(super) fn list(instance: &PostgresInstance) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     let beside = data_parent(instance);
     let places = [(beside, DATA), (beside, WAL), (&instance.moved_aside_folder(), WAL)];

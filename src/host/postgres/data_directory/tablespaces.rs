@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use pg_replica_protocol::postgres::PostgresError;
-use rustix::fs::statvfs;
 
-use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::instance::{PostgresInstance, free_bytes};
 use crate::postgres::files::{
     is_empty, remove_file, remove_folder, replace_file, sync_folder, transient,
 };
@@ -37,6 +36,13 @@ pub(super) struct CopiedTablespace {
     pub(super) to: PathBuf,
 }
 
+/// A folder that has too few free bytes for the copy.
+pub(super) struct Shortage {
+    pub(super) folder: PathBuf,
+    pub(super) needed: u64,
+    pub(super) free: u64,
+}
+
 /// The file that lists the folders which an unfinished copy may have filled.
 fn unfinished_file(instance: &PostgresInstance) -> PathBuf {
     instance.home.join("unfinished_tablespaces")
@@ -54,39 +60,20 @@ pub(super) async fn of_source(client: &Session) -> Result<Vec<SourceTablespace>,
     Ok(tablespaces.collect())
 }
 
-/// Chooses a folder for each tablespace, and fails if one has too little space. A copy that fills a
-/// disk would also stop what else writes to it, for example this node.
-pub(super) fn plan(
-    instance: &PostgresInstance,
-    source: Vec<SourceTablespace>,
-) -> Result<Vec<CopiedTablespace>, PostgresError> {
-    let mut planned = Vec::new();
-    for SourceTablespace { location, bytes } in source {
-        let to = if location.is_empty() {
-            instance.data.clone()
-        } else {
-            free_folder(&location).map_err(transient)?
-        };
-        let disk = to.ancestors().find(|folder| folder.exists());
-        let disk = disk.unwrap_or(Path::new("/"));
-        let usage = statvfs(disk).map_err(|error| transient(error.into()))?;
-        let free = usage.f_bavail.saturating_mul(usage.f_frsize);
-        if bytes > free {
-            return Err(PostgresError::Transient(format!(
-                "cannot copy the database: {} needs {} MB, and {} MB are free. The old copy stays \
-                 until the new one is complete; `pg_replica purge {}` deletes what was moved aside \
-                 before",
-                to.display(),
-                bytes >> 20,
-                free >> 20,
-                instance.node
-            )));
-        }
-        if !location.is_empty() {
-            planned.push(CopiedTablespace { from: location, to });
-        }
-    }
-    Ok(planned)
+/// The first tablespace that does not fit. A copy that fills a disk would also stop what else
+/// writes to it, for example this node.
+pub(super) fn shortage(data: &Path, source: &[SourceTablespace]) -> Option<Shortage> {
+    source.iter().find_map(|SourceTablespace { location, bytes }| {
+        let folder = if location.is_empty() { data } else { Path::new(location) };
+        let free = free_bytes(folder.ancestors().find(|folder| folder.exists())?);
+        (*bytes > free).then(|| Shortage { folder: folder.into(), needed: *bytes, free })
+    })
+}
+
+/// Chooses a folder for each tablespace.
+pub(super) fn plan(source: Vec<SourceTablespace>) -> io::Result<Vec<CopiedTablespace>> {
+    let outside = source.into_iter().map(|it| it.location).filter(|it| !it.is_empty());
+    outside.map(|from| Ok(CopiedTablespace { to: free_folder(&from)?, from })).collect()
 }
 
 /// Empties the folders that an interrupted copy has filled.

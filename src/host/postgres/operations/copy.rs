@@ -25,8 +25,8 @@ impl OsPostgres {
         &self,
         sources: &[Upstream],
     ) -> Result<(), PostgresError> {
-        self.0.attempts.check_space(self.instance())?;
-        let result = self.run(base_backup(self.instance(), sources, &self.0.copy_progress)).await;
+        let copy = base_backup(self.instance(), sources, &self.0.copy_progress, &self.0.attempts);
+        let result = self.run(copy).await;
         self.0.attempts.note_base_backup(self.instance(), &result);
         result
     }

@@ -65,6 +65,7 @@ impl OsPostgres {
 
     /// Deletes what was moved aside, in the background: that may be terabytes.
     pub(in crate::postgres) fn begin_purge(&self) {
+        self.0.attempts.note_purge();
         let state = self.0.clone();
         let purge = move || {
             moved_aside::delete(&state.instance, Duration::ZERO)?;

@@ -53,7 +53,11 @@ impl Agent {
         }
         let primary = cx.control.elected.primary;
         let aside = self.postgres.last().map_or(0, |seen| seen.details.moved_aside_bytes);
+        let repair_fails = self.retry.failures > 0 && self.is_down(cx) && cx.should_stream();
         match request {
+            OperatorRequest::Purge if aside == 0 && repair_fails => {
+                Ok(format!("{me} deletes its data directory if a base backup waits for that room"))
+            }
             OperatorRequest::Purge if aside == 0 => {
                 Err(format!("{me} has no data directory or WAL that was moved aside"))
             }
