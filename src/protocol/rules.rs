@@ -234,7 +234,7 @@ rules! {
     await_all_after_recovery: ElectBeforeAllRecovered,
     /// That election chooses the most WAL, even if its member has failed lately.
     rank_all_after_recovery: PassOverAfterRecovery,
-    /// I1: after a restart of most voters, an election waits for each zone without voters.
+    /// I1: after a restart of most voters, an election waits for members that may have recovered.
     await_far_zone_after_restart: ElectWithoutFarZone,
     /// L6: that wait lasts for as long as the crash recovery of a missing member advances.
     await_recovery: ElectDuringRecovery,

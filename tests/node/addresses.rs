@@ -1,12 +1,13 @@
 //! Clusters whose hosts get new addresses, are replaced, or are lost.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 
 use pg_replica_host::guard::kill_postgres;
 use pg_replica_node::api::PostgresState;
 
 use super::cluster::Cluster;
-use super::folder::Folder;
+use super::folder::{Folder, give_to_nodes};
 use super::{LIMIT, assert_contains, within};
 
 /// Three members, of which two stream. They are called db1 and so on, and have their WAL outside of
@@ -97,6 +98,48 @@ fn one_member_goes_on_with_its_settings_after_the_others_were_declared_lost() {
     }
     let status = cluster.status(1).expect("it answers");
     assert_eq!((status.recoveries, status.members.len(), status.epoch > 100), (1, 1, true));
+}
+
+/// db1 has gone on alone, and all nodes are stopped.
+fn recovered(name: &str, setting: &str) -> Option<Cluster> {
+    let mut cluster = started(name)?;
+    until_done(&cluster, &format!("config set timing.gather_ms=1000 {setting}"));
+    cluster.kill(2);
+    cluster.kill(3);
+    until_done(&cluster, "recover --lost db2,db3 --yes");
+    cluster.stop(&[1]);
+    Some(cluster)
+}
+
+#[track_caller]
+fn await_status(cluster: &Cluster, host: usize, text: &str) {
+    within(LIMIT, text, || cluster.ask(host, "status").unwrap_or_else(|it| it).contains(text));
+}
+
+#[test]
+fn lost_members_elect_nobody_after_the_others_have_replaced_the_ca() {
+    let Some(mut cluster) = recovered("new-ca", "mode=async") else { return };
+    let secret = cluster.path(1, "secret");
+    fs::write(&secret, "7c1e94b05fd3a862e0b7419cd58f263a").expect("the folder is ours");
+    fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).expect("it exists");
+    give_to_nodes(secret.as_ref());
+    cluster.spawn(1, &mut cluster.node("run", 1, &[&format!("tls.secret_file={secret}")]));
+    within(LIMIT, "db1 runs", || cluster.status(1).is_some());
+    cluster.start(&[2, 3]);
+    await_status(&cluster, 2, "db1 runs, but TLS with it fails");
+    await_status(&cluster, 1, "may run a second primary");
+    assert_eq!(cluster.status(2).expect("it answers").primary, None);
+}
+
+#[test]
+fn with_wait_for_all_lost_members_elect_only_on_an_order() {
+    let Some(mut cluster) = recovered("wait-all", "wait_for_all=true") else { return };
+    cluster.start(&[2, 3]);
+    await_status(&cluster, 2, "there is no answer from db1");
+    within(LIMIT, "the order ends the wait", || {
+        drop(cluster.ask(2, "failover --to db2 --yes"));
+        cluster.status(2).is_some_and(|status| status.primary.is_some())
+    });
 }
 
 #[test]

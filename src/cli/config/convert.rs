@@ -52,11 +52,12 @@ impl Config {
 
     /// The settings for the first start of the cluster.
     fn initial_settings(&self) -> Settings {
-        let SettingsConfig { mode, max_lag_bytes, timing } = self.settings.clone();
+        let SettingsConfig { mode, max_lag_bytes, wait_for_all, timing } = self.settings.clone();
         let (longest_lease_ms, parameters) = (timing.lease_ms, self.postgres.parameters.clone());
         Settings {
             mode,
             max_lag_bytes,
+            wait_for_all,
             timing,
             longest_lease_ms,
             parameters,

@@ -110,6 +110,7 @@ pub struct PostgresConfig {
 pub struct SettingsConfig {
     pub mode: Mode,
     pub max_lag_bytes: u64,
+    pub wait_for_all: bool,
     #[serde(flatten)]
     pub timing: Timing,
 }
@@ -189,8 +190,8 @@ impl Default for PostgresConfig {
 
 impl Default for SettingsConfig {
     fn default() -> Self {
-        let Settings { mode, max_lag_bytes, timing, .. } = Settings::default();
-        Self { mode, max_lag_bytes, timing }
+        let Settings { mode, max_lag_bytes, wait_for_all, timing, .. } = Settings::default();
+        Self { mode, max_lag_bytes, wait_for_all, timing }
     }
 }
 

@@ -192,6 +192,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         is_replay_stalled: false,
         notices: Vec::new(),
         awaited_voters: [].into(),
+        untrusted: [].into(),
         written_history: Default::default(),
     }
 }

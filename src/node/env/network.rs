@@ -23,6 +23,10 @@ pub enum NetworkError {
     /// Nothing was sent, or the peer refused the connection. The request had no effect.
     #[error("cannot connect to {0}")]
     Unreachable(NodeId),
+    /// A node runs at that address, but one side does not trust the other's certificate. The
+    /// request had no effect.
+    #[error("{0} answers, but TLS fails because of a certificate; check the CA on both hosts")]
+    Untrusted(NodeId),
     /// The deadline passed. The request may have been carried out.
     #[error("{0} did not answer in time")]
     TimedOut(NodeId),
@@ -87,8 +91,7 @@ pub trait Network: Clone + Send + Sync + 'static {
 
     /// Sends `request` to `peer` and returns the response. Gives up after `deadline`.
     ///
-    /// - **After an error** the request may have been carried out, except after `Unreachable` and
-    ///   `WrongStoreId`.
+    /// - **After an error** the request may have been carried out, if the error is `TimedOut`.
     /// - **If cancelled**, the request may still be carried out.
     /// - **A second call** sends the request a second time.
     fn call(

@@ -132,7 +132,10 @@ impl<S: Sockets> ConnectionTask<S> {
     async fn connect(&self, tls: &Loaded) -> Result<FramedTls<S::Stream>, NetworkError> {
         let unreachable = |why: io::Error| {
             tracing::debug!("cannot connect to {}: {why}", self.peer_name());
-            NetworkError::Unreachable(self.peer.node)
+            match is_distrust(&why) {
+                true => NetworkError::Untrusted(self.peer.node),
+                false => NetworkError::Unreachable(self.peer.node),
+            }
         };
         let stream = self.sockets.connect(&self.peer.address).await.map_err(unreachable)?;
         let connecting = tls.connect(stream, self.peer.node, &self.identity.cluster);
@@ -212,4 +215,15 @@ impl<S: Sockets> ConnectionTask<S> {
             }
         }
     }
+}
+
+/// Whether one side has rejected the other's certificate. A trusted certificate with another name
+/// does not count: it shows that the address belongs to another member now.
+fn is_distrust(error: &io::Error) -> bool {
+    use rustls::CertificateError::{NotValidForName, NotValidForNameContext};
+    let error = error.get_ref().and_then(|inner| inner.downcast_ref());
+    if let Some(rustls::Error::InvalidCertificate(why)) = error {
+        return !matches!(why, NotValidForName | NotValidForNameContext { .. });
+    }
+    matches!(error, Some(rustls::Error::AlertReceived(_)))
 }

@@ -77,7 +77,7 @@ async fn a_new_member_is_reached_at_the_address_of_a_former_one() {
     serve(five, 5);
     sleep(Duration::from_millis(20)).await;
     let unknown = |node| Peer { node: NodeId(node), store_id: StoreId(0), ..to_five.clone() };
-    assert!(hello(&one, &unknown(2)).await.is_err());
+    assert_eq!(hello(&one, &unknown(2)).await.unwrap_err(), NetworkError::Unreachable(NodeId(2)));
     assert!(hello(&one, &unknown(5)).await.is_ok());
 }
 

@@ -16,7 +16,7 @@ use super::NodeEnv;
 use super::context::NodeContext;
 use super::node::NodeLoop;
 use super::postgres::{GuardCommand, QueuedOperation, observe, run_check};
-use super::questions::standing;
+use super::questions::{recoveries, standing};
 use super::raft::{Proposal, RaftNode};
 use super::wire::{Request, Response};
 
@@ -86,6 +86,9 @@ impl<E: NodeEnv> NodeLoop<E> {
         report.notices.extend(report.details.broken_file.clone().map(|it| (report.node, it)));
         report.notices.extend(standing::notice(&self.context, sent).map(|it| (report.node, it)));
         report.notices.extend(self.context.recoveries.notice(sent).map(|it| (report.node, it)));
+        let untrusted = recoveries::untrusted_notice(&self.context, sent);
+        report.notices.extend(untrusted.map(|it| (report.node, it)));
+        report.untrusted = self.context.recoveries.untrusted(sent);
         report.zone.clone_from(&self.context.config.zone);
         self.context.observer.complete(&mut report);
         let context = self.context.clone();

@@ -13,7 +13,7 @@ use pg_replica_protocol::ids::{NodeId, UnixTime, WalPosition};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use crate::env::{Clock, Entropy};
+use crate::env::{Clock, Entropy, NetworkError};
 
 use super::NodeEnv;
 use super::context::{NodeContext, NodeInput};
@@ -62,8 +62,9 @@ pub(super) async fn survey<E: NodeEnv>(context: &NodeContext<E>, lost: BTreeSet<
     let answers = |node: NodeId| async move {
         let answer = call(context, (node, context.peer(node)?.address), Request::Hello, 2).await;
         // A node that has lost its store knows no members, and is not the member any more.
-        matches!(answer, Some(Response::Hello { members, .. }) if !members.is_empty())
-            .then_some(node)
+        let is_member =
+            matches!(&answer, Ok(Response::Hello { members, .. }) if !members.is_empty());
+        (is_member || matches!(answer, Err(NetworkError::Untrusted(_)))).then_some(node)
     };
     let reached = join_all(lost.into_iter().map(answers)).await.into_iter().flatten().collect();
     let (reply, copy) = oneshot::channel();
@@ -116,10 +117,8 @@ async fn survey_others<E: NodeEnv>(
     let ask = |(node, address): (NodeId, String)| async move {
         let request = Request::Survey { lost: lost.clone() };
         match call(context, (node, address), request, 5).await {
-            Some(Response::Survey(survey)) if survey.control.id == control.id => {
-                Ok((node, *survey))
-            }
-            Some(_) | None => Err(format!(
+            Ok(Response::Survey(survey)) if survey.control.id == control.id => Ok((node, *survey)),
+            Ok(_) | Err(_) => Err(format!(
                 "{node} does not answer as a member; start its node, or switch its host off and \
                  name it in --lost"
             )),

@@ -311,6 +311,7 @@ impl ControlState {
             }
             next.mode = mode;
         }
+        next.wait_for_all = change.wait_for_all.unwrap_or(next.wait_for_all);
         if let Some(bytes) = change.max_lag_bytes {
             next.max_lag_bytes = bytes;
         }

@@ -273,6 +273,9 @@ pub struct Settings {
     pub longest_lease_ms: u64,
     /// I4: how many bytes of WAL an automatic failover may lose in `async` mode.
     pub max_lag_bytes: u64,
+    /// I1: whether an election after a restart of most voters waits for every member with data. Any
+    /// of them may have gone on alone, by a recovery.
+    pub wait_for_all: bool,
     /// Whether automatic failover is off. Leases still expire, and a primary without one is
     /// stopped.
     pub paused: bool,
@@ -303,6 +306,7 @@ impl Default for Settings {
             longest_lease_ms: timing.lease_ms,
             timing,
             max_lag_bytes: 1 << 20,
+            wait_for_all: false,
             paused: false,
             parameters: BTreeMap::new(),
         }
@@ -321,6 +325,8 @@ pub struct SettingsChange {
     pub timing: Option<Timing>,
     /// The new limit on the loss of an automatic failover.
     pub max_lag_bytes: Option<u64>,
+    /// The new value of [`Settings::wait_for_all`].
+    pub wait_for_all: Option<bool>,
     /// PostgreSQL parameters to set, or to remove if the value is `None`.
     pub parameters: BTreeMap<String, Option<String>>,
 }
@@ -328,11 +334,13 @@ pub struct SettingsChange {
 /// Names the parameters without their values, which may be secret.
 impl fmt::Display for SettingsChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { expected_version: _, mode, timing, max_lag_bytes, parameters } = self;
+        let Self { expected_version: _, mode, timing, max_lag_bytes, wait_for_all, parameters } =
+            self;
         let mut changes = Vec::new();
         changes.extend(mode.map(|mode| format!("mode {mode}")));
         changes.extend(timing.as_ref().map(|t| format!("durations (lease_ms {})", t.lease_ms)));
         changes.extend(max_lag_bytes.map(|bytes| format!("max_lag_bytes {bytes}")));
+        changes.extend(wait_for_all.map(|waits| format!("wait_for_all {waits}")));
         changes.extend(parameters.iter().map(|(name, value)| match value {
             Some(_) => format!("{name} set"),
             None => format!("{name} removed"),

@@ -125,6 +125,8 @@ pub struct Report {
     pub notices: Vec<(NodeId, String)>,
     /// The voters for which it has just waited `gather_ms` after a boot of its host.
     pub awaited_voters: BTreeSet<NodeId>,
+    /// The members whose nodes run, but with which its TLS fails because of a certificate.
+    pub untrusted: BTreeSet<NodeId>,
     /// Whether its node is about to shut down, and PostgreSQL with it.
     pub leaving: bool,
     /// The zone in its configuration.

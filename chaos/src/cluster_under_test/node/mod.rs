@@ -114,8 +114,12 @@ impl NodeCluster {
         }
         if !joining {
             let (mode, max_lag_bytes) = (cluster.mode, cluster.max_lag_bytes);
-            config.settings =
-                SettingsConfig { mode, max_lag_bytes, timing: cluster.timing.clone() };
+            config.settings = SettingsConfig {
+                mode,
+                max_lag_bytes,
+                wait_for_all: cluster.wait_for_all,
+                timing: cluster.timing.clone(),
+            };
         }
         config.log.format = LogFormat::Json;
         config.log.level = match self.log {

@@ -84,6 +84,9 @@ pub struct Cluster {
     /// How much WAL a new primary may lack in async mode.
     #[serde(rename = "max_lag")]
     pub max_lag_bytes: u64,
+    /// Whether an election after a restart of most voters waits for every member with data.
+    #[serde(skip_serializing_if = "values::is_default")]
+    pub wait_for_all: bool,
     /// How many times larger than usual the database is. Copies, rewinds, checkpoints and
     /// recoveries take so many times longer.
     pub size: u32,
@@ -114,6 +117,7 @@ impl Default for Cluster {
             existing: BTreeSet::new(),
             timing,
             max_lag_bytes,
+            wait_for_all: false,
             size: 1,
             snapshot_every: SNAPSHOT_EVERY,
             priorities: BTreeMap::new(),

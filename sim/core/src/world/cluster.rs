@@ -206,6 +206,7 @@ impl World {
             mode: self.plan.cluster.mode,
             timing: self.plan.cluster.timing.clone(),
             max_lag_bytes: self.plan.cluster.max_lag_bytes,
+            wait_for_all: self.plan.cluster.wait_for_all,
             ..Settings::default()
         };
         let config = Arc::new(NodeConfig {

@@ -25,6 +25,7 @@ pub(in crate::api) fn show(settings: &Settings, with_values: bool) -> Value {
         "synchronous_mode": synchronous,
         "max_lag_bytes": settings.max_lag_bytes,
         "maximum_lag_on_failover": settings.max_lag_bytes,
+        "wait_for_all": settings.wait_for_all,
         "pause": settings.paused,
         "timing": settings.timing,
         "longest_lease_ms": settings.longest_lease_ms,
@@ -66,6 +67,10 @@ fn take(
         "max_lag_bytes" | "maximum_lag_on_failover" => {
             change.max_lag_bytes = Some(bytes_of(key, value)?);
         }
+        "wait_for_all" => {
+            let wrong = || format!("{key} must be true or false, not {value}");
+            change.wait_for_all = Some(value.as_bool().ok_or_else(wrong)?);
+        }
         "timing" => {
             change.timing = Some(timing(value, &present.timing)?);
             // All durations are written together, so somebody else's change must not be
@@ -100,8 +105,8 @@ fn take(
         }
         other => {
             return Err(format!(
-                "unknown setting {other}; there are mode, max_lag_bytes, pause, timing and \
-                 postgresql.parameters"
+                "unknown setting {other}; there are mode, max_lag_bytes, wait_for_all, pause, \
+                 timing and postgresql.parameters"
             ));
         }
     }

@@ -7,7 +7,7 @@
 //! No node accepts such a state unasked. So it comes only from a member with data, at its recorded
 //! address: a removed host keeps its certificate, and a copy of a host has one, too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::{Moment, NodeId, StoreId};
 
-use crate::env::{Clock, Network, Peer};
+use crate::env::{Clock, Network, NetworkError, Peer};
 use crate::runtime::context::{NodeContext, NodeInput};
 use crate::runtime::wire::{Request, Response};
 use crate::runtime::{NodeEnv, RunError};
@@ -43,9 +43,18 @@ pub(crate) struct Recoveries {
     /// The *rivals*: former members that are members of another part of this cluster, which has
     /// removed this one. With the first and the last contact. Neither part can believe the other.
     rivals: Mutex<BTreeMap<NodeId, (Moment, Moment)>>,
+    /// When TLS last failed with a member, or a lost one, that has not answered since.
+    untrusted: Mutex<BTreeMap<NodeId, Moment>>,
 }
 
 impl Recoveries {
+    /// The nodes that run, but with which TLS fails. They cannot tell or be told of a recovery.
+    pub(crate) fn untrusted(&self, now: Moment) -> BTreeSet<NodeId> {
+        let mut untrusted = self.untrusted.lock();
+        untrusted.retain(|_, last| now.since(*last) < RIVAL_FOR);
+        untrusted.keys().copied().collect()
+    }
+
     /// What `status` says about the rivals.
     pub(crate) fn notice(&self, now: Moment) -> Option<String> {
         let mut rivals = self.rivals.lock();
@@ -58,6 +67,19 @@ impl Recoveries {
              the nodes of the other one"
         ))
     }
+}
+
+/// What `status` says about a lost member that runs, and cannot learn that it was declared lost.
+pub(crate) fn untrusted_notice<E: NodeEnv>(
+    context: &NodeContext<E>,
+    now: Moment,
+) -> Option<String> {
+    let lost = lost_with_own_address(&context.raft.control());
+    let node = context.recoveries.untrusted(now).into_iter().find(|it| lost.contains_key(it))?;
+    Some(format!(
+        "{node} was declared lost, but a node runs at its address, and TLS with it fails; it \
+         cannot learn of the recovery and may run a second primary, so stop that node"
+    ))
 }
 
 fn note_rival<E: NodeEnv>(context: &NodeContext<E>, rival: NodeId) {
@@ -123,7 +145,12 @@ async fn ask<E: NodeEnv>(context: Arc<NodeContext<E>>, node: NodeId) {
     let Some(address) = address.or(lost_at) else { return };
     let request = Request::LastRecovery { known: control.recovery.as_ref().map(|it| it.id) };
     let answer = call(&context, (node, address), request, 1).await;
-    let Some(Response::LastRecovery { first, member_of }) = answer else { return };
+    if let Err(NetworkError::Untrusted(_)) = answer {
+        context.recoveries.untrusted.lock().insert(node, context.env.clock().now());
+    } else if answer.is_ok() {
+        context.recoveries.untrusted.lock().remove(&node);
+    }
+    let Ok(Response::LastRecovery { first, member_of }) = answer else { return };
     let is_later = |first: &ControlState| first.recoveries() > control.recoveries();
     let own = context.config.node;
     if !is_trusted {
@@ -198,8 +225,8 @@ pub(crate) async fn call<E: NodeEnv>(
     (node, address): (NodeId, String),
     request: Request<E::Rt>,
     timeouts: u32,
-) -> Option<Response<E::Rt>> {
+) -> Result<Response<E::Rt>, NetworkError> {
     let peer = Peer { node, address, store_id: StoreId::default() };
     let limit = context.config.election_timeout() * timeouts;
-    context.env.network().call(&peer, request, limit).await.ok()
+    context.env.network().call(&peer, request, limit).await
 }

@@ -160,7 +160,9 @@ impl<E: NodeEnv> RaftConnection<E> {
         let outcome = process.call(network, (&peer, control.version), request, deadline).await;
         refusing.send_if_modified(|members| match &outcome {
             Ok(_) => members.remove(&peer.node),
-            Err(NetworkError::Unreachable(_)) => members.insert(peer.node),
+            Err(NetworkError::Unreachable(_) | NetworkError::Untrusted(_)) => {
+                members.insert(peer.node)
+            }
             Err(NetworkError::TimedOut(_) | NetworkError::WrongStoreId(_)) => false,
         });
         match outcome {
@@ -176,9 +178,7 @@ impl<E: NodeEnv> RaftConnection<E> {
                 target: self.peer.node.0,
                 timeout: deadline,
             })),
-            Err(error @ (NetworkError::Unreachable(_) | NetworkError::WrongStoreId(_))) => {
-                Err(self.unreachable(&error))
-            }
+            Err(error) => Err(self.unreachable(&error)),
         }
     }
 

@@ -23,6 +23,7 @@ fn orders() -> Vec<Order> {
         mode: Some(Mode::QuorumSync),
         timing: Some(Timing::default()),
         max_lag_bytes: Some(1024),
+        wait_for_all: None,
         parameters: [("work_mem".into(), Some("8MB".into())), ("jit".into(), None)].into(),
     };
     let member_change = MemberChange {

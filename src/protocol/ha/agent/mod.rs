@@ -77,6 +77,8 @@ pub(crate) struct Agent {
     /// The last action before the guard was disarmed: what the guard answers to an earlier one no
     /// longer gives a lease.
     disarmed_at: ActionId,
+    /// Whether this process has reported to any election.
+    has_stood_for_election: bool,
 
     // What an election, or the end of an epoch, replaces.
     /// When this node learned of it.

@@ -65,6 +65,7 @@ impl Agent {
             problem: self.problem(cx),
             notices: Vec::new(),
             awaited_voters: BTreeSet::new(),
+            untrusted: BTreeSet::new(),
             leaving: false,
             zone: None,
             started_at: UnixTime::default(),

@@ -193,6 +193,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         is_replay_stalled: false,
         notices: Vec::new(),
         awaited_voters: [].into(),
+        untrusted: [].into(),
         written_history: Default::default(),
     }
 }

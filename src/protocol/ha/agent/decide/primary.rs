@@ -47,6 +47,11 @@ impl Situation<'_> {
         if agent.has_other_system_id(cx) {
             return self.step_down("its data directory belongs to another cluster");
         }
+        // I1: only an election asks whether the others have gone on while this host was off.
+        let awaits_promotion = cx.control.has_had_primary() && !cx.control.primary_is_promoted();
+        if cx.control.settings.wait_for_all && awaits_promotion && !agent.has_stood_for_election {
+            return self.step_down("its node has restarted since the election");
+        }
         match (seen.process, seen.side) {
             (Process::Hung | Process::Starting | Process::Stopping, _) => OBSERVE_LATER,
             (Process::Down { .. }, _) => self.start_primary(),

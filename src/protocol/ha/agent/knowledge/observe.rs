@@ -174,6 +174,7 @@ impl Agent {
             return;
         }
         self.detached = Some(Detached { epoch, position });
+        self.has_stood_for_election = true;
         self.send_heartbeat(cx);
     }
 }

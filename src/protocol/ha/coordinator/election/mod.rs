@@ -89,7 +89,7 @@ impl Election<'_> {
             return self.bootstrap();
         }
         self.await_all_after_recovery()?;
-        self.await_far_zones()?;
+        self.exclude_recovery()?;
         self.await_other_reports()?;
         let mut fit = self.positions.clone();
         fit.retain(|node, _| !self.is_unfit(*node));

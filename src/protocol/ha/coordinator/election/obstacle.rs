@@ -101,11 +101,19 @@ pub enum Obstacle {
         _0.iter().join(", ")
     )]
     RecoveryAwaits(BTreeSet<NodeId>),
-    /// Most voters have restarted, and this zone may have gone on without them.
+    /// Most voters have restarted, and these members may have gone on without them.
     #[display(
-        "most voters have restarted, and no member of zone {_0} answers: somebody may have run \
+        "most voters have restarted, and there is no answer from {}: somebody may have run \
          `pg_replica recover` there; restore the link, or run `pg_replica failover` if you know \
-         that nobody has"
+         that nobody has",
+        _0.iter().join(", ")
     )]
-    FarZoneIsSilent(String),
+    MayHaveRecovered(BTreeSet<NodeId>),
+    /// The same, but this member runs and cannot be asked.
+    #[display(
+        "most voters have restarted, and {_0} runs, but TLS with it fails: somebody may have run \
+         `pg_replica recover` there and replaced the CA; correct the certificates, or run \
+         `pg_replica failover` if you know that nobody has"
+    )]
+    Untrusted(NodeId),
 }

@@ -45,8 +45,8 @@ impl Election<'_> {
     }
 
     /// I1: after a power failure, a site may run again before it reaches the other sites. If it was
-    /// declared lost meanwhile, only the far zone knows that.
-    pub(super) fn await_far_zones(&self) -> Result<(), Obstacle> {
+    /// declared lost meanwhile, only the members that went on know that.
+    pub(super) fn exclude_recovery(&self) -> Result<(), Obstacle> {
         let control = self.control;
         let voters = control.voters();
         let with_data: Vec<NodeId> =
@@ -54,14 +54,30 @@ impl Election<'_> {
         let reports = || with_data.iter().filter_map(|node| self.alive.get(*node));
         let restarted = reports().filter(|report| !report.is_vouched_for).count();
         let is_restart = restarted * 2 > with_data.len() || restarted == reports().count();
-        if !is_restart || control.handover.is_some() || !self.rules.await_far_zone_after_restart() {
+        // A switchover may have been ordered before the power failed.
+        let is_ordered = match self.leaving() {
+            Some(former) => self.alive.get(former).is_some_and(|report| report.is_vouched_for),
+            None => control.handover.is_some(),
+        };
+        if !is_restart || is_ordered || !self.rules.await_far_zone_after_restart() {
             return Ok(());
         }
-        let is_silent = |node: &NodeId| !voters.contains(node) && !self.alive.contains(*node);
-        let has_copy = |node: &NodeId| control.keeps_data(*node) && !control.joining.contains(node);
-        let mut zones = control.zones().into_iter();
-        let far = zones.find(|(_, all)| all.iter().all(is_silent) && all.iter().any(has_copy));
-        far.map_or(Ok(()), |(zone, _)| Err(Obstacle::FarZoneIsSilent(zone.to_owned())))
+        let has_copy = |node: &NodeId| !control.joining.contains(node);
+        let silent = control.data_members().filter(has_copy).filter(|it| !self.alive.contains(*it));
+        let mut silent: BTreeSet<NodeId> = silent.collect();
+        let mut untrusted = self.alive.reports().flat_map(|report| &report.untrusted);
+        if let Some(node) = untrusted.find(|node| silent.contains(node)) {
+            return Err(Obstacle::Untrusted(*node));
+        }
+        if !control.settings.wait_for_all {
+            // A zone without voters exists for a recovery, so it is awaited in any case.
+            let mut far = control.zones();
+            far.retain(|_, all| {
+                all.iter().all(|it| !voters.contains(it) && !self.alive.contains(*it))
+            });
+            silent.retain(|node| far.values().any(|zone| zone.contains(node)));
+        }
+        if silent.is_empty() { Ok(()) } else { Err(Obstacle::MayHaveRecovered(silent)) }
     }
 
     pub(super) fn await_other_reports(&self) -> Result<(), Obstacle> {
