@@ -93,6 +93,7 @@ pub(crate) fn fault_method(flaw: PostgresFlaw) -> Result<FaultMethod, &'static s
         | PostgresFlaw::StopHangs
         | PostgresFlaw::StopFails
         | PostgresFlaw::SlowRecovery
+        | PostgresFlaw::SlowPromotion
         | PostgresFlaw::ObservationFails
         | PostgresFlaw::FileDamaged
         | PostgresFlaw::WalsenderStuck

@@ -180,7 +180,7 @@ pub struct WalReceiver {
 }
 
 /// How far something is that takes long: a copy, a checkpoint, a shutdown, a recovery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// How many bytes were copied, or read and written, so far.
     pub done_bytes: u64,
@@ -188,6 +188,9 @@ pub struct Progress {
     pub total_bytes: Option<u64>,
     /// Whether it waits for the disk, for example during a sync. No bytes are counted then.
     pub waits_for_disk: bool,
+    /// A number that changes when a recovery or promotion goes on to another table. Syncing
+    /// thousands of files moves no bytes.
+    pub open_tables: u64,
 }
 
 /// A standby that is connected to this server.

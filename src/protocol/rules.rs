@@ -238,6 +238,10 @@ rules! {
     await_far_zone_after_restart: ElectWithoutFarZone,
     /// L6: that wait lasts for as long as the crash recovery of a missing member advances.
     await_recovery: ElectDuringRecovery,
+    /// A promotion that makes progress has no time limit.
+    await_advancing_promotion: GiveUpAdvancingPromotion,
+    /// Each promotion that was given up doubles the limit of the next one.
+    double_promotion_limit: KeepPromotionLimit,
     /// A change of the voters does not count on a member that is silent.
     keep_majority_when_voters_change: CountOnSilentVoter,
     /// A synchronous standby is removed only after commits have stopped depending on it.

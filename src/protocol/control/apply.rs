@@ -173,6 +173,12 @@ impl ControlState {
         down_ms: u64,
     ) -> Result<(), Refusal> {
         let node = self.require_current_epoch(epoch)?.to_string();
+        self.overdue_promotions = match self.primary_is_promoted() {
+            true => 0,
+            false => {
+                self.overdue_promotions.saturating_add((*why == EndReason::NotPromoted).into())
+            }
+        };
         self.elected.primary = None;
         self.relays.clear();
         self.elected.end_reason = Some(why.clone());

@@ -85,7 +85,7 @@ pub struct Timing {
     /// How long PostgreSQL may take to restart on the primary after a crash, before another member
     /// is elected.
     pub restart_ms: u64,
-    /// How long an elected member may take until it is promoted, before another one is elected.
+    /// How long a promotion may make no progress before another member is elected.
     pub promote_ms: u64,
     /// How long a clean shutdown may take before PostgreSQL is stopped immediately.
     pub stop_ms: u64,

@@ -319,6 +319,9 @@ pub struct ControlState {
     /// How many epochs in a row have ended because their primary could not serve clients. Each one
     /// doubles the wait before the next such failover.
     pub unserved_epochs: u32,
+    /// How many promotions have taken too long since the last one that succeeded. Each doubles the
+    /// limit of the next one, because the cause may be the same on all members.
+    pub overdue_promotions: u32,
     /// PostgreSQL's system identifier. `None` until the first primary is promoted, unless the
     /// cluster was bootstrapped on an existing database.
     pub system_id: Option<SystemId>,

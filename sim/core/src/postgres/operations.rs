@@ -478,7 +478,7 @@ pub(super) async fn within<T>(span: Duration, future: impl Future<Output = T>) -
 /// The progress of work that moves 4 MB per second. Only its growth matters.
 fn progress_by(time: Duration) -> Progress {
     let done_bytes = u64::try_from(time.as_micros() * 4).unwrap_or(u64::MAX);
-    Progress { done_bytes, total_bytes: None, waits_for_disk: false }
+    Progress { done_bytes, ..Progress::default() }
 }
 
 /// What the node observes of the server, whose process is in the state `process`.
@@ -527,6 +527,9 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
     observation.checkpointing = run.checkpoint_ends.is_some_and(|end| now < end || is_stuck);
     let progress = progress_by(if is_stuck { Duration::ZERO } else { now });
     observation.progress = observation.checkpointing.then_some(progress);
+    if run.promotion.is_some() && state.flaws.has(PostgresFlaw::SlowPromotion) {
+        observation.progress = Some(Progress { open_tables: now.as_secs(), ..Progress::default() });
+    }
     observation.side = run.side;
     // After a restart a standby does not know its flush LSN until it has replayed its own WAL.
     observation.flush_lsn = run.own_wal_replayed_at.is_none().then(|| directory.flush_lsn());

@@ -273,8 +273,9 @@ impl RunningServer<'_> {
                 let span = self.core.stream.long_tail(typical, Duration::from_millis(900));
                 let received = self.run.replay.back().map(|(at, _)| *at);
                 let replay_ends = received.max(self.run.own_wal_replayed_at).unwrap_or(self.now);
-                let creates_timeline_at =
-                    replay_ends.max(self.now) + self.flaws.extra_replay_time();
+                let creates_timeline_at = replay_ends.max(self.now)
+                    + self.flaws.extra_replay_time()
+                    + self.flaws.extra_reset_time();
                 self.run.promotion =
                     Some(Promotion { epoch, timeline, creates_timeline_at, waiting: vec![reply] });
                 self.run.timers.add(creates_timeline_at + span, Timer::Promoted);

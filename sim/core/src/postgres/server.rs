@@ -227,6 +227,7 @@ impl Server {
             | PostgresFlaw::StopFails
             | PostgresFlaw::SlowStart
             | PostgresFlaw::SlowRecovery
+            | PostgresFlaw::SlowPromotion
             | PostgresFlaw::ObservationFails
             | PostgresFlaw::CheckpointerStuck
             | PostgresFlaw::InitdbFails

@@ -70,6 +70,11 @@ impl ActiveFlaws {
         if self.has(flaw) { SLOWDOWN } else { Duration::ZERO }
     }
 
+    /// The extra time in which a promotion resets unlogged tables.
+    pub(super) fn extra_reset_time(&self) -> Duration {
+        self.extra_time(PostgresFlaw::SlowPromotion) * 2
+    }
+
     /// The extra time to replay the existing WAL, after a crash and before a promotion.
     pub(super) fn extra_replay_time(&self) -> Duration {
         self.extra_time(PostgresFlaw::SlowRecovery) * 5

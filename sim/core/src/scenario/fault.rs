@@ -383,6 +383,9 @@ pub enum PostgresFlaw {
     /// A start after a crash takes even longer, because much WAL must be replayed.
     #[strum(to_string = "postgres-slow-recovery")]
     SlowRecovery,
+    /// A promotion takes longer and shows progress, because it resets many unlogged tables.
+    #[strum(to_string = "postgres-slow-promotion")]
+    SlowPromotion,
     /// The node cannot read the server's state. The server works normally.
     #[strum(to_string = "postgres-observation-fails")]
     ObservationFails,

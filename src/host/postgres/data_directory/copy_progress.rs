@@ -61,7 +61,7 @@ impl CopyProgress {
             self.set(size.map(|done_bytes| Progress {
                 done_bytes,
                 total_bytes: None,
-                waits_for_disk: false,
+                ..Progress::default()
             }));
         }
     }
@@ -81,7 +81,7 @@ fn parse(line: &str) -> Option<Progress> {
     let (done, total) = line.split_once(" kB (")?.0.trim().split_once('/')?;
     let [done, total] = [done, total].map(|number| number.trim().parse::<u64>().ok());
     let (done_bytes, total_bytes) = (done? * 1_024, Some(total? * 1_024));
-    Some(Progress { done_bytes, total_bytes, waits_for_disk: false })
+    Some(Progress { done_bytes, total_bytes, ..Progress::default() })
 }
 
 #[cfg(test)]
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn the_progress_of_both_programs_is_parsed() {
         let (done_bytes, total_bytes) = (2_048, Some(4_096));
-        let halved = Some(Progress { done_bytes, total_bytes, waits_for_disk: false });
+        let halved = Some(Progress { done_bytes, total_bytes, ..Progress::default() });
         assert_eq!(parse("    2/4 kB (50%), 0/1 tablespace"), halved);
         assert_eq!(parse("2/4 kB (50%) copied"), halved);
         assert_eq!(parse("pg_rewind: servers diverged at WAL location 0/3000158"), None);

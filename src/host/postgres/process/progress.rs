@@ -21,12 +21,25 @@ pub(crate) fn of_server(data: &Path, is_stopping: bool) -> Option<Progress> {
         server_processes(data).ok()?.into_iter().map(|it| (it, Title::of(it))).collect();
     workers.retain(|(_, title)| title.is_checkpointer() || title.is_startup());
     let bytes: Vec<u64> = workers.iter().filter_map(|(pid, _)| bytes_moved_by(*pid)).collect();
-    let only_replays = is_stopping && workers.iter().any(|(_, title)| title.is_startup());
+    let startup = workers.iter().find(|(_, title)| title.is_startup()).map(|(pid, _)| *pid);
+    let only_replays = is_stopping && startup.is_some();
     (!bytes.is_empty()).then(|| Progress {
         done_bytes: if only_replays { 0 } else { bytes.iter().sum() },
         total_bytes: None,
         waits_for_disk: workers.iter().any(|(pid, _)| waits_for_disk(*pid)),
+        open_tables: startup.filter(|_| !is_stopping).map_or(0, open_tables),
     })
+}
+
+/// The sum of the numbers of the tables' files that the process has open. The name of a WAL file is
+/// too long for such a number.
+fn open_tables(process: Pid) -> u64 {
+    let number = |link: fs::DirEntry| {
+        let file = fs::read_link(link.path()).ok()?;
+        file.file_name()?.to_str()?.split(['_', '.']).next()?.parse::<u32>().ok()
+    };
+    let links = fs::read_dir(format!("/proc/{}/fd", process.as_raw_nonzero()));
+    links.into_iter().flatten().flatten().filter_map(number).map(u64::from).sum()
 }
 
 /// Whether the process is in an uninterruptible sleep.

@@ -16,8 +16,8 @@ use crate::ha::report::Report;
 
 /// A primary that has served for this long does not have the trouble of its predecessor.
 const PROVEN_AFTER: Duration = Duration::from_mins(10);
-/// The wait before a failover doubles at most this often: to 16 minutes by default.
-const DOUBLINGS_MAX: u32 = 6;
+/// A limit that ends an epoch doubles at most this often: `unresponsive_ms` to 16 minutes.
+pub(super) const DOUBLINGS_MAX: u32 = 6;
 
 impl Coordinator {
     /// The end of the epoch, if its primary has been unable to serve for too long and a standby

@@ -13,6 +13,7 @@ use std::time::Duration;
 use crate::control::{Command, EndReason, HandoverKind};
 use crate::ids::{Moment, NodeId, millis};
 
+use super::cannot_serve::DOUBLINGS_MAX;
 use super::reports::LastReport;
 use super::{Coordinator, note_since};
 use crate::ha::event::RaftView;
@@ -44,7 +45,9 @@ impl Coordinator {
             return None;
         }
         let timing = &control.settings.timing;
-        let promotion = Duration::from_millis(timing.promote_ms);
+        let overdue =
+            if self.rules.double_promotion_limit() { control.overdue_promotions } else { 0 };
+        let promotion = Duration::from_millis(timing.promote_ms << overdue.min(DOUBLINGS_MAX));
         let is_bootstrap = !control.has_had_primary();
         let promotion_limit = if is_bootstrap { promotion.max(BOOTSTRAP_LIMIT) } else { promotion };
         let is_promoted = control.timelines.contains_key(&epoch);

@@ -119,11 +119,16 @@ impl Coordinator {
         // `initdb` may take any time: its own node steps down if it makes no progress.
         let runs_initdb =
             !report.has_data() && report.activity.is_some() && report.problem.is_none();
-        if replays || runs_initdb {
-            current.progressed_at = now;
-        }
         let progress = |report: &Report| report.activity.as_ref()?.progress;
         let before = self.last_reports.get(&report.node).and_then(|last| progress(&last.report));
+        // After the replay, a promotion resets each unlogged table. Bytes do not count here: the
+        // checkpointer also writes while the promotion is stuck.
+        let resets_tables = report.process == Process::Up
+            && progress(report).zip(before).is_some_and(|(a, b)| a.open_tables != b.open_tables)
+            && self.rules.await_advancing_promotion();
+        if replays || runs_initdb || resets_tables {
+            current.progressed_at = now;
+        }
         if progress(report).is_some_and(|progress| Some(progress) != before) {
             self.handover_since = self.handover_since.map(|_| now);
         }

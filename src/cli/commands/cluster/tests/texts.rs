@@ -133,6 +133,7 @@ async fn switchover_in_progress() {
         what: "writing a checkpoint before the shutdown".into(),
         for_ms: 6_000,
         progress: Some(Progress {
+            open_tables: 0,
             done_bytes: 3 << 30,
             total_bytes: Some(4 << 30),
             waits_for_disk: true,
