@@ -190,6 +190,8 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         api: None,
         is_vouched_for: true,
         is_replay_stalled: false,
+        receive_speed: None,
+        replay_speed: None,
         notices: Vec::new(),
         awaited_voters: [].into(),
         untrusted: [].into(),

@@ -92,6 +92,10 @@ pub struct Report {
     pub replay_hold: Option<ReplayHold>,
     /// Whether its replay has stood still for seconds without such a reason.
     pub is_replay_stalled: bool,
+    /// How many bytes of WAL it has lately received in a second; `None` if that is not known.
+    pub receive_speed: Option<u64>,
+    /// The same for its replay; `None` unless that runs as fast as it can.
+    pub replay_speed: Option<u64>,
     /// Whether a session of this primary waits until WAL is written or synced.
     pub waits_for_wal_disk: bool,
     /// The names of the users' replication slots that it has.

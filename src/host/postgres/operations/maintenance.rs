@@ -37,6 +37,9 @@ impl OsPostgres {
         };
         let read = blocking(read_files).await.map_err(transient);
         let client = self.session().await?;
+        if self.0.settings.lock().upstream().is_some() {
+            self.0.promotion_time.update(&self.instance().data);
+        }
         let access = self.restore_access(&client).await;
         let access = access.and(self.end_distrusted_sessions(&client, members).await);
         let restored = self.restore_settings(&client).await;

@@ -12,6 +12,7 @@ mod follow;
 mod maintenance;
 mod operation_lock;
 mod promote;
+mod promotion_time;
 mod record_history;
 mod release_replay;
 mod restore_access;
@@ -64,6 +65,7 @@ use super::replication::user_slots;
 use check::DiskCheck;
 use copy_user_slots::UserSlotNotes;
 use operation_lock::OperationLock;
+use promotion_time::PromotionTime;
 pub(super) use volume_ages::CountAt;
 
 /// How often an operation asks for a reload before it fails. Waiting would get the server killed.
@@ -101,6 +103,7 @@ struct Managed {
     /// Held while the counts on the volumes advance.
     counting: Mutex<()>,
     moved_aside: MovedAside,
+    promotion_time: PromotionTime,
     /// What the primary had yet to archive when it was last maintained.
     archive: Mutex<Option<ArchiveState>>,
     /// The members whose slots subscribers waited for when the server was last maintained.
@@ -146,6 +149,7 @@ impl OsPostgres {
             attempts: Attempts::default(),
             counting: Mutex::default(),
             moved_aside: MovedAside::default(),
+            promotion_time: PromotionTime::default(),
             archive: Mutex::default(),
             active_slots: Mutex::default(),
             user_slots: Mutex::default(),
@@ -284,6 +288,7 @@ impl OsPostgres {
             broken_file: self.0.broken_files.lock().first().map(BrokenFile::sentence),
             cancelled_waits: self.0.observer.cancelled_waits(),
             moved_aside_bytes: self.0.moved_aside.total_bytes(),
+            promotion_ms: self.0.promotion_time.ms(),
             archive: self.0.archive.lock().clone().filter(|_| seen.side == Side::Primary),
             ..seen.details
         };

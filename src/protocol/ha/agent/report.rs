@@ -51,6 +51,8 @@ impl Agent {
             replay_lsn: trusted.and_then(Observation::replay_position),
             replay_hold: seen.and_then(|seen| seen.replay_hold),
             is_replay_stalled: self.postgres.is_replay_stalled(now),
+            receive_speed: self.postgres.receiving.bytes_per_second,
+            replay_speed: self.postgres.replaying.bytes_per_second,
             waits_for_wal_disk: seen.is_some_and(|seen| seen.waits_for_wal_disk),
             user_slots: seen.map(|seen| seen.user_slots.clone()).unwrap_or_default(),
             failed_checks: self.checks.failed(now),

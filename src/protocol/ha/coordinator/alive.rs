@@ -13,10 +13,12 @@ use crate::postgres::{Check, CheckFailure, Process};
 
 use crate::ha::report::{FailedCheck, Report};
 
-/// How much WAL a standby is assumed to replay in a second. Most hosts are faster.
+/// How much WAL a standby is assumed to replay in a second, unless it is seen to be slower.
 const REPLAY_BYTES_PER_SECOND: u64 = 32 << 20;
-/// A standby whose replay would delay a failover for longer does not count as ready.
-const REPLAY_TIME_MAX: Duration = Duration::from_secs(3);
+/// A lower speed is taken for a pause, or for a primary that had nothing to send.
+const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
+/// If the standbys' work would delay a failover for longer, `status` does not promise writes.
+pub(super) const DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// The members that are alive, with their last reports.
 #[derive(Debug)]
@@ -150,7 +152,12 @@ fn is_dead(failed: &FailedCheck) -> bool {
 
 /// A standby replays all its WAL before it is promoted, and before it streams from a new primary.
 pub(super) fn replay_time(report: &Report) -> Duration {
-    Duration::from_millis(backlog_bytes(report).saturating_mul(1_000) / REPLAY_BYTES_PER_SECOND)
+    let measured = report.replay_speed.unwrap_or(u64::MAX);
+    time_for(backlog_bytes(report), measured.min(REPLAY_BYTES_PER_SECOND))
+}
+
+pub(super) fn time_for(bytes: u64, bytes_per_second: u64) -> Duration {
+    Duration::from_millis(bytes.saturating_mul(1_000) / bytes_per_second.max(BYTES_PER_SECOND_MIN))
 }
 
 fn backlog_bytes(report: &Report) -> u64 {
@@ -164,7 +171,7 @@ pub(super) fn too_much_to_replay(report: &Report) -> Option<String> {
         return Some(format!("its replay makes no progress; if that lasts, run {restart}"));
     }
     let time = replay_time(report);
-    (time > REPLAY_TIME_MAX).then(|| {
+    (time > DELAY_MAX).then(|| {
         let hold = report.replay_hold.map(|hold| format!(" ({hold})")).unwrap_or_default();
         format!(
             "it has {} MB of WAL to replay first, which takes about {} s{hold}",

@@ -2,17 +2,20 @@
 //!
 //! The election itself says whether it would find a successor. This file adds what an election does
 //! not know: whether Raft keeps its majority, whether the standbys can log in to each other, how
-//! long their replay takes, and whether enough of them are left to confirm commits.
+//! long replay, promotion and catching up take, and whether enough of them are left to confirm
+//! commits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::control::{Command, ControlState, EndReason};
-use crate::ids::{Moment, NodeId, UnixTime, WalPosition};
+use crate::ids::{Lsn, Moment, NodeId, UnixTime, WalPosition};
 use crate::postgres::Process;
 use crate::rules::Rules;
 
-use super::alive::{Alive, cannot_report, own_failures, replay_time, too_much_to_replay};
+use super::alive::{
+    Alive, DELAY_MAX, cannot_report, own_failures, replay_time, time_for, too_much_to_replay,
+};
 use super::election::{Election, Obstacle, excess_lag};
 use crate::ha::report::Report;
 
@@ -98,7 +101,39 @@ impl<'a> Forecaster<'a> {
         let is_quick = self.control.sync.relies_on_standbys();
         let lease = if is_quick { Duration::ZERO } else { timing.lease_wait(timing.lease_ms) };
         let replay = ready.iter().map(|report| replay_time(report)).max().unwrap_or_default();
-        Forecast::WritesGoOn(noticed.max(lease) + ELECTION_TIME + replay)
+        let delays = [slowest_promotion(&ready), self.slowest_catching_up(&ready)];
+        let delay = replay + delays.iter().flatten().map(|(time, _)| *time).sum::<Duration>();
+        if let Some((_, why)) = delays.into_iter().flatten().max().filter(|_| delay > DELAY_MAX) {
+            let why = format!("the failover would take about {} s longer: {why}", delay.as_secs());
+            return Forecast::Obstacles(vec![why]);
+        }
+        Forecast::WritesGoOn(noticed.max(lease) + ELECTION_TIME + delay)
+    }
+
+    /// The new primary accepts clients when enough standbys have all its WAL. Returns how long the
+    /// last of them needs for that, and why.
+    fn slowest_catching_up(&self, ready: &[&Report]) -> Option<(Duration, String)> {
+        let best = ready.iter().max_by_key(|report| self.flush_lsn_of(report))?;
+        let others = ready.iter().filter(|report| report.node != best.node).map(|report| {
+            let lag = self.flush_lsn_of(best).ahead_of(self.flush_lsn_of(report));
+            (time_for(lag, report.receive_speed.unwrap_or(0)), lag, report.node)
+        });
+        let mut others: Vec<_> = others.collect();
+        others.sort_by_key(|(time, _, node)| (!self.control.is_sync_candidate(*node), *time));
+        let left = self.standbys_alive().saturating_sub(1);
+        let needed = self.control.confirmations_with(left, Rules::ALL_KEPT) as usize;
+        let (time, lag, node) = others.into_iter().take(needed).max()?;
+        let lag_mb = lag.div_ceil(1 << 20);
+        Some((time, format!("{node} has to receive {lag_mb} MB of WAL before it confirms commits")))
+    }
+
+    /// The primary sees all standbys at one instant, whereas their own reports differ in age.
+    fn flush_lsn_of(&self, standby: &Report) -> Lsn {
+        let primary = self.control.elected.primary.and_then(|node| self.alive.get(node));
+        let mut attached = primary.into_iter().flat_map(|primary| &primary.attached_standbys);
+        // A standby that has just connected has not told the primary yet.
+        let seen = attached.find(|it| it.node == standby.node && it.flush_lsn > Lsn::default());
+        seen.map(|it| it.flush_lsn).or(standby.position.map(|it| it.flush_lsn)).unwrap_or_default()
     }
 
     /// What would happen if these members failed now. Members that are down count as lost, too.
@@ -298,4 +333,11 @@ impl<'a> Forecaster<'a> {
     fn is_primary(&self, node: NodeId) -> bool {
         self.control.elected.primary == Some(node)
     }
+}
+
+/// How much longer than usual a promotion may take, and why. Any ready standby may be elected.
+fn slowest_promotion(ready: &[&Report]) -> Option<(Duration, String)> {
+    let (ms, node) = ready.iter().map(|it| (it.details.promotion_ms, it.node)).max()?;
+    let why = format!("{node} has a slow disk, or many unlogged tables that a promotion must sync");
+    Some((Duration::from_millis(ms).checked_sub(ELECTION_TIME)?, why))
 }

@@ -260,6 +260,31 @@ fn the_forecast_counts_the_standby_that_has_to_confirm() {
     assert!(why.starts_with("n3: it does not answer; only 1 of 3 voters"), "{why}");
 }
 
+#[test]
+fn the_forecast_counts_the_wal_that_the_confirming_standby_lacks() {
+    let at_speed = |megabytes: u64| {
+        move |all: &mut Vec<Report>| {
+            all[0].attached_standbys[0].flush_lsn.0 += 100 << 20;
+            all[2].receive_speed = Some(megabytes << 20);
+        }
+    };
+    let three_seconds = Forecast::WritesGoOn(Duration::from_secs(3));
+    assert_eq!(forecast(3, Mode::QuorumSync, at_speed(50)), three_seconds);
+    let why = obstacles(3, Mode::QuorumSync, at_speed(2));
+    assert!(why.contains("50 s longer: n3 has to receive 100 MB"), "{why}");
+    assert_eq!(obstacles(3, Mode::Async, at_speed(2)), "");
+}
+
+#[test]
+fn the_forecast_counts_a_slow_replay_and_a_slow_promotion() {
+    let why = obstacles(3, Mode::Async, |all| all[2].details.promotion_ms = 8_400);
+    assert!(why.contains("8 s longer: n3 has a slow disk"), "{why}");
+    let why = obstacles(3, Mode::Async, |all| {
+        (all[2].position, all[2].replay_speed) = (Some(position(1, 21 << 20)), Some(2 << 20));
+    });
+    assert!(why.contains("takes about 10 s"), "{why}");
+}
+
 /// Whether the standbys of a healthy cluster, whose WAL ends at 100, could follow a primary whose
 /// WAL ends at `primary`.
 fn goes_on(control: &ControlState, primary: WalPosition, reports: &[Report]) -> bool {

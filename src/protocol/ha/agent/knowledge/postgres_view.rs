@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::ids::{ActionId, Moment};
+use crate::ids::{ActionId, Lsn, Moment, millis};
 use crate::postgres::{Observation, Process, Side};
 
 use crate::ha::agent::decide::remedies::ANSWER_LIMIT;
@@ -11,6 +11,10 @@ use crate::ha::agent::decide::remedies::ANSWER_LIMIT;
 const REPLAY_STALL_LIMIT: Duration = Duration::from_secs(3);
 /// At most one failed observation is logged per interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// A speed is measured over at least this time.
+const SPEED_INTERVAL: Duration = Duration::from_secs(1);
+/// With less WAL to replay, the speed of the replay only shows how fast the primary writes.
+const BUSY_REPLAY_BYTES: u64 = 1 << 20;
 
 /// The observations of PostgreSQL.
 #[derive(Debug, Default)]
@@ -34,6 +38,29 @@ pub(crate) struct PostgresView {
     pub(crate) progressed_at: Moment,
     /// When an observation last showed that the replay had gone on, or had nothing to do.
     replayed_at: Moment,
+    /// How fast WAL arrives.
+    pub(crate) receiving: WalSpeed,
+    /// How fast WAL is replayed, while there is much of it and nothing holds the replay up.
+    pub(crate) replaying: WalSpeed,
+}
+
+/// How fast an LSN grows.
+#[derive(Debug, Default)]
+pub(crate) struct WalSpeed {
+    start: Option<(Lsn, Moment)>,
+    /// `None` until the LSN was known for a whole interval.
+    pub(crate) bytes_per_second: Option<u64>,
+}
+
+impl WalSpeed {
+    fn update(&mut self, lsn: Option<Lsn>, now: Moment) {
+        let Some(lsn) = lsn else { return *self = Self::default() };
+        let (from, since) = *self.start.get_or_insert((lsn, now));
+        if now.since(since) >= SPEED_INTERVAL {
+            let speed = lsn.ahead_of(from).saturating_mul(1_000) / millis(now.since(since));
+            *self = Self { start: Some((lsn, now)), bytes_per_second: Some(speed) };
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -104,6 +131,10 @@ impl PostgresView {
         if has_replayed || observation.replay_lsn >= observation.flush_lsn {
             self.replayed_at = now;
         }
+        let Observation { flush_lsn, replay_lsn, replay_hold, .. } = observation;
+        let is_busy = |at: &Lsn| flush_lsn.is_some_and(|end| end.ahead_of(*at) > BUSY_REPLAY_BYTES);
+        self.receiving.update(flush_lsn, now);
+        self.replaying.update(replay_lsn.filter(|at| is_busy(at) && replay_hold.is_none()), now);
         self.process_since = self.since(observation.process).unwrap_or(now);
         self.failing = None;
         self.is_stopped = false;
