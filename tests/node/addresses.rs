@@ -100,6 +100,19 @@ fn one_member_goes_on_with_its_settings_after_the_others_were_declared_lost() {
     assert_eq!((status.recoveries, status.members.len(), status.epoch > 100), (1, 1, true));
 }
 
+#[test]
+fn the_only_living_standby_is_not_tagged_no_failover() {
+    let Some(mut cluster) = started("only-one") else { return };
+    until_done(&cluster, "config set mode=quorum-sync");
+    let primary = cluster.primary().expect("there is a primary");
+    let (living, dead) = (primary % 3 + 1, (primary + 1) % 3 + 1);
+    cluster.stop(&[dead]);
+    let tag = format!("members tag db{living} --no-failover true");
+    within(LIMIT, "a refusal", || {
+        cluster.ask(living, &tag).unwrap_err().contains("still needed to confirm commits")
+    });
+}
+
 /// db1 has gone on alone, and all nodes are stopped.
 fn recovered(name: &str, setting: &str) -> Option<Cluster> {
     let mut cluster = started(name)?;

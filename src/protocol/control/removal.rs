@@ -1,6 +1,6 @@
-//! Orders after which a member's host may be switched off: its removal, and the tag `no_vote`. Both
-//! are called a removal here. It stays pending while an election would need the member's report,
-//! and the Raft leader ends it (`ha::coordinator::orders`).
+//! Orders after which a member confirms no commits: its removal, and the tags `no_vote` and
+//! `no_failover`. All are called a removal here. It stays pending while commits or an election
+//! would need the member, and the Raft leader ends it (`ha::coordinator::orders`).
 
 use crate::ids::{CommandId, NodeId};
 use crate::rules::Rules;
@@ -71,7 +71,11 @@ impl ControlState {
 
 fn leaving_member(order: &Order) -> Option<NodeId> {
     let (Order::RemoveMember { node }
-    | Order::ChangeMember { node, change: MemberChange { no_vote: Some(true), .. } }) = order
+    | Order::ChangeMember {
+        node,
+        change:
+            MemberChange { no_vote: Some(true), .. } | MemberChange { no_failover: Some(true), .. },
+    }) = order
     else {
         return None;
     };

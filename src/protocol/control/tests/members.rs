@@ -162,6 +162,8 @@ fn a_members_addresses_and_tags_are_changed_together_or_not_at_all() {
         ..MemberChange::default()
     };
     assert_done(&mut control, &change(3, 2, tagged("a:7400", true)));
+    assert_eq!(control.members[&NodeId(2)], member, "commits may still need n2");
+    assert_done(&mut control, &Command::EndRemoval { id: CommandId(3), is_needed: false });
     assert_eq!(control.members[&NodeId(2)].priority, 7);
     let before = control.members.clone();
     assert_refused(&mut control, &change(4, 3, tagged("b:7400", true)), "too few other members");
