@@ -280,6 +280,9 @@ impl OsPostgres {
             blocking(move || Ok(progress::of_server(&data, is_stopping)))
                 .await
                 .map_err(transient)?
+        } else if seen.process == Process::Hung {
+            let data = self.instance().data.clone();
+            blocking(move || Ok(progress::of_hung_server(&data))).await.map_err(transient)?
         } else {
             None
         };

@@ -31,6 +31,14 @@ pub(crate) fn of_server(data: &Path, is_stopping: bool) -> Option<Progress> {
     })
 }
 
+/// For a server that does not answer: `None` unless it waits for its disk. If all its processes are
+/// in that state, they are frozen.
+pub(crate) fn of_hung_server(data: &Path) -> Option<Progress> {
+    let waits: Vec<bool> = server_processes(data).ok()?.into_iter().map(waits_for_disk).collect();
+    let waits_for_disk = waits.contains(&true) && waits.contains(&false);
+    waits_for_disk.then(|| Progress { waits_for_disk, ..Progress::default() })
+}
+
 /// The sum of the numbers of the tables' files that the process has open. The name of a WAL file is
 /// too long for such a number.
 fn open_tables(process: Pid) -> u64 {

@@ -71,6 +71,7 @@ impl Agent {
         let (stop, restart) = (millis(cx.timing().stop_ms), cx.control.restart_limit());
         let unresponsive = millis(cx.timing().unresponsive_ms);
         let of_operation = self.operation_limit(cx);
+        let (of_answer, restart) = (self.or_one_sync(ANSWER_LIMIT), self.or_one_sync(restart));
 
         let (elected, free, down) = (cx.is_elected(), self.is_free(cx), self.is_down(cx));
         let (operation, promoted) = (self.operation(), cx.control.primary_is_promoted());
@@ -114,7 +115,7 @@ impl Agent {
             (Unobservable,    confirms_nothing,         doubling_s(3),    Restart(Immediate)),
             (Unobservable,    may_restart,              doubling_s(45),   Restart(Immediate)),
             // Without an operation in progress, the first row does not cover these.
-            (Hung,            managed,                  ANSWER_LIMIT,     Kill),
+            (Hung,            managed,                  of_answer,        Kill),
             (StuckShutdown,   managed,                  stop,             Kill),
             (PrimaryDown,     managed && in_transition, restart,          Kill),
             (OldUpstream,     managed && !elected,      AT_ONCE,          Kill),
@@ -145,6 +146,14 @@ impl Agent {
         let progress = self.postgres.last().and_then(|seen| seen.progress);
         let waits_for_disk = progress.is_some_and(|progress| progress.waits_for_disk);
         if waits_for_disk { limit.max(Duration::from_secs(10)) } else { limit }
+    }
+
+    /// A longer limit for a server that does not answer while it waits for its disk. A new session
+    /// needs the disk, so one slow sync looks like a hang if the node has just lost its sessions.
+    fn or_one_sync(&self, limit: Duration) -> Duration {
+        let hung = self.postgres.last().filter(|seen| seen.process == Process::Hung);
+        let waits = hung.and_then(|seen| seen.progress).is_some_and(|it| it.waits_for_disk);
+        if waits { limit.max(Duration::from_secs(5)) } else { limit }
     }
 
     /// Whether no PostgreSQL process runs: by the last observation, or because a stop has returned
