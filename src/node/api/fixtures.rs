@@ -190,6 +190,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         api: None,
         is_vouched_for: true,
         is_replay_stalled: false,
+        unheard_commit: None,
         receive_speed: None,
         replay_speed: None,
         notices: Vec::new(),

@@ -131,6 +131,7 @@ fn subject(event: &ClusterEvent) -> String {
         | ClusterEvent::PrimaryPromoted { .. }
         | ClusterEvent::EpochEnded { .. }
         | ClusterEvent::WritesStopped { .. }
+        | ClusterEvent::OutageCorrected { .. }
         | ClusterEvent::WritesResumed { .. } => "primary".into(),
         ClusterEvent::MemberAdded { node }
         | ClusterEvent::MemberCaughtUp { node }

@@ -114,6 +114,10 @@ impl Projection for ClusterHistory {
                 end_outage(rows, id, at, Some(&node))?;
                 end_outage(rows, newest.outage_id, at, Some(&node))
             }
+            ClusterEvent::OutageCorrected { outage, ago_ms } => {
+                let id = Uuid::from_u64_pair(epoch.history, outage);
+                shorten_outage(rows, id, at - Duration::from_millis(ago_ms))
+            }
             ClusterEvent::OrderGiven { id, order, by, outcome, message } => {
                 let ended_at = (outcome != "in progress").then_some(at);
                 let given_at = at;
@@ -156,6 +160,13 @@ fn begin_outage(rows: &mut Rows, outage: OutageRow) -> Result<(), Stop> {
     let newest = newest(rows, outage.id)?;
     end_outage(rows, newest.outage_id, outage.began_at, None)?;
     rows.put(&NEWEST, NewestRow { outage_id: outage.id, ..newest })?;
+    rows.put(&OUTAGES, outage)
+}
+
+/// The times may come from the clocks of two hosts, so the new beginning stays within the outage.
+fn shorten_outage(rows: &mut Rows, id: Uuid, began_at: OffsetDateTime) -> Result<(), Stop> {
+    let Some(mut outage) = rows.get::<OutageRow>(&OUTAGES, id)? else { return Ok(()) };
+    outage.began_at = began_at.min(outage.ended_at.unwrap_or(began_at)).max(outage.began_at);
     rows.put(&OUTAGES, outage)
 }
 

@@ -114,6 +114,7 @@ impl ControlState {
                 self.writes_stopped(*epoch, why, *down_ms)
             }
             Command::WritesResumed { epoch, up_ms } => self.writes_resumed(*epoch, *up_ms),
+            Command::CorrectOutage { epoch, ago_ms } => self.correct_outage(*epoch, *ago_ms),
             Command::Operate { id, order, by } => {
                 return self.operate(*id, order, by.as_ref(), at, rules);
             }
@@ -190,6 +191,9 @@ impl ControlState {
         self.note(ClusterEvent::EpochEnded { node, reason, planned, down_ms, begins_outage }, what);
         if begins_outage {
             self.begin_outage(down_ms);
+            if *why == EndReason::Silent {
+                self.estimated_outage = self.history.back().map(|entry| (epoch, entry.number));
+            }
         }
         self.handover_after_epoch_end(epoch, why);
         self.refuse_pending_removals();

@@ -393,6 +393,14 @@ pub enum Command {
         /// For how long they have been able to.
         up_ms: u64,
     },
+    /// A primary that was cut off is back, and has committed for longer than the others knew.
+    #[display("the primary of epoch {} committed after its last report", epoch.0)]
+    CorrectOutage {
+        /// The epoch of that primary.
+        epoch: Epoch,
+        /// The time since its last commit.
+        ago_ms: u64,
+    },
     /// Carries out an operator's order.
     #[display("order {}: {order}", id.0)]
     Operate {

@@ -85,6 +85,12 @@ pub enum ClusterEvent {
         outage: u64,
         up_ms: u64,
     },
+    /// An outage began later than was recorded: `ago_ms` before this event.
+    OutageCorrected {
+        /// The number of the entry with which the outage began.
+        outage: u64,
+        ago_ms: u64,
+    },
     MemberAdded {
         node: String,
     },

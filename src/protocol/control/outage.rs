@@ -53,6 +53,14 @@ impl ControlState {
         self.writes = Writes::Stopped { entry, down_ms };
     }
 
+    pub(super) fn correct_outage(&mut self, epoch: Epoch, ago_ms: u64) -> Result<(), Refusal> {
+        let estimated = self.estimated_outage.take_if(|(known, _)| *known == epoch);
+        let (_, outage) = estimated.ok_or("this outage needs no correction")?;
+        let what = format!("the primary of epoch {} committed after its last report", epoch.0);
+        self.note(ClusterEvent::OutageCorrected { outage, ago_ms }, what);
+        Ok(())
+    }
+
     pub(super) fn writes_resumed(&mut self, epoch: Epoch, up_ms: u64) -> Result<(), Refusal> {
         let node = self.require_current_epoch(epoch)?.to_string();
         match std::mem::replace(&mut self.writes, Writes::Possible) {

@@ -316,6 +316,9 @@ pub struct ControlState {
     pub last_lossy_epoch: Epoch,
     /// Whether clients can commit, as far as the history says.
     pub writes: Writes,
+    /// The last epoch whose primary fell silent, and the entry of the history with which that
+    /// outage began. `None` once the primary has corrected the time.
+    pub estimated_outage: Option<(Epoch, u64)>,
     /// How many epochs in a row have ended because their primary could not serve clients. Each one
     /// doubles the wait before the next such failover.
     pub unserved_epochs: u32,

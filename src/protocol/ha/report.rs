@@ -120,6 +120,9 @@ pub struct Report {
     /// How long ago this primary was last seen to accept clients, in milliseconds; zero if it never
     /// was in this epoch.
     pub down_ms: u64,
+    /// The last epoch in which it committed although its lease was not being renewed, and how many
+    /// milliseconds ago. The others may have counted that time as an outage.
+    pub unheard_commit: Option<(Epoch, u64)>,
     /// Whether it has a lease of the current epoch.
     pub leased: bool,
     /// Why it cannot do what the control state requires.

@@ -115,6 +115,7 @@ impl Counters {
             | Command::NoteKnownWal { .. }
             | Command::WritesStopped { .. }
             | Command::WritesResumed { .. }
+            | Command::CorrectOutage { .. }
             | Command::Operate { .. }
             | Command::EndHandover { .. }
             | Command::EndRemoval { .. } => {}

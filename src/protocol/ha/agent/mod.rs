@@ -79,6 +79,8 @@ pub(crate) struct Agent {
     disarmed_at: ActionId,
     /// Whether this process has reported to any election.
     has_stood_for_election: bool,
+    /// When a primary that needs no standby last wrote WAL, if it had missed a renewal by then.
+    unheard_commit: Option<(Epoch, Moment)>,
 
     // What an election, or the end of an epoch, replaces.
     /// When this node learned of it.

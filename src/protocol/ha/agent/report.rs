@@ -63,6 +63,7 @@ impl Agent {
             sync: sync.cloned().unwrap_or_default(),
             accepts_clients: seen.is_some_and(|seen| seen.accepts_clients),
             down_ms: self.down_ms(now),
+            unheard_commit: self.unheard_commit.map(|(epoch, at)| (epoch, millis(now.since(at)))),
             leased: self.has_lease(cx),
             problem: self.problem(cx),
             notices: Vec::new(),

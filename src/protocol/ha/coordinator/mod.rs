@@ -191,6 +191,7 @@ impl Coordinator {
             .or_else(|| self.change_sync_standbys(now, primary))
             // An outage has begun or ended (`outage`).
             .or_else(|| self.current.outages.next_record(now, &self.control))
+            .or_else(|| self.correct_outage(now))
             // The next election has to know how much WAL there was (`election::known_wal`).
             .or_else(|| self.note_primary_position())
             .or_else(|| self.note_known_wal(now, primary))

@@ -76,6 +76,18 @@ pub(super) enum OutageCause {
 }
 
 impl Coordinator {
+    /// Only a primary that was cut off knows until when it committed. It tells when it is back.
+    pub(super) fn correct_outage(&self, now: Moment) -> Option<Command> {
+        let (epoch, _) = self.control.estimated_outage?;
+        // An earlier report may have been on its way for as long as the link was broken.
+        let mut back =
+            self.last_reports.values().filter(|it| it.report.version >= self.control.version);
+        back.find_map(|last| {
+            let (_, ms) = last.report.unheard_commit.filter(|(of, _)| *of == epoch)?;
+            Some(Command::CorrectOutage { epoch, ago_ms: ms + millis(now.since(last.at)) })
+        })
+    }
+
     /// This member has had no contact with a Raft leader after `since`. The history assumes the
     /// same of the primary, if that turns out to have no lease.
     pub(in crate::ha) fn after_time_without_leader(&mut self, since: Moment) {

@@ -191,6 +191,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         api: None,
         is_vouched_for: true,
         is_replay_stalled: false,
+        unheard_commit: None,
         receive_speed: None,
         replay_speed: None,
         notices: Vec::new(),

@@ -115,11 +115,24 @@ impl Agent {
         if observation.receiver.is_none() && self.symptom_for(Stance::AcceptRefusal, cx).is_some() {
             self.directory.refusal.clone_from(&observation.stream_refusal);
         }
+        self.note_commit(&observation, cx);
         self.continuity.update(&observation, cx.now);
         self.postgres.update(observation, requested, cx.now);
         if self.postgres.serves_clients() {
             self.primary.last_served = Some(requested);
         }
+    }
+
+    /// In async mode, a primary that is cut off commits until its lease ends.
+    fn note_commit(&mut self, seen: &Observation, cx: &Context) {
+        let has_written = self.postgres.last().is_some_and(|last| last.flush_lsn < seen.flush_lsn);
+        let commits = has_written && self.postgres.serves_clients() && seen.sync.confirmations == 0;
+        let Some(lease) = self.lease.filter(|lease| commits && cx.now < lease.until) else {
+            return;
+        };
+        let age = cx.timing().lease().saturating_sub(lease.until.since(cx.now));
+        let is_unheard = age > Duration::from_millis(cx.timing().heartbeat_ms * 2);
+        self.unheard_commit = is_unheard.then_some((lease.epoch, cx.now));
     }
 
     /// PostgreSQL accepts no writes and is not about to. So the guard forgets a lease that is over
