@@ -302,3 +302,14 @@ copy_confirms_nothing() {
     role=$(primary_sql "select sync_state from pg_stat_replication where client_addr = '$COPY_ADDRESS'") || true
     [[ $role != *quorum* ]] || fail "the copy of $NODE confirms commits"
 }
+
+# Creates so many unlogged tables, and gives the standbys a moment to replay that.
+create_unlogged_tables() {
+    primary_sql "$(seq -f 'create unlogged table if not exists scratch_%g ();' "$1")" 2>/dev/null
+    sleep 1
+}
+
+# Delays each fsync of this process by 80 ms, until the process ends.
+slow_syncs() {
+    strace -qqf -o /dev/null -e trace=fsync -e inject=fsync:delay_enter=80000 -p "$1"
+}
