@@ -106,8 +106,6 @@ pub enum Effect {
     TakeBaseBackup,
     /// Events are missing in the event log (R3).
     LoseHistory,
-    /// Commits wait for no standby until the node has restored its setting (R3).
-    SkipStandbys,
     /// A second fault strikes during the failover, which `status` could not know (R1).
     DelayFailover,
     /// The primary runs but cannot serve, which takes `unresponsive_ms` to tell (R1).

@@ -4,9 +4,6 @@
 use crate::explore::action::Effect;
 use crate::explore::record::Record;
 
-/// What a superuser can do against an invariant, by the limits in `docs/safety.md`.
-const EXCUSES: [(Effect, &str); 2] = [(Effect::SkipStandbys, "I3"), (Effect::LoseHistory, "I11")];
-
 pub(super) fn check(record: &Record) -> Option<String> {
     // The oracle does not miss rows that an operator has given up.
     if let Some(command) = record.commands.iter().find(|it| it.contains("--accept-data-loss"))
@@ -14,9 +11,9 @@ pub(super) fn check(record: &Record) -> Option<String> {
     {
         return Some(format!("only one disk went back, but the cluster needed `{command}`"));
     }
-    let is_excused = |invariant: &str| {
-        EXCUSES.iter().any(|(effect, of)| *of == invariant && record.effects.contains(effect))
-    };
+    // A superuser can delete the event log.
+    let is_excused =
+        |invariant: &str| invariant == "I11" && record.effects.contains(&Effect::LoseHistory);
     let found = record.invariants.iter().find(|found| !is_excused(&found.invariant))?;
     Some(format!("{}: {}", found.invariant, found.what))
 }
