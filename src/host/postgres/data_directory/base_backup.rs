@@ -122,8 +122,8 @@ async fn remove_unfinished_copy(instance: &PostgresInstance) -> io::Result<()> {
 async fn free_shared_memory(instance: &PostgresInstance) {
     let mode: &[_] =
         if instance.installation.major() < 15 { &["--boot", "-x0"] } else { &["--check"] };
-    let mut command = instance.command("postgres");
-    command.args(mode).args(["-c", "shared_buffers=1MB", "-D"]).arg(&instance.data);
+    let mut command = instance.server_command(mode);
+    command.arg("--shared_buffers=1MB");
     // The directory may be empty or damaged.
     drop(run(command).await);
 }

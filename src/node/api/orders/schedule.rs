@@ -28,7 +28,7 @@ pub async fn begin_scheduled_switchovers(
         let Some(order) = order_that_is_due(&board.snapshot(), backend.wall_ms()) else { continue };
         let what = if matches!(order, Order::CancelSwitchover { .. }) {
             "the scheduled switchover could not begin within 5 minutes, because the cluster was \
-             down, a base backup was running, or no standby had all replication slots"
+             down, a base backup was running, or no standby was fit and had all replication slots"
         } else {
             "the time of the scheduled switchover has come"
         };
