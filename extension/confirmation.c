@@ -87,12 +87,20 @@ note_unconfirmed(XLogRecPtr end)
 		continue;
 }
 
-/* PostgreSQL warns when it cancels a wait. No other hook runs before the commit becomes visible. */
 static void
 on_log_message(ErrorData *error)
 {
+	/* PostgreSQL warns when it cancels a wait. No other hook runs before the commit becomes visible. */
 	if (must_wait && error->elevel == WARNING)
 		note_unconfirmed(MyProc->waitLSN);
+	/* "Duplicate key" would tell a retry that its row is stored. An error cannot wait for standbys. */
+	if (error->elevel == ERROR && error->sqlerrcode == ERRCODE_UNIQUE_VIOLATION && needs_standbys() &&
+		!is_confirmed(pg_atomic_read_u64(unconfirmed_end), SYNC_REP_WAIT_FLUSH))
+	{
+		error->sqlerrcode = ERRCODE_T_R_SERIALIZATION_FAILURE;
+		error->message = pstrdup("the conflicting row may belong to a commit that no standby has confirmed");
+		error->hint = pstrdup("Repeat the transaction.");
+	}
 	if (next_emit_log)
 		next_emit_log(error);
 }

@@ -317,11 +317,15 @@ fn commits_whose_clients_did_not_wait_for_standbys_are_counted() {
         let server = cluster.server(1);
         cluster.commit(1, 1).await;
         server.maintain(&[].into(), &[].into()).await.unwrap();
-        server.set_sync_standbys(&sync(1, 1, &[2])).await.unwrap();
         // The second statement commits twice. Its second commit does not wait for a standby.
         let twice = "do $$ begin insert into rows values (3); commit; \
                      set synchronous_commit = off; insert into rows values (4); end $$";
         for statement in ["insert into rows values (2)", twice] {
+            // Otherwise the second statement would wait for the first, and never begin its commit.
+            server.stop(StopMode::Fast).await.unwrap();
+            cluster.start_primary(1, &as_primary(1)).await;
+            cluster.extend_lease(1, Epoch(1), Duration::from_hours(1)).await;
+            server.set_sync_standbys(&sync(1, 1, &[2])).await.unwrap();
             let client = cluster.client(1).await.unwrap();
             let token = client.cancel_token();
             let commit = client.batch_execute(statement);

@@ -60,6 +60,34 @@ fn the_retry_of_a_cancelled_commit_waits_until_a_standby_has_the_row() {
 }
 
 #[test]
+fn a_retry_that_waits_for_the_lock_of_a_cancelled_commit_does_not_rely_on_its_row() {
+    run(2, true, async |cluster| {
+        lose_standby(&cluster).await;
+        let insert = async |conflict: &str| {
+            let client = cluster.client(1).await.unwrap();
+            client.batch_execute(&format!("insert into rows values (2) {conflict}")).await
+        };
+        let retries = async {
+            select_from_waiting(&cluster, "pid").await;
+            let cancel = async {
+                let both = "select 1 / (count(*) / 2) from pg_locks where not granted";
+                let client = cluster.client(1).await.unwrap();
+                while client.batch_execute(both).await.is_err() {}
+                select_from_waiting(&cluster, "pg_cancel_backend(pid)").await;
+            };
+            tokio::join!(
+                insert(""),
+                cluster.within(3 * WAITS, insert("on conflict do nothing")),
+                cancel
+            )
+        };
+        let (_, (plain, tolerant, ())) = tokio::join!(insert(""), retries);
+        assert_eq!(plain.unwrap_err().code(), Some(&SqlState::T_R_SERIALIZATION_FAILURE));
+        assert!(tolerant.is_none());
+    });
+}
+
+#[test]
 fn only_the_node_can_make_commits_asynchronous() {
     run(2, true, async |mut cluster| {
         lose_standby(&cluster).await;
