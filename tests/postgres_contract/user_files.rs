@@ -26,17 +26,25 @@ async fn restart(cluster: &RealCluster) {
 fn a_template_takes_effect_and_removes_no_setting_of_the_node() {
     run(1, false, async |cluster| {
         cluster.bootstrap(1, sync(1, 1, &[2])).await;
-        write(&cluster, 1, "postgresql.conf", "work_mem = 7MB\nssl = off\n");
+        write(&cluster, 1, "postgresql.conf", "work_mem = 7MB\nssl = off\npre_auth_delay = 1\n");
         cluster.sql(1, "select pg_reload_conf()").await;
         assert_eq!(show(&cluster, 1, "work_mem").await, "7MB");
         assert_eq!(show(&cluster, 1, "ssl").await, "on");
+        assert_eq!(show(&cluster, 1, "pre_auth_delay").await, "0");
+        if cluster.instance(1).installation.major() <= 15 {
+            cluster.alter_system(1, "promote_trigger_file = '/'").await;
+            assert_eq!(show(&cluster, 1, "promote_trigger_file").await, "");
+        }
         assert_ne!(show(&cluster, 1, "synchronous_standby_names").await, "");
     });
 }
 
 #[test]
 fn a_broken_file_is_named_with_its_line_and_prevents_no_start() {
-    const MISTAKES: [(&str, &str, &str); 10] = [
+    const MISTAKES: [(&str, &str, &str); 13] = [
+        ("postgresql.conf", "ssl_crl_file = 'secret'", "could not load"),
+        ("postgresql.conf", "unix_socket_group = 'secret'", "could not create"),
+        ("pg_hba.conf", "local all @nobody reject", "end-of-line"),
         ("postgresql.conf", "work_mem = 'secret", "syntax error"),
         ("postgresql.conf", "wrok_mem = 1", "unrecognized configuration parameter"),
         ("postgresql.conf", "shared_preload_libraries = 'secret'", "could not access file"),
@@ -51,6 +59,7 @@ fn a_broken_file_is_named_with_its_line_and_prevents_no_start() {
     run(1, false, async |cluster| {
         cluster.bootstrap_with_standbys(&[]).await;
         let (server, data) = (cluster.server(1), &cluster.instance(1).data);
+        write(&cluster, 1, "nobody", "");
         fs::create_dir(data.join("conf.d")).unwrap();
         write(&cluster, 1, "conf.d/own.conf", "work_mem = 7MB\n");
         write(&cluster, 1, "postgresql.conf", "include_dir = 'conf.d' # as on Debian\n");
@@ -99,6 +108,8 @@ fn a_list_of_roles_in_pg_hba_conf_admits_exactly_these_roles() {
         write(&cluster, 1, "more", "x, \"b #b\"\n");
         write(&cluster, 1, "nobody", "");
         write(&cluster, 1, "pg_hba.conf", "local all \\\n @admins,@nobody trust # @none\n");
+        assert_eq!(cluster.server(1).broken_file().await, None);
+        write(&cluster, 1, "pg_hba.conf", "");
         restart(&cluster).await;
         for (role, may_log_in) in [("ann", true), ("b #b", true), ("eve", false)] {
             assert_eq!(cluster.client_as(1, role).await.is_some(), may_log_in, "{role}");
@@ -110,9 +121,12 @@ fn a_list_of_roles_in_pg_hba_conf_admits_exactly_these_roles() {
 fn a_server_starts_although_its_file_asks_for_memory_that_the_host_lacks() {
     run(1, false, async |cluster| {
         cluster.bootstrap_with_standbys(&[]).await;
-        write(&cluster, 1, "postgresql.conf", "huge_pages = on\nhuge_page_size = 16GB\n");
+        write(&cluster, 1, "postgresql.conf", "huge_pages = on\n");
         restart(&cluster).await;
         let seen = cluster.server(1).observe().await.unwrap();
-        assert_eq!(seen.details.pending_restart, ["shared_buffers", "huge_pages"]);
+        let reserved = fs::read_to_string("/proc/sys/vm/nr_hugepages").unwrap_or_default();
+        if reserved.trim() == "0" {
+            assert_eq!(seen.details.pending_restart, ["shared_buffers", "huge_pages"]);
+        }
     });
 }

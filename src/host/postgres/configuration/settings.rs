@@ -37,8 +37,8 @@ const EMPTY: [&str; 7] = [
     "restore_command",
 ];
 
-/// These are also on the server's command line, so that no file changes them even for a moment.
-pub(crate) const DURABILITY: [(&str, &str); 6] = [
+/// See [`fixed`].
+const FIXED: [(&str, &str); 8] = [
     // A commit that was acknowledged is on the disk.
     ("fsync", "on"),
     ("full_page_writes", "on"),
@@ -50,10 +50,16 @@ pub(crate) const DURABILITY: [(&str, &str); 6] = [
     ("restart_after_crash", "off"),
     // A role, a database or a session may still choose another value for itself.
     ("synchronous_commit", "on"),
+    ("pre_auth_delay", "0"),
+    ("post_auth_delay", "0"),
 ];
 
+/// The same for parameters that PostgreSQL has only up to this major version.
+const FIXED_UP_TO: [(u32, (&str, &str)); 2] =
+    [(15, ("promote_trigger_file", "")), (16, ("db_user_namespace", "off"))];
+
 /// Defaults, which the cluster's parameters override.
-pub(crate) const DEFAULTS: [(&str, &str); 9] = [
+pub(crate) const DEFAULTS: [(&str, &str); 10] = [
     ("authentication_timeout", "10s"),
     ("recovery_init_sync_method", "syncfs"),
     ("wal_level", "replica"),
@@ -63,6 +69,8 @@ pub(crate) const DEFAULTS: [(&str, &str); 9] = [
     ("wal_receiver_timeout", "1s"),
     ("wal_retrieve_retry_interval", "200ms"),
     ("password_encryption", "scram-sha-256"),
+    // With TLS 1.3, members log in to each other whatever `ssl_ciphers` allows.
+    ("ssl_max_protocol_version", ""),
 ];
 
 /// The default of `wal_keep_size` is an eighth of the free space, and at most this.
@@ -148,6 +156,12 @@ impl ServerSettings {
         let mut values = values.into_iter();
         REPLICATION.map(|name| (name, values.next().unwrap_or_default()))
     }
+}
+
+/// These are also on the server's command line, so that no file changes them even for a moment.
+pub(crate) fn fixed(instance: &PostgresInstance) -> impl Iterator<Item = (&str, &str)> {
+    let older = FIXED_UP_TO.into_iter().filter(|(last, _)| instance.installation.major() <= *last);
+    FIXED.into_iter().chain(older.map(|(_, parameter)| parameter))
 }
 
 /// Writes all configuration files. PostgreSQL reads them when it starts or reloads.
@@ -245,7 +259,7 @@ pub(super) fn text(
         }
     }
     all.extend(owned(instance));
-    all.extend(DURABILITY.map(|(name, value)| (name, value.to_owned())));
+    all.extend(fixed(instance).map(|(name, value)| (name, value.to_owned())));
     all.extend(settings.no_apply_delay.then(|| (APPLY_DELAY, "0".to_owned())));
     all.insert(SLOT_LIMIT, settings.slot_limit_mb.map_or("-1".into(), |mb| mb.to_string()));
     all.insert(RELOAD_ID, settings.reload_id.to_string());

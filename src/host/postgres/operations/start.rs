@@ -24,7 +24,17 @@ const BUFFERS: &str = "shared_buffers";
 impl OsPostgres {
     /// Starts the server and waits until it answers. `standby_sync` is for a standby that is about
     /// to be promoted: the synchronous standbys that it will need as a primary.
-    pub(in crate::postgres) async fn start_server(
+    ///
+    /// A start needs many kilobytes of state. It is boxed, or each caller's future would be larger.
+    pub(in crate::postgres) fn start_server(
+        &self,
+        mode: &StartMode,
+        standby_sync: Option<SyncStandbyNames>,
+    ) -> impl Future<Output = Result<(), PostgresError>> {
+        Box::pin(self.configure_and_start(mode, standby_sync))
+    }
+
+    async fn configure_and_start(
         &self,
         mode: &StartMode,
         standby_sync: Option<SyncStandbyNames>,

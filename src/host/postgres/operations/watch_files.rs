@@ -72,7 +72,8 @@ impl OsPostgres {
 
     async fn check_user_files(&self) -> Result<Vec<BrokenFile>, PostgresError> {
         let _alone = self.0.checking_files.lock().await;
-        let broken = user_files::check(self.instance()).await.map_err(|why| {
+        // Boxed, because nearly every operation contains this future.
+        let broken = Box::pin(user_files::check(self.instance())).await.map_err(|why| {
             PostgresError::Transient(format!("cannot check the configuration files: {why}"))
         })?;
         let before = std::mem::replace(&mut *self.0.broken_files.lock(), broken.clone());

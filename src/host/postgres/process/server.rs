@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::guard::kill_postgres;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::parameters::{self, LIBRARIES};
-use crate::postgres::configuration::settings::DURABILITY;
+use crate::postgres::configuration::settings;
 use crate::postgres::files::{remove_file, transient};
 use crate::postgres::programs::{classify, error_lines};
 use crate::postgres::wal::completeness::{Missing, missing, set_inconsistent};
@@ -53,7 +53,7 @@ pub(crate) async fn start(
         .args(["-c", &format!("{}={}", lease_file::PARAMETER, lease_file.display())])
         .args(["-c", &format!("pg_replica.api_socket={}", instance.api_socket().display())])
         .args(["-c", &format!("unix_socket_directories={}", socket_folders(instance))])
-        .args(DURABILITY.map(|(name, value)| format!("--{name}={value}")))
+        .args(settings::fixed(instance).map(|(name, value)| format!("--{name}={value}")))
         .stdin(lease_file::as_input(lease_file).map_err(transient)?)
         .stdout(Stdio::from(log.try_clone().map_err(transient)?))
         .stderr(Stdio::from(log))

@@ -39,7 +39,13 @@ pub(super) fn read(instance: &PostgresInstance, file: UserFile) -> Result<Vec<Li
         lines = reader.expand(&instance.hba.join("\n"), "postgres.hba", &instance.data)?;
     }
     if path.exists() || matches!(file, UserFile::Parameters | UserFile::Hba) {
-        lines.extend(reader.read(&path, file.name())?);
+        let of_file = reader.read(&path, file.name())?;
+        // As after a write to a full disk. PostgreSQL alone refuses such a file, too.
+        if file == UserFile::Hba && of_file.is_empty() {
+            let place = path.display().to_string();
+            return Err(BrokenFile { file, place, why: "the file has no rule".into() });
+        }
+        lines.extend(of_file);
     }
     Ok(lines)
 }
@@ -62,7 +68,7 @@ impl LineReader<'_> {
             let (mut text, place) = (first.to_owned(), format!("{name} line {number}"));
             while !self.file.has_parameters() && text.ends_with('\\') {
                 text.pop();
-                text.extend(numbered.next().map(|(continued, _)| continued));
+                text += numbered.next().map(|it| it.0).filter(|it| !it.is_empty()).unwrap_or(" ");
             }
             if let Some(paths) = self.included_by(&text, folder, &place)? {
                 for path in paths.iter().filter(|path| !path.ends_with(settings::FILE)) {
@@ -107,8 +113,10 @@ impl LineReader<'_> {
             if let Some(name) = word.strip_prefix('@').filter(|name| !name.is_empty()) {
                 let list = self.read(&folder.join(name.replace('"', "")), place)?;
                 let names: Vec<_> = list.iter().flat_map(|line| self.words(&line.text)).collect();
-                // An empty name matches nobody, and keeps the other columns in their places.
-                expanded += &if names.is_empty() { "\"\"".into() } else { names.join(",") };
+                // A comma without a name would join two columns. An empty name matches nobody.
+                let has_comma = separator == "," || expanded.trim_end().ends_with(',');
+                expanded +=
+                    &if names.is_empty() && has_comma { "\"\"".into() } else { names.join(",") };
             } else {
                 expanded += word;
             }

@@ -2,7 +2,7 @@
 //!
 //! A second server starts in a temporary folder that has a control file and no data. It reads the
 //! configuration, loads the libraries and the rules for clients, and ends because it finds no WAL.
-//! That takes about 30 ms. `pg_file_settings` could not replace it: that view needs a running
+//! That takes about 50 ms. `pg_file_settings` could not replace it: that view needs a running
 //! server, knows only the files in use, and accepts a library that does not exist.
 
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::postgres::configuration::instance::{PostgresInstance, make_folder};
 use crate::postgres::configuration::parameters::{self, LIBRARIES};
 use crate::postgres::configuration::settings::{self, ServerSettings};
 use crate::postgres::files::blocking;
-use crate::postgres::programs::run_with;
+use crate::postgres::programs::{run, run_with};
 
 use super::UserFile;
 
@@ -27,16 +27,14 @@ const TIME_LIMIT: Duration = Duration::from_secs(5);
 const FOLDERS: [&str; 5] = ["base", "global", "pg_dynshmem", "pg_notify", "pg_tblspc"];
 
 /// The trial shares nothing with the real server. PostgreSQL still checks the file's own values.
-const OVERRIDES: [&str; 13] = [
+const OVERRIDES: [&str; 12] = [
+    "--unix_socket_directories=.",
     "--listen_addresses=",
     "--external_pid_file=pid",
     "--shared_buffers=1MB",
     "--huge_pages=off",
     "--dynamic_shared_memory_type=mmap",
     "--pg_replica.commit_fence=off",
-    // These may be relative to the real data directory.
-    "--ssl_crl_file=",
-    "--ssl_dh_params_file=",
     // Each message begins with its SQLSTATE.
     "--log_line_prefix=%e ",
     "--log_min_messages=log",
@@ -44,6 +42,9 @@ const OVERRIDES: [&str; 13] = [
     "--log_destination=stderr",
     "--logging_collector=off",
 ];
+
+/// Files that a start reads. Their paths may be relative to the real data directory.
+const PATH_PARAMETERS: [&str; 2] = ["ssl_crl_file", "ssl_dh_params_file"];
 
 /// What PostgreSQL says about a file that it refuses.
 #[derive(Debug)]
@@ -67,9 +68,17 @@ pub(super) async fn complaint_about(
     let paths =
         [("data_directory", ""), ("hba_file", "pg_hba.conf"), ("ident_file", "pg_ident.conf")];
     command.args(paths.map(|(name, file)| format!("--{name}={}", data.join(file).display())));
-    // A server needs some socket. An abstract one has no path that could be too long.
-    let unique = folder.path().file_name().unwrap_or_default();
-    command.arg(format!("--unix_socket_directories=@{}", unique.display()));
+    for name in PATH_PARAMETERS {
+        let mut show = instance.command("postgres");
+        show.args(["-C", name, "-D"])
+            .arg(&data)
+            .arg(format!("--data_directory={}", data.display()));
+        if let Ok(path) = run(show).await
+            && !path.stdout.trim().is_empty()
+        {
+            command.arg(format!("--{name}={}", instance.data.join(path.stdout.trim()).display()));
+        }
+    }
     if parameters::load(instance)?.contains_key(LIBRARIES) {
         // The real server ignores the libraries in files then.
         command.arg(format!("--{LIBRARIES}="));
