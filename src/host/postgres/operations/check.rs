@@ -106,8 +106,8 @@ impl DiskCheck {
     }
 }
 
-/// A standby replays a database whose locale its host lacks, but refuses every login to it. The node
-/// does not log in there itself, because its session would block `DROP DATABASE`.
+/// A standby replays a database whose locale its host lacks, but refuses every login to it. The
+/// node does not log in there itself, because its session would block `DROP DATABASE`.
 async fn check_locales(session: &Session) -> Result<(), CheckFailure> {
     const LOAD: &str = "select set_config('lc_time', locale, true) from (select distinct \
          unnest(array[datcollate, datctype])::text from pg_database where datallowconn) it(locale)";
