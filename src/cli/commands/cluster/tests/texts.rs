@@ -9,9 +9,7 @@ use insta::assert_snapshot;
 use pg_replica_node::api::Status;
 use pg_replica_node::api::fixtures::{TestApi, TestNode, apply, cluster, primary, report, standby};
 use pg_replica_node::runtime::wire::MemberReport;
-use pg_replica_protocol::control::{
-    Command, ControlState, EndReason, MemberChange, Mode, Order, SettingsChange,
-};
+use pg_replica_protocol::control::{Command, ControlState, EndReason, Mode, Order, SettingsChange};
 use pg_replica_protocol::ha::{Activity, Event, RaftView, Report};
 use pg_replica_protocol::ids::{CommandId, Epoch, Lsn, NodeId};
 use pg_replica_protocol::postgres::{AttachedStandby, Observation, Process, Progress};
@@ -92,9 +90,8 @@ async fn election_in_progress() {
 async fn standby_that_cannot_take_over() {
     let mut node = healthy();
     let mut control = cluster();
-    let change =
-        MemberChange { priority: Some(1), no_failover: Some(true), ..MemberChange::default() };
-    execute(&mut control, Order::ChangeMember { node: NodeId(3), change });
+    let tagged = control.members.get_mut(&NodeId(3)).unwrap();
+    (tagged.priority, tagged.no_failover) = (1, true);
     node.step(1_200, Event::Control(Arc::new(control)));
     let starting = Observation { process: Process::Starting, receiver: None, ..standby(250) };
     let mut third = report(3, &starting);
