@@ -38,7 +38,7 @@ const EMPTY: [&str; 7] = [
 ];
 
 /// See [`fixed`].
-const FIXED: [(&str, &str); 8] = [
+const FIXED: [(&str, &str); 9] = [
     // A commit that was acknowledged is on the disk.
     ("fsync", "on"),
     ("full_page_writes", "on"),
@@ -50,6 +50,8 @@ const FIXED: [(&str, &str); 8] = [
     ("restart_after_crash", "off"),
     // A role, a database or a session may still choose another value for itself.
     ("synchronous_commit", "on"),
+    // Members log in to each other with their certificates.
+    ("ssl", "on"),
     ("pre_auth_delay", "0"),
     ("post_auth_delay", "0"),
 ];
@@ -278,11 +280,9 @@ pub(super) fn quoted(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n"))
 }
 
-fn owned(instance: &PostgresInstance) -> [(&'static str, String); 15] {
+fn owned(instance: &PostgresInstance) -> [(&'static str, String); 14] {
     let [authority, _, own] = ServerTls::files(&instance.home).map(|it| it.display().to_string());
     [
-        // Members log in to each other with their certificates.
-        ("ssl", "on".into()),
         ("ssl_ca_file", authority),
         ("ssl_cert_file", own.clone()),
         ("ssl_key_file", own),
