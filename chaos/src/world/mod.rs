@@ -282,13 +282,9 @@ impl World {
         let host = Host::new(node, self.lab.host_namespace(node)?, disks, self.cluster.clone());
         host.namespace.spawn(self.shared().poll_member(node));
         self.hosts.lock().insert(node, host);
-        let side_writer = self.shared().run_side_writer(node);
-        if joining {
-            // The writer gets the same client number in whichever namespace it runs.
-            self.lab.client_namespace.spawn(side_writer);
-        } else {
-            tokio::spawn(side_writer);
-        }
+        // With the other clients, so that their answers get their times in the right order. This
+        // thread blocks while it injects faults.
+        self.lab.client_namespace.spawn(self.shared().run_side_writer(node));
         Ok(())
     }
 
