@@ -32,6 +32,7 @@ pub(crate) struct RecoverArgs {
 pub(super) async fn run(args: &RecoverArgs, client: &ApiClient) -> Result<(), ClientError> {
     let lost = args.lost.join(", ");
     let send = |preview| client.send_order(Recover { lost: args.lost.clone(), preview });
+    let epoch_before = client.status().await.map_or(u64::MAX, |status| status.epoch);
     let kept = send(!args.yes).await?;
     print_error(kept["message"].as_str().unwrap_or_default());
     if !args.yes {
@@ -40,18 +41,23 @@ pub(super) async fn run(args: &RecoverArgs, client: &ApiClient) -> Result<(), Cl
         send(false).await?;
     }
     print_error("Waiting for the new primary.");
-    let primary = await_primary(client, &args.lost).await?;
+    let primary = await_primary(client, &args.lost, epoch_before).await?;
     let message = format!("{primary} is primary; add new members with `pg_replica members add`");
     client.print_outcome(&json!({ "outcome": "done", "primary": primary, "message": message }));
     Ok(())
 }
 
 /// The nodes begin again, so they do not answer for a moment.
-async fn await_primary(client: &ApiClient, lost: &[String]) -> Result<String, ClientError> {
+async fn await_primary(
+    client: &ApiClient,
+    lost: &[String],
+    epoch_before: u64,
+) -> Result<String, ClientError> {
     let (limit, mut obstacle) = (OsClock.now() + WAIT_LIMIT, None);
     while OsClock.now() < limit {
-        let status = client.status().await.ok();
-        if let Some(status) = status.filter(|it| lost.iter().all(|name| it.member(name).is_none()))
+        // Containers with empty volumes join again at once, under the names of the lost members.
+        if let Ok(status) = client.status().await
+            && (status.epoch > epoch_before || lost.iter().all(|it| status.member(it).is_none()))
         {
             let mut members = status.members.into_iter();
             if let Some(primary) = members.find(|it| it.is_primary && it.accepts_clients) {
