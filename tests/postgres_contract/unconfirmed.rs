@@ -1,4 +1,4 @@
-//! With the commit fence, no client is told of a commit that the standbys have not confirmed.
+//! With the commit fence, no client can rely on a commit that the standbys have not confirmed.
 
 use std::time::Duration;
 

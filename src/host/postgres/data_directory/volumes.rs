@@ -46,7 +46,7 @@ pub(super) fn forget(folder: &Path) -> io::Result<()> {
     remove_file(&folder.join(FILE))
 }
 
-/// Returns the count of the data directory; `None` if it has none.
+/// Returns the count of the data directory; `None` if no count is recorded there.
 fn compare(data: &Path, has_started: bool) -> Result<Option<i64>, PostgresError> {
     let count_in = |text: &str| text.lines().next()?.parse::<i64>().ok();
     let record = read(data)?;

@@ -18,7 +18,7 @@ use super::OsPostgres;
 const FILES_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the length of the server log is read. Clients can add tens of MB in this time.
 const LOG_INTERVAL: Duration = Duration::from_millis(250);
-/// The node warns no more often that it has emptied the server log.
+/// The shortest time between two warnings that the server log was emptied.
 const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 
 impl OsPostgres {

@@ -48,7 +48,7 @@ pub(crate) struct Recoveries {
 }
 
 impl Recoveries {
-    /// The nodes that run, but with which TLS fails. They cannot tell or be told of a recovery.
+    /// The nodes that run, but with which TLS fails. News of a recovery cannot be exchanged.
     pub(crate) fn untrusted(&self, now: Moment) -> BTreeSet<NodeId> {
         let mut untrusted = self.untrusted.lock();
         untrusted.retain(|_, last| now.since(*last) < RIVAL_FOR);

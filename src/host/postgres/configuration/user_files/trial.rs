@@ -50,7 +50,7 @@ const PATH_PARAMETERS: [&str; 2] = ["ssl_crl_file", "ssl_dh_params_file"];
 #[derive(Debug)]
 pub(super) struct Complaint {
     pub(super) why: String,
-    /// The number of the line; `None` if the message has none.
+    /// The number of the line; `None` if the message names no line.
     pub(super) line: Option<usize>,
 }
 
