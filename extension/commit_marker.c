@@ -25,6 +25,9 @@ typedef struct
 {
 	uint64		key;
 	uint64		request;
+	/* A client chooses its key, and so could name the session of another role. */
+	Oid			role;
+	Oid			database;
 	uint8		committed;
 } Marker;
 
@@ -34,7 +37,7 @@ typedef struct
 void
 write_commit_marker(uint64 key, uint64 request, Committed committed)
 {
-	Marker		marker = {key, request, committed};
+	Marker		marker = {key, request, GetAuthenticatedUserId(), MyDatabaseId, committed};
 
 	XLogBeginInsert();
 	XLogRegisterData((char *) &marker, MARKER_BYTES);
@@ -116,6 +119,7 @@ find_commit(uint64 key, uint64 request, XLogRecPtr from)
 				continue;
 			memcpy(&marker, XLogRecGetData(reader), MARKER_BYTES);
 			if (marker.key == key && marker.request >= request &&
+				marker.role == GetAuthenticatedUserId() && marker.database == MyDatabaseId &&
 				(marker.committed == COMMITTED_PERHAPS || TransactionIdDidCommit(XLogRecGetXid(reader))))
 				found = Max(found, marker.committed);
 		}

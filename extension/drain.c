@@ -13,6 +13,8 @@
 #include "storage/ipc.h"
 #include "storage/latch.h"
 #include "utils/guc.h"
+#include "utils/timeout.h"
+#include "utils/timestamp.h"
 #include "utils/wait_event.h"
 
 #define NS_PER_MS UINT64CONST(1000000)
@@ -52,6 +54,31 @@ is_closed(void)
 	return until != 0 && boot_time() < until;
 }
 
+/* The client's time limits stand still meanwhile: they are meant for its own work. */
+static void
+wait_until_open(void)
+{
+	static const TimeoutId limits[] = {
+		STATEMENT_TIMEOUT,
+#if PG_VERSION_NUM >= 170000
+		TRANSACTION_TIMEOUT
+#endif
+	};
+	TimestampTz ends[lengthof(limits)];
+	TimestampTz begun = GetCurrentTimestamp();
+
+	for (int i = 0; i < lengthof(limits); i++)
+	{
+		ends[i] = get_timeout_active(limits[i]) ? get_timeout_finish_time(limits[i]) : 0;
+		disable_timeout(limits[i], true);
+	}
+	while (is_closed())
+		pause_briefly();
+	for (int i = 0; i < lengthof(limits); i++)
+		if (ends[i] != 0)
+			enable_timeout_at(limits[i], ends[i] + (GetCurrentTimestamp() - begun));
+}
+
 /* Waits during a drain. The session is counted first, so that a drain cannot overlook it. */
 void
 enter_transaction(void)
@@ -61,9 +88,10 @@ enter_transaction(void)
 		pg_atomic_fetch_add_u32(&shared->open_transactions, 1);
 		is_counted = true;
 		if (is_closed())
+		{
 			leave_transaction();
-		while (!is_counted && is_closed())
-			pause_briefly();
+			wait_until_open();
+		}
 	}
 }
 

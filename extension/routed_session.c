@@ -5,10 +5,13 @@
  * tells its router what has changed, in ParameterStatus messages. So the router knows the session's
  * state before a crash:
  *
- *   pg_replica.server       once: the ID of this start of the server, and the epoch of its lease
+ *   pg_replica.server       once: the ID of this start of the server, the epoch of its lease, and the
+ *                           OIDs of role and database
  *   pg_replica.lsn          a position that the WAL has reached
  *   pg_replica.settings     see session_settings.c
- *   pg_replica.pinned       what the session has that cannot move to another server
+ *   pg_replica.pinned       see session_pins.c
+ *   pg_replica.shape        before ParseComplete; see statement_shapes.c
+ *   pg_replica.terminated   before the last error, if only this session ends and not the server
  *   pg_replica.deallocated  "=name" of a prepared statement that SQL has removed, or "all"
  *
  * The router's commands look like SET, so that they need no CREATE EXTENSION. None of them gives a
@@ -22,24 +25,26 @@
  */
 #include "router.h"
 
-#include "access/xact.h"
+#include <signal.h>
+
 #include "access/xlog.h"
 #include "catalog/objectaccess.h"
 #include "client_hooks.h"
 #include "commit_fence.h"
 #include "executor/executor.h"
 #include "lease.h"
+#include "parser/analyze.h"
 #include "storage/ipc.h"
-#include "storage/proc.h"
 #include "tcop/utility.h"
 #include "utils/builtins.h"
-#include "utils/fmgroids.h"
 #include "utils/guc.h"
 #include "utils/memutils.h"
+#include "utils/timeout.h"
 
 /* The LSN is reported each time the WAL has grown by so much. The next primary searches from there. */
 #define LSN_STEP_BYTES (256 * 1024)
 
+/* The key, and after a move the process ID of the first login, in hexadecimal digits. */
 static char *key_setting;
 
 /* The session's key; 0 if it is not routed. */
@@ -52,23 +57,23 @@ static uint64 request;
 static bool has_statement;
 static bool is_first_commit;
 
-/* Whether this transaction stands in for one that was lost with another server. */
-static bool is_lost;
+/* From this request on, the transaction stands in for one that was lost with another server; or 0. */
+static uint64 lost_from;
 
-/* The same for one that has committed there, and must not take effect twice. */
+/* Whether it stands in for one that has committed there, and must not take effect twice. */
 static bool must_stay_empty;
 
 /* Whether a commit has changed the settings, which are reported only outside a transaction. */
 static bool has_unreported_settings;
 
-/* Whether the session has called a function that takes an advisory lock for the whole session. */
-static bool may_have_advisory_lock;
+/* Whether the router knew before this request that the session is pinned. It then asks nothing. */
+static bool was_pinned;
 
-/* What pins the session until DISCARD ALL, and for ever. */
-static const char *discardable_pin;
-static const char *lasting_pin;
+/* Whether another process than the postmaster has sent SIGTERM. */
+static volatile sig_atomic_t is_terminated;
+static struct sigaction usual_termination;
 
-static const char *reported_pin = "";
+static const char *reported_pin;
 static XLogRecPtr reported_lsn;
 static StringInfoData reported_settings;
 static StringInfoData settings;
@@ -76,6 +81,7 @@ static StringInfoData settings;
 static const PQcommMethods *usual_methods;
 static PQcommMethods reporting_methods;
 
+static post_parse_analyze_hook_type next_analysis;
 static ExecutorStart_hook_type next_executor_start;
 static ProcessUtility_hook_type next_utility;
 static object_access_hook_type next_object_access;
@@ -92,48 +98,51 @@ report(const char *name, const char *value)
 }
 
 static void
+report_bytes(const char *name, StringInfo bytes)
+{
+	char	   *hex = palloc0(2 * bytes->len + 1);
+
+	hex_encode(bytes->data, bytes->len, hex);
+	report(name, hex);
+	pfree(hex);
+}
+
+static void
+report_shape(void)
+{
+	StringInfoData shape;
+
+	initStringInfo(&shape);
+	describe_new_statement(&shape);
+	report_bytes("shape", &shape);
+	pfree(shape.data);
+}
+
+static void
 report_settings(void)
 {
-	char	   *hex;
-
 	has_unreported_settings = !describe_settings(&settings);
 	if (has_unreported_settings || (settings.len == reported_settings.len &&
 									memcmp(settings.data, reported_settings.data, settings.len) == 0))
 		return;
-	hex = palloc0(2 * settings.len + 1);
-	hex_encode(settings.data, settings.len, hex);
-	report("settings", hex);
+	report_bytes("settings", &settings);
 	resetStringInfo(&reported_settings);
 	appendBinaryStringInfo(&reported_settings, settings.data, settings.len);
 }
 
-/* Outside a transaction, only locks of the session are left. Nobody else changes these lists then. */
-static bool
-holds_locks(void)
-{
-	for (int i = 0; i < NUM_LOCK_PARTITIONS; i++)
-#if PG_VERSION_NUM >= 160000
-		if (!dlist_is_empty(&MyProc->myProcLocks[i]))
-#else
-		if (!SHMQueueEmpty(&MyProc->myProcLocks[i]))
-#endif
-			return true;
-	return false;
-}
-
-/* Why the session cannot move to another server; empty if it can. */
+/* Why the session cannot move to another server; NULL if it can. */
 static const char *
 pin(void)
 {
-	if (lasting_pin != NULL)
-		return lasting_pin;
-	if (discardable_pin != NULL)
-		return discardable_pin;
-	if (OidIsValid(MyProc->tempNamespaceId))
-		return "has used temporary tables";
-	if (may_have_advisory_lock)
-		return "has an advisory lock";
-	return has_unreported_settings ? "has settings that could not be saved" : "";
+	return has_unreported_settings ? "has settings that could not be saved" : why_pinned();
+}
+
+static void
+report_pin(const char *why)
+{
+	if (why != reported_pin)
+		report("pinned", why ? why : "");
+	reported_pin = why;
 }
 
 static void
@@ -142,8 +151,9 @@ report_changes(bool is_idle)
 	XLogRecPtr	lsn = RecoveryInProgress() ? InvalidXLogRecPtr : GetXLogWriteRecPtr();
 
 	if (request == 0)
-		report("server", psprintf("%llx %llx", (unsigned long long) server_start_id(),
-								  has_lease() ? (unsigned long long) pg_atomic_read_u64(&lease->epoch) : 0));
+		report("server", psprintf("%llx %llx %x%08x", (unsigned long long) server_start_id(),
+								  has_lease() ? (unsigned long long) pg_atomic_read_u64(&lease->epoch) : 0,
+								  GetAuthenticatedUserId(), MyDatabaseId));
 	if (lsn >= reported_lsn + LSN_STEP_BYTES)
 	{
 		reported_lsn = lsn;
@@ -152,31 +162,52 @@ report_changes(bool is_idle)
 	if (is_idle)
 	{
 		report_settings();
-		may_have_advisory_lock = holds_locks();
 		leave_transaction();
+		lost_from = 0;
 	}
-	if (strcmp(pin(), reported_pin) != 0)
-		report("pinned", reported_pin = pin());
+	review_pins(is_idle);
+	report_pin(pin());
+}
+
+static void
+refuse_if_lost(int level)
+{
+	if (lost_from != 0 && request >= lost_from)
+		ereport(level, (errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
+						errmsg("the transaction was lost with its server, and nothing was committed"),
+						errhint("Roll back the whole transaction, and repeat it.")));
 }
 
 static int
 reporting_putmessage(char type, const char *message, size_t length)
 {
-	/* ReadyForQuery. */
-	if (type == 'Z')
+	switch (type)
 	{
-		report_changes(message[0] == 'I');
-		request++;
-		has_statement = is_first_commit = false;
+		case 'Z':				/* ReadyForQuery */
+			report_changes(message[0] == 'I');
+			request++;
+			has_statement = is_first_commit = false;
+			was_pinned = reported_pin != NULL;
+			break;
+		case '1':				/* ParseComplete */
+			restore_new_statement();
+			report_shape();
+			break;
+		case 'C':				/* CommandComplete */
+		case 'D':				/* DataRow */
+		case 'I':				/* EmptyQueryResponse */
+		case 'V':				/* FunctionCallResponse */
+			/* PostgreSQL answers an empty query, or the COMMIT of a failed transaction, without an error. */
+			refuse_if_lost(ERROR);
+			/* The client may get this result, and rely on it, although the request never ends. */
+			if (reported_pin == NULL)
+				report_pin(pin());
+			break;
+		case 'E':				/* ErrorResponse */
+			if (is_terminated)
+				report("terminated", "");
 	}
 	return usual_methods->putmessage(type, message, length);
-}
-
-static void
-refuse_lost_transaction(void)
-{
-	ereport(ERROR, (errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
-					errmsg("the transaction was lost with its server, and nothing was committed")));
 }
 
 /* Where the commit fence would raise an error, the router can do better: it waits for a primary. */
@@ -194,8 +225,7 @@ before_commit(bool is_prepare)
 	Committed	committed = is_first_commit ? COMMITTED_BY_COMMIT : COMMITTED_WITH_RESULT;
 
 	is_first_commit = false;
-	if (is_lost)
-		refuse_lost_transaction();
+	refuse_if_lost(ERROR);
 	if (must_stay_empty && TransactionIdIsValid(GetTopTransactionIdIfAny()))
 		elog(ERROR, "the transaction has already committed on another server");
 	must_stay_empty = false;
@@ -203,25 +233,23 @@ before_commit(bool is_prepare)
 	if (!TransactionIdIsValid(GetTopTransactionIdIfAny()))
 		return;
 	require_lease();
-	if (synchronous_commit < SYNCHRONOUS_COMMIT_REMOTE_WRITE)
-		lasting_pin = "has committed without waiting for standbys (synchronous_commit)";
-	if (pin()[0] != '\0')
+	if (pin() != NULL)
 		committed = COMMITTED_WITH_STATE;
-	/* The router asks nothing about a session that it knows to be pinned. */
-	if (reported_pin[0] == '\0')
+	if (!was_pinned)
 		write_commit_marker(key, request, is_prepare ? COMMITTED_PERHAPS : committed);
 }
 
 static void
 on_transaction(XactEvent event, void *unused)
 {
-	/* Before the first request, nothing is sent again. */
-	if (request == 0)
+	/* The transactions of the login and of the exit belong to no request. */
+	if (request == 0 || proc_exit_inprogress)
 		return;
+	pin_at_transaction_end(event);
 	if (event == XACT_EVENT_PRE_COMMIT || event == XACT_EVENT_PRE_PREPARE)
 		before_commit(event == XACT_EVENT_PRE_PREPARE);
 	else if (event == XACT_EVENT_ABORT)
-		is_lost = must_stay_empty = is_first_commit = false;
+		must_stay_empty = is_first_commit = false;
 }
 
 static void
@@ -229,8 +257,18 @@ begin_statement(bool ends_transaction)
 {
 	enter_transaction();
 	has_statement = true;
-	if (is_lost && !ends_transaction)
-		refuse_lost_transaction();
+	if (!ends_transaction)
+		refuse_if_lost(ERROR);
+}
+
+/* The statement would be prepared without the tables and settings of the lost transaction. */
+static void
+on_analysis(ParseState *parser, Query *query, JumbleState *jumble)
+{
+	if (query->utilityStmt == NULL || !IsA(query->utilityStmt, TransactionStmt))
+		refuse_if_lost(ERROR);
+	if (next_analysis)
+		next_analysis(parser, query, jumble);
 }
 
 static void
@@ -239,6 +277,8 @@ on_executor_start(QueryDesc *query, int flags)
 	if (request > 0)
 		begin_statement(false);
 	(next_executor_start ? next_executor_start : standard_ExecutorStart) (query, flags);
+	if (request > 0)
+		translate_process_ids(query->planstate);
 }
 
 /* Runs the statement if it is one of the commands at the top of this file. */
@@ -255,7 +295,7 @@ run_command(VariableSetStmt *set)
 	else if (key == 0)
 		return false;
 	else if (strcmp(set->name, "pg_replica.lost_transaction") == 0)
-		is_lost = true;
+		lost_from = request + 1;
 	else if (strcmp(set->name, "pg_replica.empty_transaction") == 0)
 		must_stay_empty = true;
 	else if (strcmp(set->name, "pg_replica.restore_settings") == 0)
@@ -266,7 +306,11 @@ run_command(VariableSetStmt *set)
 			 sscanf(ExtractSetVariableArgs(set), "%llx %llx %llx", numbers, numbers + 1, numbers + 2) != 3)
 		elog(ERROR, "pg_replica.find_commit needs a primary, and three hexadecimal numbers");
 	else
+	{
+		/* The role's limit is meant for its queries. The search has a limit of its own. */
+		disable_timeout(STATEMENT_TIMEOUT, false);
 		report("committed", answers[find_commit(numbers[0], numbers[1], numbers[2])]);
+	}
 	return true;
 }
 
@@ -278,7 +322,12 @@ before_utility(Node *statement)
 
 	if (is_commit && !control->chain && !has_statement)
 		is_first_commit = IsTransactionBlock() && !IsAbortedTransactionBlockState();
-	begin_statement(is_commit || (control && control->kind == TRANS_STMT_ROLLBACK));
+	/* The next transaction would lack the isolation level and READ ONLY of the lost one. */
+	if (control && control->chain)
+		refuse_if_lost(FATAL);
+	if (control && control->kind == TRANS_STMT_ROLLBACK)
+		lost_from = 0;
+	begin_statement(is_commit || (control && control->kind == TRANS_STMT_PREPARE));
 	if (!IsA(statement, VariableSetStmt))
 		require_lease();
 	/* These two have no transaction ID of their own. */
@@ -290,25 +339,15 @@ before_utility(Node *statement)
 static void
 after_utility(Node *statement, NodeTag tag)
 {
-	if (tag == T_ListenStmt)
-		discardable_pin = "has used LISTEN";
-	else if (tag == T_PrepareStmt)
-		discardable_pin = "has used the SQL command PREPARE";
-	else if (tag == T_DeclareCursorStmt && (((DeclareCursorStmt *) statement)->options & CURSOR_OPT_HOLD))
-		discardable_pin = "has used a cursor WITH HOLD";
-	else if (tag == T_LoadStmt)
-		lasting_pin = "has used LOAD";
-	else if (tag == T_DeallocateStmt)
+	pin_after_utility(statement, tag);
+	if (tag == T_DeallocateStmt)
 	{
 		const char *name = ((DeallocateStmt *) statement)->name;
 
 		report("deallocated", name ? psprintf("=%s", name) : "all");
 	}
 	else if (tag == T_DiscardStmt && ((DiscardStmt *) statement)->target == DISCARD_ALL)
-	{
-		discardable_pin = NULL;
 		report("deallocated", "all");
-	}
 }
 
 static void
@@ -330,21 +369,24 @@ on_utility(PlannedStmt *planned, const char *text, bool read_only_tree,
 		after_utility(statement, tag);
 }
 
-/* Such a lock survives a rollback, so it pins the session before its transaction has ended. */
 static void
 on_object_access(ObjectAccessType access, Oid class, Oid object, int part, void *argument)
 {
-	static const Oid locking[] = {
-		F_PG_ADVISORY_LOCK_INT8, F_PG_ADVISORY_LOCK_INT4_INT4,
-		F_PG_ADVISORY_LOCK_SHARED_INT8, F_PG_ADVISORY_LOCK_SHARED_INT4_INT4,
-		F_PG_TRY_ADVISORY_LOCK_INT8, F_PG_TRY_ADVISORY_LOCK_INT4_INT4,
-		F_PG_TRY_ADVISORY_LOCK_SHARED_INT8, F_PG_TRY_ADVISORY_LOCK_SHARED_INT4_INT4
-	};
-
 	if (next_object_access)
 		next_object_access(access, class, object, part, argument);
-	for (int i = 0; access == OAT_FUNCTION_EXECUTE && i < lengthof(locking); i++)
-		may_have_advisory_lock = may_have_advisory_lock || object == locking[i];
+	if (access == OAT_FUNCTION_EXECUTE)
+		pin_before_function(object);
+}
+
+/* A shutdown and pg_terminate_backend() end a session with the same error. Only the sender differs. */
+static void
+on_termination(int number, siginfo_t *signal, void *context)
+{
+	is_terminated = is_terminated || signal->si_pid != PostmasterPid;
+	if (usual_termination.sa_flags & SA_SIGINFO)
+		usual_termination.sa_sigaction(number, signal, context);
+	else
+		usual_termination.sa_handler(number);
 }
 
 static void
@@ -364,12 +406,15 @@ check_key(char **value, void **extra, GucSource source)
 static void
 assign_key(const char *value, void *extra)
 {
+	struct sigaction termination = {.sa_sigaction = on_termination,.sa_flags = SA_SIGINFO | SA_RESTART};
 	MemoryContext before;
+	char	   *rest;
 
 	/* A parallel worker inherits the setting, and has no client. */
 	if (MyProcPort == NULL || lease == NULL || strtoull(value, NULL, 16) == 0)
 		return;
-	key = strtoull(value, NULL, 16);
+	key = strtoull(value, &rest, 16);
+	set_first_process_id(strtol(rest, NULL, 16));
 	if (usual_methods != NULL)
 		return;
 	before = MemoryContextSwitchTo(TopMemoryContext);
@@ -380,6 +425,9 @@ assign_key(const char *value, void *extra)
 	reporting_methods = *usual_methods;
 	reporting_methods.putmessage = reporting_putmessage;
 	PqCommMethods = &reporting_methods;
+	sigaction(SIGTERM, &termination, &usual_termination);
+	next_analysis = post_parse_analyze_hook;
+	post_parse_analyze_hook = on_analysis;
 	next_object_access = object_access_hook;
 	object_access_hook = on_object_access;
 	/* Later callbacks run first. So the commit fence sees the marker among the transaction's WAL. */
@@ -401,6 +449,7 @@ install_routed_sessions(void)
 {
 	prepare_session_settings();
 	install_drain();
+	install_process_ids();
 	next_executor_start = ExecutorStart_hook;
 	ExecutorStart_hook = on_executor_start;
 	next_utility = ProcessUtility_hook;

@@ -4,8 +4,8 @@
 
 #include "postgres.h"
 
-#include "access/xlogdefs.h"
-#include "lib/stringinfo.h"
+#include "access/xact.h"
+#include "nodes/execnodes.h"
 
 /* routed_session.c */
 extern void define_router_settings(void);
@@ -16,6 +16,22 @@ extern void prepare_session_settings(void);
 extern bool describe_settings(StringInfo described);
 extern bool commit_changes_settings(StringInfo described);
 extern void restore_settings(const char *hex);
+
+/* session_pins.c */
+extern const char *why_pinned(void);
+extern void pin_after_utility(Node *statement, NodeTag tag);
+extern void pin_before_function(Oid function);
+extern void pin_at_transaction_end(XactEvent event);
+extern void review_pins(bool is_idle);
+
+/* statement_shapes.c */
+extern void describe_new_statement(StringInfo shape);
+extern void restore_new_statement(void);
+
+/* process_ids.c */
+extern void install_process_ids(void);
+extern void set_first_process_id(int first);
+extern void translate_process_ids(PlanState *plan);
 
 /* commit_marker.c */
 

@@ -134,10 +134,11 @@ value_of(struct config_generic *setting)
 {
 	const char *value = GetConfigOption(setting->name, false, false);
 
-	return value ? value : "";
+	/* Any client can ask for the description, and SHOW may refuse it this value. */
+	return value && !(setting->flags & GUC_SUPERUSER_ONLY) ? value : "";
 }
 
-/* Describes the settings outside a transaction. Returns false if they are too many or too large. */
+/* Describes the settings outside a transaction. Returns false if they are too large, or secret. */
 bool
 describe_settings(StringInfo described)
 {
@@ -152,13 +153,14 @@ describe_settings(StringInfo described)
 		return false;
 	list_sort(settings, compare_names);
 	resetStringInfo(described);
-	/* Roles and the database are found by their names, which others may have by then. */
-	appendStringInfo(described, "DIDs=%u %u %u%c", GetSessionUserId(), GetOuterUserId(), MyDatabaseId, '\0');
+	/* Roles are found by their names, which others may have by then. */
+	appendStringInfo(described, "DIDs=%u %u%c", GetSessionUserId(), GetOuterUserId(), '\0');
 	foreach(cell, settings)
 	{
 		const char *value = value_of(setting = lfirst(cell));
 
-		if (described->len + strlen(setting->name) + strlen(value) > SETTINGS_BYTES_MAX)
+		if (described->len + strlen(setting->name) + strlen(value) > SETTINGS_BYTES_MAX ||
+			(kind_of(setting) == 'S' && (setting->flags & GUC_SUPERUSER_ONLY)))
 			return false;
 		appendStringInfo(described, "%c%s=%s%c", kind_of(setting), setting->name, value, '\0');
 	}

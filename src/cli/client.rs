@@ -268,7 +268,7 @@ impl ApiClient {
             let (method, path, body) = (request.method.clone(), &*request.path, request.body(id));
             let http = HttpRequest { method, path, token, from: Some(&self.sender), body };
             match self.send(endpoint, tls, http, ORDER_TIMEOUT).await {
-                Ok(HttpResponse { status, body }) => match order_end(status, &body) {
+                Ok(HttpResponse { status, body, .. }) => match order_end(status, &body) {
                     OrderEnd::Done(_) | OrderEnd::InProgress => {
                         return Ok(serde_json::from_slice(&body).unwrap_or_default());
                     }

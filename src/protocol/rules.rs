@@ -246,4 +246,12 @@ rules! {
     keep_majority_when_voters_change: CountOnSilentVoter,
     /// A synchronous standby is removed only after commits have stopped depending on it.
     leave_sync_sets_before_removal: RemoveSyncStandbyAtOnce,
+    /// I12: a router asks what a request has committed before it sends the request again.
+    ask_what_was_committed: RepeatWithoutAsking,
+    /// I12: it asks only after a restart or a failover, when the old session has ended.
+    move_only_to_another_start: MoveWithinOneStart,
+    /// I12: the rest of a lost transaction fails, also its `COMMIT`.
+    fail_lost_transaction: ContinueLostTransaction,
+    /// I12: no session survives a failover that may have lost its commits.
+    close_sessions_after_loss: MoveAfterLoss,
 }

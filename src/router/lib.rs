@@ -2,14 +2,16 @@
 //! primary. `docs/router.md` says what it promises.
 //!
 //! * [`session`] decides everything about one session, without any input or output.
-//! * `message` splits and builds the messages of PostgreSQL's protocol.
+//! * [`route`] chooses the primary and the standbys, also without any.
+//! * [`message`] splits and builds the messages of PostgreSQL's protocol.
 //! * `shell` has the sockets: it listens, follows the cluster, logs in, and drives the sessions.
 
-mod message;
+pub mod message;
+pub mod route;
 pub mod session;
 mod shell;
 
-pub use shell::{CertificateFiles, Listen, Options, Router};
+pub use shell::{CertificateFiles, Listen, Options, Router, SESSIONS_MAX};
 
 /// Gives the bytes to each parser, for `tests/fuzz`.
 #[cfg(any(fuzzing, test))]

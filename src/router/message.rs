@@ -6,8 +6,8 @@
 pub(crate) const KEPT_BYTES_MAX: usize = 1 << 20;
 /// The type and the length.
 pub(crate) const HEADER_BYTES: usize = 5;
-/// PostgreSQL's own limit for the first packet of a connection.
-pub(crate) const OPENING_BYTES_MAX: usize = 10_000;
+/// PostgreSQL's own limit for the first packet of a connection, less what the router adds to it.
+pub(crate) const OPENING_BYTES_MAX: usize = 10_000 - 64;
 
 pub(crate) const VERSION: u32 = 3 << 16;
 pub(crate) const CANCEL_REQUEST: u32 = 80_877_102;
@@ -58,7 +58,7 @@ pub(crate) mod server {
 
 /// A complete message, with its header.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Message<'a>(pub(crate) &'a [u8]);
+pub struct Message<'a>(pub(crate) &'a [u8]);
 
 /// What some input begins with.
 #[derive(Clone, Copy, Debug)]
@@ -85,7 +85,7 @@ pub(crate) fn next(input: &[u8]) -> Next<'_> {
 }
 
 /// The complete messages at the beginning of `input`.
-pub(crate) fn messages(mut input: &[u8]) -> impl Iterator<Item = Message<'_>> {
+pub fn messages(mut input: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let Next::Whole(message) = next(input) else { return None };
         input = &input[message.0.len()..];
@@ -94,7 +94,9 @@ pub(crate) fn messages(mut input: &[u8]) -> impl Iterator<Item = Message<'_>> {
 }
 
 impl<'a> Message<'a> {
-    pub(crate) fn kind(self) -> u8 {
+    /// Its type.
+    #[must_use]
+    pub fn kind(self) -> u8 {
         self.0[0]
     }
 
@@ -103,12 +105,14 @@ impl<'a> Message<'a> {
     }
 
     /// One of the texts that the body begins with; empty if there are fewer.
-    pub(crate) fn text(self, index: usize) -> &'a [u8] {
+    #[must_use]
+    pub fn text(self, index: usize) -> &'a [u8] {
         self.body().split(|byte| *byte == 0).nth(index).unwrap_or_default()
     }
 
     /// The SQLSTATE of an error or a notice.
-    pub(crate) fn code(self) -> &'a [u8] {
+    #[must_use]
+    pub fn code(self) -> &'a [u8] {
         self.field(b'C')
     }
 
@@ -124,7 +128,7 @@ impl<'a> Message<'a> {
 }
 
 /// Appends a message whose body consists of these parts.
-pub(crate) fn put(output: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
+pub fn put(output: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
     output.push(kind);
     put_packet(output, parts);
 }
@@ -163,8 +167,10 @@ impl Problem {
 /// The first packet of a connection.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Opening {
-    /// The client asks for TLS or Kerberos, and sends another packet after the answer.
-    Encryption,
+    /// The client asks for TLS, and sends another packet after the answer.
+    Tls,
+    /// The same for Kerberos.
+    Kerberos,
     /// It wants to cancel the request of the session with this key.
     Cancel([u8; 8]),
     Startup(Startup),
@@ -186,7 +192,8 @@ impl Opening {
         let invalid = || Problem::new("08P01", "invalid startup packet");
         let (code, body) = packet.split_first_chunk().ok_or_else(invalid)?;
         match u32::from_be_bytes(*code) {
-            TLS_REQUEST | KERBEROS_REQUEST => Ok(Self::Encryption),
+            TLS_REQUEST => Ok(Self::Tls),
+            KERBEROS_REQUEST => Ok(Self::Kerberos),
             CANCEL_REQUEST => body.try_into().map(Self::Cancel).map_err(|_| invalid()),
             version if version >> 16 == 3 => {
                 Startup::parse(version, body).map(Self::Startup).ok_or_else(invalid)

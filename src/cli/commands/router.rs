@@ -1,10 +1,12 @@
 //! `pg_replica router`: the process beside an application that leads its sessions to the primary.
 
 use std::path::PathBuf;
+use std::pin::pin;
 
 use clap::Args;
+use futures_util::future::select;
 use pg_replica_protocol::address::Address;
-use pg_replica_router::{CertificateFiles, Listen, Options, Router};
+use pg_replica_router::{CertificateFiles, Listen, Options, Router, SESSIONS_MAX};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -32,6 +34,18 @@ pub(super) struct RouterArgs {
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = listen)]
     #[arg(env = "PG_REPLICA_ROUTER_LISTEN_STANDBYS", hide_env_values = true)]
     listen_standbys: Vec<Listen>,
+    /// Offer TLS with a self-signed certificate at --listen, for clients with sslmode=require.
+    #[arg(long, env = "PG_REPLICA_ROUTER_LISTEN_TLS", hide_env_values = true)]
+    listen_tls: bool,
+    /// Refuse clients beyond this number.
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(env = "PG_REPLICA_ROUTER_MAX_SESSIONS", hide_env_values = true)]
+    #[arg(default_value_t = SESSIONS_MAX)]
+    max_sessions: u32,
+    /// Send a password in clear text (inside TLS) or by MD5 if the server asks for that, as it
+    /// does for LDAP and PAM.
+    #[arg(long, env = "PG_REPLICA_ROUTER_ALLOW_WEAK_LOGINS", hide_env_values = true)]
+    allow_weak_logins: bool,
     /// Where Prometheus finds `/metrics`.
     #[arg(long, value_name = "HOST:PORT")]
     #[arg(env = "PG_REPLICA_ROUTER_METRICS", hide_env_values = true)]
@@ -64,21 +78,29 @@ fn listen(text: &str) -> Result<Listen, String> {
 
 impl RouterArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
-        let Self { members, ca, listen, listen_standbys, metrics, server_ca, cert, key } = self;
-        let tls = CertificateFiles { ca, server_ca, own: cert.zip(key) };
+        let options = Options {
+            members: self.members,
+            tls: CertificateFiles {
+                ca: self.ca,
+                server_ca: self.server_ca,
+                own: self.cert.zip(self.key),
+            },
+            listen: self.listen,
+            listen_standbys: self.listen_standbys,
+            metrics: self.metrics,
+            offers_tls: self.listen_tls,
+            allows_weak_logins: self.allow_weak_logins,
+            sessions_max: self.max_sessions,
+        };
         install_log(LogConfig::default());
         start_runtime(Builder::new_current_thread())?.block_on(async {
             let on = |kind| signal(kind).map_err(|why| CliError::failed(why.to_string()));
             // The first process of a container ignores the signals that it does not handle.
             let (mut term, mut int) = (on(SignalKind::terminate())?, on(SignalKind::interrupt())?);
-            let options = Options { members, tls, listen, listen_standbys, metrics };
             let router = Router::open(options).await.map_err(CliError::usage)?;
             let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
-            tokio::select! {
-                never = router.run() => match never {},
-                _ = term.recv() => Ok(()),
-                _ = int.recv() => Ok(()),
-            }
+            router.run(async { _ = select(pin!(term.recv()), pin!(int.recv())).await }).await;
+            Ok(())
         })
     }
 }

@@ -16,7 +16,7 @@ use pg_replica_node::env::Entropy;
 use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::NodeId;
-use pg_replica_router::{CertificateFiles, Listen, Options, Router};
+use pg_replica_router::{CertificateFiles, Listen, Options, Router, SESSIONS_MAX};
 use rustix::process::geteuid;
 use tokio::time::{Instant, sleep};
 
@@ -199,8 +199,11 @@ impl DemoCluster {
             listen: listen.into_iter().map(Listen::Tcp).collect(),
             listen_standbys: Vec::new(),
             metrics: None,
+            offers_tls: false,
+            allows_weak_logins: false,
+            sessions_max: SESSIONS_MAX,
         };
-        drop(tokio::spawn(Router::open(options).await?.run()));
+        drop(tokio::spawn(Router::open(options).await?.run(std::future::pending())));
         Ok(())
     }
 

@@ -12,7 +12,8 @@ use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
-use super::super::sockets::{Sockets, Tcp, with_timeout};
+use crate::net::names_in;
+use crate::sockets::{Sockets, Tcp, with_timeout};
 
 /// How long to wait for the TCP connection, and again for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,6 +38,8 @@ pub struct HttpResponse {
     pub status: u16,
     /// The body.
     pub body: Vec<u8>,
+    /// The names in the server's certificate; none without TLS.
+    pub names: Vec<String>,
 }
 
 /// An HTTP request.
@@ -93,7 +96,8 @@ impl<'a> HttpRequest<'a> {
         let secured = with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, connector.connect(name, stream));
         let secured = secured.await.map_err(|_| not_sent("no TLS handshake in time".into()))?;
         let stream = secured.map_err(|error| not_sent(format!("TLS handshake failed: {error}")))?;
-        send_on::<S::Rt>(stream, request, address, deadline).await
+        let names = names_in(stream.get_ref().1.peer_certificates().unwrap_or_default());
+        Ok(HttpResponse { names, ..send_on::<S::Rt>(stream, request, address, deadline).await? })
     }
 
     fn build(self, address: &str) -> Result<Request<Full<Bytes>>, String> {
@@ -133,7 +137,7 @@ async fn send_on<Rt: AsyncRuntime>(
         let status = response.status().as_u16();
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         let body = body.map_err(|error| error.to_string())?.to_bytes().to_vec();
-        Ok::<_, String>(HttpResponse { status, body })
+        Ok::<_, String>(HttpResponse { status, body, names: Vec::new() })
     };
     match with_timeout::<Rt, _>(deadline, answer).await {
         Ok(Ok(answer)) => Ok(answer),

@@ -13,7 +13,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 pub use client::{HttpError, HttpRequest, HttpResponse};
-pub use server::serve;
+pub use server::{CONNECTIONS_MAX, serve};
 
 /// The longest token file that is accepted. It should contain one line.
 const TOKEN_MAX: u64 = 4_096;

@@ -26,7 +26,7 @@ use super::super::sockets::{Socket, Sockets, with_timeout};
 use super::timer::HyperTimer;
 
 /// The limit on open connections: enough for several load balancers, dashboards and people.
-pub(super) const CONNECTIONS_MAX: usize = 256;
+pub const CONNECTIONS_MAX: usize = 256;
 /// How long a client may take to send the header of its request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the handling of a request may take. Longer than the API waits for the result of an

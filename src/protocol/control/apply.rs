@@ -183,6 +183,9 @@ impl ControlState {
         self.elected.primary = None;
         self.relays.clear();
         self.elected.end_reason = Some(why.clone());
+        if matches!(why, EndReason::PostgresStopped | EndReason::PostgresFailed(_)) {
+            self.last_crashed_epoch = epoch;
+        }
         self.unserved_epochs =
             if let EndReason::CannotServe { in_a_row, .. } = why { *in_a_row } else { 0 };
         let what = format!("{node} is no longer the elected primary: {why}");

@@ -314,6 +314,9 @@ pub struct ControlState {
     /// The last epoch whose election may have lost acknowledged commits; zero if there was none.
     /// Routers close the sessions of earlier epochs.
     pub last_lossy_epoch: Epoch,
+    /// The last epoch that ended because PostgreSQL failed while its node ran; zero if there was
+    /// none. Routers do not repeat a request that may have been the cause.
+    pub last_crashed_epoch: Epoch,
     /// Whether clients can commit, as far as the history says.
     pub writes: Writes,
     /// The last epoch whose primary fell silent, and the entry of the history with which that

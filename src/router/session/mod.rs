@@ -8,24 +8,35 @@
 //! 4. When the server is lost, the session waits for its client's next request, and for a primary.
 //! 5. It asks the next server what the open request has committed, restores the state there, and
 //!    sends the request again or makes it fail (`moving`).
+//!
+//! After a move, a session behaves exactly as it would have on one server, or it gets an error.
 
 mod moving;
 mod replies;
 mod request;
 mod rules;
 mod state;
+mod statements;
 #[cfg(test)]
 mod tests;
 
 use pg_replica_protocol::ids::Lsn;
+use pg_replica_protocol::rules::Rules;
 
 pub use crate::message::Problem;
 use crate::message::{self, Message, Next, client};
 
 use moving::{Loss, Move};
 use request::{ClientRequest, Committed};
-use state::Statements;
 pub use state::{Greeting, ServerStart, SessionState};
+use statements::Statements;
+
+/// The SQLSTATE for a request that has committed, and whose result is lost. The standard leaves
+/// codes with this letter to implementations.
+pub const HAS_COMMITTED: &str = "08R01";
+/// The SQLSTATE for a request that may have committed. After any other error of the router, it has
+/// not.
+pub const MAY_HAVE_COMMITTED: &str = "08007";
 
 /// The status in `ReadyForQuery` outside a transaction.
 const IDLE: u8 = b'I';
@@ -62,7 +73,15 @@ pub struct ClientSession {
     pub to_client: Vec<u8>,
     /// The same for the server.
     pub to_server: Vec<u8>,
+    /// The SQLSTATE of each error of the router. The shell removes what it has counted.
+    pub errors: Vec<&'static str>,
+    /// All are kept, except in a simulation.
+    pub rules: Rules,
     link: Link,
+    /// Whether the server has warned that it is about to end.
+    is_warned: bool,
+    /// Whether somebody ends this session on purpose, while the server goes on.
+    is_terminated: bool,
     /// The session on its server. During a move, that is still the lost one.
     server: SessionState,
     statements: Statements,
@@ -92,7 +111,11 @@ impl ClientSession {
         Self {
             to_client,
             to_server: Vec::new(),
+            errors: Vec::new(),
+            rules: Rules::ALL_KEPT,
             link: Link::Up,
+            is_warned: false,
+            is_terminated: false,
             server: greeting.state,
             statements: Statements::default(),
             status: IDLE,
@@ -130,10 +153,16 @@ impl ClientSession {
         matches!(self.link, Link::Up)
     }
 
-    /// Whether it has a new server, which is not ready for its requests yet.
+    /// Whether its client has an open transaction.
     #[must_use]
-    pub fn is_moving(&self) -> bool {
-        matches!(self.link, Link::Moving(_))
+    pub fn is_in_transaction(&self) -> bool {
+        self.status != IDLE
+    }
+
+    /// Whether its client waits for a request that it has cancelled.
+    #[must_use]
+    pub fn is_cancelled(&self) -> bool {
+        self.request.as_ref().is_some_and(|request| request.is_cancelled)
     }
 
     /// How often it has moved to another server.
@@ -172,12 +201,13 @@ impl ClientSession {
         let known = self.pin.map(|_| (Committed::Perhaps, true)).or(known);
         self.end(match known {
             None | Some((Committed::Nothing, false)) => Problem::new(code, why),
-            Some((Committed::Nothing | Committed::Perhaps, _)) => {
-                Problem::new("08007", format!("the last request may have committed; {why}"))
-            }
+            Some((Committed::Nothing | Committed::Perhaps, _)) => Problem::new(
+                MAY_HAVE_COMMITTED,
+                format!("the last request may have committed; {why}"),
+            ),
             Some((Committed::ByCommit | Committed::WithResult | Committed::WithState, _)) => {
                 Problem::new(
-                    "08007",
+                    HAS_COMMITTED,
                     format!("the last request has committed a transaction; {why}"),
                 )
             }
@@ -192,6 +222,7 @@ impl ClientSession {
         if self.rest_of_server == 0 {
             problem.put(&mut self.to_client, "FATAL");
         }
+        self.errors.push(problem.code);
         self.link = Link::Ended(Some(problem));
     }
 

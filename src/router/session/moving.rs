@@ -4,15 +4,19 @@
 //! question what the open request has committed; the session's state; and the request.
 
 use crate::message::{self, Message, Problem, client, server};
+use crate::route::{Route, WAIT_LIMIT};
 
 use super::replies::is_farewell;
 use super::request::{ClientRequest, Committed, Seen, Sent};
 use super::rules::Rule;
 use super::state::{Greeting, SessionState};
-use super::{ClientSession, IDLE, Link};
+use super::{ClientSession, HAS_COMMITTED, Link};
 
-/// A request fails if so many servers were lost while they had it: it may be what kills them.
+/// A request may also be what kills whole hosts. It fails once so many were lost while they had it.
 const LOSSES_MAX: u32 = 3;
+
+/// The status in `ReadyForQuery` after an error in a transaction.
+const FAILED: u8 = b'E';
 
 /// The name of the router's own prepared statement. The client's unnamed one must survive.
 const OWN_STATEMENT: &[u8] = b"pg_replica_router\0";
@@ -20,15 +24,12 @@ const OWN_STATEMENT: &[u8] = b"pg_replica_router\0";
 /// A statement that fails in every state. The server log shows it.
 const FAILING: &[u8] = b"pg_replica router fails a request that was lost with its server\0";
 
-/// The errors of a statement that was stopped while it waited: by a cancellation or
-/// `statement_timeout`, by `lock_timeout`, and in a deadlock.
-const INTERRUPTIONS: [&[u8]; 3] = [b"57014", b"55P03", b"40P01"];
-
 /// The end of a connection to a server.
-#[derive(Debug, Default)]
-pub(super) struct Loss {
-    /// The server's last error, if it has sent one.
-    pub(super) farewell: Option<Vec<u8>>,
+#[derive(Debug)]
+pub(super) enum Loss {
+    Silent,
+    /// With the server's last error; `None` if it has only warned.
+    Announced(Option<Vec<u8>>),
 }
 
 /// A move in progress.
@@ -62,12 +63,31 @@ enum Transaction {
     Empty,
     /// One in which only `ROLLBACK` succeeds.
     Lost,
+    /// The same for a transaction in which the client has seen an error.
+    Failed,
 }
 
 impl ClientSession {
+    /// Does what the newest route means for a session whose last login has `used` another one.
+    pub fn follow(&mut self, used: &Route, now: &Route) {
+        let is_lossy = now.cluster != used.cluster || now.last_lossy_epoch > used.epoch;
+        if is_lossy && self.rules.close_sessions_after_loss() {
+            let why = "a failover may have lost commits that this session has seen; connect again";
+            self.close("57P01", why);
+        } else if !now.continues(used) || (now.is_unreachable && !self.is_waiting()) {
+            self.lose_server();
+        } else if now.is_unreachable && !matches!(self.link, Link::Lost(_)) {
+            let seconds = WAIT_LIMIT.as_secs();
+            self.close("57P03", &format!("the primary has been silent for {seconds} s"));
+        }
+        if let (Link::Lost(Loss::Silent), Some(request)) = (&self.link, &mut self.request) {
+            request.is_suspect |= request.sent.is_some() && now.last_crashed_epoch == used.epoch;
+        }
+    }
+
     /// The connection to the server has ended, or the cluster has given that server up.
     pub fn lose_server(&mut self) {
-        self.lose(Loss::default());
+        self.lose(if self.is_warned { Loss::Announced(None) } else { Loss::Silent });
     }
 
     pub(super) fn lose(&mut self, loss: Loss) {
@@ -76,8 +96,8 @@ impl ClientSession {
         }
         self.to_server.clear();
         self.held.clear();
-        self.next_error = None;
-        if let Some(request) = &mut self.request {
+        (self.next_error, self.is_warned) = (None, false);
+        if let (Link::Up, Loss::Silent, Some(request)) = (&self.link, &loss, &mut self.request) {
             request.losses += u32::from(request.sent.is_some());
         }
         let pin = self.why_pinned().filter(|_| Rule::ClosePinnedSession.holds());
@@ -87,7 +107,9 @@ impl ClientSession {
         }
     }
 
-    fn why_pinned(&self) -> Option<&str> {
+    /// What the session has that cannot move to another server.
+    #[must_use]
+    pub fn why_pinned(&self) -> Option<&str> {
         let is_in_message = self.rest_of_client + self.rest_of_server > 0;
         let reasons = [
             self.server.start.is_none().then_some("is on a server without the extension"),
@@ -108,18 +130,21 @@ impl ClientSession {
             return self.close("57P01", "the new primary lacks the extension pg_replica");
         };
         let is_same_start = self.server.start.is_some_and(|lost| lost.id == start.id);
-        if is_same_start && Rule::RequireAnotherStart.holds() {
-            // The old session may still run. Or an administrator has ended it on purpose.
-            let Some(farewell) = loss.farewell.take() else {
+        if is_same_start && self.rules.move_only_to_another_start() {
+            // The old session may still run.
+            let Loss::Announced(Some(farewell)) = loss else {
                 return self.close("08006", "the connection to the server broke");
             };
-            self.to_client.extend(farewell);
+            self.to_client.append(farewell);
             self.link = Link::Ended(None);
             return;
         }
+        if to.identity != self.server.identity {
+            return self.close("57P01", "another role or database now has the session's name");
+        }
         let step = Move { to, awaited: 1, committed: Committed::Perhaps, plan: None };
         let sent = self.request.as_ref().and_then(|request| request.sent);
-        match sent.filter(|_| Rule::AskWhatWasCommitted.holds()) {
+        match sent.filter(|_| self.rules.ask_what_was_committed()) {
             Some(Sent { key, number, after }) => {
                 self.command("find_commit", &format!("{key:x} {number:x} {:x}", after.0));
                 self.link = Link::Moving(step);
@@ -132,15 +157,12 @@ impl ClientSession {
     pub(super) fn continue_move(&mut self, message: Message<'_>) {
         let Link::Moving(step) = &mut self.link else { return };
         match message.kind() {
-            _ if is_farewell(message) => self.lose_server(),
-            _ if message.is_fatal() => {
+            _ if is_farewell(message) => self.lose(Loss::Announced(None)),
+            // Probably from `FAILING`. If not, the status of the transaction will be wrong.
+            server::ERROR if message.code() == b"42601" && self.status == FAILED => {}
+            server::ERROR => {
                 let why = String::from_utf8_lossy(message.field(b'M'));
-                self.close("57P01", &format!("the new primary has ended the session: {why}"));
-            }
-            // The session would lack a prepared statement that is still valid.
-            server::ERROR if INTERRUPTIONS.contains(&message.code()) => {
-                let why = String::from_utf8_lossy(message.field(b'M'));
-                self.close("57P01", &format!("the move to the new primary was interrupted: {why}"));
+                self.close("57P01", &format!("the session cannot move to the new primary: {why}"));
             }
             server::PARAMETER if message.text(0) == b"pg_replica.committed" => {
                 step.committed = match message.text(1) {
@@ -156,25 +178,26 @@ impl ClientSession {
                 step.to.answered += 1;
                 step.awaited -= 1;
                 if step.awaited == 0 {
-                    self.next_step(message.body().first().copied());
+                    self.next_step(message.body().first() == Some(&FAILED));
                 }
             }
-            // A statement that cannot be prepared any more fails when the client uses it. Every
-            // other error shows in what the step has achieved.
             _ => {}
         }
     }
 
-    fn next_step(&mut self, status: Option<u8>) {
+    fn next_step(&mut self, has_failed: bool) {
         let Link::Moving(mut step) = std::mem::replace(&mut self.link, Link::Up) else { return };
         match step.plan.take() {
             None => self.restore(step),
-            Some(plan) => self.resume(step.to, plan, status),
+            Some(plan) if has_failed != (plan.transaction == Transaction::Failed) => {
+                self.close("57P01", "the new primary cannot begin a transaction");
+            }
+            Some(plan) => self.resume(step.to, plan),
         }
     }
 
     /// Sends the session's state.
-    fn restore(&mut self, mut step: Move) {
+    fn restore(&mut self, step: Move) {
         if let Some(request) = &mut self.request {
             let earlier = Rule::RememberWhatWasCommitted.holds().then_some(request.committed);
             request.committed = step.committed.max(earlier.unwrap_or_default());
@@ -182,66 +205,66 @@ impl ClientSession {
         }
         let plan = match self.plan() {
             Ok(plan) => plan,
-            Err(why) => return self.close("57P01", why),
+            Err((code, why)) => return self.close(code, why),
         };
         if let Some(request) = self.request.as_mut().filter(|_| !plan.sends_request) {
-            request.changes.drain(..).for_each(|change| self.statements.apply(change));
+            request.take_changes().into_iter().for_each(|change| self.statements.apply(change));
         }
         self.command("restore_settings", &String::from_utf8_lossy(&self.server.settings.clone()));
-        step.awaited = 1;
-        for parse in self.statements.parse_messages() {
-            self.to_server.extend_from_slice(parse);
-            message::put(&mut self.to_server, client::SYNC, &[]);
-            step.awaited += 1;
-        }
+        self.statements.put(&mut self.to_server);
         if plan.transaction != Transaction::None {
             self.execute("begin");
-            let kind = if plan.transaction == Transaction::Lost { "lost" } else { "empty" };
+            let kind = if plan.transaction == Transaction::Empty { "empty" } else { "lost" };
             self.execute(&format!("set pg_replica.{kind}_transaction = on"));
-            message::put(&mut self.to_server, client::SYNC, &[]);
-            step.awaited += 1;
         }
-        self.link = Link::Moving(Move { plan: Some(plan), ..step });
+        if plan.transaction == Transaction::Failed {
+            put_failing_request(&mut self.to_server, None);
+        }
+        message::put(&mut self.to_server, client::SYNC, &[]);
+        self.link = Link::Moving(Move { plan: Some(plan), awaited: 2, ..step });
     }
 
-    /// How the session goes on, or why it cannot.
-    fn plan(&self) -> Result<Plan, &'static str> {
+    /// How the session goes on, or the SQLSTATE and the reason with which it is closed.
+    fn plan(&self) -> Result<Plan, (&'static str, &'static str)> {
         let none = ClientRequest::default();
         let request = self.request.as_ref().unwrap_or(&none);
         let plan = |transaction, sends_request, code, text: &str| {
             Ok(Plan { transaction, sends_request, next_error: Some(Problem::new(code, text)) })
         };
+        let close = |why| Err(("57P01", why));
         let result_lost = "the request has committed a transaction; then its server was lost";
         let lost = "the transaction was lost with its server, and nothing was committed; repeat it";
         let has_results = request.seen >= Seen::Results && Rule::NeverRepeatResults.holds();
-        let is_in_transaction = (self.status != IDLE || request.seen == Seen::Begin)
-            && Rule::FailLostTransaction.holds();
+        let is_in_transaction = self.is_in_transaction() || request.seen == Seen::Begin;
         match request.committed {
-            Committed::Perhaps => Err("the new primary cannot tell"),
-            Committed::WithState => Err("it has changed the session, which cannot move"),
+            Committed::Perhaps => close("the new primary cannot tell"),
+            Committed::WithState => close("it has changed the session, which cannot move"),
             _ if request.seen == Seen::EndOfTransaction => {
-                Err("the server is gone, and the session's settings are not known")
+                close("the server is gone, and the session's settings are not known")
             }
             Committed::ByCommit if !has_results && request.losses < LOSSES_MAX => {
-                plan(Transaction::Empty, true, "08007", result_lost)
+                plan(Transaction::Empty, true, HAS_COMMITTED, result_lost)
             }
-            Committed::ByCommit | Committed::WithResult if request.seen == Seen::Begin => {
-                Err("the transaction that it began afterwards is lost")
+            Committed::ByCommit | Committed::WithResult if is_in_transaction => {
+                close("a transaction that it may have begun afterwards is lost")
             }
             Committed::ByCommit | Committed::WithResult => {
-                plan(Transaction::None, false, "08007", result_lost)
+                plan(Transaction::None, false, HAS_COMMITTED, result_lost)
             }
-            Committed::Nothing if is_in_transaction => {
+            Committed::Nothing if request.is_suspect || request.losses >= LOSSES_MAX => {
+                Err(("57P02", "the request may have crashed its server; nothing was committed"))
+            }
+            Committed::Nothing if is_in_transaction && self.rules.fail_lost_transaction() => {
                 // The request may be a ROLLBACK, or a COMMIT, which ends the transaction.
                 let is_fresh = request.seen == Seen::Nothing && !request.is_cancelled;
-                plan(Transaction::Lost, is_fresh && request.losses < LOSSES_MAX, "40001", lost)
+                let kind =
+                    if self.status == FAILED { Transaction::Failed } else { Transaction::Lost };
+                plan(kind, is_fresh && !request.is_ping(), "40001", lost)
             }
             Committed::Nothing if request.is_cancelled => {
                 plan(Transaction::None, false, "57014", "the request was cancelled")
             }
-            Committed::Nothing if has_results || request.losses >= LOSSES_MAX => {
-                plan(Transaction::None, false, "40001", lost)
-            }
+            Committed::Nothing if has_results => plan(Transaction::None, false, "40001", lost),
             Committed::Nothing => {
                 Ok(Plan { transaction: Transaction::None, sends_request: true, next_error: None })
             }
@@ -249,12 +272,9 @@ impl ClientSession {
     }
 
     /// Checks the restored session, and sends the request.
-    fn resume(&mut self, to: SessionState, mut plan: Plan, status: Option<u8>) {
+    fn resume(&mut self, to: SessionState, mut plan: Plan) {
         if to.settings != self.server.settings && Rule::CompareSettings.holds() {
             return self.close("57P01", "the new primary gives the session other settings");
-        }
-        if status != Some(if plan.transaction == Transaction::None { IDLE } else { b'T' }) {
-            return self.close("57P01", "the new primary cannot begin a transaction");
         }
         to.put_parameters(&self.server, &mut self.to_client);
         (self.server, self.moves) = (to, self.moves + 1);

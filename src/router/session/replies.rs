@@ -4,7 +4,8 @@ use crate::message::{self, KEPT_BYTES_MAX, Message, Next, server};
 
 use super::moving::Loss;
 use super::request::{ClientRequest, Seen};
-use super::state::{Change, REPORT};
+use super::state::REPORT;
+use super::statements::Change;
 use super::{ClientSession, IDLE, Link, TOO_MANY_CHANGES};
 
 /// Replies are held back up to this size. PostgreSQL's own buffer has half of it.
@@ -72,12 +73,14 @@ impl ClientSession {
         use server::{
             COPY_BOTH, COPY_DATA, COPY_DONE, COPY_IN, COPY_OUT, NOTICE, NOTIFICATION, READY,
         };
-        if is_farewell(message) {
-            return self.lose(Loss { farewell: Some(message.0.to_vec()) });
+        let is_report = message.kind() == server::PARAMETER;
+        self.is_terminated |= is_report && message.text(0) == b"pg_replica.terminated";
+        if is_farewell(message) && !self.is_terminated {
+            return self.lose(Loss::Announced(Some(message.0.to_vec())));
         }
         // A warning that precedes the end. It would release the replies.
         if message.kind() == NOTICE && FAREWELLS[..2].contains(&message.code()) {
-            return;
+            return self.is_warned = true;
         }
         self.held.extend_from_slice(message.0);
         let is_urgent = matches!(
@@ -86,7 +89,6 @@ impl ClientSession {
         );
         let can_wait =
             self.pin.is_none() && self.request.as_ref().is_some_and(ClientRequest::is_patient);
-        let is_report = message.kind() == server::PARAMETER;
         if is_report && self.held.len() > 2 * KEPT_BYTES_MAX {
             self.pin = Some(TOO_MANY_CHANGES);
             return self.release();
@@ -114,6 +116,11 @@ impl ClientSession {
     fn deliver(&mut self, message: Message<'_>) {
         let passes = match message.kind() {
             server::NOTICE | server::NOTIFICATION => true,
+            // It is a part of the reply to a `Parse`, which the next server has to repeat.
+            server::PARAMETER if message.text(0) == b"pg_replica.shape" => {
+                self.note_reply(message);
+                false
+            }
             server::PARAMETER => self.note_parameter(message),
             _ if message.is_fatal() => {
                 self.link = Link::Ended(None);
@@ -131,8 +138,7 @@ impl ClientSession {
         self.server.note(message);
         let change = match (message.text(0), message.text(1)) {
             (b"pg_replica.deallocated", [b'=', name @ ..]) => Some(Change::Remove(name.to_vec())),
-            (b"pg_replica.deallocated", _) => Some(Change::RemoveAll),
-            (b"client_encoding" | b"standard_conforming_strings", _) => Some(Change::Syntax),
+            (b"pg_replica.deallocated", _) => Some(Change::RemoveAllNamed),
             _ => None,
         };
         if let (Some(request), Some(change), None) = (&mut self.request, change, self.pin) {
@@ -174,6 +180,7 @@ impl ClientSession {
                 let Some(problem) = self.next_error.take() else { return true };
                 if !had_error {
                     problem.put(&mut self.to_client, "ERROR");
+                    self.errors.push(problem.code);
                 }
                 return false;
             }
@@ -202,7 +209,7 @@ impl ClientSession {
     }
 
     fn forget_request(&mut self) {
-        for change in self.request.take().into_iter().flat_map(|request| request.changes) {
+        for change in self.request.take().into_iter().flat_map(|mut it| it.take_changes()) {
             self.statements.apply(change);
         }
     }

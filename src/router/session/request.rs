@@ -6,7 +6,8 @@ use pg_replica_protocol::ids::Lsn;
 
 use crate::message::{self, KEPT_BYTES_MAX, Message, client, server};
 
-use super::state::{Change, STATEMENT_BYTES_MAX, SessionState};
+use super::state::SessionState;
+use super::statements::{Change, STATEMENT_BYTES_MAX, Statement};
 
 /// What a request has committed on servers that are lost. A later value overrides an earlier one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,8 +73,11 @@ pub(super) struct ClientRequest {
     /// `None` while `committed` has everything that any server did with it.
     pub(super) sent: Option<Sent>,
     pub(super) committed: Committed,
-    /// How many servers were lost while they had it.
+    /// How many servers were lost without a word while they had it.
     pub(super) losses: u32,
+    /// Whether PostgreSQL has crashed on one of them. It warns every session but the one that has
+    /// caused the crash.
+    pub(super) is_suspect: bool,
     pub(super) seen: Seen,
     pub(super) has_seen_error: bool,
     /// The first replies that the client has got.
@@ -118,6 +122,22 @@ impl ClientRequest {
         !self.runs_statement && self.unanswered == 0 && !self.has_seen_error && !self.needs_sync
     }
 
+    /// Whether it is only a `Sync`, with which some drivers test their connection.
+    pub(super) fn is_ping(&self) -> bool {
+        self.messages.first() == Some(&client::SYNC)
+    }
+
+    /// What has happened to the prepared statements, if the request runs no further.
+    pub(super) fn take_changes(&mut self) -> Vec<Change> {
+        // A `Query` removes the unnamed statement, and so does a `Parse` that fails.
+        let next = self.unconfirmed.front();
+        let was_replacing = matches!(next, Some(Change::Prepare(name, _)) if name.is_empty());
+        if was_replacing || self.ending == Some(client::QUERY) {
+            self.changes.push(Change::Remove(Vec::new()));
+        }
+        std::mem::take(&mut self.changes)
+    }
+
     pub(super) fn has_too_many_changes(&self) -> bool {
         self.change_bytes > STATEMENT_BYTES_MAX
     }
@@ -156,9 +176,9 @@ impl ClientRequest {
             (client::FLUSH, ..) => return self.has_flush = true,
             // After an error the server confirms nothing, however much the client sends.
             _ if self.has_seen_error => return,
-            (client::PARSE, Some(parse), _) => Change::Prepare(parse.0.to_vec()),
-            (client::DESCRIBE, _, Some(name)) => {
-                Change::Describe { name: name.to_vec(), types: Vec::new() }
+            (client::PARSE, Some(parse), _) => {
+                let statement = Statement { text: parse.text(1).to_vec(), shape: Vec::new() };
+                Change::Prepare(parse.text(0).to_vec(), statement)
             }
             (client::CLOSE, _, Some(name)) => Change::Remove(name.to_vec()),
             (client::PARSE | client::CLOSE, ..) => Change::Nothing,
@@ -180,9 +200,10 @@ impl ClientRequest {
                 self.changes.extend(self.unconfirmed.pop_front());
                 Seen::Preliminaries
             }
-            (server::PARAMETER_DESCRIPTION, types) => {
-                if let Some(Change::Describe { name, .. }) = self.unconfirmed.pop_front() {
-                    self.note_change(Change::Describe { name, types: types.to_vec() });
+            (server::PARAMETER, _) => {
+                if let Some(Change::Prepare(_, statement)) = self.unconfirmed.front_mut() {
+                    statement.shape = reply.text(1).to_vec();
+                    self.change_bytes += statement.shape.len();
                 }
                 Seen::Preliminaries
             }
@@ -190,9 +211,11 @@ impl ClientRequest {
                 self.unanswered = self.unanswered.saturating_sub(1);
                 Seen::Preliminaries
             }
-            (server::BIND_COMPLETE, _) => Seen::Preliminaries,
+            (server::BIND_COMPLETE | server::PARAMETER_DESCRIPTION, _) => Seen::Preliminaries,
             (server::COMMAND_COMPLETE, b"BEGIN\0" | b"START TRANSACTION\0") => Seen::Begin,
-            (server::COMMAND_COMPLETE, b"COMMIT\0" | b"DISCARD ALL\0") => Seen::EndOfTransaction,
+            (server::COMMAND_COMPLETE, b"COMMIT\0" | b"ROLLBACK\0" | b"DISCARD ALL\0") => {
+                Seen::EndOfTransaction
+            }
             _ => Seen::Results,
         };
         self.has_seen_error |= reply.kind() == server::ERROR;

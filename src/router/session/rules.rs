@@ -1,17 +1,11 @@
-//! The rules on which the router's promise rests. The tests break each one, and have to notice it.
+//! The rules that the tests of this crate break, and have to notice. The rules of I12, which the
+//! simulator breaks, are in `pg_replica_protocol::rules`.
 
 /// A rule of the router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
-    /// A request that a server may have run is sent again only after the question what it has
-    /// committed.
-    AskWhatWasCommitted,
-    /// The answer counts for good, also if the next server is lost as well.
+    /// What a request has committed counts for good, also if the next server is lost as well.
     RememberWhatWasCommitted,
-    /// The router asks only after a restart or a failover, when the old session has ended.
-    RequireAnotherStart,
-    /// The rest of a lost transaction fails, also its `COMMIT`.
-    FailLostTransaction,
     /// A request is not sent again if the client has a part of its result.
     NeverRepeatResults,
     /// A session goes on only with the settings that it had.

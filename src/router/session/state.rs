@@ -1,4 +1,4 @@
-//! What a session consists of: what its server has reported, and its prepared statements.
+//! What a server has reported about a session.
 //!
 //! `extension/routed_session.c` writes the reports.
 
@@ -6,13 +6,10 @@ use std::collections::BTreeMap;
 
 use pg_replica_protocol::ids::{Epoch, Lsn};
 
-use crate::message::{self, Message, client, server};
+use crate::message::{self, Message, server};
 
 /// What the names of the extension's reports begin with.
 pub(super) const REPORT: &[u8] = b"pg_replica.";
-
-/// A session with more bytes of prepared statements is pinned.
-pub(super) const STATEMENT_BYTES_MAX: usize = 16 << 20;
 
 /// One start of a server. A session of an earlier start can commit nothing any more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,13 +27,15 @@ pub struct SessionState {
     pub key: u64,
     /// `None` if the server lacks the extension.
     pub start: Option<ServerStart>,
+    /// The OIDs of its role and its database. Commit markers count only for the same ones.
+    pub(super) identity: u64,
     /// How many requests the server has answered. The login is the first.
     pub(super) answered: u64,
     /// A position that the WAL has reached.
     pub(super) lsn: Lsn,
     /// The settings, in hexadecimal digits that only the extension reads.
     pub(super) settings: Vec<u8>,
-    /// Why the session cannot move, such as "has used LISTEN"; empty if it can.
+    /// Why the session cannot move, such as "has temporary tables"; empty if it can.
     pub(super) pin: String,
     /// The parameters that PostgreSQL reports to every client.
     parameters: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -95,6 +94,7 @@ impl SessionState {
             None => drop(self.parameters.insert(name.to_vec(), value.to_vec())),
             Some(b"server") => {
                 self.start = Some(ServerStart { id: number(), epoch: Epoch(number()) });
+                self.identity = number();
             }
             Some(b"lsn") => self.lsn = self.lsn.max(Lsn(number())),
             Some(b"settings") => self.settings = value.to_vec(),
@@ -110,84 +110,5 @@ impl SessionState {
                 message::put(to_client, server::PARAMETER, &[name, b"\0", value, b"\0"]);
             }
         }
-    }
-}
-
-/// What a message does to the prepared statements.
-#[derive(Debug)]
-pub(super) enum Change {
-    /// With the `Parse` message.
-    Prepare(Vec<u8>),
-    /// The client has learned the types of a statement's parameters, and may send values in their
-    /// binary form. The next server must not infer others.
-    Describe {
-        name: Vec<u8>,
-        types: Vec<u8>,
-    },
-    /// With the statement's name.
-    Remove(Vec<u8>),
-    RemoveAll,
-    /// From now on, the same bytes may mean another statement.
-    Syntax,
-    /// It has closed a portal.
-    Nothing,
-}
-
-impl Change {
-    /// How much memory it needs.
-    pub(super) fn bytes(&self) -> usize {
-        size_of::<Self>()
-            + match self {
-                Self::Prepare(bytes) | Self::Remove(bytes) => bytes.len(),
-                Self::Describe { name, types } => name.len() + types.len(),
-                Self::RemoveAll | Self::Syntax | Self::Nothing => 0,
-            }
-    }
-}
-
-/// The `Parse` message of each prepared statement, by its name. The unnamed one is among them.
-#[derive(Debug, Default)]
-pub(super) struct Statements {
-    by_name: BTreeMap<Vec<u8>, Vec<u8>>,
-    bytes: usize,
-    /// Why they cannot be prepared again.
-    pub(super) pin: Option<&'static str>,
-}
-
-impl Statements {
-    pub(super) fn apply(&mut self, change: Change) {
-        let replaced = match change {
-            Change::Prepare(parse) if self.bytes + parse.len() > STATEMENT_BYTES_MAX => {
-                let pin = Some("has over 16 MiB of prepared statements");
-                *self = Self { pin, ..Self::default() };
-                None
-            }
-            Change::Prepare(parse) => {
-                self.bytes += parse.len();
-                self.by_name.insert(Message(&parse).text(0).to_vec(), parse)
-            }
-            Change::Describe { name, types } => {
-                let Some(parse) = self.by_name.get(&name) else { return };
-                let (text, mut typed) = (Message(parse).text(1), Vec::new());
-                message::put(&mut typed, client::PARSE, &[&name, b"\0", text, b"\0", &types]);
-                return self.apply(Change::Prepare(typed));
-            }
-            Change::Remove(name) => self.by_name.remove(&name),
-            Change::RemoveAll => {
-                let unnamed = self.by_name.remove(&b""[..]);
-                *self = Self::default();
-                return self.apply(unnamed.map_or(Change::Nothing, Change::Prepare));
-            }
-            Change::Syntax if self.by_name.keys().any(|name| !name.is_empty()) => {
-                self.pin = Some("has changed how its prepared statements are read");
-                None
-            }
-            Change::Syntax | Change::Nothing => None,
-        };
-        self.bytes -= replaced.map_or(0, |parse| parse.len());
-    }
-
-    pub(super) fn parse_messages(&self) -> impl Iterator<Item = &Vec<u8>> {
-        self.by_name.values()
     }
 }

@@ -12,6 +12,7 @@ use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
 
 use crate::message::{self, Next, OPENING_BYTES_MAX, Opening, Problem};
 
@@ -113,8 +114,11 @@ impl Connection {
         }
     }
 
-    /// The first packet of a client that is not a request for encryption, which is declined.
-    pub(super) async fn opening(&mut self) -> io::Result<Result<Opening, Problem>> {
+    /// The first packet of a client that is not a request for encryption.
+    pub(super) async fn opening(
+        &mut self,
+        mut tls: Option<&TlsAcceptor>,
+    ) -> io::Result<Result<Opening, Problem>> {
         loop {
             let length = self.input.first_chunk().map(|it| u32::from_be_bytes(*it) as usize);
             match length {
@@ -122,14 +126,24 @@ impl Connection {
                 Some(length) if length <= self.input.len() => {
                     let opening = Opening::parse(&self.input[4..length]);
                     self.input.drain(..length);
-                    if opening != Ok(Opening::Encryption) {
-                        return Ok(opening);
+                    match tls.take_if(|_| opening == Ok(Opening::Tls) && self.input.is_empty()) {
+                        Some(tls) => Box::pin(self.begin_tls(tls)).await?,
+                        None if matches!(opening, Ok(Opening::Tls | Opening::Kerberos)) => {
+                            self.send(b"N".to_vec()).await?;
+                        }
+                        None => return Ok(opening),
                     }
-                    self.send(b"N".to_vec()).await?;
                 }
                 Some(_) | None => self.receive().await?,
             }
         }
+    }
+
+    async fn begin_tls(&mut self, tls: &TlsAcceptor) -> io::Result<()> {
+        self.send(b"S".to_vec()).await?;
+        let plain = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
+        self.stream = Box::new(tls.accept(plain).await?);
+        Ok(())
     }
 
     /// Sends the last bytes, as far as the other side takes them in time.
@@ -139,11 +153,5 @@ impl Connection {
             self.stream.shutdown().await
         };
         let _ = timeout(CLIENT_LIMIT, end).await;
-    }
-
-    pub(super) async fn refuse(self, problem: &Problem) {
-        let mut output = Vec::new();
-        problem.put(&mut output, "FATAL");
-        self.end_with(output).await;
     }
 }

@@ -8,6 +8,8 @@ use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use crate::message::Problem;
+
 use super::Shared;
 use super::connection::{CLIENT_LIMIT, Connection, connect};
 use super::login::{Failure, with_primary};
@@ -16,6 +18,9 @@ use super::login::{Failure, with_primary};
 const STANDBY_SILENCE_MS: u32 = 10_000;
 
 pub(super) async fn serve(mut client: Connection, prefers_standby: bool, shared: &Shared) {
+    let Ok(_admitted) = shared.sessions.try_acquire() else {
+        return refuse(client, &shared.too_many_sessions(), shared).await;
+    };
     let _counted = shared.counts.copied.enter();
     if prefers_standby && let Some(mut standby) = next_standby(shared).await {
         let _ = copy_bidirectional(&mut client.stream, &mut standby).await;
@@ -31,13 +36,15 @@ pub(super) async fn serve(mut client: Connection, prefers_standby: bool, shared:
                 _ = routes.wait_for(|now| !now.continues(&used) || now.is_unreachable) => {}
             }
         }
-        Err(Failure::Own(problem)) => {
-            // A client shows no error in answer to its request for TLS.
-            let _ = timeout(CLIENT_LIMIT, client.opening()).await;
-            client.refuse(&problem).await;
-        }
+        Err(Failure::Own(problem)) => refuse(client, &problem, shared).await,
         Err(Failure::Passing(_) | Failure::Refused(_)) => {}
     }
+}
+
+async fn refuse(mut client: Connection, problem: &Problem, shared: &Shared) {
+    // A client shows no error in answer to its request for TLS.
+    let _ = timeout(CLIENT_LIMIT, client.opening(None)).await;
+    shared.refuse(client, problem).await;
 }
 
 /// The standbys take turns.

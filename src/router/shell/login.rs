@@ -9,20 +9,21 @@ use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, Scr
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::message::{self, KEPT_BYTES_MAX, Message, Problem, Startup, client, server};
+use crate::route::{Route, Server, WAIT_LIMIT};
 use crate::session::Greeting;
 
-use super::cluster::{Route, Server};
+use super::Shared;
 use super::connection::{self, CLIENT_LIMIT, Connection};
-use super::{Shared, WAIT_LIMIT};
 
 /// The primary is tried so often although its node has not said that it is open. The node may be
 /// down, or its port closed.
 const BLIND_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest pause between two attempts.
+/// The first pause between two attempts at one primary. It doubles, up to [`PAUSE_MAX`].
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_secs(4);
 /// How long one attempt may take.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(15);
 
@@ -40,6 +41,8 @@ pub(super) struct SavedLogin {
     /// `None` until a server has asked for it.
     password: Option<Vec<u8>>,
     has_asked_client: bool,
+    /// The process ID that the client was told; zero before that.
+    pub(super) first_process_id: u32,
 }
 
 pub(super) struct LoggedIn {
@@ -72,6 +75,7 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
     let _waiting = shared.counts.waiting.enter();
     let (mut routes, mut last_failure) = (shared.cluster.route.subscribe(), None);
     let attempts = async {
+        let (mut pause, mut failed) = (RETRY_PAUSE, Route::default());
         loop {
             let _ = timeout(BLIND_INTERVAL, routes.wait_for(|route| route.is_open)).await;
             let route = routes.borrow().clone();
@@ -88,7 +92,10 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
             };
             last_failure = Some(format!("cannot log in to {address}: {why}"));
             shared.cluster.note_failed_login(&route);
-            sleep(RETRY_PAUSE).await;
+            let is_repeated = route.is_open && route.continues(&failed);
+            pause = if is_repeated { PAUSE_MAX.min(2 * pause) } else { RETRY_PAUSE };
+            let _ = timeout(pause, routes.wait_for(|now| !now.continues(&route))).await;
+            failed = route;
         }
     };
     let result = timeout_at(Instant::now() + WAIT_LIMIT, attempts).await;
@@ -120,7 +127,7 @@ pub(super) fn random() -> io::Result<u64> {
 
 impl SavedLogin {
     pub(super) fn new(startup: Startup) -> Self {
-        Self { startup, password: None, has_asked_client: false }
+        Self { startup, password: None, has_asked_client: false, first_process_id: 0 }
     }
 
     /// `client` can be asked for its password; `None` once its session has begun.
@@ -147,8 +154,8 @@ impl SavedLogin {
         mut client: Option<&mut Connection>,
     ) -> Result<LoggedIn, Failure> {
         let (mut server, key) = (connect_with_tls(shared, to).await?, random()?);
-        let (mut startup, own) = (Vec::new(), format!("pg_replica.router_key\0{key:x}\0\0"));
-        let version = message::VERSION.to_be_bytes();
+        let own = format!("pg_replica.router_key\0{key:x} {:x}\0\0", self.first_process_id);
+        let (mut startup, version) = (Vec::new(), message::VERSION.to_be_bytes());
         message::put_packet(&mut startup, &[&version, &self.startup.parameters, own.as_bytes()]);
         server.send(startup).await?;
         let (mut said, mut notices, mut scram) = (Vec::new(), Vec::new(), None);
@@ -157,7 +164,8 @@ impl SavedLogin {
             match Message(&bytes).kind() {
                 server::AUTHENTICATION => {
                     let question = Message(&bytes).body();
-                    let answer = self.answer(question, &mut scram, client.as_deref_mut()).await?;
+                    let answer =
+                        self.answer(shared, question, &mut scram, client.as_deref_mut()).await?;
                     server.send(answer).await?;
                 }
                 server::ERROR => return Err(refusal(bytes, &route)),
@@ -177,6 +185,7 @@ impl SavedLogin {
     /// The message that answers the server's question; empty if it needs none.
     async fn answer(
         &mut self,
+        shared: &Shared,
         question: &[u8],
         scram: &mut Option<ScramSha256>,
         client: Option<&mut Connection>,
@@ -184,6 +193,12 @@ impl SavedLogin {
         let (kind, data) = question.split_first_chunk().unwrap_or((&[0xff; 4], &[]));
         let body = match (u32::from_be_bytes(*kind), scram.take()) {
             (ACCEPTED, None) => return Ok(Vec::new()),
+            (CLEAR_TEXT | MD5, None) if !shared.allows_weak_logins => {
+                return Err(unsupported(
+                    "the server asks for the password in clear text or by MD5; give the role a \
+                     SCRAM password, or start the router with --allow-weak-logins",
+                ));
+            }
             (CLEAR_TEXT, None) => [&self.password(client).await?[..], b"\0"].concat(),
             (MD5, None) => {
                 let (password, salt) = (self.password(client).await?, data.try_into());
@@ -202,15 +217,18 @@ impl SavedLogin {
                 // It takes milliseconds, in which other sessions must go on.
                 let data = data.to_vec();
                 let updated = spawn_blocking(move || begun.update(&data).map(|()| begun)).await;
-                scram.insert(updated.map_err(io::Error::other)??).message().to_vec()
+                scram
+                    .insert(updated.map_err(io::Error::other)?.map_err(unsupported)?)
+                    .message()
+                    .to_vec()
             }
             (SCRAM_FINAL, Some(mut begun)) => {
-                return Ok(begun.finish(data).map(|()| Vec::new())?);
+                return begun.finish(data).map(|()| Vec::new()).map_err(unsupported);
             }
             _ => {
                 let text = "the server asks for a login that the router does not support, such as \
                             Kerberos or OAuth; use a password or a certificate";
-                return Err(Failure::Own(Problem::new("28000", text)));
+                return Err(unsupported(text));
             }
         };
         let mut answer = Vec::new();
@@ -239,6 +257,11 @@ impl SavedLogin {
             _ => Err(missing("the client has sent no password")),
         }
     }
+}
+
+/// A failure that no further attempt can mend.
+fn unsupported(why: impl ToString) -> Failure {
+    Failure::Own(Problem::new("28000", why.to_string()))
 }
 
 fn refusal(error: Vec<u8>, route: &Route) -> Failure {

@@ -6,14 +6,13 @@ mod connection;
 mod copy;
 mod login;
 mod metrics;
+mod ports;
 mod relay;
+mod shutdown;
 mod tls;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::io::ErrorKind;
-use std::os::unix::fs::FileTypeExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,18 +21,29 @@ use pg_replica_node::http;
 use pg_replica_node::sockets::Tcp;
 use pg_replica_protocol::address::Address;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::net::{TcpListener, UnixListener, UnixStream, lookup_host};
+use tokio::net::{TcpListener, UnixListener};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
+use tokio_rustls::TlsAcceptor;
+
+use crate::message::Problem;
 
 use cluster::Cluster;
 use connection::{Connection, Stream};
 use metrics::Metrics;
+use ports::{KeptSockets, bind_tcp, bind_unix};
 use relay::Cancellation;
+use shutdown::ShutdownStage;
 pub use tls::CertificateFiles;
 
-/// How long a request waits for a primary.
-const WAIT_LIMIT: Duration = Duration::from_secs(30);
-/// The pause after a failed `accept`, usually because the process has no free file descriptors.
+/// The usual limit on sessions.
+pub const SESSIONS_MAX: u32 = 10_000;
+/// So many further clients can be connected: to cancel a request, or to be refused.
+const SPARE_CLIENTS: u64 = 32;
+/// The file descriptors with which the router follows the cluster, whatever its clients do.
+const OWN_FILES: u64 = 64;
+/// The pause after a failed `accept`.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Where clients connect.
@@ -58,6 +68,12 @@ pub struct Options {
     pub listen_standbys: Vec<Listen>,
     /// Where Prometheus finds the metrics.
     pub metrics: Option<Address>,
+    /// Whether clients can use TLS where their sessions move.
+    pub offers_tls: bool,
+    /// Whether a server may ask for a password in clear text or by MD5.
+    pub allows_weak_logins: bool,
+    /// Further clients are refused.
+    pub sessions_max: u32,
 }
 
 /// What all tasks share.
@@ -66,6 +82,27 @@ struct Shared {
     counts: Metrics,
     /// The sessions, by the keys with which their clients cancel requests.
     cancellations: Mutex<BTreeMap<[u8; 8], Arc<Cancellation>>>,
+    tls: Option<TlsAcceptor>,
+    allows_weak_logins: bool,
+    sessions_max: u64,
+    /// One permit for each session, and for each connection whose bytes are copied.
+    sessions: Semaphore,
+    stage: Mutex<ShutdownStage>,
+}
+
+impl Shared {
+    fn too_many_sessions(&self) -> Problem {
+        let (most, remedy) =
+            (self.sessions_max, "raise --max-sessions, or the limit on open files");
+        Problem::new("53300", format!("all {most} sessions are in use; {remedy}"))
+    }
+
+    async fn refuse(&self, client: Connection, problem: &Problem) {
+        let mut output = Vec::new();
+        problem.put(&mut output, "FATAL");
+        self.counts.errors.add(problem.code, 1);
+        client.end_with(output).await;
+    }
 }
 
 /// What happens to the clients of a socket.
@@ -92,62 +129,75 @@ pub struct Router {
 impl Router {
     /// Reads the certificates and opens the ports. An error is a sentence for the user.
     pub async fn open(options: Options) -> Result<Self, String> {
-        // Each session needs two file descriptors.
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+        let mut kept = KeptSockets::take();
         let cluster = Cluster::new(options.members, options.tls)?;
         let mut listeners = Vec::new();
         let to_primary = options.listen.iter().map(|at| (at, Service::Sessions));
         let to_standbys = options.listen_standbys.iter().map(|at| (at, Service::CopyToStandby));
         for (at, service) in to_primary.chain(to_standbys) {
             match at {
-                Listen::Unix(path) => listeners.push((bind_unix(path).await?, service)),
+                Listen::Unix(path) => {
+                    listeners.push((Listener::Unix(bind_unix(path).await?), service))
+                }
                 Listen::Tcp(address) => {
-                    let sockets = bind_tcp(address).await?.into_iter();
+                    let sockets = bind_tcp(address, &mut kept).await?.into_iter();
                     listeners.extend(sockets.map(|socket| with_service(socket, service)));
                 }
             }
         }
         let metrics = if let Some(address) = &options.metrics {
-            bind_tcp(address).await?
+            bind_tcp(address, &mut kept).await?
         } else {
             Vec::new()
         };
-        let shared =
-            Shared { cluster, counts: Metrics::default(), cancellations: Mutex::default() };
+        let tls = options.offers_tls.then(tls::self_signed).transpose();
+        let tls =
+            tls.map_err(|why| format!("cannot make a certificate for --listen-tls: {why}"))?;
+        let sessions_max = possible_sessions(options.sessions_max.into(), !metrics.is_empty());
+        let shared = Shared {
+            cluster,
+            counts: Metrics::default(),
+            cancellations: Mutex::default(),
+            tls,
+            allows_weak_logins: options.allows_weak_logins,
+            sessions_max,
+            sessions: Semaphore::new(sessions_max as usize),
+            stage: Mutex::default(),
+        };
         Ok(Self { shared: Arc::new(shared), listeners, metrics })
     }
 
-    /// Serves clients until the future is dropped.
-    pub async fn run(self) -> Infallible {
-        let shared = self.shared;
+    /// Serves clients until `stop`, and then lets their transactions end.
+    pub async fn run(self, stop: impl Future<Output = ()>) {
+        let (shared, mut accepting) = (self.shared, JoinSet::new());
+        let room = Arc::new(Semaphore::new((shared.sessions_max + SPARE_CLIENTS) as usize));
         for (listener, service) in self.listeners {
-            tokio::spawn(accept(listener, service, shared.clone()));
+            accepting.spawn(accept(listener, service, shared.clone(), room.clone()));
         }
         for listener in self.metrics {
             tokio::spawn(http::serve::<Tcp>(listener, metrics::pages(shared.clone()), None));
         }
         tokio::spawn(metrics::log_changes(shared.clone()));
         tokio::spawn(cluster::follow_members(shared.clone()));
-        cluster::follow_primary(shared).await
+        tokio::spawn(cluster::follow_primary(shared.clone()));
+        stop.await;
+        drop(accepting);
+        shutdown::end_sessions(&shared).await;
     }
 }
 
-async fn bind_tcp(address: &Address) -> Result<Vec<TcpListener>, String> {
-    let cannot = |why| format!("cannot listen on {address}: {why}; choose another address");
-    let mut found: Vec<_> = lookup_host(address.to_string()).await.map_err(cannot)?.collect();
-    found.sort();
-    found.dedup();
-    let (mut sockets, mut last_error) = (Vec::new(), ErrorKind::AddrNotAvailable.into());
-    for at in found {
-        match TcpListener::bind(at).await {
-            Ok(socket) => sockets.push(socket),
-            Err(why) if why.kind() == ErrorKind::AddrInUse => return Err(cannot(why)),
-            // `localhost` names ::1 also on hosts without IPv6.
-            Err(why) => last_error = why,
-        }
+/// Raises the limit on open files, and returns for how many sessions it is enough.
+fn possible_sessions(wanted: u64, has_metrics: bool) -> u64 {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let own = OWN_FILES + if has_metrics { http::CONNECTIONS_MAX as u64 } else { 0 };
+    // Each client needs two file descriptors.
+    let possible = (files.saturating_sub(own) / 2).saturating_sub(SPARE_CLIENTS).max(1);
+    if possible < wanted {
+        tracing::warn!("the limit of {files} open files allows only {possible} sessions");
     }
-    if sockets.is_empty() { Err(cannot(last_error)) } else { Ok(sockets) }
+    possible.min(wanted)
 }
 
 fn with_service(socket: TcpListener, mut service: Service) -> (Listener, Service) {
@@ -166,20 +216,8 @@ fn with_service(socket: TcpListener, mut service: Service) -> (Listener, Service
     (Listener::Tcp(socket), service)
 }
 
-async fn bind_unix(path: &Path) -> Result<Listener, String> {
-    let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
-    // An earlier router has left it behind.
-    if is_socket && UnixStream::connect(path).await.is_err() {
-        let _ = std::fs::remove_file(path);
-    }
-    let cannot = |why| format!("cannot listen on {}: {why}; choose another path", path.display());
-    let socket = UnixListener::bind(path).map_err(cannot)?;
-    tracing::info!("clients connect at {}", path.display());
-    Ok(Listener::Unix(socket))
-}
-
-async fn accept(listener: Listener, service: Service, shared: Arc<Shared>) {
-    loop {
+async fn accept(listener: Listener, service: Service, shared: Arc<Shared>, room: Arc<Semaphore>) {
+    while let Ok(permit) = room.clone().acquire_owned().await {
         let accepted: std::io::Result<Box<dyn Stream>> = match &listener {
             Listener::Unix(socket) => socket.accept().await.map(|(it, _)| Box::new(it) as _),
             Listener::Tcp(socket) => socket.accept().await.map(|(it, _)| {
@@ -189,11 +227,13 @@ async fn accept(listener: Listener, service: Service, shared: Arc<Shared>) {
         };
         let shared = shared.clone();
         match accepted.map(Connection::new) {
-            Ok(client) if service == Service::Sessions => {
-                tokio::spawn(async move { relay::serve(client, &shared).await });
-            }
             Ok(client) => drop(tokio::spawn(async move {
-                copy::serve(client, service == Service::CopyToStandby, &shared).await;
+                if service == Service::Sessions {
+                    relay::serve(client, &shared).await;
+                } else {
+                    Box::pin(copy::serve(client, service == Service::CopyToStandby, &shared)).await;
+                }
+                drop(permit);
             })),
             Err(why) => {
                 tracing::warn!("cannot accept a client: {why}; retrying in 100 ms");

@@ -1,23 +1,29 @@
 //! One client of the router, from its first packet to its end: carries bytes to and from its
 //! [`ClientSession`], and gives the session a server whenever it needs one.
 
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 
-use crate::message::{self, HEADER_BYTES, KEPT_BYTES_MAX, Message, Opening, Startup, server};
+use crate::message::{
+    self, HEADER_BYTES, KEPT_BYTES_MAX, Message, Opening, Problem, Startup, server,
+};
+use crate::route::{Route, Server};
 use crate::session::{ClientSession, Need};
 
-use super::cluster::{Route, Server};
+use super::Shared;
 use super::connection::{CHUNK_BYTES, CLIENT_LIMIT, Connection, shrink};
 use super::login::{self, Failure, LoggedIn, SavedLogin};
 use super::metrics::Entered;
-use super::{Shared, WAIT_LIMIT};
+
+/// A cancelled request waits so long for a primary, which can tell whether it has committed.
+const CANCEL_LIMIT: Duration = Duration::from_secs(2);
 
 /// How a request of a session is cancelled.
 #[derive(Default)]
@@ -28,18 +34,18 @@ pub(super) struct Cancellation {
 }
 
 pub(super) async fn serve(mut client: Connection, shared: &Shared) {
-    match timeout(CLIENT_LIMIT, client.opening()).await {
+    match timeout(CLIENT_LIMIT, client.opening(shared.tls.as_ref())).await {
         Ok(Ok(Ok(Opening::Startup(startup)))) => Box::pin(begin(client, startup, shared)).await,
         Ok(Ok(Ok(Opening::Cancel(key)))) => {
             let _ = timeout(CLIENT_LIMIT, Box::pin(cancel(key, shared))).await;
         }
-        Ok(Ok(Err(problem))) => client.refuse(&problem).await,
-        Ok(Ok(Ok(Opening::Encryption)) | Err(_)) | Err(_) => {}
+        Ok(Ok(Err(problem))) => shared.refuse(client, &problem).await,
+        Ok(Ok(Ok(Opening::Tls | Opening::Kerberos)) | Err(_)) | Err(_) => {}
     }
 }
 
 /// Returns when the server has closed the connection, as a client expects.
-async fn cancel(key: [u8; 8], shared: &Shared) -> Option<()> {
+pub(super) async fn cancel(key: [u8; 8], shared: &Shared) -> Option<()> {
     let session = shared.cancellations.lock().get(&key)?.clone();
     session.wanted.notify_one();
     let (to, key) = session.target.lock().clone()?;
@@ -50,6 +56,9 @@ async fn cancel(key: [u8; 8], shared: &Shared) -> Option<()> {
 }
 
 async fn begin(mut client: Connection, startup: Startup, shared: &Shared) {
+    let Ok(_admitted) = shared.sessions.try_acquire() else {
+        return shared.refuse(client, &shared.too_many_sessions()).await;
+    };
     let mut credentials = SavedLogin::new(startup);
     if client.send(std::mem::take(&mut credentials.startup.negotiation)).await.is_err() {
         return;
@@ -57,13 +66,14 @@ async fn begin(mut client: Connection, startup: Startup, shared: &Shared) {
     let login = match Box::pin(credentials.log_in(shared, Some(&mut client))).await {
         Ok(login) => login,
         Err(Failure::Refused(error)) => return client.end_with(error).await,
-        Err(Failure::Own(problem)) => return client.refuse(&problem).await,
+        Err(Failure::Own(problem)) => return shared.refuse(client, &problem).await,
         Err(Failure::Passing(_)) => return,
     };
     // The process ID is that of the first server. The secret is the router's own.
     let Ok(secret) = login::random() else { return };
     let mut key = login.greeting.cancel_key;
     key[4..].copy_from_slice(&secret.to_be_bytes()[4..]);
+    credentials.first_process_id = (u64::from_be_bytes(key) >> 32) as u32;
     let mut session = ClientSession::new(login.greeting.clone());
     let mut welcome = Vec::new();
     message::put(&mut welcome, server::AUTHENTICATION, &[&[0; 4]]);
@@ -78,6 +88,7 @@ async fn begin(mut client: Connection, startup: Startup, shared: &Shared) {
         route: login.route.clone(),
         cancellation: Arc::default(),
         busy: None,
+        counted_pin: None,
     };
     relay.attach(login);
     shared.cancellations.lock().insert(key, relay.cancellation.clone());
@@ -97,13 +108,8 @@ struct Relay<'a> {
     cancellation: Arc<Cancellation>,
     /// `Some` while a request is open.
     busy: Option<Entered<'a>>,
-}
-
-async fn until(end: Option<Instant>) {
-    match end {
-        Some(end) => sleep_until(end).await,
-        None => pending().await,
-    }
+    /// The reason under which the metrics count it as pinned.
+    counted_pin: Option<String>,
 }
 
 /// The client has closed its connection.
@@ -119,9 +125,9 @@ impl Relay<'_> {
     async fn run(&mut self, credentials: &mut SavedLogin) {
         let (cancellation, shared) = (self.cancellation.clone(), self.shared);
         let mut routes = shared.cluster.route.subscribe();
-        let (mut detached, mut move_ends) = (None, None);
+        let mut detached = None;
         loop {
-            self.follow(&mut routes);
+            self.session.follow(&self.route, &routes.borrow_and_update());
             let need = self.session.need();
             if need == Need::Relay {
                 detached = None;
@@ -133,19 +139,14 @@ impl Relay<'_> {
             match need {
                 Need::End => return,
                 Need::Server => {
-                    let login = Box::pin(credentials.log_in(shared, None));
-                    let login = tokio::select! {
-                        login = login => login,
-                        _ = poll_fn(|cx| self.poll_until_other_need(cx, need)) => return,
-                    };
-                    self.move_to(login);
-                    move_ends = Some(Instant::now() + WAIT_LIMIT);
+                    if Box::pin(self.find_server(credentials)).await.is_err() {
+                        return;
+                    }
                 }
                 Need::Relay | Need::Nothing => tokio::select! {
                     biased;
                     () = cancellation.wanted.notified() => self.session.cancel(),
                     _ = routes.changed() => {}
-                    () = until(move_ends) => self.end_overdue_move(&mut move_ends),
                     polled = poll_fn(|cx| self.poll_until_other_need(cx, need)) => {
                         if polled.is_err() {
                             return;
@@ -156,47 +157,36 @@ impl Relay<'_> {
         }
     }
 
-    fn end_overdue_move(&mut self, move_ends: &mut Option<Instant>) {
-        *move_ends = None;
-        if self.session.is_moving() {
-            let why = format!(
-                "the move to the new primary has taken {} s; a lock on a table of a prepared \
-                 statement may be the cause",
-                WAIT_LIMIT.as_secs()
-            );
-            self.session.close("57P03", &why);
+    async fn find_server(&mut self, credentials: &mut SavedLogin) -> Result<(), Gone> {
+        let (cancellation, shared) = (self.cancellation.clone(), self.shared);
+        let mut is_cancelled = self.session.is_cancelled();
+        let given_up = async {
+            if !is_cancelled {
+                cancellation.wanted.notified().await;
+                is_cancelled = true;
+            }
+            sleep(CANCEL_LIMIT).await;
+            Failure::Own(Problem::new(
+                "57014",
+                "the request was cancelled, and there is no primary",
+            ))
+        };
+        let login = tokio::select! {
+            login = credentials.log_in(shared, None) => login,
+            failure = given_up => Err(failure),
+            polled = poll_fn(|cx| self.poll_until_other_need(cx, Need::Server)) => return polled,
+        };
+        if is_cancelled {
+            self.session.cancel();
         }
-    }
-
-    /// Does what the newest route means for this session.
-    fn follow(&mut self, routes: &mut watch::Receiver<Route>) {
-        let now = routes.borrow_and_update().clone();
-        if self.close_if_lossy(&now) {
-            return;
-        }
-        if !now.continues(&self.route) {
-            self.session.lose_server();
-        } else if now.is_unreachable && self.session.is_waiting() && self.server.is_some() {
-            let seconds = WAIT_LIMIT.as_secs();
-            self.session.close("57P03", &format!("the primary has been silent for {seconds} s"));
-        } else if now.is_unreachable {
-            self.session.lose_server();
-        }
-    }
-
-    fn close_if_lossy(&mut self, now: &Route) -> bool {
-        let is_lossy = now.cluster != self.route.cluster || now.last_lossy_epoch > self.route.epoch;
-        if is_lossy {
-            let why = "a failover may have lost commits that this session has seen; connect again";
-            self.session.close("57P01", why);
-        }
-        is_lossy
+        self.move_to(login);
+        Ok(())
     }
 
     fn move_to(&mut self, login: Result<LoggedIn, Failure>) {
         match login {
-            Ok(login) if self.close_if_lossy(&login.route) => {}
             Ok(login) => {
+                self.session.follow(&self.route, &login.route);
                 self.session.move_to(login.greeting.clone());
                 self.attach(login);
             }
@@ -217,6 +207,9 @@ impl Relay<'_> {
     ) -> Poll<Result<(), Gone>> {
         let Self { shared, session, client, server, busy, .. } = self;
         loop {
+            if shared.stage.lock().closes(session) {
+                session.close("57P01", "the router is shutting down; connect again");
+            }
             if !client.input.is_empty() {
                 shared.cluster.share_lsn(session);
                 session.read_client(&mut client.input);
@@ -257,10 +250,23 @@ impl Relay<'_> {
             let buffers = [&mut session.to_client, &mut session.to_server, &mut client.input];
             buffers.into_iter().chain(server.as_mut().map(|it| &mut it.input)).for_each(shrink);
         }
+        self.count(true);
         Poll::Pending
     }
 
-    async fn end(self) {
+    fn count(&mut self, is_open: bool) {
+        let counts = &self.shared.counts;
+        self.session.errors.drain(..).for_each(|code| counts.errors.add(code, 1));
+        let pin = self.session.why_pinned().filter(|_| is_open);
+        if pin != self.counted_pin.as_deref() {
+            pin.inspect(|new| counts.pinned.add(new, 1));
+            let old = std::mem::replace(&mut self.counted_pin, pin.map(String::from));
+            old.inspect(|old| counts.pinned.add(old, -1));
+        }
+    }
+
+    async fn end(mut self) {
+        self.count(false);
         let Self { shared, session, client, server, .. } = self;
         if let Some(problem) = session.problem() {
             shared.counts.closed.fetch_add(1, Relaxed);

@@ -4,7 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use pg_replica_node::net::{Pem, TlsError, client_config, client_config_for_any_member};
-use tokio_rustls::TlsConnector;
+use rustls::ServerConfig;
+use rustls::crypto::ring::default_provider;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// The files with certificates. The router reads them again every few seconds.
 #[derive(Clone, Debug)]
@@ -48,4 +50,14 @@ impl CertificateFiles {
             pems,
         })
     }
+}
+
+/// For clients that insist on TLS. They are on this host, so the certificate has nothing to prove.
+pub(super) fn self_signed() -> Result<TlsAcceptor, Box<dyn std::error::Error>> {
+    let own = rcgen::generate_simple_self_signed(["localhost".into()])?;
+    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(vec![own.cert.into()], own.signing_key.serialize_der().try_into()?)?;
+    Ok(Arc::new(config).into())
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
-use pg_replica_protocol::control::MemberKind;
+use pg_replica_protocol::control::{ControlState, MemberKind};
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -35,15 +35,39 @@ pub struct RoutePage {
     pub primary: Option<NodeId>,
     /// The last epoch whose election may have lost acknowledged commits.
     pub last_lossy_epoch: Epoch,
+    /// The last epoch that ended because PostgreSQL crashed.
+    pub last_crashed_epoch: Epoch,
     /// The address of the PostgreSQL of each member with data.
     pub postgres: BTreeMap<NodeId, String>,
     /// Whether the answering member takes clients: as the primary, or else as a standby.
     pub is_open: bool,
     /// The flush LSN of the answering member; `None` unless it is the primary and open.
     pub flush_lsn: Option<Lsn>,
+    /// Its replay LSN; `None` unless it is a standby.
+    pub replay_lsn: Option<Lsn>,
     /// The address of the HTTP interface of each member with data, as far as it is known. Empty
     /// unless the request has `?apis`.
     pub apis: BTreeMap<NodeId, String>,
+}
+
+impl RoutePage {
+    /// The part that follows from a member's control state.
+    #[must_use]
+    pub fn of(node: NodeId, control: &ControlState) -> Self {
+        let with_data = control.members.iter().filter(|(_, it)| it.kind == MemberKind::Data);
+        Self {
+            node,
+            cluster: control.cluster.clone(),
+            cluster_id: control.id,
+            version: control.version,
+            epoch: control.elected.epoch,
+            primary: control.elected.primary,
+            last_lossy_epoch: control.last_lossy_epoch,
+            last_crashed_epoch: control.last_crashed_epoch,
+            postgres: with_data.map(|(node, member)| (*node, member.postgres.clone())).collect(),
+            ..Self::default()
+        }
+    }
 }
 
 pub(in crate::api) async fn page(State(api): State<Shared>, uri: Uri) -> Response {
@@ -57,20 +81,13 @@ fn route(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> RoutePag
     let is_primary = control.elected.primary == Some(snapshot.node);
     let check = if is_primary { HealthCheck::Primary } else { HealthCheck::Replica };
     let is_open = check.evaluate(&HealthFilter::default(), snapshot, reports, now).is_ok();
-    let flush_lsn = snapshot.observed.as_ref().and_then(|(observed, _)| observed.flush_lsn);
-    let with_data = control.members.iter().filter(|(_, member)| member.kind == MemberKind::Data);
-    let api_of = |node: &NodeId| Some((*node, reports.latest.get(node)?.0.api.clone()?));
+    let observed = snapshot.observed.as_ref().map(|(observed, _)| observed);
+    let api_of = |node| Some((node, reports.latest.get(&node)?.0.api.clone()?));
     RoutePage {
-        node: snapshot.node,
-        cluster: control.cluster.clone(),
-        cluster_id: control.id,
-        version: control.version,
-        epoch: control.elected.epoch,
-        primary: control.elected.primary,
-        last_lossy_epoch: control.last_lossy_epoch,
-        apis: with_data.clone().filter_map(|(node, _)| api_of(node)).collect(),
-        postgres: with_data.map(|(node, member)| (*node, member.postgres.clone())).collect(),
+        apis: control.data_members().filter_map(api_of).collect(),
         is_open,
-        flush_lsn: flush_lsn.filter(|_| is_primary && is_open),
+        flush_lsn: observed.and_then(|it| it.flush_lsn).filter(|_| is_primary && is_open),
+        replay_lsn: observed.and_then(|it| it.replay_lsn).filter(|_| !is_primary),
+        ..RoutePage::of(snapshot.node, control)
     }
 }

@@ -9,7 +9,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::message::{self, Next, client, server};
 use crate::session::rules::{BROKEN, Rule};
-use crate::session::{ClientSession, Need};
+use crate::session::{ClientSession, HAS_COMMITTED, MAY_HAVE_COMMITTED, Need};
 
 use super::model::{Backend, Database};
 
@@ -21,7 +21,7 @@ enum Fault {
     Crash,
     /// Only the connection breaks. The server still runs what it has received.
     BrokenConnection,
-    /// After the crash, the session's setting is refused.
+    /// After the crash, the session gets another setting.
     CrashAndRevoke,
 }
 
@@ -216,9 +216,9 @@ impl Client {
             }
             None if answer.errors.is_empty() && self.is_in_transaction => {}
             None => self.end_transaction(answer.errors.is_empty()),
-            Some((code, _)) if code != "08007" => return wrong("an unexpected error"),
-            Some((_, text)) if text.contains("has committed") => self.end_transaction(true),
-            Some(_) => self.doubtful.append(&mut self.open.0),
+            Some((code, _)) if code == HAS_COMMITTED => self.end_transaction(true),
+            Some((code, _)) if code == MAY_HAVE_COMMITTED => self.doubtful.append(&mut self.open.0),
+            Some(_) => return wrong("an unexpected error"),
         }
         if self.listens && !world.backend.listens && world.session.need() != Need::End {
             return wrong("the session has moved without its LISTEN");
@@ -330,10 +330,7 @@ fn a_crash_closes_only_sessions_with_state_that_cannot_move() {
 #[test]
 fn each_broken_rule_is_noticed() {
     for rule in [
-        Rule::AskWhatWasCommitted,
         Rule::RememberWhatWasCommitted,
-        Rule::RequireAnotherStart,
-        Rule::FailLostTransaction,
         Rule::NeverRepeatResults,
         Rule::CompareSettings,
         Rule::ClosePinnedSession,

@@ -69,7 +69,7 @@ impl Backend {
                 Err("42P05")
             }
             client::PARSE => {
-                self.statements.insert(message.text(0).to_vec(), text(1));
+                self.statements.insert(message.text(0).to_vec(), restored(&text(1)));
                 self.put(server::PARSE_COMPLETE, "")
             }
             client::BIND => {
@@ -140,10 +140,8 @@ impl Backend {
             ["set", "pg_replica.restore_settings", "="]
             | [_, "pg_replica.empty_transaction", ..] => {}
             ["set", "pg_replica.restore_settings", "=", value] | ["set", value] => {
-                if words.len() > 2 && database.forbidden.as_deref() == Some(value) {
-                    return Err("42501");
-                }
-                self.transaction.setting = Some(value.into());
+                let is_ignored = words.len() > 2 && database.forbidden.as_deref() == Some(value);
+                self.transaction.setting = (!is_ignored).then(|| value.into());
             }
             ["set", "pg_replica.find_commit", "=", key, request, _] => {
                 let [key, request] = [key, request].map(|it| u64::from_str_radix(it, 16).unwrap());
@@ -192,4 +190,11 @@ impl Backend {
         (self.request, self.has_statement) = (self.request + 1, false);
         let _ = self.put(server::READY, status);
     }
+}
+
+/// The statement that a `Parse` with this text prepares.
+fn restored(text: &str) -> String {
+    let Some(hex) = text.strip_prefix("-- pg_replica restores ") else { return text.into() };
+    let byte = |at| char::from(u8::from_str_radix(&hex[at..at + 2], 16).unwrap());
+    (0..hex.len()).step_by(2).map(byte).collect()
 }

@@ -1,0 +1,216 @@
+//! The choice of the primary and of the standbys, from the members' answers to `GET /route`. It has
+//! no input or output, and reads no clock.
+//!
+//! The router believes the newest control state that a member with data has shown it. If no member
+//! answers, it changes nothing.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use pg_replica_node::api::RoutePage;
+use pg_replica_protocol::certificate_names::{member_name, wildcard_name};
+use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, NodeId};
+
+/// How long a request waits for a primary.
+pub const WAIT_LIMIT: Duration = Duration::from_secs(30);
+/// A standby gets no new clients while it lacks what the primary had so long ago.
+const STANDBY_LAG_MAX: Duration = Duration::from_secs(3);
+/// After this silence, the members of the command line are asked again.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// The way to the primary.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Route {
+    pub(crate) cluster: ClusterId,
+    /// The epoch of the last election.
+    pub epoch: Epoch,
+    pub(crate) last_lossy_epoch: Epoch,
+    pub(crate) last_crashed_epoch: Epoch,
+    /// `None` once the epoch has ended.
+    pub primary: Option<Server>,
+    /// Whether the primary's node has said that it takes clients, and no login has failed since.
+    pub is_open: bool,
+    /// Whether neither its node nor its PostgreSQL could be reached for [`WAIT_LIMIT`].
+    pub(crate) is_unreachable: bool,
+}
+
+/// A member's PostgreSQL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Server {
+    pub(crate) address: String,
+    /// The name in its member's certificate.
+    pub name: String,
+}
+
+impl Route {
+    /// Whether the primary of `earlier` is still the primary.
+    #[must_use]
+    pub fn continues(&self, earlier: &Self) -> bool {
+        (self.cluster, self.epoch) == (earlier.cluster, earlier.epoch) && self.primary.is_some()
+    }
+}
+
+/// What the members have answered. All times count from the start of the router.
+#[derive(Debug, Default)]
+pub struct KnownMembers {
+    /// The addresses of the command line.
+    named: Vec<String>,
+    /// The newest answer.
+    page: RoutePage,
+    apis: BTreeMap<NodeId, String>,
+    /// The standbys that take clients, by the address of their last answer.
+    standbys: BTreeMap<String, NodeId>,
+    /// The primary's recent positions, oldest first.
+    positions: VecDeque<(Duration, Lsn)>,
+    heard_at: Option<Duration>,
+    pub(crate) primary_heard_at: Duration,
+}
+
+impl KnownMembers {
+    /// Nothing is known but the addresses that the operator has named.
+    #[must_use]
+    pub fn new(named: Vec<String>) -> Self {
+        Self { named, ..Self::default() }
+    }
+
+    /// Whether to believe an answer from a host whose certificate has these names. Any member may
+    /// have passed on the address, so only the certificate says who answers there.
+    #[must_use]
+    pub fn believes(&self, at: &str, names: &[String], page: &RoutePage, now: Duration) -> bool {
+        let is_certified = |cluster: &str| {
+            names.contains(&member_name(page.node, cluster))
+                || names.contains(&wildcard_name(cluster))
+        };
+        if self.is_silent_for(WAIT_LIMIT, now) && self.named.iter().any(|named| named == at) {
+            return is_certified(&page.cluster);
+        }
+        is_certified(&self.page.cluster)
+            && page.cluster_id == self.page.cluster_id
+            && self.page.postgres.contains_key(&page.node)
+    }
+
+    /// Takes an answer that it believes. Returns whether the route has changed.
+    pub fn hear(&mut self, at: &str, answer: &RoutePage, now: Duration, route: &mut Route) -> bool {
+        if answer.cluster_id != self.page.cluster_id {
+            *self = Self::new(std::mem::take(&mut self.named));
+        }
+        if answer.version >= self.page.version {
+            let plain = |url: &String| url.rsplit("://").next().unwrap_or_default().to_owned();
+            self.apis.extend(answer.apis.iter().map(|(node, url)| (*node, plain(url))));
+            self.apis.retain(|node, _| answer.postgres.contains_key(node));
+            self.page = answer.clone();
+        }
+        self.heard_at = Some(now);
+        let page = &self.page;
+        let server = |node| {
+            let address = page.postgres.get(&node)?.clone();
+            Some(Server { address, name: member_name(node, &page.cluster) })
+        };
+        let mut new = Route {
+            cluster: page.cluster_id,
+            epoch: page.epoch,
+            last_lossy_epoch: page.last_lossy_epoch,
+            last_crashed_epoch: page.last_crashed_epoch,
+            primary: page.primary.and_then(server),
+            ..*route
+        };
+        let is_of_primary = (answer.epoch, Some(answer.node)) == (page.epoch, page.primary);
+        if is_of_primary || !new.continues(route) {
+            (new.is_open, new.is_unreachable) = (is_of_primary && answer.is_open, false);
+            self.primary_heard_at = now;
+        }
+        self.positions.extend(answer.flush_lsn.filter(|_| is_of_primary).map(|lsn| (now, lsn)));
+        self.review_standby(at, answer, now);
+        std::mem::replace(route, new) != *route
+    }
+
+    fn review_standby(&mut self, at: &str, answer: &RoutePage, now: Duration) {
+        let is_due = |(since, _): &&(Duration, Lsn)| *since + STANDBY_LAG_MAX <= now;
+        while self.positions.get(1).filter(is_due).is_some() {
+            self.positions.pop_front();
+        }
+        // A router that has just started has only later positions, and none at first.
+        let needed = self.positions.front().map(|(_, lsn)| *lsn);
+        if answer.is_open && answer.replay_lsn >= needed && (needed.is_some() || now > SILENCE_MAX)
+        {
+            self.standbys.insert(at.to_owned(), answer.node);
+        } else {
+            self.miss(at);
+        }
+    }
+
+    /// No standby that takes clients has answered at this address.
+    pub(crate) fn miss(&mut self, at: &str) {
+        self.standbys.remove(at);
+    }
+
+    pub(crate) fn is_silent_for(&self, time: Duration, now: Duration) -> bool {
+        self.heard_at.is_none_or(|at| at + time < now)
+    }
+
+    /// The addresses of the standbys that take clients.
+    pub(crate) fn standbys(&self, now: Duration) -> Vec<String> {
+        let asked = self.addresses(now);
+        let nodes: BTreeSet<&NodeId> =
+            asked.iter().filter_map(|at| self.standbys.get(at)).collect();
+        let standbys = nodes.into_iter().filter(|node| Some(**node) != self.page.primary);
+        standbys.filter_map(|node| self.page.postgres.get(node).cloned()).collect()
+    }
+
+    /// The HTTP interfaces to ask.
+    #[must_use]
+    pub fn addresses(&self, now: Duration) -> Vec<String> {
+        let mut addresses: BTreeSet<&String> = self.apis.values().collect();
+        let lacks_some = self.page.postgres.keys().any(|node| !self.apis.contains_key(node));
+        if addresses.is_empty() || lacks_some || self.is_silent_for(SILENCE_MAX, now) {
+            addresses.extend(&self.named);
+        }
+        addresses.into_iter().cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// n1 is the primary, n2 a standby, and n3 a witness.
+    fn page(node: u64, lsn: u64) -> RoutePage {
+        RoutePage {
+            node: NodeId(node),
+            cluster: "c".into(),
+            primary: Some(NodeId(1)),
+            postgres: [(NodeId(1), "one".into()), (NodeId(2), "two".into())].into(),
+            is_open: true,
+            flush_lsn: (node == 1).then_some(Lsn(lsn)),
+            replay_lsn: (node == 2).then_some(Lsn(lsn)),
+            ..RoutePage::default()
+        }
+    }
+
+    #[test]
+    fn a_router_believes_only_members_with_data() {
+        let mut known = KnownMembers::new(vec!["named".into()]);
+        known.hear("named", &page(1, 0), Duration::ZERO, &mut Route::default());
+        let believes = |at, certified, claimed, seconds| {
+            let names = [member_name(NodeId(certified), "c")];
+            known.believes(at, &names, &page(claimed, 0), Duration::from_secs(seconds))
+        };
+        assert!(believes("learned", 2, 2, 1));
+        assert!(!believes("learned", 3, 2, 1) && !believes("named", 3, 3, 1));
+        assert!(!believes("learned", 3, 3, 60) && !believes("learned", 3, 2, 60));
+        assert!(believes("named", 4, 4, 60), "all members may have been replaced");
+    }
+
+    #[test]
+    fn a_standby_that_is_behind_gets_no_clients() {
+        let mut known = KnownMembers::new(vec!["a".into(), "b".into()]);
+        let mut offers = |second, replayed| {
+            let (now, route) = (Duration::from_secs(second), &mut Route::default());
+            known.hear("a", &page(1, second), now, route);
+            known.hear("b", &page(2, replayed), now, route);
+            known.standbys(now) == ["two"]
+        };
+        let offered = [(1, 1), (2, 1), (4, 1), (5, 1), (6, 4)].map(|(at, lsn)| offers(at, lsn));
+        assert_eq!(offered, [true, true, true, false, true]);
+    }
+}

@@ -1,0 +1,82 @@
+//! Opening the router's ports.
+//!
+//! Under systemd the TCP sockets outlive the process. While the router restarts, new clients wait,
+//! and no other user of the host can take the port and ask them for their passwords.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, FromRawFd};
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+
+use pg_replica_protocol::address::Address;
+use sd_notify::NotifyState::{FdName, FdStore, FdStoreRemove};
+use tokio::net::{TcpListener, UnixListener, UnixStream, lookup_host};
+
+/// The sockets of the last process that this one has not taken yet.
+pub(super) struct KeptSockets(Vec<std::net::TcpListener>);
+
+impl KeptSockets {
+    /// A process may call this only once.
+    pub(super) fn take() -> Self {
+        let numbers = sd_notify::listen_fds().into_iter().flatten();
+        // SAFETY: systemd has opened them for this process, and nothing else here uses them.
+        Self(numbers.map(|number| unsafe { FromRawFd::from_raw_fd(number) }).collect())
+    }
+
+    async fn bind(&mut self, at: SocketAddr) -> io::Result<TcpListener> {
+        if let Some(kept) = self.0.extract_if(.., |it| it.local_addr().ok() == Some(at)).next() {
+            kept.set_nonblocking(true)?;
+            return TcpListener::from_std(kept);
+        }
+        let socket = TcpListener::bind(at).await?;
+        let _ = sd_notify::notify_with_fds(&[FdStore, FdName(&name_of(at))], &[socket.as_fd()]);
+        Ok(socket)
+    }
+}
+
+/// The options have changed. Clients would wait for ever at the old address.
+impl Drop for KeptSockets {
+    fn drop(&mut self) {
+        for at in self.0.iter().flat_map(std::net::TcpListener::local_addr) {
+            let _ = sd_notify::notify(&[FdStoreRemove, FdName(&name_of(at))]);
+        }
+    }
+}
+
+/// systemd allows no colon in it.
+fn name_of(at: SocketAddr) -> String {
+    at.to_string().replace(':', "_")
+}
+
+pub(super) async fn bind_tcp(
+    address: &Address,
+    kept: &mut KeptSockets,
+) -> Result<Vec<TcpListener>, String> {
+    let cannot = |why| format!("cannot listen on {address}: {why}; choose another address");
+    let mut found: Vec<_> = lookup_host(address.to_string()).await.map_err(cannot)?.collect();
+    found.sort();
+    found.dedup();
+    let (mut sockets, mut last_error) = (Vec::new(), ErrorKind::AddrNotAvailable.into());
+    for at in found {
+        match kept.bind(at).await {
+            Ok(socket) => sockets.push(socket),
+            Err(why) if why.kind() == ErrorKind::AddrInUse => return Err(cannot(why)),
+            // `localhost` names ::1 also on hosts without IPv6.
+            Err(why) => last_error = why,
+        }
+    }
+    if sockets.is_empty() { Err(cannot(last_error)) } else { Ok(sockets) }
+}
+
+pub(super) async fn bind_unix(path: &Path) -> Result<UnixListener, String> {
+    let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
+    // An earlier router has left it behind.
+    if is_socket && UnixStream::connect(path).await.is_err() {
+        let _ = std::fs::remove_file(path);
+    }
+    let cannot = |why| format!("cannot listen on {}: {why}; choose another path", path.display());
+    let socket = UnixListener::bind(path).map_err(cannot)?;
+    tracing::info!("clients connect at {}", path.display());
+    Ok(socket)
+}
