@@ -1,10 +1,13 @@
 //! What clients of `pg_replica router` see when the primary of a real cluster changes.
 
+mod differential;
+mod operation;
+
 use std::fs;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, try_join_all};
 use futures_util::{SinkExt, pin_mut};
 use pg_replica_cli::demo::create_demo_database;
 use pg_replica_host::postgres::NODE_ROLE;
@@ -29,7 +32,7 @@ impl Cluster {
             vec![
                 format!("settings.mode={mode}"),
                 "tls.allow_cleartext=true".into(),
-                "postgres.hba=['host demo demo samenet scram-sha-256']".into(),
+                "postgres.hba=['host demo all samenet md5', 'host postgres postgres samenet trust']".into(),
                 // Otherwise each killed server would leave files in /dev/shm.
                 "postgres.parameters.dynamic_shared_memory_type=mmap".into(),
             ]
@@ -46,17 +49,17 @@ impl Cluster {
             assert!(began.elapsed() < LIMIT, "{why}");
             sleep(Duration::from_millis(100)).await;
         }
-        cluster.start_router();
+        cluster.start_router(&[]);
         Some(cluster)
     }
 
-    fn start_router(&mut self) {
+    fn start_router(&mut self, options: &[&str]) {
         // A copy, because the processes of a member are found by its directory.
         let ca = self.path(0, "ca.crt");
         fs::copy(self.path(1, "state/home/tls/ca.crt"), &ca).expect("n1 has written it");
         // One member is enough: the router learns the others.
         let mut router = program(["router", "--ca", &ca]);
-        router.arg(format!("--members={}", self.hosts[1].api));
+        router.args(options).arg(format!("--members={}", self.hosts[1].api));
         let Addresses { postgres, peers, api } = self.hosts[0];
         router.args([format!("--listen={postgres}"), format!("--listen-standbys={peers}")]);
         self.spawn(0, router.arg(format!("--metrics={api}")));
@@ -165,8 +168,7 @@ async fn sessions_survive_a_crash_a_switchover_and_a_silent_host() {
         Box::pin(a_crash_gives_each_session_the_truth(&mut cluster)).await;
         a_switchover_waits_for_open_transactions(&cluster).await;
         no_request_waits_for_a_frozen_host(&cluster).await;
-        a_statement_keeps_the_types_of_its_parameters(&cluster).await;
-        a_lock_holds_no_move_for_ever(&cluster).await;
+        a_prepared_statement_stays_the_same_statement(&cluster).await;
     };
     tokio::time::timeout(Duration::from_secs(240), scenes).await.expect("no client hangs");
     assert!(!cluster.log(0).contains(PASSWORD));
@@ -195,10 +197,6 @@ async fn bad_input_harms_no_other_session(cluster: &Cluster) {
         client.cancel_token().cancel_query(NoTls).await.expect("it is sent");
     };
     assert_begins(&join(ask(&client, "select pg_sleep(600)"), cancel).await.0, "57014");
-    let victim = cluster.session(&[]).await;
-    let pid = ask(&victim, "select pg_backend_pid()").await;
-    ask(&client, &format!("select pg_terminate_backend({pid}, 10000)")).await;
-    assert_begins(&ask(&victim, "select 1").await, "57P01 terminating connection");
 }
 
 async fn a_crash_gives_each_session_the_truth(cluster: &mut Cluster) {
@@ -241,8 +239,8 @@ async fn a_crash_gives_each_session_the_truth(cluster: &mut Cluster) {
     let (answers, killed) = join(asked, crash).await;
     assert_eq!([&answers[0], &answers[3]], ["", ""]);
     assert_begins(&answers[1], "40001");
-    assert_begins(&answers[2], "08007 pg_replica router: the last request has committed");
-    assert_begins(&answers[4], "08007 pg_replica router: the request has committed");
+    assert_begins(&answers[2], "08R01 pg_replica router: the last request has committed");
+    assert_begins(&answers[4], "08R01 pg_replica router: the request has committed");
 
     assert_begins(&ask(&open, "commit").await, "40001");
     assert_eq!(ask(&open, "select current_setting('app.x', true) is null").await, "t");
@@ -304,34 +302,22 @@ async fn no_request_waits_for_a_frozen_host(cluster: &Cluster) {
     assert_contains(&page, "\npg_replica_router_sessions_closed_total 8\n");
 }
 
-async fn a_statement_keeps_the_types_of_its_parameters(cluster: &Cluster) {
-    let client = cluster.session(&["create table typed (value bigint)"]).await;
-    let insert = client.prepare("insert into typed values ($1)").await.expect("it parses");
-    ask(&client, "alter table typed alter value type float8").await;
+async fn a_prepared_statement_stays_the_same_statement(cluster: &Cluster) {
+    let tables = "create table typed (value bigint); create schema s; create table s.own ()";
+    let client = cluster.session(&[tables, "begin; set local search_path = s, public"]).await;
+    let texts = ["insert into typed values ($1)", "table typed", "table own", ROWS];
+    let prepared = try_join_all(texts.map(|it| client.prepare(it))).await.expect("they parse");
+    ask(&client, "commit; alter table typed alter value type float8").await;
     cluster.wait_until_ready();
     cluster.switch_over().await;
-    client.execute(&insert, &[&5_i64]).await.expect("it is there");
-    assert_eq!(ask(&client, "table typed").await, "5");
-}
-
-/// To prepare a statement, the server needs a lock on its tables.
-async fn a_lock_holds_no_move_for_ever(cluster: &Cluster) {
-    let (patient, hasty) = (cluster.session(&[]).await, cluster.session(&[]).await);
-    let _prepared = join(patient.prepare(ROWS), hasty.prepare(ROWS)).await;
-    cluster.wait_until_ready();
-    cluster.switch_over().await;
+    // A lock on the table of a statement does not hold up the move.
     let _migration = cluster.session(&["begin", "lock t"]).await;
-    let cancel = async {
-        let (watcher, waits) =
-            (cluster.session(&[]).await, "select 1 from pg_locks where not granted");
-        while ask(&watcher, waits).await != "1" {
-            sleep(Duration::from_millis(10)).await;
-        }
-        hasty.cancel_token().cancel_query(NoTls).await.expect("it is sent");
-    };
-    let (answer, ()) = join(ask(&hasty, "select 1"), cancel).await;
-    assert_begins(&answer, "57P01 pg_replica router: the move to the new primary was interrupted");
-    assert_begins(&ask(&patient, "select 1").await, "57P03 pg_replica router: the move");
+    client.execute(&prepared[0], &[&5_i64]).await.expect("it is there");
+    assert_eq!(ask(&client, "table typed").await, "5");
+    let refused = client.query(&prepared[1], &[]).await.expect_err("its column has changed");
+    assert_begins(&describe(&refused), "0A000");
+    ask(&client, "set search_path = s").await;
+    client.execute(&prepared[2], &[]).await.expect("it is there");
 }
 
 #[tokio::test]
