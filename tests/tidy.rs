@@ -388,7 +388,7 @@ fn every_invariant_has_a_check_and_a_place_in_the_documents() {
     let safety = read("docs/safety.md");
     let checks = files("sim/core/src/invariants", "rs");
     let mut violations = Vec::new();
-    for number in 1..=11 {
+    for number in 1..=12 {
         let prefix = format!("sim/core/src/invariants/i{number:02}_");
         let Some(check) = checks.iter().find(|path| path.starts_with(&prefix)) else {
             violations.push(format!("I{number} has no file"));

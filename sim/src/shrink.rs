@@ -195,6 +195,7 @@ impl<T: Trial> Search<'_, T> {
             self.try_clients(|plan| (plan.writers, plan.stale) = (writers.max(1), stale));
         }
         self.try_clients(|plan| plan.readers = 0);
+        self.try_clients(|plan| plan.routers = 0);
         self.try_clients(|plan| plan.stale = 0);
     }
 

@@ -1,4 +1,4 @@
-//! The invariants I1 to I11, one file each, and the oracle that passes facts to them.
+//! The invariants I1 to I12, one file each, and the oracle that passes facts to them.
 //!
 //! The simulated world reports each fact to the [`Oracle`] at the true time at which it happens.
 //! About ten times a second, and whenever something happens to a server, it also shows the oracle
@@ -22,6 +22,7 @@ mod i08_raft;
 mod i09_liveness;
 mod i10_answers;
 mod i11_event_log;
+mod i12_routed_commits;
 mod oracle;
 mod rare;
 #[cfg(test)]
@@ -31,6 +32,7 @@ mod view;
 use std::fmt;
 use std::time::Duration;
 
+pub(crate) use i12_routed_commits::{Told, untrue_answer};
 pub use oracle::{GUARD_WAKES_WITHIN, Oracle, Summary};
 pub use view::{Exemption, Healed, OrderAnswer, Promise, ServerView, WorldView};
 

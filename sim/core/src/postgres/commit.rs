@@ -5,6 +5,7 @@ use std::time::Duration;
 use pg_replica_protocol::ids::{Epoch, Lsn, Moment};
 use pg_replica_protocol::postgres::Side;
 
+use super::durable::Marker;
 use super::process::RunningServer;
 use super::server::Core;
 use super::state::{Commit, Phase, Running, Timer, Walsender};
@@ -86,7 +87,8 @@ impl RunningServer<'_> {
             return;
         }
         match statement {
-            ClientRequest::Write(row) => self.write(link, request, row),
+            ClientRequest::Write(row) => self.write(link, request, row, None),
+            ClientRequest::Routed(routed) => self.on_routed_request(link, request, routed),
             ClientRequest::Read => self.read(&link, request),
         }
     }
@@ -112,7 +114,7 @@ impl RunningServer<'_> {
         }
     }
 
-    fn write(&mut self, link: Link, request: u64, row: Row) {
+    pub(super) fn write(&mut self, link: Link, request: u64, row: Row, marker: Option<Marker>) {
         if self.run.side == Side::Standby {
             let why = "cannot execute INSERT in a read-only transaction";
             link.send_to_client(request, ClientResponse::Refused(why.to_owned()));
@@ -134,6 +136,7 @@ impl RunningServer<'_> {
         let bytes = 96 + 8 * self.core.stream.below(32);
         let found = self.dir.last_row();
         let lsn = self.dir.append(self.run.epoch, Some(row), bytes);
+        self.dir.mark(marker);
         self.run.commits.push_back(Commit { lsn, row, found, link: Some(link), request });
         self.begin_flush();
     }
@@ -183,6 +186,7 @@ impl RunningServer<'_> {
     }
 
     fn answer_commit(&mut self, commit: Commit) {
+        commit.link.as_ref().inspect(|link| _ = self.run.routed_transactions.remove(&link.number));
         let Some(link) = commit.link else {
             self.keep_unacknowledged(commit.row);
             return;
@@ -198,8 +202,7 @@ impl RunningServer<'_> {
             return;
         }
         self.core.registry.acknowledge(commit.row);
-        // I11 has its own check of the event log.
-        if !commit.row.is_event() {
+        if commit.row.is_direct() {
             self.core.report(Fact::Acknowledged(Acknowledged {
                 at: self.now,
                 server: self.core.node,

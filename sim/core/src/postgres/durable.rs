@@ -27,6 +27,17 @@ pub struct Record {
     pub epoch: Epoch,
     /// The row that it commits; `None` for a checkpoint or an end-of-recovery record.
     pub row: Option<Row>,
+    /// `None` unless a routed session has committed the row.
+    pub marker: Option<Marker>,
+}
+
+/// A commit marker, as in `extension/commit_marker.c`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Marker {
+    pub(super) key: u32,
+    pub(super) request: u32,
+    /// Whether the request was a `COMMIT`.
+    pub(super) is_commit: bool,
 }
 
 /// A data directory, or a part of its WAL, that was moved aside instead of being deleted.
@@ -215,7 +226,7 @@ impl Directory {
     #[must_use]
     pub fn last_row(&self) -> Option<Row> {
         let rows = self.wal.iter().rev().filter_map(|record| record.row);
-        rows.into_iter().find(|row| !row.is_event())
+        rows.into_iter().find(Row::is_direct)
     }
 
     /// The newest event of the event log, flushed or not, and the end of its record.
@@ -249,9 +260,20 @@ impl Directory {
     /// Appends a record without flushing it, and returns its end.
     pub fn append(&mut self, epoch: Epoch, row: Option<Row>, bytes: u64) -> Lsn {
         let end = Lsn(self.written().0 + bytes.max(1));
-        self.wal.push(Record { end, timeline: self.origin().timeline, epoch, row });
+        self.wal.push(Record { end, timeline: self.origin().timeline, epoch, row, marker: None });
         self.rows += u64::from(row.is_some());
         end
+    }
+
+    /// Gives the last record a commit marker.
+    pub(super) fn mark(&mut self, marker: Option<Marker>) {
+        self.wal.last_mut().expect("a commit was appended").marker = marker;
+    }
+
+    /// The flushed commit markers after this position.
+    pub(super) fn markers_after(&self, lsn: Lsn) -> impl Iterator<Item = Marker> + '_ {
+        let records = self.wal[self.index_after(lsn)..].iter();
+        records.filter(|record| record.end <= self.flush_lsn).filter_map(|record| record.marker)
     }
 
     /// Appends records from an upstream with the history `upstream`, without flushing them. A

@@ -468,7 +468,7 @@ fn is_valid_value(name: &str, value: &str) -> bool {
 }
 
 /// Waits for `future`, but at most for `span`; `None` if that was too short.
-pub(super) async fn within<T>(span: Duration, future: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn within<T>(span: Duration, future: impl Future<Output = T>) -> Option<T> {
     match select(std::pin::pin!(future), sleep(span)).await {
         Either::Left((output, _)) => Some(output),
         Either::Right(((), _)) => None,
@@ -524,7 +524,8 @@ fn observation_of(state: &mut State, process: Process) -> Observation {
     };
     let now = true_now();
     let is_stuck = state.flaws.has(PostgresFlaw::CheckpointerStuck);
-    observation.checkpointing = run.checkpoint_ends.is_some_and(|end| now < end || is_stuck);
+    observation.checkpointing =
+        run.checkpoint_ends.is_some_and(|end| now < end || is_stuck) || run.is_draining(now);
     let progress = progress_by(if is_stuck { Duration::ZERO } else { now });
     observation.progress = observation.checkpointing.then_some(progress);
     if run.promotion.is_some() && state.flaws.has(PostgresFlaw::SlowPromotion) {

@@ -3,7 +3,7 @@
 //! Only this task changes a running server. A frozen host therefore changes nothing, and neither
 //! does a killed process.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -518,6 +518,7 @@ impl Running {
             was_clean: true,
             ending: None,
             sessions: BTreeMap::new(),
+            routed_transactions: BTreeSet::new(),
             commits: VecDeque::new(),
             waiting_own_sessions: 0,
             flushing: None,

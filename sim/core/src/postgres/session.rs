@@ -89,9 +89,12 @@ impl Registry {
             Ok(ClientResponse::Closed(why) | ClientResponse::Refused(why)) => {
                 Err(ConnectError(why))
             }
-            Ok(ClientResponse::Committed { .. } | ClientResponse::VisibleRows { .. }) | Err(_) => {
-                Err(ConnectError("the connection broke".to_owned()))
-            }
+            Ok(
+                ClientResponse::Committed { .. }
+                | ClientResponse::Reports(_)
+                | ClientResponse::VisibleRows { .. },
+            )
+            | Err(_) => Err(ConnectError("the connection broke".to_owned())),
         }
     }
 }
@@ -105,6 +108,7 @@ impl Session {
             Some(
                 ClientResponse::Opened { .. }
                 | ClientResponse::Closed(_)
+                | ClientResponse::Reports(_)
                 | ClientResponse::VisibleRows { .. },
             )
             | None => WriteOutcome::Broken,
@@ -121,6 +125,7 @@ impl Session {
             Some(
                 ClientResponse::Opened { .. }
                 | ClientResponse::Closed(_)
+                | ClientResponse::Reports(_)
                 | ClientResponse::Committed { .. }
                 | ClientResponse::Refused(_),
             )
@@ -146,7 +151,7 @@ impl Session {
         self.link.server
     }
 
-    async fn send_request(&self, request: ClientRequest) -> Option<ClientResponse> {
+    pub(super) async fn send_request(&self, request: ClientRequest) -> Option<ClientResponse> {
         if self.is_broken() {
             return None;
         }

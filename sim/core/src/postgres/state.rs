@@ -123,6 +123,8 @@ pub(super) struct Running {
     pub(super) ending: Option<Ending>,
 
     pub(super) sessions: BTreeMap<u64, Link>,
+    /// The routed sessions with an open transaction.
+    pub(super) routed_transactions: BTreeSet<u64>,
     /// Commits without an answer yet, in the order of the WAL.
     pub(super) commits: VecDeque<Commit>,
     /// How many of the node's own sessions wait for standbys. Each keeps the slot of a walsender.

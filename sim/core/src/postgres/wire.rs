@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use super::control::Control;
 use super::durable::{Directory, Record};
 use super::operations::within;
+use super::routed::RoutedRequest;
 use super::server::{Core, Server};
 use super::session::ClientInbox;
 use crate::env::endpoint::Endpoint;
@@ -92,6 +93,8 @@ pub(super) enum ClientRequest {
     Write(Row),
     /// Read the table.
     Read,
+    /// What the extension does for a router.
+    Routed(RoutedRequest),
 }
 
 /// A response to a client.
@@ -104,6 +107,8 @@ pub(super) enum ClientResponse {
     Committed { found: Option<Row> },
     /// The statement failed and has no effect.
     Refused(String),
+    /// To a routed request: what the extension reports, by name.
+    Reports(Vec<(&'static str, String)>),
     /// The result of a read.
     VisibleRows { rows: u64, upto: Lsn, primary: bool },
 }

@@ -21,11 +21,25 @@ pub struct Row {
 impl Row {
     /// The "client" that writes the event log: the node of the primary.
     const EVENT_LOG: u32 = u32::MAX - 1;
+    /// The "client" of all rows that are written through routers.
+    const ROUTED: u32 = u32::MAX - 2;
 
     /// The event of the cluster's history with this number.
     #[must_use]
     pub fn event(number: u64) -> Self {
         Self { client: Self::EVENT_LOG, number }
+    }
+
+    /// The row with this number of the table that routers write.
+    #[must_use]
+    pub fn routed(number: u64) -> Self {
+        Self { client: Self::ROUTED, number }
+    }
+
+    /// Whether a client has written it without a router. I11 and I12 check the other tables.
+    #[must_use]
+    pub fn is_direct(&self) -> bool {
+        ![Self::EVENT_LOG, Self::ROUTED].contains(&self.client)
     }
 
     /// Whether it is an event of the cluster's history, and not the row of a client.
@@ -39,6 +53,9 @@ impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_event() {
             return write!(f, "event {}", self.number);
+        }
+        if !self.is_direct() {
+            return write!(f, "row {} of the routers", self.number);
         }
         write!(f, "row {} of client {}", self.number, self.client)
     }

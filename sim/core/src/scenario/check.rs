@@ -60,15 +60,16 @@ pub(super) fn check_head(plan: &Plan) -> Result<(), Wrong> {
     check_cluster(&plan.cluster).map_err(|wrong| wrong.within("cluster"))?;
     must_be((1..=100).contains(&workload.writers), "workload.writers", "from 1 to 100")?;
     must_be(workload.readers <= 100, "workload.readers", "at most 100")?;
+    must_be(workload.routers <= 100, "workload.routers", "at most 100")?;
     must_be(workload.stale <= workload.writers, "workload.stale", "at most `writers`")?;
     must_be(!workload.think.is_zero(), "workload.think", "at least 1ms")?;
     let are_within = expect.silent.iter().all(|(from, to)| from < to && *to <= plan.duration);
     must_be(are_within, "expect.silent", "spans within the run")?;
     let Some(violation) = &expect.violation else { return Ok(()) };
     let others = ["expect", "client", "health", "log", "panic"];
-    let is_known = (1..=11).any(|number| *violation == format!("I{number}"))
+    let is_known = (1..=12).any(|number| *violation == format!("I{number}"))
         || others.contains(&violation.as_str());
-    must_be(is_known, "expect.violation", &format!("one of I1 to I11, {}", others.join(", ")))?;
+    must_be(is_known, "expect.violation", &format!("one of I1 to I12, {}", others.join(", ")))?;
     let why = "`violation` is only allowed together with a [mutant]";
     require(plan.mutant.is_some(), "expect.violation", why)
 }

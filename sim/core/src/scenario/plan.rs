@@ -138,13 +138,16 @@ pub struct Workload {
     pub readers: u32,
     /// Number of writers that keep their connection to a server for as long as it answers.
     pub stale: u32,
+    /// Number of further clients that write through a router each.
+    #[serde(skip_serializing_if = "values::is_default")]
+    pub routers: u32,
     /// Pause of a client between two transactions.
     pub think: Duration,
 }
 
 impl Default for Workload {
     fn default() -> Self {
-        Self { writers: 4, readers: 1, stale: 0, think: Duration::from_millis(100) }
+        Self { writers: 4, readers: 1, stale: 0, routers: 0, think: Duration::from_millis(100) }
     }
 }
 
@@ -182,6 +185,8 @@ pub struct Expect {
     pub silent: Vec<(Duration, Duration)>,
     /// The largest number of acknowledged rows that may be lost.
     pub lost_acknowledged: Option<u64>,
+    /// The largest number of errors that the clients of routers may get.
+    pub router_errors: Option<u64>,
     /// How long two servers may be able to acknowledge writes at the same time.
     #[serde(skip_serializing_if = "values::is_default")]
     pub overlap: Overlap,

@@ -38,6 +38,7 @@ use super::http_clients::HealthChecks;
 use super::node::{FullNodes, run_node};
 use super::observer::{Counters, MemberObserver};
 use super::operator::Turns;
+use super::routers::Routers;
 use super::server_facts::WorldFacts;
 use super::state_tracker::StateTracker;
 
@@ -92,6 +93,7 @@ pub(super) struct World {
     /// The check of rule R1, if it applies to this run.
     pub(super) forecast: Arc<Mutex<Option<ForecastCheck>>>,
     pub(super) clients: Workload,
+    pub(super) routers: Arc<Mutex<Routers>>,
     pub(super) state_tracker: Arc<Mutex<StateTracker>>,
     pub(super) violations: Mutex<Vec<Violation>>,
     /// Notified when the oracle must check all servers at once.
@@ -152,6 +154,7 @@ impl World {
             turns: Mutex::default(),
             counters: Arc::default(),
             forecast: Arc::default(),
+            routers: Arc::default(),
             clients: Workload::new(streams.clone()),
             state_tracker: Arc::new(Mutex::new(StateTracker::new(options.record))),
             violations: Mutex::default(),

@@ -25,6 +25,7 @@ mod node;
 mod observer;
 mod operator;
 mod rare_states;
+mod routers;
 mod server_facts;
 mod state_tracker;
 
@@ -211,6 +212,7 @@ fn start_clients(world: &Arc<World>, clients: &Workload) {
     for client in ClientPlan::all(&world.plan.workload) {
         clients.start(&world.registry, client, &hosts);
     }
+    world.start_routers();
 }
 
 /// Waits for the recovery: first with a majority of the members, then with all of them.
@@ -353,6 +355,7 @@ fn count(world: &World, clients: &Workload, began: Duration, measured: &mut Meas
             world.oracle.mark(RareState::CommitOutcomeUnknown);
         }
     });
+    rows.as_ref().inspect(|rows| world.check_routers(rows));
     let kept = rows.as_ref().is_none_or(|rows| rows.contains(&FOREIGN_ROW));
     if !world.plan.cluster.existing.is_empty() && !kept {
         world.report_violation("I7", "the rows of the existing database are gone".into());
@@ -361,7 +364,7 @@ fn count(world: &World, clients: &Workload, began: Duration, measured: &mut Meas
     let before = (!world.plan.cluster.existing.is_empty()).then_some(FOREIGN_ROW);
     let consistency = Consistency::of(&world.plan);
     let of_clients: Option<Vec<Row>> =
-        rows.map(|rows| rows.into_iter().filter(|row| !row.is_event()).collect());
+        rows.map(|rows| rows.into_iter().filter(Row::is_direct).collect());
     let untrue = |history: &History| {
         let counted = |rows: &Vec<Row>| check_final_rows(history, consistency, rows, true_now());
         let mut untrue = of_clients.as_ref().map(counted).unwrap_or_default();

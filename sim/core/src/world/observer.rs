@@ -22,6 +22,7 @@ use crate::streams::lock;
 use super::cluster::{MemberHost, World};
 use super::event_log::EventLog;
 use super::forecast::ForecastCheck;
+use super::routers::Routers;
 use super::state_tracker::StateTracker;
 
 /// Numbers that a plan's expectations compare.
@@ -43,6 +44,7 @@ pub(super) struct MemberObserver {
     event_log: Arc<Mutex<EventLog>>,
     counters: Arc<Mutex<Counters>>,
     forecast: Arc<Mutex<Option<ForecastCheck>>>,
+    routers: Arc<Mutex<Routers>>,
     server: Server,
     state_tracker: Arc<Mutex<StateTracker>>,
     memory: Mutex<Memory>,
@@ -98,6 +100,7 @@ impl MemberObserver {
             event_log: world.event_log.clone(),
             counters: world.counters.clone(),
             forecast: world.forecast.clone(),
+            routers: world.routers.clone(),
             server: member.server.clone(),
             state_tracker: world.state_tracker.clone(),
             memory: Mutex::default(),
@@ -111,6 +114,7 @@ impl MemberObserver {
                 if memory.version != Some(control.version) {
                     memory.version = Some(control.version);
                     self.oracle.control(self.node, control);
+                    lock(&self.routers).controls.insert(self.node, control.clone());
                 }
             }
             Event::Raft(view) => self.oracle.raft(self.node, view),
