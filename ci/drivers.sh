@@ -1,6 +1,7 @@
 # shellcheck shell=bash
 # Four applications that write while the primary changes, and the comparison of what they were told with the
 # database. They use psycopg, asyncpg, node-postgres and JDBC with HikariCP, all with their default settings.
+# `use_frameworks` replaces them by four others.
 #
 # A script sets $work, and $url, which has the form postgresql://user:password@host:port/database.
 # shellcheck disable=SC2154
@@ -10,6 +11,21 @@ apps=(psycopg asyncpg node-postgres jdbc)
 install_drivers() {
     local drivers=(python3-psycopg python3-asyncpg default-jdk-headless libpostgresql-jdbc-java libhikaricp-java)
     dpkg --status "${drivers[@]}" >/dev/null 2>&1 || packages "${drivers[@]}"
+}
+
+# The code below a heading of docs/frameworks.md.
+retry_loop() {
+    awk -v heading="## $1" '/^## / { here = $0 == heading } /^```/ { code = !code; next } here && code' docs/frameworks.md
+}
+
+use_frameworks() {
+    local frameworks=(python3-{django,sqlalchemy,psycopg2} ruby-{activerecord,pg})
+    dpkg --status "${frameworks[@]}" >/dev/null 2>&1 || packages "${frameworks[@]}"
+    apps=(django sqlalchemy rails pg-boss)
+    retry_loop Django >"$work/retry_django.py"
+    retry_loop SQLAlchemy >"$work/retry_sqlalchemy.py"
+    retry_loop Rails >"$work/retry_rails.rb"
+    retry_loop 'Job queues' | cat - tests/drivers/queue.js >"$work/queue.js"
 }
 
 check_faults() {
@@ -27,23 +43,32 @@ write_since() {
     done
 }
 
+become_app() {
+    local jars=/usr/share/java
+    [[ $url =~ ://(.*):(.*)@(.*) ]]
+    case $1 in
+        node-postgres) NODE_PATH=$work/node_modules exec node tests/drivers/app.js "$url" ;;
+        pg-boss) exec node "$work/queue.js" "$url" ;;
+        rails) exec /usr/bin/ruby -I "$work" tests/drivers/app.rb "$url" ;;
+        jdbc)
+            exec java -cp "$jars/postgresql.jar:$jars/HikariCP.jar:$jars/slf4j-api.jar" tests/drivers/App.java \
+                "jdbc:postgresql://${BASH_REMATCH[3]}?user=${BASH_REMATCH[1]}&password=${BASH_REMATCH[2]}"
+            ;;
+        *) PYTHONPATH=$work exec /usr/bin/python3 tests/drivers/app.py "$1" "$url" ;;
+    esac
+}
+
 # Sets $running to their process IDs.
 start_apps() {
-    local jars=/usr/share/java jdbc
-    [[ $url =~ ://(.*):(.*)@(.*) ]]
-    jdbc="jdbc:postgresql://${BASH_REMATCH[3]}?user=${BASH_REMATCH[1]}&password=${BASH_REMATCH[2]}"
+    local app
     need npm
-    [[ -d $work/node_modules ]] || npm install --silent --prefix "$work" pg
+    [[ -d $work/node_modules ]] || npm install --silent --prefix "$work" pg pg-boss@10
     sql 'set client_min_messages = warning; drop table if exists told; create table told (app text, number bigint)'
-    /usr/bin/python3 tests/drivers/app.py psycopg "$url" >"$work/psycopg" 2>"$work/psycopg.errors" &
-    running=($!)
-    /usr/bin/python3 tests/drivers/app.py asyncpg "$url" >"$work/asyncpg" 2>"$work/asyncpg.errors" &
-    running+=($!)
-    NODE_PATH=$work/node_modules node tests/drivers/app.js "$url" >"$work/node-postgres" 2>"$work/node.errors" &
-    running+=($!)
-    java -cp "$jars/postgresql.jar:$jars/HikariCP.jar:$jars/slf4j-api.jar" tests/drivers/App.java "$jdbc" \
-        >"$work/jdbc" 2>"$work/jdbc.errors" &
-    running+=($!)
+    running=()
+    for app in "${apps[@]}"; do
+        become_app "$app" >"$work/$app" 2>"$work/$app.errors" &
+        running+=($!)
+    done
     wait_for "every application writes" write_since 0
 }
 

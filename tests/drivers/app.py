@@ -1,6 +1,6 @@
-"""An application with psycopg or asyncpg at their default settings, for ci/tests/router.
+"""An application with a driver or a framework at its default settings, for ci/tests/router.
 
-    app.py psycopg|asyncpg URL
+    app.py psycopg|asyncpg|django|sqlalchemy URL
 
 For each transaction it prints the time in milliseconds, the number of its row, and `ok`, a SQLSTATE or `closed`.
 """
@@ -8,6 +8,7 @@ import asyncio
 import itertools
 import sys
 import time
+from urllib.parse import urlparse
 
 driver, url = sys.argv[1:]
 PAUSE = 0.01
@@ -48,4 +49,56 @@ async def with_asyncpg():
         await asyncio.sleep(PAUSE)
 
 
-with_psycopg() if driver == "psycopg" else asyncio.run(with_asyncpg())
+def keep_writing(write):
+    """The frameworks use the retry loops of docs/frameworks.md, so they see no error at all."""
+    for number in itertools.count(1):
+        write(number)
+        report(number)
+        time.sleep(PAUSE)
+
+
+def with_django():
+    import django
+    from django.conf import settings
+    from django.db import models, transaction
+
+    at = urlparse(url)
+    login = dict(NAME=at.path[1:], USER=at.username, PASSWORD=at.password, HOST=at.hostname, PORT=at.port)
+    settings.configure(DATABASES={"default": dict(ENGINE="django.db.backends.postgresql", **login)})
+    django.setup()
+    from retry_django import retry
+
+    class Told(models.Model):
+        app, number = models.TextField(), models.BigIntegerField(primary_key=True)
+
+        class Meta:
+            app_label = db_table = "told"
+
+    def write(number):
+        Told.objects.create(app=driver, number=number)
+        with transaction.atomic():
+            time.sleep(PAUSE)
+
+    # A cursor WITH HOLD, as for each form with a ModelChoiceField.
+    list(Told.objects.iterator())
+    keep_writing(lambda number: retry(lambda: write(number)))
+
+
+def with_sqlalchemy():
+    from retry_sqlalchemy import retry
+    from sqlalchemy import create_engine, exc, orm, text
+
+    def write(session, number):
+        session.execute(text("insert into told values (:app, :number)"), dict(app=driver, number=number))
+        # An optional step. On one server, its failure leaves the row as it is.
+        try:
+            with session.begin_nested():
+                session.execute(text(f"select pg_sleep({PAUSE})"))
+        except exc.DBAPIError:
+            pass
+
+    sessionmaker = orm.sessionmaker(create_engine(url, pool_pre_ping=True))
+    keep_writing(lambda number: retry(sessionmaker, lambda session: write(session, number)))
+
+
+asyncio.run(with_asyncpg()) if driver == "asyncpg" else globals()[f"with_{driver}"]()
