@@ -20,7 +20,7 @@ use super::folder::{Folder, give_to_nodes};
 use super::machine::{account, free_ports, installation};
 use super::{LIMIT, holds_within, outcome, program, within};
 
-const HOSTS: usize = 5;
+const HOSTS: usize = 6;
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(40);
 
 /// Where the servers of a host listen.
@@ -83,7 +83,7 @@ impl Cluster {
 
     /// The members in the configuration of a member.
     pub(crate) fn known_to(&self, number: usize) -> impl Iterator<Item = usize> {
-        if number > self.initial { number..=number } else { 1..=self.initial }
+        1..=number.max(self.initial)
     }
 
     /// A subcommand with the configuration of a member, and with these changes to it.

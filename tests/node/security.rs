@@ -12,9 +12,10 @@ use std::time::{Duration, Instant};
 
 use openraft::Vote;
 use openraft::raft::VoteRequest;
+use openraft_rt_tokio::TokioRuntime as Rt;
 use pg_replica_cli::demo::processes_in;
 use pg_replica_node::api::{PostgresState, Status};
-use pg_replica_node::env::{Network, Peer};
+use pg_replica_node::env::{Network, NetworkError, Peer};
 use pg_replica_node::net::{Certificates, Identity, OsNetwork};
 use pg_replica_node::runtime::raft::RaftRequest;
 use pg_replica_node::runtime::wire::{Request, Response};
@@ -34,7 +35,7 @@ const PASSWORD: &str = "hunter2";
 impl Cluster {
     fn with_certificates() -> Option<Self> {
         let mut cluster = Self::new(Folder::in_memory("security"))?;
-        cluster.witnesses = &[3, 4];
+        cluster.witnesses = &[3, 4, 5];
         cluster.settings = Box::new(|cluster, number| {
             let tls = cluster.folder.path("tls");
             vec![
@@ -59,7 +60,7 @@ impl Cluster {
 
     fn create_authority(&self, name: &str) {
         let out = self.folder.path(name);
-        let certs = ["certs", "--cluster", "c", "--nodes", "1,2,3,4", "--users", "alice,printer"];
+        let certs = ["certs", "--cluster", "c", "--nodes", "1,2,3,4,5", "--users", "alice,printer"];
         exits_with(0, program(certs).args(["--out", &out]));
         give_to_nodes(out.as_ref());
     }
@@ -202,27 +203,54 @@ fn strangers_get_nowhere(cluster: &Cluster) {
     assert!(!send_plain(cluster.hosts[1].peers, &frame).contains("Accepted"));
 }
 
-fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &Cluster) {
-    let file = |name: &str| cluster.folder.root().join("tls").join(name);
-    let certificates = Certificates::read(&file("ca.crt"), &file("n4.crt"), &file("n4.key"));
-    let identity = Identity { node: NodeId(4), cluster: "c".into() };
-    runtime().block_on(async {
-        let anywhere = "127.0.0.1:0".parse().expect("an address");
-        let network = OsNetwork::bind(identity, anywhere, certificates.expect("they exist")).await;
-        let network = network.expect("a free port");
-        let order = Command::Operate { id: CommandId(1), order: Order::Pause, by: None };
-        let requests = [
-            Request::Propose(Box::new(order)),
-            Request::Raft(RaftRequest::Vote(VoteRequest::new(Vote::new(u64::MAX, 2), None))),
-        ];
-        for (number, request) in (1..=3).flat_map(|it| requests.clone().map(|one| (it, one))) {
-            let (node, address) = (NodeId(number as u64), cluster.hosts[number].peers.to_string());
+impl Cluster {
+    /// Sends a request to the members' port, with the certificate of a node.
+    fn call(
+        &self,
+        from: u64,
+        to: usize,
+        request: Request<Rt>,
+    ) -> Result<Response<Rt>, NetworkError> {
+        let [ca, cert, key] = ["ca.crt".into(), format!("n{from}.crt"), format!("n{from}.key")]
+            .map(|name| self.folder.root().join("tls").join(name));
+        let certificates = Certificates::read(&ca, &cert, &key).expect("they exist");
+        let identity = Identity { node: NodeId(from), cluster: "c".into() };
+        let (node, address) = (NodeId(to as u64), self.hosts[to].peers.to_string());
+        runtime().block_on(async {
+            let network = OsNetwork::bind(identity, ([127, 0, 0, 1], 0).into(), certificates).await;
             let peer = Peer { node, address, store_id: StoreId::default() };
-            let answer = network.call(&peer, request, LIMIT).await;
-            assert!(matches!(answer, Ok(Response::Refused(_))), "{answer:?}");
-        }
-    });
+            network.expect("a free port").call(&peer, request, LIMIT).await
+        })
+    }
+}
+
+fn vote(term: u64, node: u64) -> Request<Rt> {
+    Request::Raft(RaftRequest::Vote(VoteRequest::new(Vote::new(term, node), None)))
+}
+
+fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &Cluster) {
+    let order = Command::Operate { id: CommandId(1), order: Order::Pause, by: None };
+    let requests = [Request::Propose(Box::new(order)), vote(u64::MAX, 2)];
+    for (number, request) in (1..=3).flat_map(|it| requests.clone().map(|one| (it, one))) {
+        let answer = cluster.call(4, number, request);
+        assert!(matches!(answer, Ok(Response::Refused(_))), "{answer:?}");
+    }
     assert!(!cluster.await_health().paused);
+}
+
+/// The file of n5 even names the removed member.
+#[test]
+fn a_new_node_does_not_follow_a_removed_member() {
+    let Some(mut cluster) = Cluster::with_certificates() else { return };
+    cluster.start(&[5]);
+    within(LIMIT, "n5 trusts n1", || {
+        matches!(cluster.call(1, 5, Request::Recall), Ok(Response::Recalled { .. }))
+    });
+    let answer = cluster.call(4, 5, vote(1, 4));
+    assert!(matches!(answer, Ok(Response::Refused(_))), "{answer:?}");
+    let address = cluster.hosts[5].peers;
+    cluster.must("operator", &format!("members add n5 --witness --address {address}"));
+    cluster.await_log(5, "bootstrapped");
 }
 
 fn values_of_parameters_are_for_administrators(cluster: &Cluster) {

@@ -33,6 +33,10 @@ pub(super) struct InitArgs {
     /// write `db1=10.0.0.1`. Without this option, the file describes three members on this host.
     #[arg(long, value_delimiter = ',', value_name = "[NAME=]HOST,...")]
     hosts: Vec<String>,
+    /// For a member that joins later: numbers and hosts of present members. It trusts only these.
+    #[arg(long, value_delimiter = ',', value_name = "NUMBER=HOST,...", value_parser = present)]
+    #[arg(requires = "hosts", conflicts_with = "dir")]
+    members: Vec<(u64, String)>,
     /// Networks from which clients may connect, such as 10.0.0.0/24. They need TLS and a password.
     #[arg(long, value_delimiter = ',', value_name = "NETWORK,...", requires = "hosts")]
     clients: Vec<String>,
@@ -50,6 +54,11 @@ pub(super) struct InitArgs {
     /// `members replace`. It gets the configuration of the member that was written last.
     #[arg(long, requires = "dir", conflicts_with_all = ["clients", "mode", "cluster"])]
     join: bool,
+}
+
+fn present(text: &str) -> Result<(u64, String), &'static str> {
+    let parsed = text.split_once('=').and_then(|(n, host)| Some((n.parse().ok()?, host.into())));
+    parsed.ok_or("expected a member's number and its host, such as 1=10.0.0.1")
 }
 
 impl InitArgs {
@@ -92,7 +101,8 @@ impl InitArgs {
     fn outline(&self, node: u64) -> TemplateInput {
         let Self { cluster, hosts, clients, mode, .. } = self;
         let (cluster, hosts, clients) = (cluster.clone(), hosts.clone(), clients.clone());
-        TemplateInput { cluster, node, hosts, clients, mode: *mode }
+        let present = self.members.iter().filter(|(it, _)| *it != node).cloned().collect();
+        TemplateInput { cluster, node, hosts, present, clients, mode: *mode }
     }
 
     /// Writes a folder for each member, with the files for `/etc/pg_replica`, and the folder `tls`
@@ -124,19 +134,34 @@ impl InitArgs {
         }
         let config_of = |entry: fs::DirEntry| {
             let text = fs::read_to_string(entry.path().join("pg_replica.toml")).ok()?;
-            Some((read("pg_replica.toml", &text, &Overrides::default()).ok()?.node, text))
+            Some((read("pg_replica.toml", &text, &Overrides::default()).ok()?, text))
         };
         let entries = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
-        let last = entries(folder).filter_map(config_of).max();
-        let Some((last, model)) = last.filter(|_| folder.join("tls/ca.key").exists()) else {
+        let written =
+            entries(folder).filter_map(config_of).sorted_by_key(|(it, _)| it.node).collect_vec();
+        let Some((last, model)) = written.last().filter(|_| folder.join("tls/ca.key").exists())
+        else {
             return Err(CliError::usage(format!(
                 "{shown} lacks tls/ca.key or the folders of the members; name the directory that \
                  `pg_replica init --dir` has written for this cluster"
             )));
         };
         let number = |it: fs::DirEntry| it.path().file_stem()?.to_str()?.parse::<NodeId>().ok();
-        let highest = entries(&folder.join("tls")).filter_map(number).fold(last, NodeId::max);
-        let text = for_new_member(&model, &self.outline(highest.0 + 1));
+        let highest = entries(&folder.join("tls")).filter_map(number).fold(last.node, NodeId::max);
+        let mut outline = self.outline(highest.0 + 1);
+        // A later member with the same name or host has replaced the earlier one.
+        let mut taken: Vec<&str> = self.hosts[0].split('=').collect();
+        for (config, _) in written.iter().rev() {
+            let (host, name) = (config.me().peers.host(), config.me().name.as_deref());
+            if !taken.iter().any(|it| *it == host || Some(*it) == name) {
+                outline.present.insert(config.node.0, host.to_owned());
+            }
+            taken.extend([host].into_iter().chain(name));
+        }
+        if outline.present.is_empty() {
+            outline.present.insert(last.node.0, last.me().peers.host().to_owned());
+        }
+        let text = for_new_member(model, &outline);
         let copy = write_members(folder, &[text])?;
         print(&format!(
             "Next steps:\n\
@@ -151,12 +176,12 @@ impl InitArgs {
     fn check_hosts(&self) -> Result<(), CliError> {
         let Self { node, hosts, .. } = self;
         let named = hosts.len() as u64;
-        if named <= 1 || *node <= named {
+        if named == 0 || *node <= named || (named == 1 && !self.members.is_empty()) {
             return Ok(());
         }
         Err(CliError::usage(format!(
-            "--hosts has {named} hosts, but none for member {node}; if the member joins later, \
-             name only its own host: --node {node} --hosts 10.0.0.9"
+            "--hosts has no host for member {node}; if the member joins later, name only its own \
+             host, and present members: --node {node} --hosts 10.0.0.9 --members 1=10.0.0.1"
         )))
     }
 }

@@ -71,9 +71,9 @@ pub(super) fn all(config: &Config) -> Checked {
         config.entries.require("postgres.data_dir")?;
         all_files_or_none(config, "postgres.tls_")?;
     }
-    voters(config)?;
     config.zone.as_deref().map_or(Ok(()), check_zone).map_err(|why| config.error("zone", why))?;
     adoption(config)?;
+    voters(config)?;
     addresses(config)?;
     certificates(config)?;
     directories(config, &|path: &Path| path.to_owned())?;
@@ -94,6 +94,11 @@ fn all_files_or_none(config: &Config, prefix: &str) -> Checked {
 }
 
 fn voters(config: &Config) -> Checked {
+    if config.join && config.members.len() == 1 {
+        let why = "a node that joins trusts only the members that this file lists; add a present \
+                   member as `[members.N]`, with its `peers` and `postgres`";
+        return Err(config.error("join", why));
+    }
     if config.join {
         return Ok(());
     }

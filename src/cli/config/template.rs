@@ -24,6 +24,8 @@ pub struct TemplateInput {
     /// that joins. If it is empty, the file lists three members on one host. `NAME=HOST` also names
     /// the member.
     pub hosts: Vec<String>,
+    /// For a node that joins: the numbers and hosts of present members.
+    pub present: BTreeMap<u64, String>,
     /// The networks from which clients may connect.
     pub clients: Vec<String>,
     /// When a commit is acknowledged; `None`: the file does not set it.
@@ -36,17 +38,21 @@ impl TemplateInput {
     }
 
     fn joins(&self) -> bool {
-        self.node > self.first_members()
+        self.node > self.first_members() || !self.present.is_empty()
     }
 
     fn listed_members(&self) -> Vec<u64> {
-        if self.joins() { vec![self.node] } else { (1..=self.first_members()).collect() }
+        match (self.joins(), self.hosts.is_empty()) {
+            (false, _) => (1..=self.first_members()).collect(),
+            (true, true) => (1..=MEMBERS).chain([self.node]).collect(),
+            (true, false) => [self.node].into_iter().chain(self.present.keys().copied()).collect(),
+        }
     }
 
     /// The name that a member was given, and its host.
     fn host_of(&self, number: u64) -> Option<(Option<&str>, &str)> {
         let at = if self.joins() { 0 } else { usize::try_from(number - 1).ok()? };
-        let host = self.hosts.get(at)?;
+        let host = self.present.get(&number).or(self.hosts.get(at))?;
         Some(host.split_once('=').map_or((None, host), |(name, host)| (Some(name), host)))
     }
 

@@ -39,7 +39,8 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
                 is_first_primary = true;
             }
             FirstStart::Standby => {}
-            FirstStart::Joins(number) => {
+            FirstStart::Joins(number, present) => {
+                in_container.config.members = present;
                 in_container.joins_as = Some(number);
                 replacement::begin(number, &state)?;
             }

@@ -5,6 +5,7 @@
 //! silent one may have the only copy of the data. While a container waits, it tells the others what
 //! its own volume holds. Both sides prove that they have the cluster's secret.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
 use std::net::Ipv4Addr;
@@ -26,7 +27,7 @@ use tokio::runtime::Builder;
 use tokio::time::sleep;
 use tokio_rustls::TlsConnector;
 
-use crate::config::API_PORT;
+use crate::config::{API_PORT, MemberConfig, PEERS_PORT, POSTGRES_PORT};
 use crate::error::start_runtime;
 use crate::replacement::{host_before, is_alive};
 
@@ -44,8 +45,9 @@ pub(super) enum FirstStart {
     FirstPrimary,
     /// It is a member of a new cluster, and copies the database of the first one.
     Standby,
-    /// It joins the running cluster with this number, in the place of any member that it was.
-    Joins(u64),
+    /// It joins the running cluster with this number, in the place of any member that it was. It
+    /// trusts these members, whose hosts are in `CLUSTER_MEMBERS`.
+    Joins(u64, BTreeMap<NodeId, MemberConfig>),
 }
 
 /// What a volume holds. The numbers are system identifiers.
@@ -256,7 +258,11 @@ fn join(hosts: &Hosts, status: &Status) -> Result<FirstStart, String> {
             host_before(other)
         ));
     }
-    Ok(FirstStart::Joins(hosts.next_number(status)))
+    let present = hosts.others().filter_map(|host| {
+        let member = status.members.iter().rfind(|it| is_at(it, host))?;
+        Some((member.number, MemberConfig::on_host(host, PEERS_PORT, POSTGRES_PORT).ok()?))
+    });
+    Ok(FirstStart::Joins(hosts.next_number(status), present.collect()))
 }
 
 #[cfg(test)]
@@ -330,7 +336,10 @@ mod tests {
             decide(&hosts(position, 5), Empty, &answers)
         };
         for (position, next_number, expected) in [(4, 6, 9), (5, 6, 10), (4, 9, 9), (4, 11, 14)] {
-            assert_eq!(start(position, next_number), Ok(FirstStart::Joins(expected)));
+            let Ok(FirstStart::Joins(number, present)) = start(position, next_number) else {
+                panic!()
+            };
+            assert_eq!((number, present.len()), (expected, 4));
         }
         assert!(start(1, 6).unwrap_err().contains("another container runs as n1"));
     }
@@ -339,7 +348,7 @@ mod tests {
     fn a_new_host_joins_only_if_its_list_has_all_members() {
         let mut seven = hosts(7, 7);
         let answers = [node(1, 1, Some(1), 6)];
-        assert_eq!(decide(&seven, Empty, &answers), Ok(FirstStart::Joins(7)));
+        assert!(matches!(decide(&seven, Empty, &answers), Ok(FirstStart::Joins(7, _))));
         seven.all[2] = "typo".into();
         assert!(decide(&seven, Empty, &answers).unwrap_err().contains("must also list db3"));
     }

@@ -434,6 +434,13 @@ where
         Box::pin(async move {
             let peer = Peer { node, address, store_id: StoreId::default() };
             match self.network.call(&peer, Request::Hello, REQUEST_DEADLINE).await {
+                Ok(Response::Hello { initialised: true, .. }) if self.member(node).is_none() => {
+                    Err(format!(
+                        "the node at {} has the Raft state of a cluster already; a new member needs a \
+                     new number and an empty state directory",
+                        peer.address
+                    ))
+                }
                 Ok(Response::Hello { store_id, .. }) => Ok(store_id),
                 Ok(Response::Refused(why)) => Err(format!("{node} at {}: {why}", peer.address)),
                 Ok(_) => Err(format!("{} at {}", unexpected_response(node), peer.address)),

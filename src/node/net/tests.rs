@@ -40,6 +40,7 @@ fn serve(network: OsNetwork, store_id: u64) {
                 cluster: "test".into(),
                 initialised: true,
                 members,
+                removed: [].into(),
             });
         }
     }));

@@ -1,5 +1,6 @@
 //! What the loop of a node and its tasks have in common, and how the tasks reach the loop.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,6 +52,8 @@ pub(crate) struct NodeContext<E: NodeEnv> {
     pub(super) senders: Mutex<Senders>,
     /// `None` if this member has not had to wait for a voter.
     pub(super) awaited: Mutex<Option<AwaitedVoters>>,
+    /// Whom this node believes until it is a member.
+    pub(super) introduced: Mutex<BTreeSet<NodeId>>,
     pub(super) recoveries: Recoveries,
     /// Is closed when the node ends, which stops all tasks. It never has a permit.
     pub(super) ended: Arc<Semaphore>,

@@ -24,7 +24,7 @@ use super::postgres::{
 };
 use super::questions::bootstrap::{self, BootstrapError};
 use super::questions::recoveries::{self, Recoveries};
-use super::questions::{moved_members, standing};
+use super::questions::{introductions, moved_members, standing};
 use super::raft::{OpenError, RaftHandle};
 use super::recover::DatabaseCopy;
 use super::wire::{MemberReport, Response};
@@ -104,6 +104,7 @@ pub async fn run<E: NodeEnv>(
         refusals: RefusalLog::default(),
         senders: Mutex::default(),
         awaited: Mutex::default(),
+        introduced: Mutex::default(),
         recoveries: Recoveries::default(),
         ended,
     });
@@ -115,6 +116,7 @@ pub async fn run<E: NodeEnv>(
 }
 
 fn start_tasks<E: NodeEnv>(context: &Arc<NodeContext<E>>) -> NodeLoop<E> {
+    introductions::begin(context);
     context.spawn(serve::serve(context.clone()));
     context.spawn(bootstrap::bootstrap_cluster(context.clone()));
     context.spawn(standing::keep_standing(context.clone()));

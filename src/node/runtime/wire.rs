@@ -119,6 +119,8 @@ pub enum ResponseWith<Raft> {
         initialised: bool,
         /// The store IDs of the members in its control state.
         members: BTreeMap<NodeId, StoreId>,
+        /// The members that were removed.
+        removed: BTreeSet<NodeId>,
     },
     /// To `Addresses`.
     Addresses(Addresses),

@@ -90,9 +90,8 @@ impl NodeCluster {
             join: joining,
             ..ConfigFile::default()
         };
-        let members: Vec<NodeId> = if joining { vec![node] } else { cluster.members().collect() };
-        for member in members {
-            config.members.insert(member, self.member(member, joining)?);
+        for member in cluster.members().chain([node]) {
+            config.members.insert(member, self.member(member, joining && member == node)?);
         }
         config.api.listen = Some(format!("{}:{API}", host_address(node)).parse()?);
         config.api.token_file = Some(self.setup.folder.join("token"));

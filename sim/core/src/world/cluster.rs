@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pg_replica_node::runtime::{
-    NodeConfig, Observer, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RunError,
+    Addresses, NodeConfig, Observer, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RunError,
 };
 use pg_replica_protocol::control::{Member, MemberKind, MemberTags, Settings};
 use pg_replica_protocol::ids::{NodeId, StoreId, SystemId};
@@ -212,13 +212,16 @@ impl World {
             wait_for_all: self.plan.cluster.wait_for_all,
             ..Settings::default()
         };
+        // The file of a node that joins names the other hosts, also those that were removed.
+        let named = self.hosts_in_order().into_iter().filter(|_| initial_members.is_empty());
+        let at = |it: NodeId| (it, Addresses { node: it.to_string(), ..Addresses::default() });
+        let addresses = named.map(at).collect();
         let config = Arc::new(NodeConfig {
             node,
             cluster: CLUSTER.into(),
             zone: self.plan.cluster.zone_of(node),
             initial_members,
-            // The simulated network finds a member by its number.
-            addresses: BTreeMap::new(),
+            addresses,
             settings,
             adopts: self.existing_database(),
             waits_for_first_copy: false,

@@ -114,6 +114,7 @@ fn the_template_is_valid_and_has_every_key() {
             cluster: "main".into(),
             node,
             hosts: Vec::new(),
+            present: [].into(),
             clients: Vec::new(),
             mode: None,
         });
@@ -135,6 +136,7 @@ fn a_template_for_several_hosts_has_their_addresses_and_certificates() {
         cluster: "main".into(),
         node: 2,
         hosts,
+        present: [].into(),
         clients: Vec::new(),
         mode: None,
     });
@@ -152,12 +154,13 @@ fn a_template_for_a_member_that_joins_has_its_own_address() {
         cluster: "main".into(),
         node: 4,
         hosts,
+        present: [(1, "db1".into())].into(),
         clients: Vec::new(),
         mode: None,
     });
     let config = read_text(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
     let peers: Vec<String> = config.members.values().map(|m| m.peers.to_string()).collect();
-    assert_eq!((config.join, peers), (true, vec!["10.0.0.4:7400".to_owned()]));
+    assert_eq!((config.join, peers), (true, vec!["db1:7400".into(), "10.0.0.4:7400".into()]));
     assert_eq!(config.me().postgres.as_ref().unwrap().to_string(), "10.0.0.4:5432");
 }
 
@@ -167,6 +170,7 @@ fn the_template_is_valid_with_every_commented_key_set() {
         cluster: "main".into(),
         node: 1,
         hosts: Vec::new(),
+        present: [].into(),
         clients: Vec::new(),
         mode: None,
     });

@@ -158,7 +158,7 @@ fn a_witness_has_no_postgresql_and_no_guard() {
 }
 
 #[test]
-fn a_node_that_joins_lists_only_itself_and_bootstraps_nothing() {
+fn a_node_that_joins_names_a_member_and_bootstraps_nothing() {
     let text = r#"
         cluster = "main"
         node = 4
@@ -167,7 +167,10 @@ fn a_node_that_joins_lists_only_itself_and_bootstraps_nothing() {
         members.4 = { peers = "127.0.0.1:7404", postgres = "127.0.0.1:5436" }
         postgres = { data_dir = "/d" }
     "#;
-    let config = read_text(text).unwrap();
+    assert!(read_text(text).unwrap_err().to_string().contains("add a present member"));
+    let config =
+        read_text(&format!("{text}members.1 = {{ peers = '127.0.0.1:1', kind = 'witness' }}"))
+            .unwrap();
     assert!(config.node_config().initial_members.is_empty());
     assert_eq!(config.peers_listen().to_string(), "127.0.0.1:7404");
 }

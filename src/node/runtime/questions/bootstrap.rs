@@ -128,7 +128,7 @@ async fn ask_initial_members<E: NodeEnv>(context: &NodeContext<E>) -> BTreeMap<N
         let address = member.address.clone();
         let peer = Peer { node: *node, address, store_id: StoreId::default() };
         let response = context.env.network().call(&peer, Request::Hello, HELLO_TIMEOUT).await;
-        if let Ok(Response::Hello { store_id, cluster, initialised, members }) = response {
+        if let Ok(Response::Hello { store_id, cluster, initialised, members, .. }) = response {
             replies.insert(*node, HelloReply { store_id, cluster, initialised, members });
         }
     }

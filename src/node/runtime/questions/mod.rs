@@ -5,6 +5,7 @@
 //! its member.
 
 pub(super) mod bootstrap;
+pub(super) mod introductions;
 pub(super) mod moved_members;
 pub(super) mod recoveries;
 pub(super) mod standing;

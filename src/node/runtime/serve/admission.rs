@@ -9,6 +9,7 @@ use pg_replica_protocol::ids::{NodeId, Term};
 
 use crate::runtime::NodeEnv;
 use crate::runtime::context::NodeContext;
+use crate::runtime::questions::introductions::is_before_membership;
 use crate::runtime::wire::Request;
 
 /// How far the term of a message may be ahead. No cluster has so many elections, and a term near
@@ -27,12 +28,20 @@ pub enum PeerKind {
     PossibleLeader,
     /// It was removed, or has never been a member.
     Outsider,
+    /// This node is no member yet, and the members in its file do not vouch for the sender.
+    NotIntroduced,
 }
 
 impl PeerKind {
     pub(crate) fn of<E: NodeEnv>(context: &NodeContext<E>, from: NodeId) -> Self {
         let (raft, control) = (&context.raft, context.raft.control());
-        if control.keeps_data(from) || from == context.config.node {
+        let own = context.config.node;
+        if from != own
+            && is_before_membership(&control, own)
+            && !context.introduced.lock().contains(&from)
+        {
+            Self::NotIntroduced
+        } else if control.keeps_data(from) || from == own {
             Self::Trusted
         } else if control.members.contains_key(&from)
             || raft.nodes().contains_key(&from)
@@ -60,6 +69,10 @@ impl PeerKind {
             // A lost member needs this one. The answer depends on who asks.
             Request::LastRecovery { .. } => Ok(()),
             _ if self == Self::Outsider => Err("it is not a member of this cluster"),
+            _ if self == Self::NotIntroduced => Err(
+                "the members in this node's configuration file have not confirmed it as a member; \
+                 if that lasts, list only present members in `[members]`",
+            ),
             Request::Recall => Ok(()),
             Request::Raft(request) => {
                 let (sender, its_term) = request.sender();

@@ -174,5 +174,6 @@ async fn hello<E: NodeEnv>(context: &NodeContext<E>) -> Response<E::Rt> {
         cluster: context.config.cluster.clone(),
         initialised: context.raft.is_initialised().await,
         members: control.members.iter().map(|(node, m)| (*node, m.store_id)).collect(),
+        removed: control.removed_members.clone(),
     }
 }

@@ -1,0 +1,56 @@
+//! Whom a node believes before it is a member.
+//!
+//! It has no control state that could tell a member from a removed host, which keeps its
+//! certificate. So it asks the members that its configuration file names, and believes them and
+//! the members that they know. The file may be outdated: nobody counts whom any of them has removed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft_rt::AsyncRuntime;
+use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::ids::NodeId;
+
+use crate::runtime::NodeEnv;
+use crate::runtime::context::NodeContext;
+use crate::runtime::wire::{Request, Response};
+
+use super::recoveries::call;
+
+const ASK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Whether this state is from before the node became a member. A node that replays the Raft log
+/// passes through states in which a removed host is still a member.
+pub(crate) fn is_before_membership(control: &ControlState, own: NodeId) -> bool {
+    !control.members.contains_key(&own) && !control.removed_members.contains(&own)
+}
+
+pub(crate) fn begin<E: NodeEnv>(context: &Arc<NodeContext<E>>) {
+    let config = &context.config;
+    if config.addresses.is_empty() {
+        *context.introduced.lock() = config.initial_members.keys().copied().collect();
+    } else {
+        context.spawn(keep_asking(context.clone()));
+    }
+}
+
+async fn keep_asking<E: NodeEnv>(context: Arc<NodeContext<E>>) {
+    let (own, named) = (context.config.node, &context.config.addresses);
+    let mut known: BTreeSet<NodeId> = named.keys().copied().collect();
+    let mut removed_by_any = BTreeSet::new();
+    while is_before_membership(&context.raft.control(), own) {
+        let others = named.iter().filter(|(node, _)| **node != own);
+        let asked =
+            others.map(|(node, at)| call(&context, (*node, at.node.clone()), Request::Hello, 2));
+        for answer in join_all(asked).await {
+            if let Ok(Response::Hello { members, removed, .. }) = answer {
+                known.extend(members.into_keys());
+                removed_by_any.extend(removed);
+            }
+        }
+        *context.introduced.lock() = &known - &removed_by_any;
+        E::Rt::sleep(ASK_INTERVAL).await;
+    }
+}
