@@ -1,12 +1,9 @@
 //! A limit on open connections that idle clients cannot use up.
 //!
-//! A new connection is *unidentified* until its client has sent something meaningful: a member its
-//! handshake, an HTTP client a request that changes something. If all slots are taken, a new
-//! connection replaces the oldest unidentified one. Clients that send nothing, or only read, can
-//! therefore never keep out a member or a load balancer.
-//!
-//! A removed member still has a certificate that passes the handshake. So only the newest few
-//! connections of each member number count as identified.
+//! A new connection is *unidentified* until its rights were checked: it is from a member, or has an
+//! order that its author may give. If all slots are taken, a new connection replaces the oldest
+//! unidentified one. So strangers can never keep out a member or a load balancer. Only the newest
+//! few connections of each member count as identified.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,6 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pg_replica_protocol::ids::NodeId;
 use tokio::sync::oneshot;
 
+use crate::net::PeerWarnings;
 use crate::sockets::{IpAddr, Sockets};
 
 /// Twice as many connections as a member usually has to another.
@@ -35,18 +33,19 @@ pub(super) async fn accept_all<S: Sockets, Served>(
 ) where
     Served: Future<Output = io::Result<()>> + Send + 'static,
 {
-    let slots = ConnectionSlots::new(max);
+    let (slots, warnings) =
+        (ConnectionSlots::new(max), PeerWarnings::<<S::Rt as AsyncRuntime>::Instant>::default());
     loop {
         let (stream, from) = match S::accept(&listener).await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!("{port}: cannot accept connections: {error}; retrying in 100 ms");
+                warnings.warn(port, &format!("cannot accept connections: {error}; retrying"));
                 S::Rt::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
         let Some((slot, evicted)) = slots.acquire() else {
-            tracing::warn!("{port}: refused a connection from {from}: {max} are open");
+            warnings.warn(port, &format!("refused a connection from {from}: {max} are open"));
             continue;
         };
         let served = serve(stream, from, slot);

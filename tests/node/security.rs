@@ -33,8 +33,8 @@ const PASSWORD: &str = "hunter2";
 /// The cluster of an operator with certificates: two members with data, a witness, and the witness
 /// n4, which was added and removed.
 impl Cluster {
-    fn with_certificates() -> Option<Self> {
-        let mut cluster = Self::new(Folder::in_memory("security"))?;
+    fn with_certificates(name: &str) -> Option<Self> {
+        let mut cluster = Self::new(Folder::in_memory(name))?;
         cluster.witnesses = &[3, 4, 5];
         cluster.settings = Box::new(|cluster, number| {
             let tls = cluster.folder.path("tls");
@@ -120,7 +120,7 @@ fn runtime() -> Runtime {
 
 #[test]
 fn certificates_of_the_ca_get_only_their_rights_and_all_can_be_replaced_under_load() {
-    let Some(cluster) = Cluster::with_certificates() else { return };
+    let Some(cluster) = Cluster::with_certificates("security") else { return };
     let before = cluster.await_health();
     nothing_runs_as_root(&cluster);
     strangers_get_nowhere(&cluster);
@@ -241,7 +241,7 @@ fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &Cluster) {
 /// The file of n5 even names the removed member.
 #[test]
 fn a_new_node_does_not_follow_a_removed_member() {
-    let Some(mut cluster) = Cluster::with_certificates() else { return };
+    let Some(mut cluster) = Cluster::with_certificates("new-node") else { return };
     cluster.start(&[5]);
     within(LIMIT, "n5 trusts n1", || {
         matches!(cluster.call(1, 5, Request::Recall), Ok(Response::Recalled { .. }))
@@ -338,4 +338,24 @@ fn root_runs_the_programs_that_another_users_file_names_as_that_user() {
     check.current_dir(folder.root()).env("PG_REPLICA_POSTGRES_BIN_DIR", folder.root());
     check.output().expect("it runs");
     assert_eq!(fs::metadata(trace).expect("it has asked for the version").uid(), NOBODY);
+}
+
+#[test]
+fn a_node_without_state_shows_only_itself() {
+    let Some(mut cluster) = Cluster::new(Folder::in_memory("no-state")) else { return };
+    cluster.start(&[2]);
+    within(LIMIT, "it shows its status", || cluster.status(2).is_some());
+    for page in ["audit", "events"] {
+        let answer =
+            send_plain(cluster.hosts[2].api, format!("GET /{page} HTTP/1.0\r\n\r\n").as_bytes());
+        assert!(answer.contains("does not know its cluster yet"), "{answer}");
+    }
+}
+
+#[test]
+fn a_removed_member_gets_no_memory_for_a_long_message() {
+    let Some(cluster) = Cluster::with_certificates("long-message") else { return };
+    let long = Request::Survey { lost: (0..20_000).map(NodeId).collect() };
+    assert!(matches!(cluster.call(3, 1, long.clone()), Ok(Response::Refused(_))));
+    within(LIMIT / 4, "it is not read", || cluster.call(4, 1, long.clone()).is_err());
 }

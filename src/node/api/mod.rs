@@ -179,12 +179,12 @@ fn route<T: 'static>(
 }
 
 async fn not_found(uri: Uri) -> ApiError {
-    ApiError::new(ErrorCode::NotFound, format!("there is no endpoint {}", uri.path()))
+    ApiError::new(ErrorCode::NotFound, format!("there is no endpoint {:.100}", uri.path()))
 }
 
 async fn method_not_allowed(request: Request) -> ApiError {
     let (method, path) = (request.method(), request.uri().path());
-    let message = format!("{path} does not support {method}");
+    let message = format!("{path:.100} does not support {:.20}", method.as_str());
     ApiError::new(ErrorCode::MethodNotAllowed, message)
 }
 

@@ -1,5 +1,7 @@
 //! The check of every request against the role that its endpoint needs, and `/rights`.
 
+use std::sync::Arc;
+
 use axum::Extension;
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
@@ -7,6 +9,8 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use pg_replica_protocol::control::{AccessRole, Author, Credential, Grant, MemberKind, Order};
 use serde_json::{Value, json};
+
+use crate::connection_slots::ConnectionSlot;
 
 use super::access::Caller;
 use super::orders::{NoFields, Received};
@@ -17,6 +21,9 @@ use super::{ApiState, Shared};
 /// What monitoring asks for, under any name of the host. These pages have no events and no
 /// settings.
 const UNDER_ANY_NAME: [&str; 4] = ["/patroni", "/cluster", "/history", "/metrics"];
+
+/// What a node shows before it knows the cluster's rights. It then has only itself to show there.
+const WITHOUT_STATE: [&str; 3] = ["/status", "/patroni", "/metrics"];
 
 /// Runs before every handler, and gives it the request's [`Author`].
 pub(super) async fn check(
@@ -38,9 +45,23 @@ pub(super) async fn check(
     {
         allowed = allowed.and(api.access.check_host(&control, request.headers(), &caller));
     }
+    let lacks_state = control.cluster.is_empty() && needed > AccessRole::None;
+    if lacks_state && !WITHOUT_STATE.contains(&path) {
+        let why = "this node does not know its cluster yet; ask another member";
+        allowed = allowed.and(Err(ApiError::new(ErrorCode::Unavailable, why)));
+    }
+    // Viewers may be strangers, and can be slow on purpose.
+    if allowed.is_ok() && needed > AccessRole::Viewer {
+        request.extensions().get::<Arc<ConnectionSlot>>().inspect(|slot| slot.mark_identified());
+    }
     let what = format!("{} {:.100}", request.method(), path);
     request.extensions_mut().insert(author.clone());
     let response = match allowed {
+        Ok(()) if lacks_state => {
+            // The state may have arrived meanwhile, and the page would show it.
+            let page = next.run(request).await;
+            require(&api, needed, &author).map(|()| page).into_response()
+        }
         Ok(()) => next.run(request).await,
         Err(error) => error.into_response(),
     };

@@ -20,7 +20,7 @@ pub use clock::Clock;
 pub use disk::{Disk, DiskError};
 pub use entropy::Entropy;
 pub use guard::{Guard, GuardError};
-pub use network::{Incoming, Network, NetworkError, Peer, ReplyTo};
+pub use network::{Incoming, IsKnown, Network, NetworkError, Peer, ReplyTo};
 pub use postgres::Postgres;
 
 /// The environment of one node: all the traits together.

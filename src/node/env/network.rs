@@ -81,6 +81,9 @@ pub struct Incoming<Q, R> {
     pub reply: ReplyTo<R>,
 }
 
+/// Whether a sender may ask more than who this node is.
+pub type IsKnown = Box<dyn Fn(NodeId) -> bool + Send>;
+
 /// The network, as one member sees it. It may lose, delay, reorder and duplicate requests, and the
 /// callers have to cope with that.
 pub trait Network: Clone + Send + Sync + 'static {
@@ -100,6 +103,9 @@ pub trait Network: Clone + Send + Sync + 'static {
         request: Self::Request,
         deadline: Duration,
     ) -> impl Future<Output = Result<Self::Response, NetworkError>> + Send;
+
+    /// Only known senders get memory for long messages, and connections that cannot be evicted.
+    fn set_known(&self, _: IsKnown) {}
 
     /// Returns the next request to this member, or `None` once the network was shut down.
     ///

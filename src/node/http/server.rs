@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::marker::PhantomData;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -47,7 +48,7 @@ pub async fn serve<S: Sockets>(listener: S::Listener, router: Router, tls: Optio
     accept_all::<S, _>(listener, "HTTP API", CONNECTIONS_MAX, |stream, from, slot| {
         let (router, tls) = (router.clone(), tls.clone());
         async move {
-            let handled = handle_connection::<S>(stream, from, router, tls, &slot);
+            let handled = handle_connection::<S>(stream, from, router, tls, Arc::new(slot));
             with_timeout::<S::Rt, _>(CONNECTION_MAX, handled).await?
         }
     })
@@ -59,7 +60,7 @@ async fn handle_connection<S: Sockets>(
     from: IpAddr,
     router: Router,
     tls: Option<Certificates>,
-    slot: &ConnectionSlot,
+    slot: Arc<ConnectionSlot>,
 ) -> io::Result<()> {
     // Only a process on this host can connect to one of its addresses from the same address.
     let own = stream.local_address()?.to_canonical();
@@ -88,15 +89,12 @@ async fn serve_http<Rt: AsyncRuntime>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send,
     caller: Caller,
     router: Router,
-    slot: &ConnectionSlot,
+    slot: Arc<ConnectionSlot>,
 ) -> io::Result<()> {
     let service = TowerToHyperService::new(router);
     let service_with_caller = service_fn(move |mut request: axum::http::Request<Incoming>| {
-        // Everybody may read, and a reader can be slow on purpose. So if all slots are taken, the
-        // oldest reader makes room: a health check is answered long before it is the oldest.
-        if !request.method().is_safe() {
-            slot.mark_identified();
-        }
+        // The check of the rights protects the slot of an order against eviction.
+        request.extensions_mut().insert(slot.clone());
         request.extensions_mut().insert(caller.clone());
         let answer = service.call(request);
         async move {

@@ -61,18 +61,18 @@ async fn a_request_is_handled_with_its_caller_and_answered() {
 }
 
 #[tokio::test]
-async fn requests_that_only_read_cannot_keep_a_health_check_out() {
+async fn requests_without_rights_cannot_keep_a_health_check_out() {
     let (arrived, mut arrivals) = tokio::sync::mpsc::unbounded_channel();
     let never_answer = move || {
         arrived.send(()).unwrap();
         std::future::pending::<()>()
     };
     let router = Router::new().route("/who", get(describe_caller));
-    let address = serve_here(router.route("/slow", get(never_answer))).await;
+    let address = serve_here(router.route("/slow", axum::routing::post(never_answer))).await;
     let mut waiting = Vec::new();
     for _ in 0..server::CONNECTIONS_MAX {
         let mut stream = TcpStream::connect(&address).await.unwrap();
-        stream.write_all(b"GET /slow HTTP/1.0\r\n\r\n").await.unwrap();
+        stream.write_all(b"POST /slow HTTP/1.0\r\n\r\n").await.unwrap();
         arrivals.recv().await;
         waiting.push(stream);
     }

@@ -158,7 +158,6 @@ impl<S: Sockets> ConnectionTask<S> {
                 if other.from != self.peer.node || !same {
                     return Err(NetworkError::WrongStoreId(self.peer.node));
                 }
-                self.warnings.clear(&self.peer_name());
                 Ok(framed)
             }
             HandshakeReply::WrongStoreId(_) => Err(NetworkError::WrongStoreId(self.peer.node)),

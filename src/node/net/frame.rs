@@ -9,7 +9,9 @@ use tokio_rustls::TlsStream;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 /// The longest message. The longest that members send is the control state, which is much shorter.
-const FRAME_MAX: usize = 8 << 20;
+pub(super) const FRAME_MAX: usize = 8 << 20;
+/// The longest message of a sender that is not known as a member.
+pub(super) const STRANGERS_FRAME_MAX: usize = 16 << 10;
 
 /// A connection between two members, as a stream of messages.
 pub(super) type FramedTls<Stream> = Framed<TlsStream<Stream>, LengthDelimitedCodec>;

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
-use crate::env::{Incoming, Network, NetworkError, Peer};
+use crate::env::{Incoming, IsKnown, Network, NetworkError, Peer};
 use crate::runtime::raft::RaftRequest;
 use crate::runtime::wire::{Request, Response};
 use crate::sockets::{Sockets, Tcp};
@@ -57,7 +57,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A warning about a peer is repeated after this time if the problem persists.
 const REPEAT_WARNING_AFTER: Duration = Duration::from_secs(60);
-/// The limit on peers with a recent warning. There are no warnings about further ones.
+/// The limit on warnings in that time, because a stranger can cause many different ones.
 const WARNINGS_MAX: usize = 64;
 
 /// This member, as it introduces itself to others.
@@ -103,9 +103,9 @@ impl Identity {
     }
 }
 
-/// The latest warning about each peer. The same warning is logged again only after a while.
+/// The recent warnings. The same one is logged again only after a while.
 #[derive(Debug)]
-struct PeerWarnings<I>(Mutex<BTreeMap<String, (String, I)>>);
+pub(crate) struct PeerWarnings<I>(Mutex<BTreeMap<String, I>>);
 
 impl<I> Default for PeerWarnings<I> {
     fn default() -> Self {
@@ -115,22 +115,13 @@ impl<I> Default for PeerWarnings<I> {
 
 impl<I: Instant> PeerWarnings<I> {
     /// Logs a warning about `peer`, unless the same one was logged recently.
-    fn warn(&self, peer: &str, problem: &str) {
-        let mut recent = self.0.lock();
-        recent.retain(|_, (_, at)| at.elapsed() < REPEAT_WARNING_AFTER);
-        let is_known = recent.get(peer).is_some_and(|(before, _)| before == problem);
-        // The limit protects the log against many different clients that fail their handshake.
-        if is_known || recent.len() >= WARNINGS_MAX {
-            return;
+    pub(crate) fn warn(&self, peer: &str, problem: &str) {
+        let (mut recent, line) = (self.0.lock(), format!("{peer}: {problem}"));
+        recent.retain(|_, at| at.elapsed() < REPEAT_WARNING_AFTER);
+        if !recent.contains_key(&line) && recent.len() < WARNINGS_MAX {
+            tracing::warn!("{line}");
+            recent.insert(line, I::now());
         }
-        tracing::warn!("{peer}: {problem}");
-        recent.insert(peer.to_owned(), (problem.to_owned(), I::now()));
-    }
-
-    /// Forgets the warning about `peer`, because the problem is over. The next one is logged at
-    /// once.
-    fn clear(&self, peer: &str) {
-        self.0.lock().remove(peer);
     }
 }
 
@@ -198,6 +189,7 @@ struct NetworkState<S: Sockets> {
     connections: Mutex<PeerConnections<S::Rt>>,
     arrivals: tokio::sync::Mutex<mpsc::Receiver<IncomingRequest<S::Rt>>>,
     store_id: OnceLock<StoreId>,
+    is_known: Mutex<IsKnown>,
     warnings: PeerWarnings<<S::Rt as AsyncRuntime>::Instant>,
 }
 
@@ -233,6 +225,7 @@ impl<S: Sockets> OsNetwork<S> {
             connections: Mutex::default(),
             arrivals: tokio::sync::Mutex::new(arrivals),
             store_id: OnceLock::new(),
+            is_known: Mutex::new(Box::new(|_| false)),
             warnings: PeerWarnings::default(),
         }));
         // The task ends when the last clone of the network is dropped.
@@ -264,6 +257,10 @@ impl<S: Sockets> Network for OsNetwork<S> {
     ) -> Result<Response<S::Rt>, NetworkError> {
         let kind = ConnectionKind::of(&request);
         self.connection(peer, kind).call(peer.node, &request, deadline).await
+    }
+
+    fn set_known(&self, is_known: IsKnown) {
+        *self.0.is_known.lock() = is_known;
     }
 
     async fn accept(&self, store_id: StoreId) -> Option<IncomingRequest<S::Rt>> {

@@ -17,7 +17,7 @@ use crate::runtime::wire::{Request, Response};
 
 use super::super::connection_slots::{ConnectionSlot, accept_all};
 use super::super::sockets::{Socket, Sockets, with_timeout};
-use super::frame::{FramedTls, decode, encode, frames};
+use super::frame::{FRAME_MAX, FramedTls, STRANGERS_FRAME_MAX, decode, encode, frames};
 use super::tls::{Certificates, Chain, Loaded, names_in};
 use super::{
     Envelope, HANDSHAKE_TIMEOUT, Handshake, HandshakeReply, IncomingRequest, NetworkState,
@@ -75,8 +75,12 @@ async fn serve_connection<S: Sockets>(
     let accepted =
         with_timeout::<S::Rt, _>(HANDSHAKE_TIMEOUT, handshake(stream, &network)).await??;
     let Some((stream, client)) = accepted else { return Ok(()) };
-    slot.mark_as_member(client.node);
-    serve_requests(stream, client, inbox).await
+    let from = client.node;
+    let is_known = || network.upgrade().is_some_and(|it| it.is_known.lock()(from));
+    if is_known() {
+        slot.mark_as_member(from);
+    }
+    serve_requests(stream, client, is_known, inbox).await
 }
 
 /// Performs the handshake. Returns `None` if the client was refused.
@@ -92,15 +96,12 @@ async fn handshake<S: Sockets>(
         network.warnings.warn(&source, &problem);
     })?;
     let mut stream = Framed::new(stream, frames());
+    stream.codec_mut().set_max_frame_length(STRANGERS_FRAME_MAX);
     let Some(frame) = stream.next().await else { return Ok(None) };
     let (from, reply) = check_handshake(&frame?, &network, &names_in(&certificate))?;
     let accepted = matches!(reply, HandshakeReply::Accepted(_));
-    match &reply {
-        HandshakeReply::Refused(why) => {
-            network.warnings.warn(&source, &format!("{own} refused its connection: {why}"));
-        }
-        HandshakeReply::Accepted(_) => network.warnings.clear(&source),
-        HandshakeReply::WrongStoreId(_) => {}
+    if let HandshakeReply::Refused(why) = &reply {
+        network.warnings.warn(&source, &format!("{own} refused its connection: {why}"));
     }
     stream.send(encode(&reply)?).await?;
     let client =
@@ -149,20 +150,26 @@ fn check_handshake<S: Sockets>(
 
 /// Reads requests and writes the responses as they become ready.
 async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
-    stream: FramedTls<impl Socket>,
+    mut stream: FramedTls<impl Socket>,
     mut client: AcceptedClient,
+    is_known: impl Fn() -> bool,
     inbox: Inbox<Rt>,
 ) -> io::Result<()> {
-    let (mut sink, mut source) = stream.split();
     let (answers, mut ready) = mpsc::channel::<Bytes>(PENDING_REQUESTS_MAX);
     let room = Arc::new(Semaphore::new(PENDING_REQUESTS_MAX));
     loop {
+        stream.codec_mut().set_max_frame_length(if is_known() {
+            FRAME_MAX
+        } else {
+            STRANGERS_FRAME_MAX
+        });
         tokio::select! {
             biased;
             Some(answer) = ready.recv() => {
-                with_timeout::<Rt, _>(HANDSHAKE_TIMEOUT, sink.send(answer)).await??;
+                stream.codec_mut().set_max_frame_length(FRAME_MAX);
+                with_timeout::<Rt, _>(HANDSHAKE_TIMEOUT, stream.send(answer)).await??;
             }
-            frame = with_timeout::<Rt, _>(SILENCE_TIMEOUT, source.next()),
+            frame = with_timeout::<Rt, _>(SILENCE_TIMEOUT, stream.next()),
                 if room.available_permits() > 0 =>
             {
                 let Some(frame) = frame?.filter(|_| client.is_still_trusted()) else {

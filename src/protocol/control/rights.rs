@@ -153,7 +153,7 @@ impl ControlState {
             grant.map_or(AccessRole::None, |grant| grant.role)
         };
         let own = match credential {
-            // A node that knows no cluster yet has nothing to hide, and people need its status.
+            // People need the status of a node without a cluster. `api` shows them nothing else.
             _ if self.cluster.is_empty() => AccessRole::Viewer,
             Credential::None => AccessRole::None,
             Credential::Certificate(name) => match parse_member_name(name) {
