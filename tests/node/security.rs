@@ -359,3 +359,13 @@ fn a_removed_member_gets_no_memory_for_a_long_message() {
     assert!(matches!(cluster.call(3, 1, long.clone()), Ok(Response::Refused(_))));
     within(LIMIT / 4, "it is not read", || cluster.call(4, 1, long.clone()).is_err());
 }
+
+#[test]
+fn a_removed_member_cannot_report_a_split() {
+    let Some(cluster) = Cluster::with_certificates("split") else { return };
+    for _ in 0..5 {
+        cluster.call(4, 1, Request::LastRecovery { known: Some(7) }).expect("an answer");
+        sleep(Duration::from_secs(1));
+    }
+    assert!(!cluster.must("n1", "status").contains("has split"));
+}

@@ -178,7 +178,9 @@ pub(crate) fn last_recovery<E: NodeEnv>(
     let control = context.raft.control();
     let is_member = control.members.contains_key(&context.config.node);
     let is_other = known != control.recovery.as_ref().map(|recovery| recovery.id);
-    if is_member && is_other && known.is_some() && control.removed_members.contains(&from) {
+    // A member that was removed in the ordinary way has no other part to belong to.
+    let was_lost = control.recovery.as_ref().is_some_and(|it| it.lost.contains_key(&from));
+    if is_member && is_other && known.is_some() && was_lost {
         note_rival(context, from);
     }
     let first =

@@ -52,10 +52,16 @@ async fn answer<E: NodeEnv>(
         context.refusals.write(context.env.clock().now(), line.clone());
         return reply.send(Response::Refused(line));
     }
-    let request = match open(&context, from, source, request).await {
+    let mut request = match open(&context, from, source, request).await {
         Ok(request) => request,
         Err(refusal) => return reply.send(*refusal),
     };
+    if let Request::Heartbeat { report, .. } = &mut request
+        && report.node != from
+    {
+        // Routers and browsers would go to that address.
+        report.api = None;
+    }
     match request {
         Request::Stamped(..) => reply.send(Response::Refused("stamped twice".into())),
         Request::HasSent(stamp) => {
