@@ -8,4 +8,7 @@ extern bool commit_fence;
 extern void define_commit_fence_setting(void);
 extern void install_commit_fence(void);
 
+/* reserved_names.c */
+extern void install_reserved_names(void);
+
 #endif

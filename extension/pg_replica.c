@@ -74,6 +74,7 @@ _PG_init(void)
 	{
 		map_lease_file(lease_file);
 		install_commit_fence();
+		install_reserved_names();
 		install_routed_sessions();
 		next_emit_log = emit_log_hook;
 		emit_log_hook = on_log_message;

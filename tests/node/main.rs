@@ -11,6 +11,7 @@ mod folder;
 mod machine;
 mod plugin;
 mod restored;
+mod roles;
 mod router;
 mod run;
 mod runner;

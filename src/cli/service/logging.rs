@@ -27,7 +27,7 @@ struct WithNames;
 
 impl Write for WithNames {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut text = String::from_utf8_lossy(line).into_owned();
+        let mut text = one_line(&String::from_utf8_lossy(line));
         if let Some((board, of_file)) = &*NAMES.read() {
             let control = board.snapshot().control.clone();
             let names = if control.members.is_empty() { of_file } else { &control.names() };
@@ -39,6 +39,15 @@ impl Write for WithNames {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// A message may quote a name that a client has chosen. The escapes are valid in JSON, too.
+fn one_line(text: &str) -> String {
+    let escaped = text.trim_end_matches('\n').chars().map(|it| match it {
+        _ if it.is_control() => format!("\\u{:04x}", u32::from(it)),
+        _ => it.to_string(),
+    });
+    escaped.chain(["\n".into()]).collect()
 }
 
 /// Sets level and format of the log. Only the first call has an effect.
@@ -58,4 +67,12 @@ pub fn install(log: LogConfig) {
         LogFormat::Json => lines.json().flatten_event(true).with_current_span(false).boxed(),
     };
     let _ = set_global_default(Registry::default().with(lines.with_filter(filter)));
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn no_name_adds_a_line_to_the_log() {
+        assert_eq!(super::one_line("in \"a\nb\x1b\"\n"), "in \"a\\u000ab\\u001b\"\n");
+    }
 }

@@ -26,8 +26,11 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
 /// The next standby may restart when this one streams again, or after this time.
 const RESTART_MAX: Duration = Duration::from_secs(60);
 
-/// The advisory lock on the upstream of the standby that restarts.
-const RESTART_LOCK: &str = "select pg_try_advisory_lock(hashtext('pg_replica restart'))";
+/// The standby that restarts has a session of this name on its upstream. Any role could hold an
+/// advisory lock. If two standbys take the name at once, both try again later.
+const TAKE_TURN: &str = "set application_name = 'pg_replica restart'";
+const HAS_TURN: &str = "select count(*) = 1 from pg_stat_get_activity(null) \
+     where application_name = 'pg_replica restart' and usesysid = to_regrole(current_user)";
 
 /// What the node remembers about the slots of users.
 #[derive(Default)]
@@ -100,7 +103,7 @@ impl OsPostgres {
         user_slots::remember(instance, timeline, &remembered).map_err(transient)?;
         missing.retain(|name| self.0.user_slots.lock().may_restart_for(name));
         if !missing.is_empty() {
-            // A session of its own, because its lock ends with it.
+            // A session of its own, because its turn ends with it.
             let upstream = connect_to_host(instance, address).await?;
             self.load_slots(&client, upstream, missing).await?;
         }
@@ -127,7 +130,8 @@ impl OsPostgres {
                 );
             }
         }
-        if names.is_empty() || !upstream.row(RESTART_LOCK, REMOTE_TIMEOUT).await?.is_true(0) {
+        upstream.execute(TAKE_TURN, REMOTE_TIMEOUT).await?;
+        if names.is_empty() || !upstream.row(HAS_TURN, REMOTE_TIMEOUT).await?.is_true(0) {
             return Ok(());
         }
         match client.execute("checkpoint", LOCAL_TIMEOUT).await {
@@ -175,10 +179,10 @@ impl OsPostgres {
         Ok(Some(server.run_id))
     }
 
-    /// Keeps the lock on the upstream, which ends with this session.
-    async fn hold_until_streaming(&self, lock_holder: Session, ended: String) {
+    /// Keeps the turn on the upstream, which ends with this session.
+    async fn hold_until_streaming(&self, turn: Session, ended: String) {
         let begun = Instant::now();
-        while begun.elapsed() < RESTART_MAX && !lock_holder.is_closed() {
+        while begun.elapsed() < RESTART_MAX && !turn.is_closed() {
             sleep(Duration::from_secs(1)).await;
             let server = postmaster(&self.instance().data);
             let restarted = server.is_some_and(|server| server.run_id != ended);

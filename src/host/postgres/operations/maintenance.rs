@@ -42,6 +42,7 @@ impl OsPostgres {
         }
         let access = self.restore_access(&client).await;
         let access = access.and(self.end_distrusted_sessions(&client, members).await);
+        let access = access.and(self.end_false_standbys(&client).await);
         let restored = self.restore_settings(&client).await;
         let replay = self.restart_if_parameters_too_low(&client).await;
         let archive = self.maintain_archive(&client).await;

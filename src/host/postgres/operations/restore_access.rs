@@ -74,6 +74,23 @@ impl OsPostgres {
         Ok(())
     }
 
+    /// A role with REPLICATION can occupy a member's slot. Without the extension, it can also take
+    /// a standby's name.
+    pub(super) async fn end_false_standbys(&self, client: &Session) -> Result<(), PostgresError> {
+        let query = format!(
+            "select pid from pg_stat_get_activity(null) where backend_type = 'walsender' \
+             and usesysid not in (to_regrole('{REPLICATION_ROLE}'), to_regrole(current_user)) \
+             and (application_name ~* '^pg_replica_n' or pid in (select active_pid \
+                 from pg_get_replication_slots() where slot_name ~ '^pg_replica_n[0-9]+$'))"
+        );
+        if client.end_processes(&query).await? > 0 {
+            tracing::warn!(
+                "ended the session of a client that had the name or the slot of a standby"
+            );
+        }
+        Ok(())
+    }
+
     /// For a server that has just become a primary: the standbys cannot wait for the next
     /// maintenance. A failure must not keep the server from starting.
     pub(super) async fn restore_access_at_once(&self, client: &Session) {

@@ -3,11 +3,14 @@
 //! A session's title has the form `postgres: cluster: role database address(port) activity`. The
 //! server's own processes have a name instead: `postgres: main n1: checkpointer`. Titles can be
 //! read when no SQL works any more.
+//!
+//! A client chooses the name of its database, and before its login also that of its role. So only
+//! the beginning and the end of a title count. The extension refuses roles named `walsender`.
 
 use rustix::process::Pid;
 
 use crate::guard::command_line;
-use crate::postgres::configuration::names::NODE_ROLE;
+use crate::postgres::configuration::names::{NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
 
 /// The title of a process. It is empty if the process has ended.
 #[derive(PartialEq, Eq)]
@@ -20,50 +23,67 @@ impl Title {
 
     /// The sessions of nodes and members are walsenders.
     pub(super) fn is_walsender(&self) -> bool {
-        self.0.contains(": walsender ")
+        self.name().starts_with("walsender ")
     }
 
-    /// Whether this is the session of a client. The server's own processes have no address.
+    fn is_walsender_of(&self, role: &str) -> bool {
+        self.name().starts_with(&format!("walsender {role} "))
+    }
+
+    /// Whether this is the session of a client. A client's walsender can run SQL, too.
     pub(super) fn is_client(&self) -> bool {
+        let own = [NODE_ROLE, SPARE_ROLE, REPLICATION_ROLE];
+        self.has_address() && !own.iter().any(|role| self.is_walsender_of(role))
+    }
+
+    /// The server's own processes have no address.
+    fn has_address(&self) -> bool {
         let has_port = |word: &str| {
             let port = word.strip_suffix(')').and_then(|word| word.rsplit_once('('));
             port.is_some_and(|(_, port)| port.parse::<u16>().is_ok())
         };
         self.0.starts_with("postgres: ")
-            && !self.is_walsender()
             && self.words().any(|word| word == "[local]" || has_port(word))
     }
 
     /// Whether this is a session of this host's node that waits for no lock. Unfinished logins do
     /// not count: with a fitting user name, anybody can give them such a title.
     pub(super) fn is_of_node(&self) -> bool {
-        let words: Vec<_> = self.words().collect();
-        let is_local =
-            |it: &[&str]| it[..2] == ["walsender", NODE_ROLE] && it[2..].contains(&"[local]");
-        words.windows(4).any(is_local) && !words.contains(&"waiting") && !self.is_logging_in()
+        self.is_walsender_of(NODE_ROLE)
+            && !self.name().ends_with(" waiting")
+            && !self.is_logging_in()
     }
 
     /// Whether the process waits for a password, or for a lock that its login needs.
     pub(super) fn is_logging_in(&self) -> bool {
-        let title = self.0.split('\0').next().unwrap_or_default().trim_end();
         let states = [" authentication", " authentication waiting", " startup waiting"];
-        states.iter().any(|state| title.ends_with(state))
+        states.iter().any(|state| self.name().ends_with(state))
     }
 
     pub(super) fn is_checkpointer(&self) -> bool {
-        self.name() == "checkpointer" || self.name().starts_with("checkpointer performing ")
+        self.is_own_process("checkpointer")
     }
 
     /// Whether this is the process that replays WAL.
     pub(super) fn is_startup(&self) -> bool {
-        let begins = ["startup recovering ", "startup waiting "];
-        self.name() == "startup" || begins.iter().any(|it| self.name().starts_with(it))
+        self.is_own_process("startup")
+    }
+
+    fn is_own_process(&self, name: &str) -> bool {
+        self.name().split(' ').next() == Some(name) && !self.has_address()
     }
 
     /// What follows the name of the cluster. For a client, that begins with its role, and may
     /// contain anything after it.
     fn name(&self) -> &str {
-        self.0.trim_end_matches(['\0', ' ']).splitn(3, ": ").nth(2).unwrap_or_default()
+        self.0
+            .split('\0')
+            .next()
+            .unwrap_or_default()
+            .trim_end()
+            .splitn(3, ": ")
+            .nth(2)
+            .unwrap_or_default()
     }
 
     fn words(&self) -> impl Iterator<Item = &str> {
@@ -90,6 +110,19 @@ mod tests {
             ("TimescaleDB worker (launcher)", false),
         ] {
             assert_eq!(title(text).is_client(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn no_name_of_a_database_disguises_a_client() {
+        for text in [
+            "app shop: walsender x 10.0.0.9(1) idle",
+            "app walsender replica_keeper x [local] 10.0.0.9(1) idle",
+            "startup recovering x 10.0.0.9(1) idle",
+            "walsender capture replica_keeper [local] idle",
+        ] {
+            let title = title(text);
+            assert!(title.is_client() && !title.is_of_node() && !title.is_startup(), "{text}");
         }
     }
 

@@ -261,6 +261,10 @@ impl Observer for StatusBoard {
         report.leaving = self.is_leaving.load(Ordering::Relaxed);
         report.api.clone_from(&self.api_address);
         report.started_at = self.started_at;
+        // These may quote a name that a client has chosen, and end up in a terminal.
+        for text in report.problem.iter_mut().chain(report.notices.iter_mut().map(|(_, it)| it)) {
+            *text = text.replace(char::is_control, " ");
+        }
         // The core does not know every problem, for example that the event log cannot be written.
         let snapshot = &mut self.state.lock().snapshot;
         report.notices.extend(snapshot.certificate_notice.clone().map(|it| (snapshot.node, it)));
