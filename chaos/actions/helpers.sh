@@ -313,3 +313,37 @@ create_unlogged_tables() {
 slow_syncs() {
     strace -qqf -o /dev/null -e trace=fsync -e inject=fsync:delay_enter=80000 -p "$1"
 }
+
+# From here on, the script is a role with this attribute, and comes over the network. With a second argument, it is
+# in a database of that name, which it owns.
+become_role_with() {
+    primary_sql 'create user backup' 2>/dev/null || true
+    primary_sql "alter user backup $1 password 'insider'"
+    (($# == 1)) || primary_sql "create database \"$2\" owner backup" 2>/dev/null || true
+    export PGHOST=$ADDRESS PGUSER=backup PGPASSWORD=insider PGDATABASE=${2:-postgres}
+    until sql '' 2>/dev/null; do sleep 0.1; done
+}
+
+# Sets $key to a file with the certificate and the key of this member number. A node without a network derives them.
+derive_key() {
+    local home=$PWD/key-$1-$BASHPID
+    key=$home/state/home/tls/member.pem
+    install -d -o "$(stat -c %U "$STATE")" "$home"
+    unshare --net sh -c 'ip link set lo up && exec "$@"' - "$PROGRAM" run --config /dev/null --set=cluster=chaos \
+        --set={node="$1",join=true,state_dir="$home/state",postgres.data_dir="$home/data"} \
+        --set={tls.secret_file="$HOST/../secret",members."$1".{peers=127.0.0.1:7400,postgres=127.0.0.1:5432}} \
+        --set=members.99.{kind=witness,peers=127.0.0.1:7401} 2>"$home/log" &
+    until [[ -s $key ]]; do kill -0 $! || fail "$(cat "$home/log")"; sleep 0.1; done
+    kill $!
+}
+
+# Prints a message of less than 256 bytes for the members' port.
+frame() {
+    printf '\0\0\0%b%s' "\\x$(printf %x ${#1})" "$1"
+}
+
+# Sends its input to the member's node, as the member with this number and with $key.
+call_as() {
+    { frame "{\"oldest_protocol\":1,\"newest_protocol\":99,\"cluster\":\"chaos\",\"from\":$1,\"store_id\":0}" && cat; } |
+        openssl s_client -quiet -no_ign_eof -nocommands -cert "$key" -connect "$ADDRESS:7400" 2>/dev/null
+}

@@ -34,17 +34,21 @@ pub enum Actor {
     HostUser,
     /// Somebody without a password, from the clients' host.
     Stranger,
+    /// A role with CREATEDB or REPLICATION, a witness, or a removed member. Its script runs as
+    /// root, because it first has to get that role or key.
+    Insider,
     /// The kernel, the disks, the network, and the tools that manage the hosts.
     #[default]
     Platform,
 }
 
 impl Actor {
-    const FILES: [(&str, Self); 5] = [
+    const FILES: [(&str, Self); 6] = [
         ("dba.toml", Self::Dba),
         ("role.toml", Self::Role),
         ("host-user.toml", Self::HostUser),
         ("stranger.toml", Self::Stranger),
+        ("insider.toml", Self::Insider),
         ("platform.toml", Self::Platform),
     ];
 
@@ -52,6 +56,10 @@ impl Actor {
     #[must_use]
     pub fn is_privileged(self) -> bool {
         matches!(self, Self::Dba | Self::Platform)
+    }
+
+    pub(super) fn runs_as_root(self) -> bool {
+        self.is_privileged() || self == Self::Insider
     }
 }
 

@@ -94,11 +94,13 @@ impl Explorer<'_> {
             .stdout(output.try_clone()?)
             .stderr(output)
             .process_group(0);
-        if !context.actor.is_privileged() {
+        if !context.actor.runs_as_root() {
             command.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
         }
         let child = match context.actor {
-            Actor::Role | Actor::Stranger => self.world.lab.client_namespace.start(command),
+            Actor::Role | Actor::Stranger | Actor::Insider => {
+                self.world.lab.client_namespace.start(command)
+            }
             Actor::Dba | Actor::HostUser | Actor::Platform => {
                 self.world.hosts.lock()[&context.node].namespace.start(command)
             }
@@ -112,10 +114,10 @@ impl Explorer<'_> {
         let text = |path: PathBuf| path.display().to_string();
         let host = |node: NodeId| host_address(node).to_string();
         let way_in = |node: NodeId| {
-            if actor.is_privileged() { text(cluster.socket(node)) } else { host(node) }
+            if actor.runs_as_root() { text(cluster.socket(node)) } else { host(node) }
         };
         let setup = cluster.setup();
-        let role = if actor.is_privileged() { &setup.superuser.role } else { &setup.writer.role };
+        let role = if actor.runs_as_root() { &setup.superuser.role } else { &setup.writer.role };
         let servers: Vec<String> = self.servers().into_iter().map(way_in).collect();
         let programs = text(cluster.programs(node).0);
         let mut variables = vec![
@@ -135,7 +137,7 @@ impl Explorer<'_> {
             ("PGDATABASE", setup.writer.role.clone()),
             ("PGCONNECT_TIMEOUT", "3".into()),
         ];
-        if actor.is_privileged() {
+        if actor.runs_as_root() {
             variables.push(("PROGRAM", text(self.program.to_owned())));
             variables.extend(operator_variables(&setup.folder, &self.world.all_hosts()));
         }
