@@ -56,6 +56,9 @@ const READ: &str = "select jsonb_build_object( \
              'ms_without_writes', round(extract(epoch from without_writes) * 1000)) \
              order by month), '[]') from replica.availability as a))";
 
+/// The first query of a new session reads many catalogs, and no decision waits for it.
+const READ_TIMEOUT: Duration = Duration::from_secs(4);
+
 impl OsPostgres {
     pub(in crate::postgres) async fn write_history(
         &self,
@@ -104,7 +107,7 @@ impl OsPostgres {
             }
             let session = connect_to_event_log(self.instance()).await?;
             let query = READ.replace("LIMIT", &limit.to_string());
-            Ok(session.row(&query, LOCAL_TIMEOUT).await?)
+            Ok(session.row(&query, READ_TIMEOUT).await?)
         };
         let row = read.await.map_err(|why| why.to_string())?;
         let text = row.text(0).unwrap_or_default();
