@@ -483,6 +483,21 @@ fn every_promise_has_a_scenario() {
 }
 
 #[test]
+fn every_promise_of_security_names_a_test_that_exists() {
+    let promises = table(&read("SECURITY.md"), "| promise | tests |");
+    assert!(!promises.is_empty(), "SECURITY.md has no table of promises");
+    let paths = [files("src", "rs"), files("tests", "rs"), files("chaos/actions", "toml")].concat();
+    let all = paths.iter().map(|path| read(path)).collect::<String>() + &read("ci/tests/recipes");
+    let exists = |name: &str| {
+        let forms = [format!("fn {name}("), format!("\n[{name}]\n"), format!("expect \"{name}\"")];
+        forms.iter().any(|form| all.contains(form))
+    };
+    let is_tested = |row: &Vec<String>| row[1].split(", ").all(|it| exists(it.trim_matches('`')));
+    let untested = promises.into_iter().filter(|row| !is_tested(row)).map(|row| row.join(" "));
+    assert_none("each promise of SECURITY.md names its tests", &untested.collect::<Vec<_>>());
+}
+
+#[test]
 fn the_first_documents_exist_and_name_the_first_commands() {
     let needed = ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "LICENSE", "docs/README.md"];
     let missing: Vec<String> =

@@ -369,3 +369,20 @@ fn a_removed_member_cannot_report_a_split() {
     }
     assert!(!cluster.must("n1", "status").contains("has split"));
 }
+
+#[test]
+fn an_admin_runs_no_program_on_a_host_with_lock_programs() {
+    let Some(mut cluster) = Cluster::new(Folder::in_memory("lock-programs")) else { return };
+    cluster.settings = Box::new(|_, number| {
+        let hba = "postgres.hba=['host all all samehost trust']".into();
+        vec![hba, format!("postgres.lock_programs={}", number == 2)]
+    });
+    cluster.start(&[1, 2, 3]);
+    cluster.await_streaming();
+    let order = "config set parameters.archive_cleanup_command=evil parameters.work_mem=7MB";
+    assert!(cluster.ask(2, order).expect_err("a refusal").contains("lock_programs"));
+    cluster.ask(1, order).expect("n1 allows it");
+    let both = "select current_setting('work_mem') || current_setting('archive_cleanup_command')";
+    cluster.await_psql(1, both, "7MBevil");
+    cluster.await_psql(2, both, "7MB");
+}

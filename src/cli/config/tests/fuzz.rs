@@ -86,6 +86,7 @@ fn assert_one_line(error: &ConfigError, text: &str) {
 fn a_damaged_file_is_accepted_or_refused_with_one_line() {
     let mut random = ChaCha8Rng::seed_from_u64(3);
     let outline = TemplateInput {
+        present: [].into(),
         cluster: "main".into(),
         node: 1,
         hosts: Vec::new(),
