@@ -1,6 +1,7 @@
 //! One host: its namespace, its processes, and the faults that stop them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,6 +132,11 @@ impl Host {
 
     /// Kills a process, or all of them for `Host`. Returns whether there was one.
     pub(crate) fn crash(&mut self, process: Process) -> io::Result<bool> {
+        if process == Process::Guard && !self.has_stalled_disk() {
+            // A new guard would confirm a lease before it is killed. This keeps it from starting.
+            let _ = fs::remove_file(self.guard_socket());
+            let _ = fs::create_dir(self.guard_socket());
+        }
         // A process that waits for a stalled disk cannot be killed, so the disk is released for
         // that moment. PostgreSQL has nothing on the node's disk except its server log.
         let Some(mut disks) = self.disks.take_if(|_| process != Process::Postgres) else {
@@ -139,6 +145,10 @@ impl Host {
         let found = disks.store.without_delay(|| self.kill(process));
         self.disks = Some(disks);
         found
+    }
+
+    fn guard_socket(&self) -> PathBuf {
+        self.cluster.state_dir(self.node).join("guard.sock")
     }
 
     fn kill(&mut self, process: Process) -> bool {
@@ -177,7 +187,11 @@ impl Host {
 
     /// Ends the fault that keeps a process down, and starts the process again.
     pub(crate) fn restart(&mut self, process: Process) -> io::Result<()> {
-        self.kept_down.remove(&process);
+        if self.kept_down.remove(&process) && process == Process::Guard {
+            // The disk may be stalled by now.
+            let socket = self.guard_socket();
+            drop(std::thread::spawn(|| fs::remove_dir(socket)));
+        }
         match process {
             // The node starts its guard and its PostgreSQL.
             Process::Guard | Process::Postgres => Ok(()),
