@@ -33,6 +33,7 @@
 #include "commit_fence.h"
 #include "executor/executor.h"
 #include "lease.h"
+#include "mb/pg_wchar.h"
 #include "parser/analyze.h"
 #include "storage/ipc.h"
 #include "tcop/utility.h"
@@ -163,9 +164,9 @@ report_changes(bool is_idle)
 	{
 		report_settings();
 		leave_transaction();
+		review_pins();
 		lost_from = 0;
 	}
-	review_pins(is_idle);
 	report_pin(pin());
 }
 
@@ -344,7 +345,7 @@ after_utility(Node *statement, NodeTag tag)
 	{
 		const char *name = ((DeallocateStmt *) statement)->name;
 
-		report("deallocated", name ? psprintf("=%s", name) : "all");
+		report("deallocated", name ? psprintf("=%s", pg_server_to_client(name, strlen(name))) : "all");
 	}
 	else if (tag == T_DiscardStmt && ((DiscardStmt *) statement)->target == DISCARD_ALL)
 		report("deallocated", "all");
@@ -393,6 +394,14 @@ static void
 on_exit_of_session(int code, Datum unused)
 {
 	leave_transaction();
+	/* Without its postmaster, a process that waits exits in silence, like one that has crashed. */
+	if (code != 0)
+	{
+		static const char warning[] = "SWARNING\0C57P01\0Mthe server process exits\0";
+
+		(void) PqCommMethods->putmessage('N', warning, sizeof(warning));
+		(void) PqCommMethods->flush_if_writable();
+	}
 }
 
 /* In a configuration file, the key would be that of every session. */

@@ -22,7 +22,7 @@ extern const char *why_pinned(void);
 extern void pin_after_utility(Node *statement, NodeTag tag);
 extern void pin_before_function(Oid function);
 extern void pin_at_transaction_end(XactEvent event);
-extern void review_pins(bool is_idle);
+extern void review_pins(void);
 
 /* statement_shapes.c */
 extern void describe_new_statement(StringInfo shape);

@@ -14,6 +14,7 @@
 #include "catalog/pg_namespace.h"
 #include "catalog/pg_proc.h"
 #include "commands/prepare.h"
+#include "commands/tablecmds.h"
 #include "storage/proc.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
@@ -25,8 +26,8 @@
 
 static const char *lasting_pin;
 static bool listens;
-static bool has_cursor;
 static bool has_advisory_lock;
+static int	cursors;
 static int	sql_statements;
 
 /* Whether the session has temporary objects, and whether it has some after the running commit. */
@@ -39,7 +40,7 @@ why_pinned(void)
 {
 	if (listens)
 		return "listens for notifications";
-	if (has_cursor)
+	if (cursors > 0)
 		return "has a cursor WITH HOLD";
 	if (has_advisory_lock)
 		return "has an advisory lock";
@@ -49,9 +50,20 @@ why_pinned(void)
 }
 
 static void
-on_deallocation(void *unused)
+count_down(void *count)
 {
-	sql_statements--;
+	(*(int *) count)--;
+}
+
+/* Counts an object for as long as its memory exists, in whichever way it is removed. */
+static void
+count_object(int *count, MemoryContext memory)
+{
+	MemoryContextCallback *callback = MemoryContextAlloc(memory, sizeof(*callback));
+
+	*callback = (MemoryContextCallback) {.func = count_down,.arg = count};
+	MemoryContextRegisterResetCallback(memory, callback);
+	(*count)++;
 }
 
 void
@@ -60,21 +72,15 @@ pin_after_utility(Node *statement, NodeTag tag)
 	if (tag == T_ListenStmt)
 		listens = true;
 	else if (tag == T_DeclareCursorStmt && (((DeclareCursorStmt *) statement)->options & CURSOR_OPT_HOLD))
-		has_cursor = true;
+		count_object(&cursors, GetPortalByName(((DeclareCursorStmt *) statement)->portalname)->portalContext);
 	else if (tag == T_LoadStmt)
 		lasting_pin = "has used LOAD";
 	else if (tag == T_VariableSetStmt && ((VariableSetStmt *) statement)->kind == VAR_SET_VALUE &&
 			 pg_strcasecmp(((VariableSetStmt *) statement)->name, "seed") == 0)
 		lasting_pin = SEED_PIN;
 	else if (tag == T_PrepareStmt)
-	{
-		MemoryContext memory = FetchPreparedStatement(((PrepareStmt *) statement)->name, true)->plansource->context;
-		MemoryContextCallback *callback = MemoryContextAllocZero(memory, sizeof(*callback));
-
-		callback->func = on_deallocation;
-		MemoryContextRegisterResetCallback(memory, callback);
-		sql_statements++;
-	}
+		count_object(&sql_statements,
+					 FetchPreparedStatement(((PrepareStmt *) statement)->name, true)->plansource->context);
 }
 
 /* Functions in Python, Perl and the like can keep variables for the whole session. */
@@ -113,8 +119,10 @@ has_objects(Oid schema)
 	SysScanDesc scan;
 	bool		is_found;
 
-	/* The last statement may have created one. */
+	/* The last statement may have created one. Tables with ON COMMIT DROP would go only after this. */
 	CommandCounterIncrement();
+	if (!has_temporary)
+		PreCommit_on_commit_actions();
 	ScanKeyInit(&keys[0], Anum_pg_depend_refclassid, BTEqualStrategyNumber, F_OIDEQ, NamespaceRelationId);
 	ScanKeyInit(&keys[1], Anum_pg_depend_refobjid, BTEqualStrategyNumber, F_OIDEQ, schema);
 	scan = systable_beginscan(dependencies, DependReferenceIndexId, true, NULL, 2, keys);
@@ -165,13 +173,10 @@ has_channels(void)
 	return rows.isDone != ExprEndResult;
 }
 
-/* At the end of a request. */
+/* At the end of a request that leaves no transaction open. */
 void
-review_pins(bool is_idle)
+review_pins(void)
 {
-	has_cursor = has_cursor && !ThereAreNoReadyPortals();
-	if (!is_idle)
-		return;
 	has_advisory_lock = holds_locks();
 	listens = listens && has_channels();
 }

@@ -134,6 +134,9 @@ value_of(struct config_generic *setting)
 {
 	const char *value = GetConfigOption(setting->name, false, false);
 
+	/* PostgreSQL shows only six digits. */
+	if (setting->vartype == PGC_REAL)
+		value = psprintf("%.17g", *((struct config_real *) setting)->variable);
 	/* Any client can ask for the description, and SHOW may refuse it this value. */
 	return value && !(setting->flags & GUC_SUPERUSER_ONLY) ? value : "";
 }

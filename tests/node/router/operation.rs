@@ -23,6 +23,12 @@ async fn cluster(name: &str) -> Option<Cluster> {
     Some(cluster)
 }
 
+/// Kills the process whose ID is in the first line.
+fn kill(text: &str) {
+    let pid = text.lines().next().and_then(|line| Pid::from_raw(line.parse().ok()?));
+    kill_process(pid.expect("a process ID"), Signal::KILL).expect("it runs");
+}
+
 #[tokio::test]
 async fn a_request_that_crashes_its_server_is_not_sent_again() {
     let Some(cluster) = cluster("router-culprit").await else { return };
@@ -31,8 +37,7 @@ async fn a_request_that_crashes_its_server_is_not_sent_again() {
         (ask(&culprit, "select pg_backend_pid()").await, super::sleep_here(&other).await);
     let crash = async {
         cluster.wait_for_sleepers(2).await;
-        let pid = pid.parse().ok().and_then(Pid::from_raw).expect("a process ID");
-        kill_process(pid, Signal::KILL).expect("it runs");
+        kill(&pid);
     };
     let answers = join(ask(&culprit, SLEEP), ask(&other, &innocent));
     let (answers, ()) = timeout(LIMIT, join(answers, crash)).await.expect("it is not sent again");
@@ -40,6 +45,16 @@ async fn a_request_that_crashes_its_server_is_not_sent_again() {
     assert_eq!(answers.1, "");
     let page = get(cluster.hosts[0].api, "/metrics").await;
     assert_contains(&page, "errors_total{sqlstate=\"57P02\"} 1\n");
+
+    // The death of the postmaster is nobody's fault.
+    cluster.wait_until_ready();
+    let innocent = super::sleep_here(&other).await;
+    let crash = async {
+        cluster.wait_for_sleepers(1).await;
+        let file = cluster.path(cluster.primary().expect("a primary"), "data/postmaster.pid");
+        kill(&std::fs::read_to_string(file).expect("it runs"));
+    };
+    assert_eq!(join(ask(&other, &innocent), crash).await.0, "");
 }
 
 #[tokio::test]
@@ -91,13 +106,14 @@ async fn a_pin_ends_with_its_reason() {
         ["declare a cursor with hold for select", "close a"],
         ["listen a", "unlisten a"],
         ["create temp table a ()", "discard temp"],
+        ["begin; create temp table a () on commit drop", "commit"],
         ["prepare a as select", "deallocate a"],
     ];
     let released = join_all(pins.iter().map(|both| cluster.session(both))).await;
     let pinned = cluster.session(&["listen a", "begin; unlisten *; rollback"]).await;
     let page = get(cluster.hosts[0].api, "/metrics").await;
     cluster.switch_over().await;
-    assert_eq!(join_all(released.iter().map(|it| ask(it, "select 1"))).await, ["1"; 4]);
+    assert_eq!(join_all(released.iter().map(|it| ask(it, "select 1"))).await, ["1"; 5]);
     assert_ne!(ask(&pinned, "select 1").await, "1");
     assert_contains(&page, "sessions_pinned{reason=\"listens for notifications\"} 1\n");
     assert_contains(&page, "sessions_pinned{reason=\"has temporary tables\"} 0\n");

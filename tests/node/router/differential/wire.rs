@@ -69,6 +69,8 @@ fn describe(message: &[u8]) -> Option<String> {
     let (kind, mut body) = (char::from(message[0]), message[5..].to_vec());
     let text = String::from_utf8_lossy(&body).into_owned();
     match kind {
+        // No generated statement causes a warning without a code of its own.
+        'N' if text.contains("\0C01000") => {}
         'N' | 'S' => return None,
         'E' => {
             let code = text.split('\0').find_map(|field| field.strip_prefix('C'))?;
