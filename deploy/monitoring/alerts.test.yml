@@ -159,3 +159,21 @@ tests:
             exp_annotations:
               summary: A configuration file of PostgreSQL on n1 of main is invalid.
               description: Its last good version stays in use. `pg_replica status` names the file and the line.
+  - name: all members of one cluster are down, and one member of another
+    interval: 15s
+    input_series:
+      - series: patroni_primary{scope="shop",name="n1"}
+        values: "1x4 stale"
+      - series: patroni_primary{scope="wiki",name="n1"}
+        values: "1x40"
+      - series: patroni_primary{scope="wiki",name="n2"}
+        values: "0x4 stale"
+    alert_rule_test:
+      - {eval_time: 1m, alertname: ClusterDown}
+      - eval_time: 2m
+        alertname: ClusterDown
+        exp_alerts:
+          - exp_labels: {scope: shop, severity: critical}
+            exp_annotations:
+              summary: No member of shop responds.
+              description: Start the hosts, or repair the network. If you have removed the cluster, this alert ends after a day.

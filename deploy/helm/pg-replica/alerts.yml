@@ -3,6 +3,15 @@
 groups:
   - name: pg_replica
     rules:
+      # Every other critical alert needs a member's metrics. `up` has no `scope`, so it cannot tell clusters apart.
+      - alert: ClusterDown
+        expr: group by (scope) (last_over_time(patroni_primary[1d])) unless on (scope) patroni_primary
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: No member of {{ $labels.scope }} responds.
+          description: Start the hosts, or repair the network. If you have removed the cluster, this alert ends after a day.
       - alert: NoPrimary
         expr: sum by (scope) (patroni_primary) == 0
         for: 30s
