@@ -83,7 +83,9 @@ impl Cluster {
 
     /// The members in the configuration of a member.
     pub(crate) fn known_to(&self, number: usize) -> impl Iterator<Item = usize> {
-        1..=number.max(self.initial)
+        // A member that joins may have the address of the one that it replaces.
+        let is_elsewhere = move |it: usize| self.hosts[it].peers != self.hosts[number].peers;
+        (1..=number.max(self.initial)).filter(move |it| *it == number || is_elsewhere(*it))
     }
 
     /// A subcommand with the configuration of a member, and with these changes to it.

@@ -28,7 +28,7 @@ fn no_client_can_pass_for_a_standby() {
             format!("postgresql://capture@{}/postgres?{options}", cluster.hosts[primary].postgres);
         printed(&mut cluster.tool("psql", &["-AtXc", statement, &url]))
     };
-    let (show, set) = ("show application_name", "set application_name = pg_replica_n2_e1");
+    let (show, set) = ("SHOW application_name", "set application_name = pg_replica_n2_e1");
     assert_eq!(run("replication=true&application_name=backup", show), "backup\n");
     assert_contains(&run("replication=true&application_name=PG_replica_n2_e1", show), "reserved");
     assert_contains(&run("replication=database", set), "reserved");

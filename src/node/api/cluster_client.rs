@@ -436,8 +436,8 @@ where
             match self.network.call(&peer, Request::Hello, REQUEST_DEADLINE).await {
                 Ok(Response::Hello { initialised: true, .. }) if self.member(node).is_none() => {
                     Err(format!(
-                        "the node at {} has the Raft state of a cluster already; a new member needs a \
-                     new number and an empty state directory",
+                        "the node at {} has the Raft state of a cluster already; a new member \
+                         needs a new number and an empty state directory",
                         peer.address
                     ))
                 }

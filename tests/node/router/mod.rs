@@ -32,7 +32,8 @@ impl Cluster {
             vec![
                 format!("settings.mode={mode}"),
                 "tls.allow_cleartext=true".into(),
-                "postgres.hba=['host demo all samenet md5', 'host postgres postgres samenet trust']".into(),
+                "postgres.hba=['host demo all samenet md5', 'host postgres all samenet trust']"
+                    .into(),
                 // Otherwise each killed server would leave files in /dev/shm.
                 "postgres.parameters.dynamic_shared_memory_type=mmap".into(),
             ]

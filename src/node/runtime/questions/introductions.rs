@@ -2,7 +2,7 @@
 //!
 //! It has no control state that could tell a member from a removed host, which keeps its
 //! certificate. So it asks the members that its configuration file names, and believes them and
-//! the members that they know. The file may be outdated: nobody counts whom any of them has removed.
+//! the members that they know. The file may be outdated, so a removal outweighs both.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
