@@ -64,9 +64,7 @@ impl OsPostgres {
         self.start_server(mode, None).await?;
         let mut present = self.0.parameters.lock();
         present.values = proven;
-        // Everybody may read this in the status.
-        let hide = |why: String, value| why.replace(&format!("\"{value}\""), HIDDEN_VALUE);
-        let why = wanted.values().fold(why.to_string(), hide);
+        let why = wanted.values().fold(why.to_string(), |why, value| without(value, &why));
         present.refused = Some((wanted, why));
         Ok(())
     }
@@ -82,5 +80,22 @@ impl OsPostgres {
         );
         let rows = self.session().await?.rows(&pending, LOCAL_TIMEOUT).await?;
         Ok(rows.iter().filter_map(|row| row.text(0).map(ToOwned::to_owned)).collect())
+    }
+}
+
+/// Everybody may read the error in the status. It may quote the value, or one item of a list.
+fn without(value: &str, why: &str) -> String {
+    let items = value.split(',').map(|item| item.trim_matches([' ', '"']));
+    // Shorter ones, such as `on`, are also parts of other words.
+    let why = why.replace(&format!("\"{value}\""), HIDDEN_VALUE);
+    items.filter(|item| item.len() > 3).fold(why, |why, item| why.replace(item, HIDDEN_VALUE))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_error_of_a_start_shows_no_item_of_a_value() {
+        let shown = super::without("on, secret", "not one \"/lib/secret.so\": /lib/secret.so");
+        assert_eq!(shown, "not one \"/lib/(hidden).so\": /lib/(hidden).so");
     }
 }
