@@ -15,6 +15,7 @@
 #include "catalog/pg_proc.h"
 #include "commands/prepare.h"
 #include "commands/tablecmds.h"
+#include "executor/executor.h"
 #include "storage/proc.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
