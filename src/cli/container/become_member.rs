@@ -313,8 +313,9 @@ mod tests {
     #[test]
     fn the_variables_and_options_of_a_container_become_a_configuration_file() {
         let options = ["-c", "work_mem=8MB", "--auto_explain.log_format=a'\"=b"].map(Into::into);
-        let config = || own_keys(&options, Some(Path::new("/wal"))).unwrap();
-        let container = |joins_as| Some(InContainer { config: config().into(), joins_as });
+        let mut config = own_keys(&options, Some(Path::new("/wal"))).unwrap();
+        config.members.insert(NodeId(1), MemberConfig::on_host("db1", 7401, 5433).unwrap());
+        let container = |joins_as| Some(InContainer { config: config.clone().into(), joins_as });
         let own = r#"
             peers.listen = "0.0.0.0:7400"
             api.listen = "0.0.0.0:8008"
@@ -326,6 +327,7 @@ mod tests {
         assert_eq!(written(container(None), Some(SystemId(u64::MAX))), meaning(SHARED, &initial));
         let joining = format!(
             "{own}node = 5\njoin = true\n\
+             members.1 = {{ peers = 'db1:7401', postgres = 'db1:5433' }}\n\
              members.5 = {{ peers = 'db2:7401', postgres = 'db2:5433' }}"
         );
         assert_eq!(written(container(Some(5)), None), meaning(SHARED, &joining));
