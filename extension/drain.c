@@ -17,7 +17,7 @@
 #include "utils/timestamp.h"
 #include "utils/wait_event.h"
 
-#define NS_PER_MS UINT64CONST(1000000)
+#define MILLISECOND UINT64CONST(1000000)
 
 /* How long new transactions still wait after a drain. If no shutdown has come by then, they go on. */
 #define SHUTDOWN_WAIT_MS 3000
@@ -107,12 +107,12 @@ leave_transaction(void)
 void
 drain(void)
 {
-	uint64		limit = boot_time() + drain_timeout_ms * NS_PER_MS;
+	uint64		limit = boot_time() + drain_timeout_ms * MILLISECOND;
 
 	if (!superuser())
 		ereport(ERROR, (errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 						errmsg("only the node or a superuser may drain the server")));
-	pg_atomic_exchange_u64(&shared->closed_until, limit + SHUTDOWN_WAIT_MS * NS_PER_MS);
+	pg_atomic_exchange_u64(&shared->closed_until, limit + SHUTDOWN_WAIT_MS * MILLISECOND);
 	while (pg_atomic_read_u32(&shared->open_transactions) > 0 && boot_time() < limit)
 		pause_briefly();
 }
