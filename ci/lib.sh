@@ -124,7 +124,8 @@ mount_host() {
 # Creates the network 10.0.0.0/24 for the hosts.
 create_network() {
     ip link set lo up
-    ip link add network type bridge
+    # Fixed hardware addresses: otherwise ARP caches hide a host that was replaced, or this bridge.
+    ip link add network address 02:00:00:00:01:00 type bridge
     ip address add 10.0.0.254/24 dev network
     ip link set network up
 }
@@ -132,7 +133,7 @@ create_network() {
 # Gives the host NUMBER, in which PROCESS runs, the address 10.0.0.NUMBER. Our end of its cable is hostNUMBER.
 connect_host() {
     local number=$1 process=$2
-    ip link add "host$number" type veth peer name eth0 netns "$process"
+    ip link add "host$number" type veth peer name eth0 address "$(printf 02:00:00:00:00:%02x "$number")" netns "$process"
     ip link set "host$number" "master" network up
     nsenter --target "$process" --net sh -c \
         "ip link set lo up && ip link set eth0 up && ip address add 10.0.0.$number/24 dev eth0"
