@@ -44,6 +44,7 @@ pub(crate) mod server {
     pub(crate) const COPY_DONE: u8 = b'c';
     pub(crate) const COPY_IN: u8 = b'G';
     pub(crate) const COPY_OUT: u8 = b'H';
+    pub(crate) const EMPTY_QUERY: u8 = b'I';
     pub(crate) const ERROR: u8 = b'E';
     pub(crate) const NEGOTIATE_VERSION: u8 = b'v';
     pub(crate) const NO_DATA: u8 = b'n';
@@ -52,6 +53,7 @@ pub(crate) mod server {
     pub(crate) const PARAMETER: u8 = b'S';
     pub(crate) const PARAMETER_DESCRIPTION: u8 = b't';
     pub(crate) const PARSE_COMPLETE: u8 = b'1';
+    pub(crate) const PORTAL_SUSPENDED: u8 = b's';
     pub(crate) const READY: u8 = b'Z';
     pub(crate) const ROW_DESCRIPTION: u8 = b'T';
 }

@@ -63,8 +63,10 @@ pub(super) struct ClientRequest {
     is_extended: bool,
     /// Whether it has a message that does more than prepare, describe or close.
     runs_statement: bool,
-    /// How many of its `Parse`, `Describe` and `Close` have no complete reply yet.
-    unanswered: usize,
+    /// How many `Parse`, `Bind`, `Describe`, `Execute` and `Close` it has.
+    steps: usize,
+    /// How many of those have a complete reply.
+    answered: usize,
     /// Whether the router has made it fail before its end, so that the server skips to a `Sync`.
     pub(super) needs_sync: bool,
     /// Whether the server reads the data of a COPY, and the client has not ended them.
@@ -84,8 +86,8 @@ pub(super) struct ClientRequest {
     replies: Vec<u8>,
     /// How many bytes of those the present server has still to repeat.
     to_repeat: usize,
-    /// What the messages do that have no reply yet, in their order.
-    unconfirmed: VecDeque<Change>,
+    /// What the messages do that have no reply yet, each with the number of its step.
+    unconfirmed: VecDeque<(usize, Change)>,
     /// What the client knows to be done.
     pub(super) changes: Vec<Change>,
     /// The memory of all changes so far.
@@ -94,6 +96,18 @@ pub(super) struct ClientRequest {
 
 /// So many bytes of replies are kept. A request with more is not sent again.
 const REPLY_BYTES_MAX: usize = 64 << 10;
+
+/// The replies that end a step.
+const LAST_REPLIES: [u8; 8] = [
+    server::PARSE_COMPLETE,
+    server::BIND_COMPLETE,
+    server::ROW_DESCRIPTION,
+    server::NO_DATA,
+    server::COMMAND_COMPLETE,
+    server::EMPTY_QUERY,
+    server::PORTAL_SUSPENDED,
+    server::CLOSE_COMPLETE,
+];
 
 impl ClientRequest {
     pub(super) fn is_complete(&self) -> bool {
@@ -119,7 +133,8 @@ impl ClientRequest {
     /// Whether it has only prepared statements, and the client has every reply. Such a client waits
     /// for nothing, although it has sent no `Sync`. asyncpg does that.
     pub(super) fn is_settled(&self) -> bool {
-        !self.runs_statement && self.unanswered == 0 && !self.has_seen_error && !self.needs_sync
+        let is_answered = self.answered >= self.steps;
+        !self.runs_statement && is_answered && !self.has_seen_error && !self.needs_sync
     }
 
     /// Whether it is only a `Sync`, with which some drivers test their connection.
@@ -130,8 +145,8 @@ impl ClientRequest {
     /// What has happened to the prepared statements, if the request runs no further.
     pub(super) fn take_changes(&mut self) -> Vec<Change> {
         // A `Query` removes the unnamed statement, and so does a `Parse` that fails.
-        let next = self.unconfirmed.front();
-        let was_replacing = matches!(next, Some(Change::Prepare(name, _)) if name.is_empty());
+        let next = self.unconfirmed.front().filter(|(step, _)| *step == self.answered + 1);
+        let was_replacing = matches!(next, Some((_, Change::Prepare(name, _))) if name.is_empty());
         if was_replacing || self.ending == Some(client::QUERY) {
             self.changes.push(Change::Remove(Vec::new()));
         }
@@ -166,7 +181,7 @@ impl ClientRequest {
         }
         self.is_extended |= !matches!(kind, client::QUERY | client::FUNCTION_CALL);
         let prepares = matches!(kind, client::PARSE | client::DESCRIBE | client::CLOSE);
-        self.unanswered += usize::from(prepares);
+        self.steps += usize::from(prepares || matches!(kind, client::BIND | client::EXECUTE));
         self.runs_statement |= !prepares && kind != client::FLUSH;
         let statement = whole.and_then(|it| it.text(0).strip_prefix(b"S"));
         let change = match (kind, whole, statement) {
@@ -185,7 +200,7 @@ impl ClientRequest {
             _ => return,
         };
         self.change_bytes += change.bytes();
-        self.unconfirmed.push_back(change);
+        self.unconfirmed.push_back((self.steps, change));
     }
 
     pub(super) fn stop_keeping(&mut self, why: &'static str) {
@@ -196,21 +211,17 @@ impl ClientRequest {
     pub(super) fn note_reply(&mut self, reply: Message<'_>) {
         let seen = match (reply.kind(), reply.body()) {
             (server::PARSE_COMPLETE | server::CLOSE_COMPLETE, _) => {
-                self.unanswered = self.unanswered.saturating_sub(1);
-                self.changes.extend(self.unconfirmed.pop_front());
+                self.changes.extend(self.unconfirmed.pop_front().map(|(_, change)| change));
                 Seen::Preliminaries
             }
             (server::PARAMETER, _) => {
-                if let Some(Change::Prepare(_, statement)) = self.unconfirmed.front_mut() {
+                if let Some((_, Change::Prepare(_, statement))) = self.unconfirmed.front_mut() {
                     statement.shape = reply.text(1).to_vec();
                     self.change_bytes += statement.shape.len();
                 }
                 Seen::Preliminaries
             }
-            (server::NO_DATA | server::ROW_DESCRIPTION, _) => {
-                self.unanswered = self.unanswered.saturating_sub(1);
-                Seen::Preliminaries
-            }
+            (server::NO_DATA | server::ROW_DESCRIPTION, _) => Seen::Preliminaries,
             (server::BIND_COMPLETE | server::PARAMETER_DESCRIPTION, _) => Seen::Preliminaries,
             (server::COMMAND_COMPLETE, b"BEGIN\0" | b"START TRANSACTION\0") => Seen::Begin,
             (server::COMMAND_COMPLETE, b"COMMIT\0" | b"ROLLBACK\0" | b"DISCARD ALL\0") => {
@@ -218,6 +229,7 @@ impl ClientRequest {
             }
             _ => Seen::Results,
         };
+        self.answered += usize::from(LAST_REPLIES.contains(&reply.kind()));
         self.has_seen_error |= reply.kind() == server::ERROR;
         self.seen = self.seen.max(seen);
         if self.seen == Seen::Preliminaries && self.replies.len() + reply.0.len() < REPLY_BYTES_MAX
