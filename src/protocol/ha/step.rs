@@ -116,7 +116,7 @@ impl Core {
         let Some((_, since)) = leads_since.filter(|_| self.coordinator.is_none()) else { return };
         let mut coordinator = Coordinator::new(term, since, self.cx.control.clone(), self.cx.rules);
         if let Some(since) = self.agent.leader.unheard_since {
-            coordinator.after_time_without_leader(since);
+            coordinator.after_time_without_leader(since, self.agent.leader.stream_heard_at);
         }
         coordinator.on_control(self.cx.control.clone(), self.cx.now);
         self.coordinator = Some(coordinator);

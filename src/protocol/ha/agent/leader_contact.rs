@@ -18,6 +18,8 @@ const CURRENT_FOR: Duration = Duration::from_secs(2);
 pub(in crate::ha) struct LeaderContact {
     /// Since when no leader has received a report of this member.
     pub(in crate::ha) unheard_since: Option<Moment>,
+    /// When this standby last heard its upstream. The next leader dates an outage by that.
+    pub(in crate::ha) stream_heard_at: Moment,
     /// Heartbeats in a row that were not answered, or not with the lease that was asked for.
     pub(super) unanswered: u32,
     /// The next heartbeat is sent after the observation in progress.

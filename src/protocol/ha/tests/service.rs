@@ -199,7 +199,7 @@ fn the_time_without_a_raft_leader_is_an_outage_unless_the_primary_serves() {
         do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
         let mut coordinator =
             Coordinator::new(Term(2), at(60_000), control.into(), Rules::ALL_KEPT);
-        coordinator.after_time_without_leader(at(10_000));
+        coordinator.after_time_without_leader(at(10_000), at(0));
         (60_000..65_000).step_by(200).find_map(|ms| {
             for report in report.iter().cloned().chain(healthy(3).split_off(1)) {
                 coordinator.on_report(report, at(ms));

@@ -115,6 +115,9 @@ impl Agent {
         if observation.receiver.is_none() && self.symptom_for(Stance::AcceptRefusal, cx).is_some() {
             self.directory.refusal.clone_from(&observation.stream_refusal);
         }
+        if let Some(receiver) = observation.receiver {
+            self.leader.stream_heard_at = requested.before(receiver.silent_for);
+        }
         self.note_commit(&observation, cx);
         self.continuity.update(&observation, cx.now);
         self.postgres.update(observation, requested, cx.now);
