@@ -303,6 +303,12 @@ fn owned(instance: &PostgresInstance) -> [(&'static str, String); 14] {
     ]
 }
 
+/// Whether `ALTER SYSTEM` has changed a parameter of the server's role in replication.
+pub(crate) fn is_altered(instance: &PostgresInstance) -> bool {
+    let text = instance.read_text(&instance.data.join("postgresql.auto.conf")).unwrap_or_default();
+    without_managed(&text, &REPLICATION.map(String::from).into()).is_some()
+}
+
 /// Removes these parameters from `postgresql.auto.conf`.
 fn remove_managed(instance: &PostgresInstance, names: &BTreeSet<String>) -> io::Result<()> {
     let file = instance.data.join("postgresql.auto.conf");

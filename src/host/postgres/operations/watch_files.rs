@@ -7,6 +7,7 @@ use pg_replica_protocol::postgres::PostgresError;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use crate::postgres::configuration::settings;
 use crate::postgres::configuration::user_files::{self, BrokenFile, UserFile};
 use crate::postgres::files::transient;
 use crate::postgres::process::postmaster::{Postmaster, postmaster};
@@ -27,6 +28,14 @@ impl OsPostgres {
         loop {
             sleep(FILES_INTERVAL).await;
             drop(self.broken_file_now().await);
+            // With `primary_conninfo` on all standbys, commits would wait for the next maintenance.
+            let own = self.clone();
+            let is_altered = spawn_blocking(move || settings::is_altered(own.instance())).await;
+            if is_altered.unwrap_or_default()
+                && let Ok(client) = self.session().await
+            {
+                drop(self.restore_settings(&client).await);
+            }
         }
     }
 
