@@ -130,8 +130,10 @@ fn usage_of(world: &World, node: NodeId) -> Option<Usage> {
 /// Judges by the title of a process, because a query needs a server that answers. Anybody can name
 /// a node's role, so the session must also come from a member's host.
 fn is_session_of_a_node(title: &str) -> bool {
-    title.starts_with("postgres: ")
-        && (title.contains(" replica_keeper ") || title.contains(" replica_streamer "))
+    // The name of a database comes later in the title, and may contain anything.
+    let session = title.strip_prefix("postgres: ").and_then(|rest| rest.split_once(": "));
+    let role = session.and_then(|(_, it)| it.trim_start_matches("walsender ").split(' ').next());
+    matches!(role, Some("replica_keeper" | "replica_streamer"))
         && (title.contains("[local]") || title.contains(" 10.77.0."))
 }
 
@@ -171,5 +173,6 @@ mod tests {
         assert!(counts("walsender replica_streamer 10.77.0.2(4711) streaming 0/3000148"));
         assert!(!counts("walsender replica_streamer 10.77.2.1(4711) authentication"));
         assert!(!counts("chaos chaos [local] idle"));
+        assert!(!counts("chaos walsender replica_keeper x [local] 10.77.1.2(4711) idle"));
     }
 }

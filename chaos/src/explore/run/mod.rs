@@ -351,7 +351,16 @@ impl<'a> Explorer<'a> {
     /// The members whose postmaster is no longer one of these.
     fn ended_of(&self, postmasters: Vec<(NodeId, Pid)>) -> Vec<NodeId> {
         let now = self.postmasters();
-        postmasters.into_iter().filter(|it| !now.contains(it)).map(|(node, _)| node).collect()
+        let ended = postmasters.into_iter().filter(|it| !now.contains(it)).map(|(node, _)| node);
+        ended.filter(|node| !self.could_not_replay_lock(*node)).collect()
+    }
+
+    /// PostgreSQL itself ends a standby whose table of locks is full when it replays a lock. No
+    /// node can prevent that (SECURITY.md).
+    fn could_not_replay_lock(&self, node: NodeId) -> bool {
+        let log = std::fs::read(self.world.cluster.state_dir(node).join("home/postgres.log"));
+        String::from_utf8_lossy(&log.unwrap_or_default())
+            .contains("] startup FATAL:  out of shared memory")
     }
 
     /// The members that have a PostgreSQL.
