@@ -84,12 +84,6 @@ impl Situation<'_> {
                 None if self.agent.retry.keeps_crashing(self.cx.now) => {
                     self.step_down("PostgreSQL keeps crashing")
                 }
-                // After a restart of the node, only the Raft leader knows when the outage began.
-                None if self.agent.primary.last_served.is_none()
-                    && self.agent.leader.unheard_since.is_some() =>
-                {
-                    NextStep::Nothing
-                }
                 // The election waits for this member to recover.
                 None => self.end_epoch(EndReason::PostgresStopped),
             },
