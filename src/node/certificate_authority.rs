@@ -102,6 +102,14 @@ pub enum AuthorityError {
 
 /// Creates the files that are missing, the CA first, and returns all files.
 pub fn provide(wanted: &CertificatePlan) -> Result<Vec<ProvidedFile>, AuthorityError> {
+    provide_with(wanted, None)
+}
+
+/// The same. A new CA follows from this secret, if there is one.
+pub fn provide_with(
+    wanted: &CertificatePlan,
+    secret: Option<&SharedSecret>,
+) -> Result<Vec<ProvidedFile>, AuthorityError> {
     let hosts = wanted.hosts.iter().map(|(node, host)| Ok((*node, host_name(host)?)));
     let hosts = hosts.collect::<Result<Vec<_>, AuthorityError>>()?;
     let users = ["operator"].into_iter().chain(wanted.users.iter().map(String::as_str));
@@ -109,7 +117,7 @@ pub fn provide(wanted: &CertificatePlan) -> Result<Vec<ProvidedFile>, AuthorityE
     let users = users.collect::<Result<Vec<_>, AuthorityError>>()?;
     let folder = &wanted.folder;
     DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(file_error(folder))?;
-    let (issuer, authority) = provide_authority(wanted)?;
+    let (issuer, authority) = provide_authority(wanted, secret)?;
     let mut provided = vec![authority];
     for node in &wanted.nodes {
         let own = hosts.iter().filter(|(whose, _)| whose.is_none_or(|whose| whose == *node));
@@ -214,10 +222,14 @@ fn authority_params(cluster: &str) -> CertificateParams {
 /// Finds or creates the CA.
 fn provide_authority(
     wanted: &CertificatePlan,
+    secret: Option<&SharedSecret>,
 ) -> Result<(Issuer<'static, KeyPair>, ProvidedFile), AuthorityError> {
     let params = authority_params(&wanted.cluster);
     let pair = key_pair_files(&wanted.folder, "ca", 0o600, || {
-        let key = KeyPair::generate()?;
+        let key = match secret {
+            Some(secret) => derived_key(&secret.0[0], &wanted.cluster)?,
+            None => KeyPair::generate()?,
+        };
         Ok((params.self_signed(&key)?, key))
     })?;
     let key_file = pair.file.with_extension("key");

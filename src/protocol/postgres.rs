@@ -11,7 +11,7 @@ use derive_more::Display;
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{ClusterId, Epoch, Lsn, NodeId, SystemId, Timeline, WalPosition};
+use crate::ids::{ClusterId, Epoch, Lsn, NodeId, SystemId, Timeline, UnixTime, WalPosition};
 
 /// How long `observe` waits for the server. After that it reports [`Process::Hung`]. The limits of
 /// the other operations are in `ha::agent::decide::remedies`, which ends them with a stop.
@@ -289,6 +289,19 @@ pub struct ArchiveState {
     pub failed_file: Option<String>,
 }
 
+/// What a member knows of the cluster's backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupState {
+    /// When the newest backup ended; `None` if there is none, or the repository does not answer.
+    pub last_at: Option<UnixTime>,
+    /// Whether this member is making a backup.
+    pub is_running: bool,
+    /// How many requests for a backup the node has taken up since it started.
+    pub requests: u64,
+    /// Why the last attempt has failed; on a standby, why it cannot use the repository.
+    pub problem: Option<String>,
+}
+
 /// Something that a client or a failover needs. The node tries it regularly, because an
 /// observation uses an old session and writes nothing, and so cannot show that it works.
 #[derive(Clone, Debug, Display, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -384,6 +397,8 @@ pub struct Details {
     pub promotion_ms: u64,
     /// What this primary has yet to archive; `None` if it archives no WAL.
     pub archive: Option<ArchiveState>,
+    /// What this member knows of the cluster's backups; `None` if they are off.
+    pub backup: Option<BackupState>,
     /// The version of the extension `pg_replica` that the running server has loaded. Without the
     /// extension, the server has no commit fence.
     pub extension: Option<String>,

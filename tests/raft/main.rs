@@ -29,5 +29,6 @@ fn bootstrap_command() -> Command {
         settings: Settings::default(),
         adopts: None,
         waits_for_first_copy: false,
+        grants: None,
     }
 }

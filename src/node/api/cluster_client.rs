@@ -12,7 +12,7 @@ use derive_more::Display;
 use futures_util::future::BoxFuture;
 use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::control::{
-    Applied, Author, Command, Order, OrderOutcome, Refusal, SettingsChange,
+    Applied, Author, Command, ControlState, Order, OrderOutcome, Refusal, Settings, SettingsChange,
 };
 use pg_replica_protocol::ha::OperatorRequest;
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId, UnixTime};
@@ -120,6 +120,8 @@ pub trait Backend: Send + Sync + 'static {
     /// The cluster's history from the event log of this host's PostgreSQL: the last `limit` events,
     /// and what is derived from them.
     fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>>;
+    /// The cluster's backups, oldest first.
+    fn backups(&self) -> BoxFuture<'_, Result<Value, String>>;
     /// Asks the node at `address`, which is about to become a member, for its store ID.
     fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, Result<StoreId, String>>;
 }
@@ -130,18 +132,22 @@ pub struct ClusterClient<Rt, N, C, R> {
     network: N,
     clock: C,
     entropy: R,
-    settings_check: Option<SettingsCheck>,
-    history_reader: Option<HistoryReader>,
+    host: Option<Arc<dyn DatabaseHost>>,
     runtime: PhantomData<fn() -> Rt>,
 }
 
-/// Reads the event log of this host's PostgreSQL.
-pub type HistoryReader =
-    Arc<dyn Fn(u32) -> BoxFuture<'static, Result<Value, String>> + Send + Sync>;
-
-/// Checks new settings against this host: its PostgreSQL, if it has one, and its Raft timeouts.
-pub type SettingsCheck =
-    Arc<dyn Fn(SettingsChange) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+/// What only a host with PostgreSQL can answer.
+#[allow(missing_docs, reason = "`Backend` describes the questions")]
+pub trait DatabaseHost: Send + Sync {
+    /// `next` are the settings after the change.
+    fn check_settings(
+        &self,
+        change: SettingsChange,
+        next: Settings,
+    ) -> BoxFuture<'_, Result<(), String>>;
+    fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>>;
+    fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, String>>;
+}
 
 /// How far an order is known to have got. Later attempts cannot take that back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -179,21 +185,13 @@ where
     /// A client that reads this member's `board` and sends requests through its `network`.
     #[must_use]
     pub fn new(board: Arc<StatusBoard>, network: N, clock: C, entropy: R) -> Self {
-        let (settings_check, history_reader, runtime) = (None, None, PhantomData);
-        Self { board, network, clock, entropy, settings_check, history_reader, runtime }
+        Self { board, network, clock, entropy, host: None, runtime: PhantomData }
     }
 
-    /// The same client with a check that new settings must pass before they are ordered. A witness
-    /// has none.
+    /// The same client for a host with PostgreSQL. `None` for a witness.
     #[must_use]
-    pub fn with_settings_check(self, settings_check: Option<SettingsCheck>) -> Self {
-        Self { settings_check, ..self }
-    }
-
-    /// The same client for a host that has an event log.
-    #[must_use]
-    pub fn with_history_reader(self, history_reader: Option<HistoryReader>) -> Self {
-        Self { history_reader, ..self }
+    pub fn with_host(self, host: Option<Arc<dyn DatabaseHost>>) -> Self {
+        Self { host, ..self }
     }
 
     fn member(&self, node: NodeId) -> Option<Peer> {
@@ -413,15 +411,23 @@ where
     }
 
     fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), String>> {
-        match &self.settings_check {
-            Some(check) => check(change),
-            None => Box::pin(async { Ok(()) }),
+        // The Raft leader refuses a change that is wrong on any host.
+        match (&self.host, self.board.snapshot().control.settings.after(&change)) {
+            (Some(host), Ok(next)) => host.check_settings(change, next),
+            (None, _) | (_, Err(_)) => Box::pin(async { Ok(()) }),
+        }
+    }
+
+    fn backups(&self) -> BoxFuture<'_, Result<Value, String>> {
+        match &self.host {
+            Some(host) => host.backups(self.board.snapshot().control.clone()),
+            None => Box::pin(async { Err("a witness does not read the backups".into()) }),
         }
     }
 
     fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>> {
-        match &self.history_reader {
-            Some(read) => read(limit),
+        match &self.host {
+            Some(host) => host.history(limit),
             None => {
                 let node = self.board.snapshot().node;
                 let why = format!("{node} is a witness and has no event log; ask another member");

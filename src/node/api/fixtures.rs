@@ -105,6 +105,7 @@ pub fn cluster() -> ControlState {
             settings,
             adopts: None,
             waits_for_first_copy: false,
+            grants: None,
         },
     );
     elect(&mut control, 1, BTreeMap::new());
@@ -376,6 +377,10 @@ impl Backend for FakeBackend {
             WaitUntil::Ended => self.end.lock().unwrap().clone(),
         };
         async move { end.unwrap_or(OrderEnd::Done("executed".into())) }.boxed()
+    }
+
+    fn backups(&self) -> BoxFuture<'_, Result<Value, String>> {
+        Box::pin(async { Ok(Value::Array(Vec::new())) })
     }
 
     fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>> {

@@ -37,11 +37,12 @@ use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
 
 pub use access::{Access, Caller, token_hash};
-pub use board::{BY_SNAPSHOT, Counters, RoleChange, Snapshot, StatusBoard};
+pub use board::{BY_SNAPSHOT, Counters, DiskSpace, HostFacts, RoleChange, Snapshot, StatusBoard};
 pub use cluster_client::{
-    Backend, ClusterClient, HistoryReader, LeaderReports, OrderEnd, SettingsCheck, WaitUntil,
+    Backend, ClusterClient, DatabaseHost, LeaderReports, OrderEnd, WaitUntil,
 };
 pub use orders::begin_scheduled_switchovers;
+pub use orders::settings::{flatten_settings, read_settings};
 pub use pages::route::RoutePage;
 pub use pages::status::{
     ASYNC_WITHOUT_FENCE, FailoverForecast, MemberRole, MemberStatus, PostgresState, Status,
@@ -135,7 +136,7 @@ pub fn endpoints() -> Vec<(Method, &'static str)> {
 
 fn routes() -> Vec<EndpointRow> {
     use AccessRole::{Admin, Operator, Viewer};
-    use OperatorRequest::{Purge, Reinitialise, Reload, Restart};
+    use OperatorRequest::{Backup, FullBackup, Purge, Reinitialise, Reload, Restart};
     let mut routes = vec![
         route(Method::GET, "/whoami", AccessRole::None, rights::whoami),
         route(Method::GET, "/route", AccessRole::None, pages::route::page),
@@ -149,6 +150,8 @@ fn routes() -> Vec<EndpointRow> {
         route(Method::GET, "/metrics", Viewer, pages::metrics_page),
         route(Method::GET, "/status", Viewer, pages::status_page),
         route(Method::PATCH, "/config", Operator, orders::configure),
+        route(Method::PUT, "/config", Admin, orders::apply_settings),
+        route(Method::GET, "/backups", Operator, pages::backups_page),
         route(Method::POST, "/switchover", Operator, orders::switchover),
         route(Method::DELETE, "/switchover", Operator, orders::cancel_switchover),
         route(Method::POST, "/failover", Operator, orders::failover),
@@ -160,7 +163,7 @@ fn routes() -> Vec<EndpointRow> {
         route(Method::POST, "/rights", Admin, rights::grant),
         route(Method::DELETE, "/rights/{name}", Admin, rights::revoke),
     ];
-    routes.extend([Restart, Reload, Reinitialise, Purge].map(|request| {
+    routes.extend([Restart, Reload, Reinitialise, Purge, Backup, FullBackup].map(|request| {
         let handler = move |received: Received| orders::operator_request(request, received);
         route(Method::POST, requests::path_of(request), request.needs(), handler)
     }));

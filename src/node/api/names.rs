@@ -2,18 +2,19 @@
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
-use axum::http::header;
+use axum::http::{Method, header};
 use axum::middleware::Next;
 use axum::response::Response;
 
 use super::Shared;
 
 /// These pages have words of users, which have to stay as they are, and name no member.
-const VERBATIM: [&str; 3] = ["/config", "/rights", "/whoami"];
+const VERBATIM: [&str; 4] = ["/backups", "/config", "/rights", "/whoami"];
 
 /// Runs around every handler.
 pub(super) async fn put_in(State(api): State<Shared>, request: Request, next: Next) -> Response {
-    let is_verbatim = request.method().is_safe() && VERBATIM.contains(&request.uri().path());
+    let shows_values = request.method().is_safe() || request.method() == Method::PUT;
+    let is_verbatim = shows_values && VERBATIM.contains(&request.uri().path());
     let response = next.run(request).await;
     let names = api.control().names();
     let kind = response.headers().get(header::CONTENT_TYPE);

@@ -78,6 +78,10 @@ pub struct Pause(pub bool);
 #[derive(Clone, Debug)]
 pub struct Configure(pub Value);
 
+/// Makes the settings equal to this JSON object. The settings that it lacks get their defaults.
+#[derive(Clone, Debug)]
+pub struct ApplySettings(pub Value);
+
 /// Adds a member whose node is already running.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -160,7 +164,7 @@ fn grantable_role<'de, D: Deserializer<'de>>(field: D) -> Result<AccessRole, D::
 #[derive(Clone, Debug)]
 pub struct RevokeRole(pub String);
 
-/// Asks one member to restart, reload, reinitialise or purge. This does not go through Raft.
+/// Asks one member to restart PostgreSQL, for example. This does not go through Raft.
 #[derive(Clone, Debug)]
 pub struct MemberRequest {
     /// The member's name.
@@ -202,6 +206,12 @@ impl From<Pause> for ApiRequest {
 impl From<Configure> for ApiRequest {
     fn from(Configure(patch): Configure) -> Self {
         Self::new(Method::PATCH, "/config", patch)
+    }
+}
+
+impl From<ApplySettings> for ApiRequest {
+    fn from(ApplySettings(settings): ApplySettings) -> Self {
+        Self::new(Method::PUT, "/config", settings)
     }
 }
 
@@ -286,5 +296,7 @@ pub(super) fn path_of(request: OperatorRequest) -> &'static str {
         OperatorRequest::Reload => "/reload",
         OperatorRequest::Reinitialise => "/reinitialize",
         OperatorRequest::Purge => "/purge",
+        OperatorRequest::Backup => "/backups",
+        OperatorRequest::FullBackup => "/backups/full",
     }
 }

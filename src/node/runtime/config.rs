@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Member, Settings};
+use pg_replica_protocol::control::{Grant, Member, Settings};
 use pg_replica_protocol::ids::{NodeId, SystemId};
 use pg_replica_protocol::rules::Rules;
 use serde::{Deserialize, Serialize};
@@ -46,6 +46,8 @@ pub struct NodeConfig {
     pub adopts: Option<SystemId>,
     /// Whether clients wait for the first copy of that database, in quorum-sync mode.
     pub waits_for_first_copy: bool,
+    /// The first rights of a restored cluster; `None` for those of a new one.
+    pub grants: Option<BTreeMap<String, Grant>>,
     /// The interval between two heartbeats of the Raft leader, in milliseconds.
     pub raft_heartbeat_ms: u64,
     /// The shortest and the longest Raft election timeout, in milliseconds.
@@ -69,6 +71,7 @@ impl NodeConfig {
             settings: Settings::default(),
             adopts: None,
             waits_for_first_copy: false,
+            grants: None,
             raft_heartbeat_ms: RAFT_HEARTBEAT_MS,
             raft_election_ms: RAFT_ELECTION_MS,
             raft_snapshot_every: SNAPSHOT_EVERY,

@@ -75,9 +75,16 @@ impl ControlState {
 
     fn apply_command(&mut self, command: &Command, at: UnixTime, rules: Rules) -> Applied {
         let result = match command {
-            Command::Bootstrap { cluster, members, settings, adopts, waits_for_first_copy } => {
-                self.bootstrap(cluster, members, settings, *adopts, *waits_for_first_copy)
-            }
+            Command::Bootstrap {
+                cluster,
+                members,
+                settings,
+                adopts,
+                waits_for_first_copy,
+                grants,
+            } => self
+                .bootstrap(cluster, members, settings, *adopts, *waits_for_first_copy)
+                .map(|()| self.grant_first_roles(grants.clone())),
             Command::EndEpoch { epoch, why, down_ms }
             | Command::StepDown { epoch, why, down_ms } => self.end_epoch(*epoch, why, *down_ms),
             Command::Elect { after, primary, sync, sync_version, reports, proof, not_gathered } => {
@@ -147,7 +154,6 @@ impl ControlState {
         }
         check_bootstrap(members, settings)?;
         cluster.clone_into(&mut self.cluster);
-        self.grant_first_roles();
         self.members = members.clone();
         self.join_order = members.keys().copied().collect();
         self.settings = settings.clone();
@@ -157,6 +163,7 @@ impl ControlState {
         }
         self.system_id = adopts;
         self.id = ClusterId(members.values().next().map_or(0, |member| member.store_id.0));
+        self.begin_backup_stanza();
         let event = ClusterEvent::ClusterCreated {
             cluster: cluster.to_owned(),
             members: members.keys().map(ToString::to_string).collect(),

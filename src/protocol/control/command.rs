@@ -87,6 +87,11 @@ pub enum OperatorRequest {
     Reinitialise,
     /// Delete the data directories and WAL that were moved aside.
     Purge,
+    /// Make a backup now. Only the primary does that.
+    Backup,
+    /// The same, and copy all files.
+    #[display("full backup")]
+    FullBackup,
 }
 
 /// What an operator may order.
@@ -245,6 +250,8 @@ pub enum Command {
         /// Whether quorum-sync holds from the start for an existing database, too. Clients then
         /// wait for its first copy. Otherwise the mode is async until then.
         waits_for_first_copy: bool,
+        /// The rights of a restored cluster; `None` for those of a new one.
+        grants: Option<BTreeMap<String, Grant>>,
     },
     /// The Raft leader gives the primary up. From here on, its lease is not renewed (L2).
     #[display("epoch {} ended: {why}", epoch.0)]

@@ -125,6 +125,8 @@ impl ControlState {
         told.version = self.recoveries() * VERSIONS_PER_RECOVERY - 1;
         told.grants.retain(|_, grant| grant.token_hash.is_none());
         told.settings.parameters.clear();
+        told.settings.hba.clear();
+        told.settings.backup.clear();
         told.orders.clear();
         told.history.clear();
         told

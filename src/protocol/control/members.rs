@@ -74,10 +74,13 @@ impl ControlState {
         self.join_order.iter().copied().filter(|node| !self.has_no_vote(*node)).collect()
     }
 
-    /// The PostgreSQL parameters of one member: the cluster's, and its delay.
+    /// The PostgreSQL parameters of one member: the cluster's, those for backups, and its delay.
     #[must_use]
     pub fn parameters_of(&self, node: NodeId) -> Cow<'_, BTreeMap<String, String>> {
         let mut parameters = Cow::Borrowed(&self.settings.parameters);
+        if let Some(stanza) = &self.backup_stanza {
+            super::backups::archive_to(stanza, parameters.to_mut());
+        }
         let delay = self.members.get(&node).map_or(0, |member| member.tags.delay_seconds);
         if delay > 0 {
             parameters.to_mut().insert("recovery_min_apply_delay".into(), format!("{delay}s"));

@@ -11,6 +11,7 @@
 //! each command guarantee?), then `members` (for how many standbys does a commit wait?).
 
 mod apply;
+mod backups;
 mod command;
 #[cfg(feature = "sim")]
 mod consistency;
@@ -33,6 +34,7 @@ mod tests;
 mod zones;
 
 pub use apply::Applied;
+pub use backups::{BackupPlan, is_backup_secret, is_own_archive_command};
 pub use command::{
     Command, EndReason, FencingProof, LogEntry, MemberChange, OperatorRequest, Order,
 };

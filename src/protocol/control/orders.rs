@@ -10,7 +10,6 @@ use crate::rules::Rules;
 use super::apply::Applied;
 use super::command::{EndReason, Order};
 use super::history::ClusterEvent;
-use super::parameters::change_parameters;
 use super::refusal::{Refusal, refuse};
 use super::rights::Author;
 use super::settings::{Mode, SettingsChange};
@@ -299,26 +298,17 @@ impl ControlState {
                 self.settings.version
             ));
         }
-        let mut next = self.settings.clone();
-        if let Some(timing) = &change.timing {
-            timing.check().map_err(|wrong| wrong.why)?;
-            next.timing = timing.clone();
-            next.longest_lease_ms = next.longest_lease_ms.max(timing.lease_ms);
+        let next = self.settings.after(change)?;
+        if change.mode == Some(Mode::QuorumSync) && self.joined_candidates().count() < 2 {
+            return Err(Refusal::TooFewForQuorumSync);
         }
-        if let Some(mode) = change.mode {
-            if mode == Mode::QuorumSync && self.joined_candidates().count() < 2 {
-                return Err(Refusal::TooFewForQuorumSync);
-            }
-            next.mode = mode;
-        }
-        next.wait_for_all = change.wait_for_all.unwrap_or(next.wait_for_all);
-        if let Some(bytes) = change.max_lag_bytes {
-            next.max_lag_bytes = bytes;
-        }
-        change_parameters(&mut next.parameters, &change.parameters)?;
         self.quorum_sync_after_copy &= change.mode.is_none();
-        next.version += 1;
-        self.settings = next;
+        let before = std::mem::replace(&mut self.settings, next).backup;
+        // pgBackRest cannot change the passphrase of a stanza.
+        let differs = |name: &str| before.get(name) != self.settings.backup.get(name);
+        if differs("repository") || differs("cipher_pass") {
+            self.begin_backup_stanza();
+        }
         let version = self.settings.version;
         let what = format!("settings changed to version {version}: {change}");
         self.note(ClusterEvent::SettingsChanged { version }, what);

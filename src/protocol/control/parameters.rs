@@ -110,14 +110,7 @@ pub fn check_parameter(name: &str, value: &str) -> Result<(), String> {
     if is_own_parameter(&name) || is_internal {
         return Err(format!("{name} cannot be changed: pg_replica sets it"));
     }
-    if value.contains(char::is_control) || name.len() + value.len() > TEXT_BYTES_MAX {
-        return Err(format!(
-            "{name} must be one line of at most {TEXT_BYTES_MAX} bytes, without control characters"
-        ));
-    }
-    if value == HIDDEN_VALUE {
-        return Err(format!("{HIDDEN_VALUE} is not the value of {name}; read it as an admin"));
-    }
+    check_value(&name, value)?;
     if name == "wal_level" && value.eq_ignore_ascii_case("minimal") {
         return Err("standbys cannot replicate with `minimal`; write `replica` or `logical`".into());
     }
@@ -135,6 +128,19 @@ pub fn check_parameter(name: &str, value: &str) -> Result<(), String> {
         Some(_) => Err(format!("{name} {rule}")),
         None => Err(format!("{name} must be a whole number with a unit, such as 2s or 500ms")),
     }
+}
+
+/// Refuses a value that does not fit into one line of a file.
+pub(super) fn check_value(name: &str, value: &str) -> Result<(), String> {
+    if value.contains(char::is_control) || name.len() + value.len() > TEXT_BYTES_MAX {
+        return Err(format!(
+            "{name} must be one line of at most {TEXT_BYTES_MAX} bytes, without control characters"
+        ));
+    }
+    if value == HIDDEN_VALUE {
+        return Err(format!("{HIDDEN_VALUE} is not the value of {name}; read it as an admin"));
+    }
+    Ok(())
 }
 
 /// Sets parameters, and removes those whose value is `None`. Only new values are checked, so

@@ -4,6 +4,7 @@
 //! there to a role, and [`Order::needs`] says which role an order needs. The node that receives an
 //! order checks both, and `apply` checks them again, with the grants as they are by then.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -110,7 +111,7 @@ impl OperatorRequest {
     #[must_use]
     pub fn needs(self) -> AccessRole {
         match self {
-            Self::Restart | Self::Reload => AccessRole::Operator,
+            Self::Restart | Self::Reload | Self::Backup | Self::FullBackup => AccessRole::Operator,
             Self::Reinitialise | Self::Purge => AccessRole::Admin,
         }
     }
@@ -180,11 +181,11 @@ impl ControlState {
     }
 
     /// The grants of a new cluster. Monitoring for Patroni expects that everybody may look.
-    pub(super) fn grant_first_roles(&mut self) {
+    pub(super) fn grant_first_roles(&mut self, restored: Option<BTreeMap<String, Grant>>) {
         let first = [ANYBODY.to_owned(), operator_name(&self.cluster)];
         let roles = [AccessRole::Viewer, AccessRole::Admin];
         let grants = roles.map(|role| Grant { role, token_hash: None });
-        self.grants = first.into_iter().zip(grants).collect();
+        self.grants = restored.unwrap_or_else(|| first.into_iter().zip(grants).collect());
     }
 
     pub(super) fn grant(&mut self, name: &str, grant: &Grant) -> Result<OrderOutcome, Refusal> {

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::postgres::KEEPALIVE;
 
-use super::parameters::check_parameter;
+use super::backups::BackupPlan;
+use super::parameters::{change_parameters, check_parameter, check_value};
 
 /// When a commit is acknowledged.
 #[derive(
@@ -281,9 +282,16 @@ pub struct Settings {
     pub paused: bool,
     /// PostgreSQL parameters for every member.
     pub parameters: BTreeMap<String, String>,
+    /// Lines of `pg_hba.conf` for every member.
+    pub hba: Vec<String>,
+    /// See [`BackupPlan`].
+    pub backup: BTreeMap<String, String>,
 }
 
 impl Settings {
+    /// The parameters that make PostgreSQL write to an archive.
+    pub const ARCHIVING: [&str; 3] = ["archive_command", "archive_library", "archive_mode"];
+
     /// Checks the durations and the parameters. The error says what they have to be.
     pub fn check(&self) -> Result<(), String> {
         self.timing.check().map_err(|wrong| wrong.why)?;
@@ -294,6 +302,33 @@ impl Settings {
             ));
         }
         self.parameters.iter().try_for_each(|(name, value)| check_parameter(name, value))
+    }
+
+    /// The settings after this change. An error says what is wrong with the change.
+    pub fn after(&self, change: &SettingsChange) -> Result<Self, String> {
+        let mut next = self.clone();
+        if let Some(timing) = &change.timing {
+            timing.check().map_err(|wrong| wrong.why)?;
+            next.timing = timing.clone();
+            next.longest_lease_ms = next.longest_lease_ms.max(timing.lease_ms);
+        }
+        next.mode = change.mode.unwrap_or(next.mode);
+        next.wait_for_all = change.wait_for_all.unwrap_or(next.wait_for_all);
+        next.max_lag_bytes = change.max_lag_bytes.unwrap_or(next.max_lag_bytes);
+        change_parameters(&mut next.parameters, &change.parameters)?;
+        next.hba = change.hba.clone().unwrap_or(next.hba);
+        next.hba.iter().try_for_each(|line| check_value("each rule of hba", line))?;
+        next.backup.retain(|name, _| !change.backup.contains_key(name));
+        next.backup.extend(change.backup.clone().into_iter().filter_map(|it| Some((it.0, it.1?))));
+        let own_archive = Self::ARCHIVING.iter().find(|it| next.parameters.contains_key(**it));
+        if let (Some(_), Some(name)) = (BackupPlan::read(&next.backup)?, own_archive) {
+            return Err(format!(
+                "with backup.repository, pg_replica archives the WAL itself: remove the parameter \
+                 {name}"
+            ));
+        }
+        next.version += 1;
+        Ok(next)
     }
 }
 
@@ -309,6 +344,8 @@ impl Default for Settings {
             wait_for_all: false,
             paused: false,
             parameters: BTreeMap::new(),
+            hba: Vec::new(),
+            backup: BTreeMap::new(),
         }
     }
 }
@@ -329,22 +366,38 @@ pub struct SettingsChange {
     pub wait_for_all: Option<bool>,
     /// PostgreSQL parameters to set, or to remove if the value is `None`.
     pub parameters: BTreeMap<String, Option<String>>,
+    /// All new lines of [`Settings::hba`].
+    pub hba: Option<Vec<String>>,
+    /// Settings of backups to set, or to remove if the value is `None`.
+    pub backup: BTreeMap<String, Option<String>>,
 }
 
 /// Names the parameters without their values, which may be secret.
 impl fmt::Display for SettingsChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { expected_version: _, mode, timing, max_lag_bytes, wait_for_all, parameters } =
-            self;
+        let Self {
+            expected_version: _,
+            mode,
+            timing,
+            max_lag_bytes,
+            wait_for_all,
+            parameters,
+            hba,
+            backup,
+        } = self;
         let mut changes = Vec::new();
         changes.extend(mode.map(|mode| format!("mode {mode}")));
         changes.extend(timing.as_ref().map(|t| format!("durations (lease_ms {})", t.lease_ms)));
         changes.extend(max_lag_bytes.map(|bytes| format!("max_lag_bytes {bytes}")));
         changes.extend(wait_for_all.map(|waits| format!("wait_for_all {waits}")));
-        changes.extend(parameters.iter().map(|(name, value)| match value {
-            Some(_) => format!("{name} set"),
-            None => format!("{name} removed"),
-        }));
+        changes.extend(hba.as_ref().map(|_| "hba set".to_owned()));
+        let backup = backup.iter().map(|(name, value)| (format!("backup.{name}"), value.clone()));
+        changes.extend(parameters.clone().into_iter().chain(backup).map(
+            |(name, value)| match value {
+                Some(_) => format!("{name} set"),
+                None => format!("{name} removed"),
+            },
+        ));
         if changes.is_empty() { f.write_str("nothing") } else { f.write_str(&changes.join(", ")) }
     }
 }

@@ -307,6 +307,8 @@ pub struct ControlState {
     pub recovery: Option<Recovery>,
     /// The cluster's settings.
     pub settings: Settings,
+    /// This cluster's part of the repository of backups; `None` if it makes no backups.
+    pub backup_stanza: Option<String>,
     /// The roles of certificates and tokens, by their names.
     pub grants: BTreeMap<String, Grant>,
     /// The elected primary.

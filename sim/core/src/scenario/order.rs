@@ -70,6 +70,11 @@ pub enum Order {
         /// In bytes.
         max_lag: u64,
     },
+    /// Switch backups on. The model has their parameters, but no pgBackRest.
+    SetRepository {
+        /// The setting `backup.repository`.
+        repository: String,
+    },
     /// Set a PostgreSQL parameter on all members.
     SetParameter {
         /// Its name.
@@ -115,7 +120,7 @@ pub enum Order {
         /// The members that are lost.
         lost: BTreeSet<NodeId>,
     },
-    /// Ask one member to restart, reload, reinitialise or purge. This does not go through Raft, so
+    /// Ask one member to restart PostgreSQL, for example. This does not go through Raft, so
     /// it has no ID and I10 does not cover it.
     Request {
         /// The member.
@@ -182,6 +187,7 @@ impl Order {
             | Self::SetMaxLag { .. }
             | Self::Grant { .. }
             | Self::Revoke { .. }
+            | Self::SetRepository { .. }
             | Self::SetParameter { .. } => None,
         }
     }
@@ -209,6 +215,7 @@ impl fmt::Display for Order {
             Self::SetMode { mode } => write!(f, "change the mode to {mode}"),
             Self::SetLease { lease } => write!(f, "change the lease to {}", write_duration(*lease)),
             Self::SetMaxLag { max_lag } => write!(f, "change max_lag to {max_lag} bytes"),
+            Self::SetRepository { repository } => write!(f, "back up to {repository}"),
             Self::SetParameter { parameter, value } => write!(f, "set {parameter} = {value}"),
             Self::Tag { target, priority, no_failover, no_sync, no_load_balance } => {
                 let barred = if *no_failover { ", no_failover" } else { "" };

@@ -46,6 +46,9 @@ impl Order {
                 Configure(json!({ "timing": { "lease_ms": millis(*lease) } })).into()
             }
             Self::SetMaxLag { max_lag } => Configure(json!({ "max_lag_bytes": max_lag })).into(),
+            Self::SetRepository { repository } => {
+                Configure(json!({ "backup": { "repository": repository } })).into()
+            }
             Self::SetParameter { parameter, value } => {
                 Configure(json!({ "parameters": { parameter: value } })).into()
             }

@@ -225,6 +225,7 @@ impl World {
             settings,
             adopts: self.existing_database(),
             waits_for_first_copy: false,
+            grants: None,
             raft_heartbeat_ms: RAFT_HEARTBEAT_MS,
             raft_election_ms: RAFT_ELECTION_MS,
             raft_snapshot_every: self.plan.cluster.snapshot_every,
@@ -489,7 +490,7 @@ impl World {
                 position,
                 streaming_from: primary.filter(|primary| self.gets_wal_of(server, *primary)),
                 lag_bytes: end.ahead_of(own),
-                configured: server.has_parameters(&newest.settings.parameters),
+                configured: server.has_parameters(&newest.parameters_of(server.node())),
             }
         });
         WorldView { servers: servers.collect() }

@@ -231,6 +231,10 @@ impl World {
             Order::SetMaxLag { max_lag: bytes } => {
                 change(SettingsChange { max_lag_bytes: Some(*bytes), ..unchanged })
             }
+            Order::SetRepository { repository } => {
+                let backup = [("repository".into(), Some(repository.clone()))].into();
+                change(SettingsChange { backup, ..unchanged })
+            }
             Order::SetParameter { parameter: name, value } => {
                 let parameters = [(name.clone(), Some(value.clone()))].into();
                 change(SettingsChange { parameters, ..unchanged })

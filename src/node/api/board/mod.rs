@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+use pg_replica_protocol::control::OperatorRequest::{Backup, FullBackup};
 use pg_replica_protocol::control::{Applied, Command, ControlState};
 use pg_replica_protocol::ha::{Action, Core, Event, Lease, Operation, RaftView, Report, Role};
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, UnixTime};
@@ -66,12 +67,34 @@ pub struct Snapshot {
     pub reports: Option<Arc<BTreeMap<NodeId, (Report, Moment)>>>,
     /// Why no primary can be elected. `None` unless this member is the Raft leader.
     pub election_obstacle: Option<String>,
+    /// What the tasks beside the main loop have found.
+    pub host: Arc<HostFacts>,
+    /// How many backups operators have requested from this node, and how many of them full ones.
+    pub requested_backups: (u64, u64),
+    /// The rules that the health checks follow; only simulations break one.
+    pub rules: Rules,
+}
+
+/// What a node knows of its host, and the protocol does not need.
+#[derive(Clone, Debug, Default)]
+pub struct HostFacts {
     /// When this member's certificate expires; `None` if that is not known.
     pub certificate_expiry: Option<UnixTime>,
     /// What an operator should know about its certificates.
     pub certificate_notice: Option<String>,
-    /// The rules that the health checks follow; only simulations break one.
-    pub rules: Rules,
+    /// Why the node runs with an earlier version of its configuration file, if it does.
+    pub config_notice: Option<String>,
+    /// The disks for `data`, `wal` and `state`. They may all be the same.
+    pub disks: BTreeMap<&'static str, DiskSpace>,
+}
+
+/// The space on a disk.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskSpace {
+    /// How much of it PostgreSQL can still use.
+    pub free_bytes: u64,
+    /// Its size.
+    pub size_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -111,8 +134,8 @@ impl StatusBoard {
             own_report: None,
             reports: None,
             election_obstacle: None,
-            certificate_expiry: None,
-            certificate_notice: None,
+            host: Arc::default(),
+            requested_backups: (0, 0),
             rules: Rules::ALL_KEPT,
         };
         let state = BoardState { snapshot: Arc::new(snapshot), counters: Counters::default() };
@@ -140,11 +163,9 @@ impl StatusBoard {
         self.is_leaving.store(true, Ordering::Relaxed);
     }
 
-    /// Sets what the pages say about this member's certificates.
-    pub fn set_certificate(&self, expiry: Option<UnixTime>, notice: Option<String>) {
-        let mut state = self.state.lock();
-        let snapshot = Arc::make_mut(&mut state.snapshot);
-        (snapshot.certificate_expiry, snapshot.certificate_notice) = (expiry, notice);
+    /// Changes what the pages say about this host.
+    pub fn note(&self, change: impl FnOnce(&mut HostFacts)) {
+        change(Arc::make_mut(&mut Arc::make_mut(&mut self.state.lock().snapshot).host));
     }
 
     /// The same board with other rules for its health checks.
@@ -267,9 +288,10 @@ impl Observer for StatusBoard {
         }
         // The core does not know every problem, for example that the event log cannot be written.
         let snapshot = &mut self.state.lock().snapshot;
-        report.notices.extend(snapshot.certificate_notice.clone().map(|it| (snapshot.node, it)));
+        let notices = snapshot.host.certificate_notice.iter().chain(&snapshot.host.config_notice);
+        report.notices.extend(notices.map(|it| (snapshot.node, it.clone())));
         if let Some((own, at)) = snapshot.own_report.clone()
-            && (own.problem != report.problem || own.notices != report.notices)
+            && (own.problem != report.problem || own.notices != report.notices || report.leaving)
         {
             Arc::make_mut(snapshot).own_report = Some((Arc::new(report.clone()), at));
         }
@@ -316,6 +338,12 @@ impl Snapshot {
             }
             Event::HeartbeatAnswered { answer: Some(answer), .. } if answer.heard => {
                 next.leader_answered_at = Some(now);
+            }
+            Event::OperatorRequest {
+                operator_request: request @ (Backup | FullBackup), ..
+            } => {
+                next.requested_backups.0 += 1;
+                next.requested_backups.1 += u64::from(*request == FullBackup);
             }
             Event::HeartbeatAnswered { .. }
             | Event::Started { .. }

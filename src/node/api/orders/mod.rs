@@ -188,7 +188,7 @@ struct RequestedMember {
     node: Option<String>,
 }
 
-/// `POST /restart`, `/reload`, `/reinitialize` and `/purge`. They do not go through Raft, so an ID
+/// `POST /restart`, `/reload` and the like. They do not go through Raft, so an ID
 /// has no effect. Patroni's `force` is ignored, too.
 pub(super) async fn operator_request(
     request: OperatorRequest,
@@ -305,6 +305,29 @@ pub(super) async fn configure(received: Received) -> ApiResult {
         api.backend.check_settings(change.clone()).await.map_err(ApiError::bad_request)?;
     }
     received.execute(order).await
+}
+
+/// `PUT /config`. The response lists the differences.
+pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
+    let is_dry_run: bool = take(&mut received.fields, "dry_run")?.unwrap_or_default();
+    if !received.fields.contains_key("mode") {
+        // A default could switch quorum-sync off.
+        return Err(ApiError::bad_request("mode is missing; write \"quorum-sync\" or \"async\""));
+    }
+    let wanted = settings::read_settings(&received.fields).map_err(ApiError::bad_request)?;
+    let api = received.api.clone();
+    if let Some(why) = api.reports().await.leader_unreachable {
+        // This member's settings may be outdated.
+        return Err(ApiError::new(ErrorCode::NoRaftLeader, why));
+    }
+    let present = &api.control().settings;
+    let differences = settings::differences(&wanted, present);
+    let change = settings::change_to(&wanted, present);
+    api.backend.check_settings(change.clone()).await.map_err(ApiError::bad_request)?;
+    if !is_dry_run && !differences.is_empty() {
+        received.execute(Order::Configure(change)).await?;
+    }
+    Ok(json_response(StatusCode::OK, &json!({ "differences": differences })))
 }
 
 /// `POST /members`: adds a member whose node is already running.

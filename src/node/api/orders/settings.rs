@@ -3,17 +3,20 @@
 //! Settings that Patroni has as well appear under Patroni's names, too. Unknown keys are errors: an
 //! operator must not believe in a setting that has no effect.
 
+use std::collections::BTreeMap;
+
 use itertools::Itertools;
 use pg_replica_protocol::control::{
-    HIDDEN_VALUE, Mode, Order, Settings, SettingsChange, Timing, check_parameter,
+    HIDDEN_VALUE, Mode, Order, Settings, SettingsChange, Timing, check_parameter, is_backup_secret,
 };
 use serde_json::{Map, Value, json};
 
 /// The settings as JSON. The value of a parameter may contain a password.
 pub(in crate::api) fn show(settings: &Settings, with_values: bool) -> Value {
-    let mut parameters = settings.parameters.clone();
+    let Settings { mut parameters, mut hba, mut backup, .. } = settings.clone();
     if !with_values {
-        parameters.values_mut().for_each(|value| HIDDEN_VALUE.clone_into(value));
+        let values = parameters.values_mut().chain(&mut hba).chain(backup.values_mut());
+        values.for_each(|value| HIDDEN_VALUE.clone_into(value));
     }
     let synchronous = match settings.mode {
         Mode::Async => Value::Bool(false),
@@ -30,7 +33,79 @@ pub(in crate::api) fn show(settings: &Settings, with_values: bool) -> Value {
         "timing": settings.timing,
         "longest_lease_ms": settings.longest_lease_ms,
         "postgresql": { "parameters": parameters },
+        "hba": hba,
+        "backup": backup,
     })
+}
+
+/// The page `/config` with the keys of `pg_replica config set`. Secrets of backups are included.
+#[must_use]
+pub fn flatten_settings(page: &Value) -> BTreeMap<String, Value> {
+    let mut flat = BTreeMap::new();
+    for (key, value) in page.as_object().into_iter().flatten() {
+        let (key, value) = match key.as_str() {
+            "synchronous_mode" | "maximum_lag_on_failover" => continue,
+            "postgresql" => ("parameters", &value["parameters"]),
+            key => (key, value),
+        };
+        match value.as_object() {
+            Some(all) => {
+                flat.extend(all.iter().map(|it| (format!("{key}.{}", it.0), it.1.clone())))
+            }
+            None => drop(flat.insert(key.to_owned(), value.clone())),
+        }
+    }
+    flat
+}
+
+/// The settings of a file. Those that it lacks have their defaults.
+pub fn read_settings(file: &Map<String, Value>) -> Result<Settings, String> {
+    let defaults = Settings::default();
+    let Order::Configure(change) = order(file, &defaults)? else {
+        return Err("pause does not belong into a file; use `pg_replica pause`".into());
+    };
+    defaults.after(&change)
+}
+
+/// The change that makes `present` equal to `wanted`.
+pub(super) fn change_to(wanted: &Settings, present: &Settings) -> SettingsChange {
+    fn changed<T: Clone + PartialEq>(wanted: &T, present: &T) -> Option<T> {
+        (wanted != present).then(|| wanted.clone())
+    }
+    SettingsChange {
+        expected_version: Some(present.version),
+        mode: changed(&wanted.mode, &present.mode),
+        timing: changed(&wanted.timing, &present.timing),
+        max_lag_bytes: changed(&wanted.max_lag_bytes, &present.max_lag_bytes),
+        wait_for_all: changed(&wanted.wait_for_all, &present.wait_for_all),
+        parameters: changed_entries(&wanted.parameters, &present.parameters),
+        hba: changed(&wanted.hba, &present.hba),
+        backup: changed_entries(&wanted.backup, &present.backup),
+    }
+}
+
+/// One line for each setting that differs. The lines may end up in the log of a deployment.
+pub(super) fn differences(wanted: &Settings, present: &Settings) -> Vec<String> {
+    let [wanted, present] = [wanted, present].map(|it| flatten_settings(&show(it, true)));
+    let mut changed = changed_entries(&wanted, &present);
+    changed.retain(|key, _| !["version", "pause", "longest_lease_ms"].contains(&key.as_str()));
+    let line = |key: &String| {
+        let [old, new] = [&present, &wanted].map(|all| match all.get(key) {
+            None => "(not set)".into(),
+            Some(_) if is_backup_secret(key) => HIDDEN_VALUE.into(),
+            Some(value) => value.to_string(),
+        });
+        format!("{key}: {old} -> {new}")
+    };
+    changed.keys().map(line).collect()
+}
+
+fn changed_entries<T: Clone + PartialEq>(
+    wanted: &BTreeMap<String, T>,
+    present: &BTreeMap<String, T>,
+) -> BTreeMap<String, Option<T>> {
+    let keys = wanted.keys().chain(present.keys()).filter(|it| wanted.get(*it) != present.get(*it));
+    keys.map(|key| (key.clone(), wanted.get(key).cloned())).collect()
 }
 
 /// Converts a patch into an order. An error says what is wrong with the patch.
@@ -78,6 +153,11 @@ fn take(
             change.expected_version.get_or_insert(present.version);
         }
         "parameters" => parameters(change, value)?,
+        "backup" => change.backup = texts(key, value, ["n", "y"])?,
+        "hba" => {
+            let lines = serde_json::from_value(value.clone());
+            change.hba = Some(lines.map_err(|_| "hba must be a list of lines of pg_hba.conf")?);
+        }
         "postgresql" => {
             let inner =
                 value.as_object().ok_or("postgresql must be an object with the key parameters")?;
@@ -106,7 +186,7 @@ fn take(
         other => {
             return Err(format!(
                 "unknown setting {other}; there are mode, max_lag_bytes, wait_for_all, pause, \
-                 timing and postgresql.parameters"
+                 timing, parameters, hba and backup"
             ));
         }
     }
@@ -169,24 +249,30 @@ fn timing(value: &Value, present: &Timing) -> Result<Timing, String> {
 }
 
 fn parameters(change: &mut SettingsChange, value: &Value) -> Result<(), String> {
-    let wanted =
-        value.as_object().ok_or("parameters must be an object of PostgreSQL parameters")?;
-    for (key, value) in wanted {
-        let text = match value {
-            Value::Null => None,
-            Value::Bool(true) => Some("on".to_owned()),
-            Value::Bool(false) => Some("off".to_owned()),
-            Value::Number(number) => Some(number.to_string()),
-            Value::String(text) => Some(text.clone()),
-            Value::Array(_) | Value::Object(_) => {
-                return Err(format!("{key} must be a string, a number, true, false or null"));
-            }
-        };
+    for (name, text) in texts("parameters", value, ["off", "on"])? {
         // The Raft leader would refuse it, too. But before that, PostgreSQL is asked about it here.
-        text.iter().try_for_each(|text| check_parameter(key, text))?;
-        change.parameters.insert(key.clone(), text);
+        text.iter().try_for_each(|text| check_parameter(&name, text))?;
+        change.parameters.insert(name, text);
     }
     Ok(())
+}
+
+/// The values of a group of settings, with these words for `false` and `true`.
+fn texts(
+    group: &str,
+    value: &Value,
+    flags: [&str; 2],
+) -> Result<BTreeMap<String, Option<String>>, String> {
+    let all = value.as_object().ok_or_else(|| format!("{group} must be an object"))?;
+    let text = |key: &str, value: &Value| match value {
+        Value::Null => Ok(None),
+        Value::Bool(flag) => Ok(Some(flags[usize::from(*flag)].to_owned())),
+        Value::Number(number) => Ok(Some(number.to_string())),
+        Value::String(text) => Ok(Some(text.clone())),
+        Value::Object(_) => Err(format!("{key} has keys below it; quote a name that has a dot")),
+        Value::Array(_) => Err(format!("{key} must be a string, a number, true, false or null")),
+    };
+    all.iter().map(|(key, value)| Ok((key.clone(), text(key, value)?))).collect()
 }
 
 #[cfg(test)]

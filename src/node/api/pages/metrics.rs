@@ -92,10 +92,28 @@ impl MetricsPage<'_> {
         self.raft(&mut out);
         self.counters(&mut out);
         self.operation_counters(&mut out);
-        let help = "When this member's certificate or its CA expires, in seconds since 1970.";
-        let expiry = self.snapshot.certificate_expiry.map(|at| at.0 / 1_000);
-        out.optional("pg_replica_certificate_expiry_timestamp_seconds", help, expiry);
+        self.host(&mut out);
         out.text
+    }
+
+    fn host(&self, out: &mut MetricsWriter) {
+        let host = &self.snapshot.host;
+        let help = "When this member's certificate or its CA expires, in seconds since 1970.";
+        let expiry = host.certificate_expiry.map(|at| at.0 / 1_000);
+        out.optional("pg_replica_certificate_expiry_timestamp_seconds", help, expiry);
+        let name = "pg_replica_disk_free_bytes";
+        out.header(name, "gauge", "The free space on the disks for data, WAL and state.");
+        host.disks.iter().for_each(|(disk, it)| out.sample(name, &[("disk", disk)], it.free_bytes));
+        let name = "pg_replica_disk_size_bytes";
+        out.header(name, "gauge", "The size of these disks.");
+        host.disks.iter().for_each(|(disk, it)| out.sample(name, &[("disk", disk)], it.size_bytes));
+        let backup = self.observed().and_then(|seen| seen.details.backup.as_ref());
+        let help = "When the newest backup ended, in seconds since 1970; 0 if none is known.";
+        let last = backup.map(|it| it.last_at.unwrap_or_default().0 / 1_000);
+        out.optional("pg_replica_last_backup_timestamp_seconds", help, last);
+        let help = "1 if the last backup has failed, or this member cannot use the repository.";
+        let failing = backup.map(|it| u8::from(it.problem.is_some()));
+        out.optional("pg_replica_backup_failing", help, failing);
     }
 
     fn observed(&self) -> Option<&Observation> {
@@ -192,6 +210,9 @@ impl MetricsPage<'_> {
             let current = u8::from(role == snapshot.role);
             out.sample("pg_replica_role", &[("role", &role.to_string())], current);
         }
+        let help = "A number that tells this cluster from others with the same name.";
+        let id = Some(control.id.0 & 0xffff_ffff).filter(|_| !control.cluster.is_empty());
+        out.optional("pg_replica_cluster_id", help, id);
         let help = "The current epoch: how many primaries were elected so far.";
         out.gauge("pg_replica_epoch", help, control.elected.epoch.0);
         let left = lease_left(snapshot, self.now).unwrap_or_default();
@@ -203,7 +224,8 @@ impl MetricsPage<'_> {
         let help = "1 if PostgreSQL has loaded the extension with the commit fence.";
         out.flag("pg_replica_commit_fence", help, fence);
         let is_broken = self.observed().is_some_and(|it| it.details.broken_file.is_some());
-        let help = "1 if PostgreSQL would refuse a configuration file; /status names the line.";
+        let is_broken = is_broken || snapshot.host.config_notice.is_some();
+        let help = "1 if a configuration file is invalid; /status names the line.";
         out.flag("pg_replica_configuration_broken", help, is_broken);
         let quorum = control.settings.mode == Mode::QuorumSync;
         out.flag("pg_replica_quorum_sync", "1 if the mode is quorum-sync, 0 if async.", quorum);

@@ -19,7 +19,7 @@ use axum::response::{IntoResponse, Response};
 use pg_replica_protocol::control::{AccessRole, Author};
 
 use super::orders::{self, settings};
-use super::response::{ApiError, json_response, response};
+use super::response::{ApiError, ErrorCode, json_response, response};
 use super::{ApiState, Shared};
 
 use health::{HealthCheck, HealthFilter, LagKind};
@@ -96,6 +96,13 @@ pub(super) async fn config_page(State(api): State<Shared>, by: Extension<Author>
     json_response(StatusCode::OK, &settings::show(&control.settings, with_values))
 }
 
+pub(super) async fn backups_page(State(api): State<Shared>) -> Response {
+    match api.backend.backups().await {
+        Ok(backups) => json_response(StatusCode::OK, &backups),
+        Err(why) => ApiError::new(ErrorCode::Unavailable, why).into_response(),
+    }
+}
+
 pub(super) async fn metrics_page(State(api): State<Shared>) -> Response {
     let reports = api.reports().await;
     let page = MetricsPage {
@@ -111,6 +118,7 @@ pub(super) async fn metrics_page(State(api): State<Shared>) -> Response {
 
 pub(super) async fn status_page(State(api): State<Shared>) -> Response {
     let reports = api.reports().await;
-    let status = status::status(&api.board.snapshot(), &reports, api.backend.now());
+    let status =
+        status::status(&api.board.snapshot(), &reports, api.backend.now(), api.backend.wall_ms());
     json_response(StatusCode::OK, &status)
 }

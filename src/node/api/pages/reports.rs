@@ -34,7 +34,7 @@ pub(in crate::api) struct ClusterReports {
     /// primary sends it to this member, too.
     pub(super) primary_position: Option<WalPosition>,
     /// Why the Raft leader could not be asked. `None`: the reports are up to date.
-    pub(super) leader_unreachable: Option<String>,
+    pub(in crate::api) leader_unreachable: Option<String>,
 }
 
 #[derive(Debug, Default)]

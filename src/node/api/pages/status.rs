@@ -69,6 +69,8 @@ pub struct Status {
     pub failover: Option<FailoverForecast>,
     /// What the loss of each zone would mean. Empty while there is no primary.
     pub zones: Vec<ZoneStatus>,
+    /// How long ago the newest backup ended; `None` if no member knows of one.
+    pub backup_age_ms: Option<u64>,
     /// How often a majority was declared lost.
     pub recoveries: u64,
     /// Why this node cannot do what the cluster state requires.
@@ -149,6 +151,8 @@ pub struct MemberStatus {
     pub accepts_clients: bool,
     /// Why it could not be elected if the primary failed now. Empty if it could.
     pub failover_obstacles: Vec<String>,
+    /// Why writes would stop if its node stopped now; `None` if they would go on.
+    pub stop_obstacle: Option<String>,
     /// What it is waiting for.
     pub waiting_for: Vec<String>,
     /// Why it cannot do what the cluster state requires.
@@ -241,7 +245,8 @@ pub fn duration_text(ms: u64) -> String {
         0..100 => format!("{ms} ms"),
         100..60_000 => format!("{}.{} s", ms / 1_000, ms % 1_000 / 100),
         60_000..600_000 => format!("{} s", ms / 1_000),
-        _ => format!("{} min", ms / 60_000),
+        600_000..10_800_000 => format!("{} min", ms / 60_000),
+        _ => format!("{} h", ms / 3_600_000),
     }
 }
 
@@ -279,7 +284,13 @@ pub(super) fn lease_left(snapshot: &Snapshot, now: Moment) -> Option<u64> {
 }
 
 /// The document as of `now`.
-pub(super) fn status(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> Status {
+pub(super) fn status(
+    snapshot: &Snapshot,
+    reports: &ClusterReports,
+    now: Moment,
+    wall_ms: u64,
+) -> Status {
+    let backups = reports.latest.values().filter_map(|it| it.0.details.backup.as_ref()?.last_at);
     let control = &snapshot.control;
     let accepts_writes = health::primary(snapshot, now);
     let name = |node: NodeId| node.to_string();
@@ -309,6 +320,7 @@ pub(super) fn status(snapshot: &Snapshot, reports: &ClusterReports, now: Moment)
         outage: matches!(control.writes, Writes::Stopped { .. }),
         failover: forecast(snapshot, reports, now),
         zones: zones(snapshot, reports, now),
+        backup_age_ms: backups.max().map(|at| wall_ms.saturating_sub(at.0)),
         recoveries: control.recoveries(),
         problem: snapshot.problem.clone(),
         raft_leader_unreachable: reports.leader_unreachable.clone(),
@@ -421,7 +433,13 @@ fn member(
     let lag = |lsn: Option<Lsn>| reports.lag(lsn).filter(|_| has_lag);
     let mut details = report.map(|report| report.details.clone()).unwrap_or_default();
     if valid.is_none() {
-        details = Details { serves_backup: false, archive: None, extension: None, ..details };
+        details = Details {
+            serves_backup: false,
+            archive: None,
+            backup: None,
+            extension: None,
+            ..details
+        };
     }
     MemberStatus {
         node: node.to_string(),
@@ -439,6 +457,7 @@ fn member(
         is_joining: control.joining.contains(&node),
         accepts_clients: valid.is_some_and(|report| report.accepts_clients),
         failover_obstacles: facts.failover_obstacles(known, age),
+        stop_obstacle: forecaster.why_needed(node, &snapshot.raft.voters),
         waiting_for,
         problem: report.and_then(|report| report.problem.clone()).or_else(|| {
             let why = forecaster.why_cannot_serve(node).filter(|_| is_primary)?;

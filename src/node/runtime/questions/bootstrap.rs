@@ -172,6 +172,7 @@ pub(crate) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> b
         settings: context.config.settings.clone(),
         adopts: context.config.adopts,
         waits_for_first_copy: context.config.waits_for_first_copy,
+        grants: context.config.grants.clone(),
     };
     // If another leader has already done it, the command is refused, which is fine.
     matches!(context.raft.propose(command).await, Proposal::Applied(_))

@@ -37,6 +37,7 @@ pub(super) fn bootstrap(members: &[(u64, Member)], mode: Mode) -> Command {
         settings,
         adopts: None,
         waits_for_first_copy: false,
+        grants: None,
     }
 }
 

@@ -214,3 +214,19 @@ fn a_scheduled_switchover_is_dropped_if_another_member_is_primary_by_then() {
     assert_refused(&mut control, &begin(2, 1), "n2 is the primary, not n1");
     assert_eq!((control.handover.as_ref(), control.scheduled_switchover), (None, None));
 }
+
+#[test]
+fn no_stanza_is_used_again_and_no_secret_of_a_repository_is_told() {
+    let mut control = cluster_with_primary(&[1, 2, 3], Mode::Async);
+    let mut set = |id, name: &str, value: Option<&str>| {
+        let backup = [(name.into(), value.map(Into::into))].into();
+        let change = SettingsChange { backup, ..SettingsChange::default() };
+        assert_done(&mut control, &order(id, Order::Configure(change)));
+        control.backup_stanza.clone()
+    };
+    let first = set(1, "repository", Some("/backup"));
+    assert_eq!(set(2, "s3_key_secret", Some("hunter2")), first);
+    assert_eq!(set(3, "repository", None), None);
+    assert!(![None, first].contains(&set(4, "repository", Some("/backup"))));
+    assert!(!format!("{:?}", control.history).contains("hunter2"));
+}

@@ -19,6 +19,8 @@ fn lines<T: ToString>(texts: impl IntoIterator<Item = T>) -> String {
 
 fn orders() -> Vec<Order> {
     let change = SettingsChange {
+        hba: Some(vec!["host all all all ldap ldapbindpasswd=secret".into()]),
+        backup: [("s3_key_secret".into(), Some("secret".into()))].into(),
         expected_version: Some(3),
         mode: Some(Mode::QuorumSync),
         timing: Some(Timing::default()),

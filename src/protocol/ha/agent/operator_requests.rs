@@ -18,6 +18,10 @@ impl Agent {
         cx: &Context,
     ) -> Result<String, String> {
         let answer = self.check_request(request, cx)?;
+        if matches!(request, OperatorRequest::Backup | OperatorRequest::FullBackup) {
+            // The host makes backups beside the protocol, so that no failover waits for one.
+            return Ok(answer);
+        }
         self.retry.at = cx.now;
         // A server that is down is started in any case, and must not be stopped again afterwards.
         if request != OperatorRequest::Restart || !self.has_nothing_to_restart(cx) {
@@ -70,6 +74,13 @@ impl Agent {
             )),
             OperatorRequest::Restart if self.has_nothing_to_restart(cx) => {
                 Ok(format!("PostgreSQL on {me} is not running; {me} starts it as soon as it can"))
+            }
+            OperatorRequest::Backup | OperatorRequest::FullBackup => {
+                match &cx.control.backup_stanza {
+                    None => Err("backups are off; set backup.repository".into()),
+                    Some(_) if primary != Some(me) => Err(format!("{me} is not the primary")),
+                    Some(_) => Ok(format!("{me} makes a backup")),
+                }
             }
             OperatorRequest::Restart => Ok(format!("{me} restarts its PostgreSQL")),
             OperatorRequest::Reload => Ok(format!("{me} reloads PostgreSQL's configuration")),

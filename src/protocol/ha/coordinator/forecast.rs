@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::control::{Command, ControlState, EndReason};
+use crate::control::{Command, ControlState, EndReason, Writes};
 use crate::ids::{Lsn, Moment, NodeId, UnixTime, WalPosition};
 use crate::postgres::Process;
 use crate::rules::Rules;
@@ -271,6 +271,48 @@ impl<'a> Forecaster<'a> {
         ready
             .max_by_key(|it| (priority(it.node), !it.details.serves_backup, it.started_at))
             .map(|it| it.node)
+    }
+
+    /// Why writes would stop if this member's node stopped now; `None` if they would go on.
+    #[must_use]
+    pub fn why_needed(&self, node: NodeId, raft_voters: &BTreeSet<NodeId>) -> Option<String> {
+        let (control, own) = (self.control, self.alive.get(node)?);
+        if !raft_voters.contains(&node) && !control.is_candidate(node) {
+            return None;
+        }
+        // Of two members that are about to shut down, the one with the lower number goes first.
+        let stays =
+            |it: &&Report| it.node != node && (!it.leaving || own.leaving && it.node > node);
+        let rest = Self::new(control, self.alive.reports().filter(stays), self.primary_position);
+        let absent = |all: &mut dyn Iterator<Item = NodeId>, is_there: &dyn Fn(NodeId) -> bool| {
+            let absent = all.filter(|it| *it != node && !is_there(*it));
+            absent.map(|it| format!("; {it} is down or not ready")).collect::<String>()
+        };
+        for voters in [raft_voters, &control.voters()] {
+            let left = voters.iter().filter(|it| rest.alive.contains(**it)).count();
+            if left * 2 <= voters.len() {
+                let why = absent(&mut voters.iter().copied(), &|it| rest.alive.contains(it));
+                return Some(format!("only {left} of {} voters would be left{why}", voters.len()));
+            }
+        }
+        let has_primary =
+            self.is_primary(node) || rest.alive.reports().any(Report::runs_as_primary);
+        if !has_primary || control.writes != Writes::Possible || control.handover.is_some() {
+            return Some("the primary is changing, or does not accept writes".into());
+        }
+        let is_ready = |standby: NodeId| {
+            let streams = |it: &&Report| it.receiver.is_some() && it.is_vouched_for;
+            rest.alive
+                .get(standby)
+                .filter(streams)
+                .is_some_and(|it| self.obstacles_of(it).is_empty())
+        };
+        let needed = control.confirmations() as usize + usize::from(self.is_primary(node));
+        let ready = self.standbys().filter(|it| is_ready(*it)).count();
+        (ready < needed).then(|| {
+            let why = absent(&mut self.standbys(), &is_ready);
+            format!("writes need {needed} of the other standbys, and {ready} are ready{why}")
+        })
     }
 
     /// The users' replication slots of which this standby has no copy yet. It could take over, but

@@ -70,6 +70,7 @@ pub(super) fn bootstrapped(nodes: u64, mode: Mode) -> ControlState {
         settings,
         adopts: None,
         waits_for_first_copy: false,
+        grants: None,
     };
     do_it(&mut control, &found);
     control

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use itertools::Itertools;
+
 use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, Mode};
 use crate::ha::coordinator::Coordinator;
@@ -386,4 +388,25 @@ fn a_primary_that_shuts_down_prefers_the_ready_standby_that_was_started_last() {
     assert_eq!(successor(0, |all| all[1].leaving = true), Some(3));
     assert_eq!(successor(0, |all| all[1].failed_checks.push(dead(Check::Disk, 1))), Some(3));
     assert_eq!(successor(0, |all| all[0].user_slots = ["s".into()].into()), None);
+}
+
+#[test]
+fn a_member_may_stop_only_if_writes_go_on_without_it() {
+    let needed = |nodes, mode, change: fn(&mut Vec<Report>)| {
+        let (mut control, mut reports) = (with_primary(nodes, mode), healthy(nodes));
+        do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
+        change(&mut reports);
+        let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));
+        let is_needed = |it: &u64| forecaster.why_needed(NodeId(*it), &control.voters()).is_some();
+        (1..=nodes).filter(is_needed).join(" ")
+    };
+    assert_eq!(needed(3, Mode::QuorumSync, |_| {}), "");
+    assert_eq!(needed(3, Mode::Async, |all| all.truncate(2)), "1 2");
+    assert_eq!(needed(5, Mode::QuorumSync, |all| all.truncate(4)), "");
+    assert_eq!(needed(3, Mode::QuorumSync, |all| all[2].receiver = None), "1 2");
+    assert_eq!(needed(3, Mode::Async, |all| all[2].receiver = None), "");
+    assert_eq!(
+        needed(3, Mode::Async, |all| (all[1].leaving, all[2].leaving) = (true, true)),
+        "1 3"
+    );
 }

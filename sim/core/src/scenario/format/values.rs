@@ -24,7 +24,7 @@ pub(super) fn names_of(of: &str, variant: &'static &'static str) -> &'static [&'
         ("Fault", "postgres") => PostgresFlaw::VARIANTS,
         ("Fault", "sockets") => SocketFlaw::VARIANTS,
         ("Order", "set-vote") => &votes::NAMES,
-        ("Order", "request") => &["restart", "reload", "reinit", "purge"],
+        ("Order", "request") => &["restart", "reload", "reinit", "purge", "backup", "full-backup"],
         ("Shape", "sides") => &[],
         _ => std::slice::from_ref(variant),
     }
@@ -94,6 +94,8 @@ pub(in crate::scenario) enum RequestName {
     #[serde(rename = "reinit")]
     Reinitialise,
     Purge,
+    Backup,
+    FullBackup,
 }
 
 /// Whether the name of the fault says that the whole host is older.

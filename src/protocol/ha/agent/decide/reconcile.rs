@@ -28,6 +28,7 @@ pub(super) const START_DETACHED: NextStep =
 
 /// The next step.
 #[derive(Debug, PartialEq)]
+#[allow(clippy::large_enum_variant, reason = "it is returned, and never stored")]
 pub(super) enum NextStep {
     /// Everything is as it should be.
     Nothing,

@@ -1,0 +1,197 @@
+//! The settings `backup.*`: where pgBackRest keeps backups and WAL, and when a backup is due.
+
+use std::collections::BTreeMap;
+
+use itertools::Itertools;
+
+use crate::ids::UnixTime;
+
+use super::parameters::check_value;
+use super::state::ControlState;
+
+/// The stanza follows, and each host adds the path of its own configuration file.
+const ARCHIVE_COMMAND: &str = "exec pgbackrest archive-push %p --stanza=";
+
+const MINUTE_MS: u64 = 60_000;
+const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
+
+/// Options of pgBackRest that apply to its repository. None of them runs a program.
+const OF_REPOSITORY: [&str; 22] = [
+    "azure_account",
+    "azure_endpoint",
+    "azure_key",
+    "azure_key_type",
+    "azure_uri_style",
+    "block",
+    "bundle",
+    "cipher_pass",
+    "gcs_endpoint",
+    "gcs_key",
+    "gcs_key_type",
+    "s3_endpoint",
+    "s3_key",
+    "s3_key_secret",
+    "s3_key_type",
+    "s3_kms_key_id",
+    "s3_region",
+    "s3_role",
+    "s3_token",
+    "s3_uri_style",
+    "storage_ca_file",
+    "storage_port",
+];
+/// Its other options.
+const GENERAL: [&str; 4] = ["archive_async", "compress_level", "compress_type", "process_max"];
+/// The settings that are not pgBackRest's.
+const OWN: [&str; 4] = ["repository", "schedule", "full_every_days", "keep_days"];
+
+/// What the settings `backup.*` mean.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupPlan {
+    /// For pgBackRest's configuration file.
+    pub options: BTreeMap<String, String>,
+    /// When a backup is due each day, in minutes after midnight in UTC.
+    minutes: Vec<u64>,
+    full_every_days: u64,
+}
+
+/// Whether the value of this setting is a password or a key.
+#[must_use]
+pub fn is_backup_secret(name: &str) -> bool {
+    ["_key", "_secret", "_token", "_pass"].iter().any(|ending| name.ends_with(ending))
+}
+
+/// Whether this parameter is the `archive_command` that follows from `backup.repository`.
+#[must_use]
+pub fn is_own_archive_command(name: &str, value: &str) -> bool {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
+    let stanza = value.strip_prefix(ARCHIVE_COMMAND).filter(|_| name == "archive_command");
+    stanza.is_some_and(|stanza| stanza.chars().all(is_plain))
+}
+
+/// Adds the parameters with which PostgreSQL archives to this stanza.
+pub(super) fn archive_to(stanza: &str, parameters: &mut BTreeMap<String, String>) {
+    parameters.insert("archive_mode".into(), "on".into());
+    parameters.insert("archive_command".into(), format!("{ARCHIVE_COMMAND}{stanza}"));
+    parameters.entry("archive_timeout".into()).or_insert("60s".into());
+}
+
+impl BackupPlan {
+    /// `None` if the settings name no repository. An error quotes no value.
+    pub fn read(settings: &BTreeMap<String, String>) -> Result<Option<Self>, String> {
+        let mut options = BTreeMap::new();
+        for (name, value) in settings {
+            check_value(&format!("backup.{}", name.escape_debug()), value)?;
+            options.extend(option_for(name)?.map(|option| (option, value.clone())));
+        }
+        let days = |name: &str, default: u64| {
+            let days = settings.get(name).map_or(Some(default), |text| text.parse().ok());
+            days.filter(|days| (1..=3_650).contains(days))
+                .ok_or_else(|| format!("backup.{name} must be a number from 1 to 3650"))
+        };
+        options.insert("repo1-retention-full".into(), days("keep_days", 14)?.to_string());
+        options.insert("repo1-retention-full-type".into(), "time".into());
+        if settings.contains_key("cipher_pass") {
+            options.insert("repo1-cipher-type".into(), "aes-256-cbc".into());
+        }
+        let full_every_days = days("full_every_days", 7)?;
+        let schedule = settings.get("schedule").map_or("01:00", String::as_str);
+        let minutes = schedule.split(',').map(minute_of_day).collect::<Option<_>>();
+        let minutes =
+            minutes.ok_or("backup.schedule must be times of day in UTC, such as 01:00,13:00")?;
+        let Some(repository) = settings.get("repository") else { return Ok(None) };
+        options.extend(location(repository).ok_or(
+            "backup.repository must be an absolute path, s3://BUCKET/PATH, gcs://BUCKET/PATH or \
+             azure://CONTAINER/PATH",
+        )?);
+        Ok(Some(Self { options, minutes, full_every_days }))
+    }
+
+    /// Whether a time of the schedule has passed since the `last` backup ended. If that is in the
+    /// future, a clock was wrong, and the schedule must not wait for it.
+    #[must_use]
+    pub fn is_due(&self, last: UnixTime, now: UnixTime) -> bool {
+        let day = |at: UnixTime, minute: u64| at.0.saturating_sub(minute * MINUTE_MS) / DAY_MS;
+        self.minutes.iter().any(|minute| day(last, *minute) != day(now, *minute))
+    }
+
+    /// Whether a backup has to be a full one, if the `last` full one began then.
+    #[must_use]
+    pub fn is_full_due(&self, last: UnixTime, now: UnixTime) -> bool {
+        now.0 / DAY_MS >= last.0 / DAY_MS + self.full_every_days
+    }
+}
+
+impl ControlState {
+    /// Begins a new *stanza*, pgBackRest's name for a part of a repository. So no two clusters
+    /// write to the same files, and no archive lacks the time in which backups were off.
+    pub(super) fn begin_backup_stanza(&mut self) {
+        let number = self.id.0.wrapping_add(self.settings.version) & 0xffff_ffff;
+        let is_on = self.settings.backup.contains_key("repository");
+        self.backup_stanza = is_on.then(|| format!("{}-{number:08x}", self.cluster));
+    }
+}
+
+fn option_for(name: &str) -> Result<Option<String>, String> {
+    let option = name.replace('_', "-");
+    match name {
+        _ if OWN.contains(&name) => Ok(None),
+        _ if GENERAL.contains(&name) => Ok(Some(option)),
+        _ if OF_REPOSITORY.contains(&name) => Ok(Some(format!("repo1-{option}"))),
+        _ => {
+            let all = OWN.iter().chain(&GENERAL).chain(&OF_REPOSITORY).join(", ");
+            Err(format!("unknown setting backup.{}; there are {all}", name.escape_debug()))
+        }
+    }
+}
+
+fn minute_of_day(text: &str) -> Option<u64> {
+    let (hour, minute) = text.trim().split_once(':')?;
+    let (hour, minute): (u64, u64) = (hour.parse().ok()?, minute.parse().ok()?);
+    (hour < 24 && minute < 60).then(|| hour * 60 + minute)
+}
+
+/// The options that say where the repository is.
+fn location(repository: &str) -> Option<Vec<(String, String)>> {
+    let (kind, rest) = repository.split_once("://").unwrap_or(("posix", repository));
+    let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
+    let of_bucket = match (kind, bucket.is_empty()) {
+        ("posix", true) if !path.is_empty() => None,
+        ("s3" | "gcs", false) => Some(format!("repo1-{kind}-bucket")),
+        ("azure", false) => Some("repo1-azure-container".into()),
+        _ => return None,
+    };
+    let path = format!("/{}", path.trim_end_matches('/'));
+    let mut options = vec![("repo1-type".into(), kind.into()), ("repo1-path".into(), path)];
+    options.extend(of_bucket.map(|option| (option, bucket.into())));
+    Some(options)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn plan(settings: &str) -> Result<Option<BackupPlan>, String> {
+        let pairs = settings.split(' ').filter_map(|it| it.split_once('='));
+        BackupPlan::read(&pairs.map(|(name, value)| (name.into(), value.into())).collect())
+    }
+
+    #[test]
+    fn a_backup_is_due_once_after_each_time_of_the_schedule() {
+        let plan = plan("repository=/backup schedule=01:00,13:30").unwrap().unwrap();
+        let at = |text: &str| format!("2026-12-{text}Z").parse::<UnixTime>().unwrap();
+        assert!(!plan.is_due(at("20 01:00"), at("20 13:29")));
+        assert!(plan.is_due(at("20 01:00"), at("20 13:30")));
+        assert!(!plan.is_due(at("20 13:31"), at("21 00:59")));
+        assert!(plan.is_due(at("20 13:31"), at("21 05:00")), "one that was missed");
+        assert!(!plan.is_full_due(at("20 01:01"), at("26 13:30")));
+        assert!(plan.is_full_due(at("20 01:01"), at("27 01:00")));
+    }
+
+    #[test]
+    fn no_setting_adds_an_option_that_runs_a_program() {
+        let wrong = "cmd=sh host_cmd=sh s3_key=a\ncmd=sh repository=backup repository=s3:// \
+                     repository=sftp://a/b schedule=24:00 keep_days=0";
+        wrong.split(' ').for_each(|setting| assert!(plan(setting).is_err(), "{setting}"));
+    }
+}
