@@ -17,8 +17,6 @@ RUN export DEBIAN_FRONTEND=noninteractive install="apt-get install --yes --no-in
     $install /tmp/postgresql-*.deb pgbackrest && \
     install -d -o postgres -g postgres /var/lib/postgresql /var/lib/postgresql-wal /var/lib/pgbackrest /var/run/postgresql && \
     apt-get clean && rm -rf /tmp/*.deb /var/lib/apt/lists/* /etc/ssl/private/ssl-cert-snakeoil.key
-COPY pgbackrest.conf /etc/
-COPY pg_replica-backup /usr/local/bin/
 
 # Mount the volume at /var/lib/postgresql: a member also needs space beside its data directory.
 ENV PGDATA=/var/lib/postgresql/main PG_MAJOR=$POSTGRES LANG=en_US.utf8 PATH=$PATH:/usr/lib/postgresql/$POSTGRES/bin

@@ -11,7 +11,9 @@
 //! - `data_directory`: `initdb`, base backup, rewind, and taking over an existing database
 //! - `observe`: the state of the server
 //! - `operations`: everything that changes a running server, and its start
+//! - `backup`: backups and restores with pgBackRest
 
+mod backup;
 mod configuration;
 mod data_directory;
 mod files;
@@ -32,13 +34,15 @@ use pg_replica_protocol::postgres::{
     SyncStandbys, TimelineOrigin, Upstream,
 };
 
+pub use backup::fetch::Fetch;
+pub use backup::repository::{Backup, Repository, SavedCluster};
 pub use configuration::installation::{Installation, InstallationError};
 pub use configuration::instance::PostgresInstance;
-pub use configuration::names::NODE_ROLE;
+pub use configuration::names::{NODE_ROLE, REPLICATION_ROLE};
 pub use configuration::tls::ServerTls;
 pub use data_directory::adopt::{Adopted, adopt};
 pub use data_directory::leave_until_copied;
-pub use data_directory::restore::{Purpose, restore};
+pub use data_directory::restore::{Purpose, RecoveryError, restore};
 pub use data_directory::roles::statements_for_roles;
 pub use data_directory::wal_folder::{check_no_old_wal, new_wal_option};
 pub use files::{remove_file, replace_file, sibling};

@@ -64,9 +64,8 @@ pub(crate) fn accepts_clients(instance: &PostgresInstance) -> bool {
 fn text(clients: &str, accepts_clients: bool) -> String {
     let databases = DATABASES[..2].join(",");
     let mut text = format!(
-        "# Written by pg_replica, which overwrites changes. To change who may connect, edit\n\
-         # pg_hba.conf in the data directory and run `pg_replica reload`, or edit postgres.hba in\n\
-         # the node's configuration and restart the node.\n\
+        "# Written by pg_replica, which overwrites changes. To change who may connect, run\n\
+         # `pg_replica config set hba=RULE`.\n\
          local all {NODE_ROLE},{SPARE_ROLE} peer map={NODE_MAP}\n\
          hostssl replication {REPLICATION_ROLE} all cert map={MEMBERS_MAP}\n\
          hostssl {databases} {REPLICATION_ROLE} all cert map={MEMBERS_MAP}\n\

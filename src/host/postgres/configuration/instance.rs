@@ -124,6 +124,21 @@ impl PostgresInstance {
         self.home.join("ident.conf")
     }
 
+    /// The cluster's setting `hba`, as lines.
+    pub(crate) fn cluster_hba_file(&self) -> PathBuf {
+        self.home.join("cluster.hba")
+    }
+
+    /// The configuration of pgBackRest for `archive_command`.
+    pub(crate) fn backup_config(&self) -> PathBuf {
+        self.home.join("pgbackrest.conf")
+    }
+
+    /// It exists while the archive may lack WAL since the last backup.
+    pub(crate) fn archive_gap_file(&self) -> PathBuf {
+        self.home.join("archive_gap")
+    }
+
     /// The server log.
     #[must_use]
     pub fn server_log(&self) -> PathBuf {
@@ -184,23 +199,33 @@ impl PostgresInstance {
 
     /// One of PostgreSQL's programs, with messages in English.
     pub(crate) fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(self.installation.program(program));
-        command
-            .current_dir("/")
-            .env("LC_ALL", "C")
-            .env_remove("PGDATA")
-            .env_remove("PGHOST")
-            .env_remove("PGPORT")
-            .env_remove("PGUSER")
-            .env_remove("PGPASSWORD")
-            // PostgreSQL would tell systemd that the service is ready or stopping.
-            .env_remove("NOTIFY_SOCKET")
-            .stdin(Stdio::null());
-        for secret in SECRET_VARIABLES {
-            command.env_remove(secret);
-        }
-        command
+        command_for(&self.installation.program(program))
     }
+}
+
+/// Any program, without the variables that are meant for the node alone.
+pub(crate) fn command_for(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    command
+        .current_dir("/")
+        .env("LC_ALL", "C")
+        .env_remove("PGDATA")
+        .env_remove("PGHOST")
+        .env_remove("PGPORT")
+        .env_remove("PGUSER")
+        .env_remove("PGPASSWORD")
+        // PostgreSQL would tell systemd that the service is ready or stopping.
+        .env_remove("NOTIFY_SOCKET")
+        .stdin(Stdio::null());
+    for secret in SECRET_VARIABLES {
+        command.env_remove(secret);
+    }
+    command
+}
+
+/// A path as a word of `archive_command` or `restore_command`.
+pub(crate) fn shell_word(path: &Path) -> String {
+    format!("'{}'", path.to_string_lossy().replace('\'', "'\\''").replace('%', "%%"))
 }
 
 /// How many bytes the disk with this path has left; `u64::MAX` if that is unknown.
@@ -208,6 +233,6 @@ pub(crate) fn free_bytes(path: &Path) -> u64 {
     rustix::fs::statvfs(path).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-pub(super) fn make_folder(folder: &Path) -> io::Result<()> {
+pub(crate) fn make_folder(folder: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)
 }

@@ -8,7 +8,7 @@ pub const NODE_ROLE: &str = "replica_keeper";
 /// The role that the node uses if the first one cannot log in.
 pub(crate) const SPARE_ROLE: &str = "replica_spare";
 /// The role that members use to stream, copy and rewind from each other.
-pub(crate) const REPLICATION_ROLE: &str = "replica_streamer";
+pub const REPLICATION_ROLE: &str = "replica_streamer";
 
 /// The databases that the node logs in to, in the order in which it tries them. Users may drop,
 /// rename or close each of them.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use futures_util::future::join_all;
-use pg_replica_protocol::control::runs_programs;
+use pg_replica_protocol::control::{is_own_archive_command, runs_programs};
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::files::{replace_file, transient};
@@ -43,7 +43,8 @@ pub(crate) fn allowed(
     mut parameters: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
     if instance.locks_programs {
-        parameters.retain(|name, _| !runs_programs(name));
+        parameters
+            .retain(|name, value| !runs_programs(name) || is_own_archive_command(name, value));
         parameters
             .extend(instance.parameters.clone().into_iter().filter(|it| runs_programs(&it.0)));
     }

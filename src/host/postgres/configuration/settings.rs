@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::{fs, io};
 
-use pg_replica_protocol::control::OWN_PARAMETERS;
+use pg_replica_protocol::control::{OWN_PARAMETERS, is_own_archive_command};
 use pg_replica_protocol::postgres::Upstream;
 
 use crate::postgres::files::replace_file;
 
 use super::conninfo::{address_in, primary_conninfo};
 use super::hba;
-use super::instance::PostgresInstance;
+use super::instance::{PostgresInstance, shell_word};
 use super::names::slot_name;
 use super::parameters::{self, LIBRARIES};
 use super::sync_standby_names::SyncStandbyNames;
@@ -240,6 +240,9 @@ pub(super) fn text(
     mut cluster: BTreeMap<String, String>,
 ) -> io::Result<String> {
     cluster.remove(LIBRARIES);
+    if let Some((_, command)) = cluster.iter_mut().find(|it| is_own_archive_command(it.0, it.1)) {
+        let _ = write!(command, " --config={}", shell_word(&instance.backup_config()));
+    }
     let adopted = parameters::load_adopted(instance);
     // The later ones override the earlier ones.
     let mut all: BTreeMap<&str, String> = BTreeMap::new();
@@ -276,7 +279,7 @@ pub(super) fn text(
 }
 
 /// A value in the syntax of PostgreSQL's configuration files. No value can end its line.
-pub(super) fn quoted(value: &str) -> String {
+pub(crate) fn quoted(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n"))
 }
 

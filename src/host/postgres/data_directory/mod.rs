@@ -14,7 +14,7 @@ pub(super) mod moved_aside;
 pub(super) mod restore;
 pub(super) mod rewind;
 pub(super) mod roles;
-mod tablespaces;
+pub(super) mod tablespaces;
 pub(super) mod unfinished_rewind;
 pub(super) mod volumes;
 pub(super) mod wal_folder;
@@ -168,7 +168,7 @@ async fn end_leftover_programs(
 
 /// Puts a complete directory in the place of an empty or missing one. A rename does not replace a
 /// directory that contains something.
-fn move_into_place(new: &Path, data: &Path) -> io::Result<()> {
+pub(super) fn move_into_place(new: &Path, data: &Path) -> io::Result<()> {
     fs::rename(new, data)?;
     fs::File::open(data.parent().unwrap_or(Path::new("/")))?.sync_all()
 }

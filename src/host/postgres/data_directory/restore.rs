@@ -23,6 +23,7 @@ use crate::postgres::wal::timeline_epochs::{self, TimelineEpochs};
 use crate::postgres::wal::timeline_history::{TimelineHistory, newest_with_wal};
 
 use super::adopt::check_stopped;
+use super::roles::run_alone;
 use super::{check_startable, unfinished_rewind, volumes};
 
 /// Where `pg_replica restore` and backup tools write the settings of a recovery.
@@ -32,6 +33,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What PostgreSQL logs if there is no WAL left and the target was not reached.
 const TARGET_NOT_REACHED: &str = "recovery ended before configured recovery target was reached";
+
+/// What it logs for [`RecoveryError::OtherTimeline`].
+const OTHER_TIMELINE: [&str; 3] =
+    ["FATAL:  requested timeline", "WAL ends before", "before consistent recovery point"];
 
 /// The settings of a recovery. At most one of the targets may have a value, and an empty one
 /// cancels those before it.
@@ -47,7 +52,9 @@ const SETTINGS: [&str; 8] = [
 ];
 
 /// Values that replace the settings of the member that the backup is from.
-const OVERRIDES: [(&str, &str); 10] = [
+const OVERRIDES: [(&str, &str); 12] = [
+    ("max_logical_replication_workers", "0"),
+    ("log_min_messages", "warning"),
     ("recovery_target_action", "promote"),
     ("hot_standby", "off"),
     ("archive_mode", "off"),
@@ -69,6 +76,23 @@ pub enum Purpose {
     Standby,
 }
 
+/// Why a backup was not recovered.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoveryError {
+    /// A failover has abandoned WAL that the backup needs.
+    #[error("the newest timeline does not continue this backup; restore an earlier one")]
+    OtherTimeline,
+    /// Any other reason.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<String> for RecoveryError {
+    fn from(why: String) -> Self {
+        Self::Other(why)
+    }
+}
+
 /// Recovers the backup in the instance's data directory. `wanted` has settings that replace those
 /// of the backup tool. `report` gets the progress. Returns when the last transaction was committed;
 /// `None` if there was none after the backup.
@@ -77,7 +101,7 @@ pub async fn restore(
     purpose: Purpose,
     wanted: &[(&'static str, String)],
     mut report: impl FnMut(&str),
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, RecoveryError> {
     check_stopped(instance)?;
     let data = instance.data.display();
     let [signal, standby_signal, label] =
@@ -85,8 +109,9 @@ pub async fn restore(
     if !signal.exists() && !label.exists() {
         return Err(format!(
             "{data} contains no backup that was just restored: neither backup_label nor \
-             recovery.signal exists there. Copy the backup to this directory first"
-        ));
+             recovery.signal exists there. Copy the backup to this directory first, or use --from"
+        )
+        .into());
     }
     let arguments = arguments(instance, purpose, wanted)?;
     let cannot_prepare = |why: io::Error| format!("cannot prepare {data}: {why}");
@@ -120,27 +145,45 @@ pub async fn restore(
             replace_file(&standby_signal, b"").map_err(cannot_prepare)?;
             remove_file(&signal).map_err(cannot_prepare)?;
         }
-        Purpose::NewCluster if !ended_itself => {}
-        Purpose::NewCluster if reached_end => {
-            let end = match last_commit {
-                Some(last) => format!("its last commit is of {last}"),
-                None => "it has no commit after the backup".into(),
-            };
-            return Err(format!(
-                "the archive ends before the recovery target: {end}. To restore everything up to \
-                 there, copy the backup to the empty data directory again, without a target"
-            ));
-        }
+        Purpose::NewCluster if !ended_itself => cut_ties(instance, &arguments).await?,
         Purpose::NewCluster | Purpose::Standby => {
-            return Err(format!(
-                "the recovery of {data} failed: {}. The log is {}",
-                error_lines(&text),
-                instance.server_log().display()
-            ));
+            return Err(failure(instance, &text, last_commit));
         }
     }
     sync_file_system(instance.data.clone()).await.map_err(cannot_prepare)?;
     Ok(last_commit)
+}
+
+fn failure(instance: &PostgresInstance, log: &str, last_commit: Option<String>) -> RecoveryError {
+    if OTHER_TIMELINE.iter().any(|sign| log.contains(sign)) {
+        return RecoveryError::OtherTimeline;
+    }
+    if !log.contains(TARGET_NOT_REACHED) {
+        let (why, file) = (error_lines(log), instance.server_log());
+        return format!("the recovery has failed: {why}. The log is {}", file.display()).into();
+    }
+    let end = last_commit.map_or("it has no commit after the backup".into(), |last| {
+        format!("its last commit is of {last}")
+    });
+    format!("the archive ends before that time: {end}; leave the time out to restore all of it")
+        .into()
+}
+
+/// The original may still run. Its copy must neither write to the original's archive, nor take rows
+/// from the replication slots of the original's subscriptions.
+async fn cut_ties(instance: &PostgresInstance, arguments: &[String]) -> Result<(), String> {
+    const DISABLE: &str = "update pg_catalog.pg_subscription set subenabled = false;\n";
+    let file = instance.data.join(SETTINGS_FILE);
+    let text = instance
+        .read_text(&file)
+        .map(|text| text + "\narchive_mode = 'off'\narchive_command = ''\n");
+    text.and_then(|text| replace_file(&file, text.as_bytes())).map_err(|why| why.to_string())?;
+    let mut single_user = instance.command("postgres");
+    single_user.args(["--single", "-D"]).arg(&instance.data).args(arguments);
+    single_user.arg("--default_transaction_read_only=off");
+    run_alone(single_user, DISABLE, "disable the subscriptions")
+        .await
+        .map_err(|why| why.to_string())
 }
 
 fn add_epochs(instance: &PostgresInstance) -> io::Result<()> {

@@ -189,7 +189,17 @@ fn grants(database: &str) -> String {
 /// `single_user` is `postgres --single` for it. Nobody else can connect to such a server.
 pub(super) async fn create_roles(
     instance: &PostgresInstance,
+    single_user: Command,
+) -> Result<(), PostgresError> {
+    let what = format!("create the roles {NODE_ROLE}, {SPARE_ROLE} and {REPLICATION_ROLE}");
+    run_alone(single_user, &statements_for_roles(instance), &what).await
+}
+
+/// Gives these statements to `postgres --single`.
+pub(super) async fn run_alone(
     mut single_user: Command,
+    sql: &str,
+    what: &str,
 ) -> Result<(), PostgresError> {
     single_user
         .arg("-j")
@@ -201,16 +211,14 @@ pub(super) async fn create_roles(
     let mut child = single_user.spawn().map_err(transient)?;
     if let Some(mut pipe) = child.stdin.take() {
         // With -j, a statement ends with a semicolon and an empty line.
-        let sql = statements_for_roles(instance).replace(";\n", ";\n\n");
+        let sql = sql.replace(";\n", ";\n\n");
         pipe.write_all(sql.as_bytes()).await.map_err(transient)?;
     }
     let output = child.wait_with_output().await.map_err(transient)?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() || stderr.contains("ERROR:") {
         let why = error_lines(&stderr);
-        return Err(PostgresError::Transient(format!(
-            "cannot create the roles {NODE_ROLE}, {SPARE_ROLE} and {REPLICATION_ROLE}: {why}"
-        )));
+        return Err(PostgresError::Transient(format!("cannot {what}: {why}")));
     }
     for (_, warning) in stderr.lines().filter_map(|line| line.split_once("WARNING:  renaming")) {
         tracing::warn!("renaming{warning}");

@@ -147,7 +147,7 @@ fn free_folder(location: &str) -> io::Result<PathBuf> {
 
 /// What a tablespace has in its folder. PostgreSQL keeps everything in folders such as
 /// `PG_15_202209061`. A newer copy of the tablespace may be beside them.
-pub(super) fn contents(tablespace: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn contents(tablespace: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(tablespace) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -175,7 +175,7 @@ pub(super) fn delete(folder: &Path) -> io::Result<()> {
 }
 
 /// The folders that the links in `pg_tblspc` lead to.
-pub(super) fn used_by(data: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn used_by(data: &Path) -> io::Result<Vec<PathBuf>> {
     let links = fs::read_dir(data.join("pg_tblspc"))?;
     links.map(|link| fs::read_link(link?.path())).collect()
 }

@@ -12,11 +12,15 @@ use crate::OsEntropy;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::remove_folder;
 
-/// The option of `initdb` and `pg_basebackup` for a new folder in `parent`, which they create. Its
-/// name is random: an old data directory may link to a folder of a disk that was replaced.
+/// The option of `initdb` and `pg_basebackup` for a new folder in `parent`, which they create.
 #[must_use]
 pub fn new_wal_option(parent: &Path) -> String {
-    format!("--waldir={}/wal-{:08x}", parent.display(), OsEntropy.next_u64() >> 32)
+    format!("--waldir={}", new_wal_folder(parent).display())
+}
+
+/// Its name is random: an old data directory may link to a folder of a disk that was replaced.
+pub(crate) fn new_wal_folder(parent: &Path) -> PathBuf {
+    parent.join(format!("wal-{:08x}", OsEntropy.next_u64() >> 32))
 }
 
 /// Fails if `parent` has the WAL of a database. The volume with its data is then probably not
@@ -42,7 +46,7 @@ pub(super) fn own_folder_of(instance: &PostgresInstance, data: &Path) -> Option<
 }
 
 /// Deletes a data directory that is not in use, with its WAL.
-pub(super) fn remove_with_wal(instance: &PostgresInstance, data: &Path) -> io::Result<()> {
+pub(crate) fn remove_with_wal(instance: &PostgresInstance, data: &Path) -> io::Result<()> {
     own_folder_of(instance, data).map_or(Ok(()), |folder| remove_folder(&folder))?;
     remove_folder(data)
 }

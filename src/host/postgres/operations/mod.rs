@@ -29,12 +29,12 @@ use std::future::Future;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use pg_replica_node::env::Entropy;
 use pg_replica_protocol::control::runs_programs;
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId};
 use pg_replica_protocol::postgres::{
-    ArchiveState, Details, Observation, PostgresError, Process, Side, SyncStandbys,
+    ArchiveState, BackupState, Details, Observation, PostgresError, Process, Side, SyncStandbys,
 };
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -106,6 +106,7 @@ struct Managed {
     promotion_time: PromotionTime,
     /// What the primary had yet to archive when it was last maintained.
     archive: Mutex<Option<ArchiveState>>,
+    backup: Mutex<Option<BackupState>>,
     /// The members whose slots subscribers waited for when the server was last maintained.
     active_slots: Mutex<BTreeSet<NodeId>>,
     user_slots: Mutex<UserSlotNotes>,
@@ -151,6 +152,7 @@ impl OsPostgres {
             moved_aside: MovedAside::default(),
             promotion_time: PromotionTime::default(),
             archive: Mutex::default(),
+            backup: Mutex::default(),
             active_slots: Mutex::default(),
             user_slots: Mutex::default(),
         })))
@@ -237,7 +239,13 @@ impl OsPostgres {
         &self.0.lease_file
     }
 
-    pub(super) fn instance(&self) -> &PostgresInstance {
+    pub(super) fn backup_state(&self) -> MutexGuard<'_, Option<BackupState>> {
+        self.0.backup.lock()
+    }
+
+    /// The instance that it manages.
+    #[must_use]
+    pub fn instance(&self) -> &PostgresInstance {
         &self.0.instance
     }
 
@@ -293,6 +301,7 @@ impl OsPostgres {
             moved_aside_bytes: self.0.moved_aside.total_bytes(),
             promotion_ms: self.0.promotion_time.ms(),
             archive: self.0.archive.lock().clone().filter(|_| seen.side == Side::Primary),
+            backup: self.backup_state().clone(),
             ..seen.details
         };
         let progress = copying.or(of_server);

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::postgres::configuration::settings;
 use crate::postgres::configuration::user_files::{self, BrokenFile, UserFile};
-use crate::postgres::files::transient;
+use crate::postgres::files::{blocking, transient};
 use crate::postgres::process::postmaster::{Postmaster, postmaster};
 use crate::postgres::process::{server, server_log};
 
@@ -62,6 +62,38 @@ impl OsPostgres {
                 );
             }
         }
+    }
+
+    /// Fails if this host cannot use these rules in the cluster's setting `hba`.
+    pub async fn check_rules(&self, rules: &[String]) -> Result<(), String> {
+        if self.instance().locks_programs && !rules.is_empty() {
+            return Err("this host has postgres.lock_programs; write the rules into postgres.hba \
+                        in the configuration file of each host"
+                .into());
+        }
+        user_files::check_rules(self.instance(), rules).await
+    }
+
+    /// Whether these rules differ from those that [`Self::use_hba`] has kept.
+    pub async fn lacks_hba(&self, rules: &[String]) -> bool {
+        let own = self.clone();
+        let kept = blocking(move || own.instance().read_text(&own.instance().cluster_hba_file()));
+        kept.await.is_ok_and(|kept| kept != rules.join("\n"))
+    }
+
+    /// Keeps the cluster's setting `hba` for the next start. Returns whether a server has it now.
+    pub async fn use_hba(&self, rules: &[String]) -> Result<bool, PostgresError> {
+        let (own, text) = (self.clone(), rules.join("\n"));
+        let write = move || {
+            own.instance().write_if_changed(&own.instance().cluster_hba_file(), &text)?;
+            Ok(own.own_server().is_some())
+        };
+        let runs = blocking(write).await.map_err(transient)?;
+        if runs {
+            self.check_user_files().await?;
+            self.write_settings_again()?;
+        }
+        Ok(runs)
     }
 
     /// While the server is down, a rewind or a base backup may be replacing the files.

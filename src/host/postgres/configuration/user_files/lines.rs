@@ -37,6 +37,11 @@ pub(super) fn read(instance: &PostgresInstance, file: UserFile) -> Result<Vec<Li
     if file == UserFile::Hba {
         // PostgreSQL uses the first line that matches.
         lines = reader.expand(&instance.hba.join("\n"), "postgres.hba", &instance.data)?;
+        let of_cluster = instance.cluster_hba_file();
+        // With a rule of its own, an admin could log in as a superuser, and run programs.
+        if of_cluster.exists() && !instance.locks_programs {
+            lines.extend(reader.read(&of_cluster, "hba")?);
+        }
     }
     if path.exists() || matches!(file, UserFile::Parameters | UserFile::Hba) {
         let of_file = reader.read(&path, file.name())?;

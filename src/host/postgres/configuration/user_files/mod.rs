@@ -105,6 +105,17 @@ pub(crate) async fn check(instance: &PostgresInstance) -> io::Result<Vec<BrokenF
     Ok(broken)
 }
 
+/// Fails if PostgreSQL would refuse these rules in the cluster's setting `hba`.
+pub(crate) async fn check_rules(
+    instance: &PostgresInstance,
+    rules: &[String],
+) -> Result<(), String> {
+    let text = rules.join("\n") + "\nlocal all all reject\n";
+    let complaint = trial::complaint_about(instance, UserFile::Hba, &text).await;
+    let complaint = complaint.map_err(|why| format!("this member cannot check hba now: {why}"))?;
+    complaint.map_or(Ok(()), |it| Err(format!("rule {} of hba: {}", it.line.unwrap_or(1), it.why)))
+}
+
 /// Writes the server's `config_file`, and returns whether it has changed.
 pub(crate) fn write_config_file(
     instance: &PostgresInstance,
