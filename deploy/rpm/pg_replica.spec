@@ -15,7 +15,7 @@ etcd, Consul or Kubernetes.
 %install
 cp -r %{stage}/program/. %{buildroot}
 mv %{buildroot}/usr/share/zsh/vendor-completions %{buildroot}/usr/share/zsh/site-functions
-mkdir -p %{buildroot}/etc/pg_replica/tls %{buildroot}/var/lib/postgresql
+mkdir -p %{buildroot}/etc/pg_replica/tls %{buildroot}/var/lib/postgresql %{buildroot}/var/lib/pg_replica
 
 %pre
 # PostgreSQL's packages use the same account.
@@ -45,3 +45,4 @@ fi
 %dir %attr(2755, root, postgres) /etc/pg_replica
 %dir %attr(2755, root, postgres) /etc/pg_replica/tls
 %dir %attr(700, postgres, postgres) /var/lib/postgresql
+%dir %attr(700, postgres, postgres) /var/lib/pg_replica

@@ -1,10 +1,10 @@
 //! A client of the HTTP API that tries the given nodes one after the other.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_replica_host::postgres::{ServerTls, sibling};
+use pg_replica_host::postgres::ServerTls;
 use pg_replica_host::{OsClock, OsEntropy};
 use pg_replica_node::api::requests::{ApiRequest, order_end};
 use pg_replica_node::api::{OrderEnd, Status};
@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio_rustls::TlsConnector;
 
-use crate::config::{API_PORT, FILE_VARIABLE, FILES, Overrides, TlsFiles, read};
+use crate::config::{API_PORT, FILE_VARIABLE, FILES, Overrides, TlsFiles, file_beside_data, read};
 use crate::screen::{print_json, print_line};
 
 /// How long a node may take to return a page.
@@ -71,10 +71,7 @@ impl ApiArgs {
         let mut args = self.clone();
         args.api = vec![format!("127.0.0.1:{API_PORT}")];
         let variable = std::env::var_os(FILE_VARIABLE).map(PathBuf::from);
-        // Containers and plugin mode keep the file beside the data directory.
-        let beside = |data| sibling(Path::new(&data), "pg_replica").join("pg_replica.toml");
-        let beside = std::env::var_os("PGDATA").map(beside).filter(|file| file.exists());
-        let file = variable.or(beside).unwrap_or_else(|| FILES[1].into());
+        let file = variable.or_else(file_beside_data).unwrap_or_else(|| FILES[1].into());
         let Ok(text) = std::fs::read_to_string(&file) else { return args };
         let config = read(&file.display().to_string(), &text, &Overrides::default());
         let Ok(config) = config else { return args };
@@ -149,6 +146,10 @@ impl ApiClient {
     /// A client for these arguments.
     #[must_use]
     pub fn new(args: &ApiArgs) -> Self {
+        let has_no_member = args.api.is_empty() && file_beside_data().is_none();
+        if has_no_member && let Some((api, pem)) = crate::container::access_by_secret() {
+            return Self { args: args.clone(), ..Self::with_certificate(api, pem) };
+        }
         let args = &if args.api.is_empty() { args.on_this_host() } else { args.clone() };
         let endpoints = args.api.iter().map(|address| endpoint(address)).collect();
         Self { endpoints, args: args.clone(), sender: sender(), in_memory: None }
@@ -203,11 +204,13 @@ impl ApiClient {
     /// from the first node that responds.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         let (token, tls) = (self.token()?, self.tls()?);
+        // For this page, the node has to wait for the repository.
+        let limit = if path == "/backups" { ORDER_TIMEOUT } else { PAGE_TIMEOUT };
         let (mut errors, mut isolated) = (Vec::new(), None);
         for endpoint in &self.endpoints {
             let address = &endpoint.address;
             let request = HttpRequest { token: token.as_deref(), ..HttpRequest::get(path) };
-            match self.send(endpoint, tls.as_ref(), request, PAGE_TIMEOUT).await {
+            match self.send(endpoint, tls.as_ref(), request, limit).await {
                 Ok(response) if response.status == 200 => {
                     let page: Value = parsed(address, serde_json::from_slice(&response.body))?;
                     if !is_isolated(&page) {

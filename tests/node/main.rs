@@ -3,6 +3,7 @@
 
 mod addresses;
 mod adopt;
+mod changes;
 mod cli;
 mod cluster;
 mod events;

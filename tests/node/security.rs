@@ -254,7 +254,10 @@ fn a_new_node_does_not_follow_a_removed_member() {
 }
 
 fn values_of_parameters_are_for_administrators(cluster: &Cluster) {
-    cluster.must("operator", &format!("config set parameters.archive_command=true#{PASSWORD}"));
+    cluster.must(
+        "operator",
+        &format!("config set parameters.archive_command=true#{PASSWORD} backup.s3_key={PASSWORD}"),
+    );
     within(LIMIT, "it is set", || cluster.must("operator", "config show").contains(PASSWORD));
     for page in ["config show", "history", "status"] {
         assert!(!cluster.must("printer", page).contains(PASSWORD), "{page}");

@@ -4,9 +4,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use pg_replica_node::certificate_authority::{AuthorityError, CertificatePlan, provide};
+use pg_replica_node::certificate_authority::{AuthorityError, CertificatePlan, provide_with};
 use pg_replica_protocol::ids::NodeId;
 
+use crate::config::read_secret;
 use crate::error::CliError;
 use crate::screen::print;
 
@@ -35,6 +36,10 @@ pub(super) struct CertsArgs {
     /// `pg_replica rights grant` gives it some.
     #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
     users: Vec<String>,
+    /// Derive the CA from the secret in this file, as members with `tls.secret_file` do. For a
+    /// witness of such a cluster, which must not have the secret.
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
 }
 
 impl CertsArgs {
@@ -51,7 +56,9 @@ impl CertsArgs {
             folder: self.out,
             users: self.users,
         };
-        let files = provide(&wanted).map_err(|error| match &error {
+        let secret =
+            self.secret_file.as_deref().map(read_secret).transpose().map_err(CliError::usage)?;
+        let files = provide_with(&wanted, secret.as_ref()).map_err(|error| match &error {
             AuthorityError::File { .. } | AuthorityError::Making(_) => {
                 CliError::failed(error.to_string())
             }

@@ -7,12 +7,13 @@ use clap::{Command, CommandFactory};
 use super::Cli;
 
 /// The commands by task. Every command that is not hidden has to be in one group.
-pub(super) const GROUPS: [(&str, &[&str]); 7] = [
+pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("See what the cluster does", &["status", "explain", "history"]),
-    ("Change the primary", &["switchover", "failover", "recover", "pause", "resume"]),
+    ("Change the primary", &["switchover", "failover", "recover", "pause", "resume", "drill"]),
     ("Change the cluster", &["config", "members", "rights"]),
-    ("Maintain one member", &["restart", "reload", "reinit", "purge"]),
-    ("Set up a member", &["init", "certs", "check", "adopt", "restore", "run", "container"]),
+    ("Maintain one member", &["can-stop", "restart", "reload", "reinit", "purge"]),
+    ("Back up and restore", &["backup", "restore"]),
+    ("Set up a member", &["init", "certs", "check", "adopt", "run", "container"]),
     ("Connect an application", &["router"]),
     ("Other commands", &["demo", "event-log", "version", "help"]),
 ];

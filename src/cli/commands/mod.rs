@@ -8,6 +8,7 @@ mod adopt;
 mod certs;
 mod check;
 mod cluster;
+mod drill;
 mod guard;
 mod help;
 mod init;
@@ -58,7 +59,12 @@ enum CliCommand {
     Check(check::CheckArgs),
     /// Prepare an existing database for a new cluster.
     Adopt(adopt::AdoptArgs),
-    /// Replay the WAL archive on a restored backup, for a new cluster or a standby.
+    /// Test a crash and a switchover, and show what a client notices.
+    ///
+    /// Run it on the primary's host. It writes numbered rows through a router, into a table of its
+    /// own that it drops afterwards. Other clients notice both faults, too.
+    Drill(drill::DrillArgs),
+    /// Restore a backup, for a new cluster or a standby.
     Restore(restore::RestoreArgs),
     /// Create the TLS certificates of a cluster, for its members and for people.
     Certs(certs::CertsArgs),
@@ -102,6 +108,7 @@ impl CliCommand {
             Self::Init(subcommand) => subcommand.run(),
             Self::Check(subcommand) => subcommand.run(),
             Self::Adopt(subcommand) => subcommand.run(),
+            Self::Drill(subcommand) => subcommand.run(),
             Self::Restore(subcommand) => subcommand.run(),
             Self::Certs(subcommand) => subcommand.run(),
             Self::Guard(subcommand) => subcommand.run(),

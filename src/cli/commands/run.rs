@@ -27,8 +27,11 @@ impl RunArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
         // Before the program gives up root, which may be what allows it.
         priority::raise();
+        let or_last_good = |error| self.config.last_good(&error).ok_or(error);
         // After the exit code of this error, systemd does not start the node again.
-        let loaded = self.config.load_in_two_steps()?.map_err(CliError::from);
+        let loaded =
+            self.config.load_in_two_steps().or_else(|error| or_last_good(error).map(Ok))?;
+        let loaded = loaded.or_else(or_last_good).map_err(CliError::from);
         match loaded.and_then(|loaded| service::run_until_stopped(loaded, self.with_parent)) {
             Err(error) if std::env::var_os("NOTIFY_SOCKET").is_some() => {
                 eprintln!("{}", error.message);

@@ -7,8 +7,8 @@ use clap::Args;
 use pg_replica_host::account::Account;
 use rustix::process::{Resource, Rlimit, geteuid, setrlimit};
 
-use super::files::read_file;
-use super::{Config, ConfigError, LoadedConfig, Overrides};
+use super::files::{last_good_file, read_file};
+use super::{Config, ConfigError, ConfigSource, LoadedConfig, Overrides};
 
 /// The environment variable that names the configuration file.
 pub(crate) const FILE_VARIABLE: &str = "PG_REPLICA_CONFIG";
@@ -32,8 +32,23 @@ impl ConfigArgs {
         self.load_in_two_steps()?
     }
 
-    /// The same. The outer error is a mistake in the file. The inner one is about what the file
-    /// names, such as a certificate or a device, which may still appear.
+    /// The version of the file with which the node has last started, in the place of one with this
+    /// error. A typo that reaches all hosts then stops none of them.
+    pub(crate) fn last_good(&self, error: &ConfigError) -> Option<LoadedConfig> {
+        let is_in_file = matches!(error.set_at, ConfigSource::Line { .. } | ConfigSource::File(_));
+        let config = Some(last_good_file().filter(|_| is_in_file)?);
+        let good = Self { config, ..self.clone() }.load().ok()?;
+        eprintln!("{error}; starting with the last good version of that file");
+        let notice = format!(
+            "{} is invalid, so the node runs with the last good version of that file; correct what \
+             `pg_replica check` says, and restart the node",
+            error.set_at
+        );
+        Some(LoadedConfig { notice: Some(notice), ..good })
+    }
+
+    /// Like [`Self::load`]. The outer error is a mistake in the file. The inner one is about what
+    /// the file names, such as a certificate or a device, which may still appear.
     pub(crate) fn load_in_two_steps(
         &self,
     ) -> Result<Result<LoadedConfig, ConfigError>, ConfigError> {

@@ -43,6 +43,7 @@ impl Config {
             settings: self.initial_settings(),
             adopts: self.adopt,
             waits_for_first_copy: self.wait_for_first_copy,
+            grants: None,
             raft_heartbeat_ms: self.raft.heartbeat_ms,
             raft_election_ms: (self.raft.election_min_ms, self.raft.election_max_ms),
             raft_snapshot_every: SNAPSHOT_EVERY,

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use pg_replica_host::account::Account;
 use pg_replica_host::mounts::{self, Disks, is_mount_point};
-use pg_replica_host::postgres::{Installation, PostgresInstance};
+use pg_replica_host::postgres::{Installation, PostgresInstance, replace_file, sibling};
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
+use serde_json::{Map, Value};
 
 use super::credentials::{Credentials, token};
 use super::entries::Overrides;
@@ -37,6 +38,8 @@ pub struct LoadedConfig {
     pub credentials: Credentials,
     /// The hash of the token in `api.token_file`; `None` if there is none.
     pub token_hash: Option<String>,
+    /// Why this is an earlier version of the file, if it is one.
+    pub notice: Option<String>,
 }
 
 impl LoadedConfig {
@@ -47,7 +50,14 @@ impl LoadedConfig {
         check_mount_point(&config)?;
         check_watchdog(&config)?;
         let (credentials, token_hash) = (Credentials::read(&config, None)?, token(&config)?);
-        Ok(Self { file, config, credentials, token_hash })
+        Ok(Self { file, config, credentials, token_hash, notice: None })
+    }
+
+    /// A node has started with this file. Keeps a copy for a start after a mistake in the file.
+    pub(crate) fn keep_as_last_good(&self) {
+        if let (Some(copy), Ok(text)) = (last_good_file(), fs::read(&self.file)) {
+            drop(replace_file(&copy, &text));
+        }
     }
 
     /// The configuration for PostgreSQL; `None` for a witness. This searches for PostgreSQL's
@@ -88,6 +98,34 @@ impl LoadedConfig {
             locks_programs: postgres.lock_programs,
         }))
     }
+}
+
+/// Only systemd names the state directory without the configuration. Root must not read the copy,
+/// because the node's account can change it.
+pub(super) fn last_good_file() -> Option<PathBuf> {
+    let folder = std::env::var_os("STATE_DIRECTORY").filter(|_| !geteuid().is_root())?;
+    Some(Path::new(&folder).join("last-good.toml"))
+}
+
+/// Containers and plugin mode keep the file beside the data directory.
+pub(crate) fn file_beside_data() -> Option<PathBuf> {
+    let folder = sibling(Path::new(&std::env::var_os("PGDATA")?), "pg_replica");
+    Some(folder.join("pg_replica.toml")).filter(|file| file.exists())
+}
+
+/// Reads a file with settings of the cluster, in TOML or JSON. An error quotes no line, because
+/// that may have a secret.
+pub(crate) fn read_settings_file(file: &Path) -> Result<Map<String, Value>, String> {
+    let name = file.display();
+    let (text, _) = text_and_owner(file).map_err(|why| format!("{name}: {why}"))?;
+    if text.trim_start().starts_with('{') {
+        return serde_json::from_str(&text).map_err(|why| format!("{name}: {why}"));
+    }
+    toml::from_str(&text).map_err(|why| {
+        let before = text.bytes().take(why.span().map_or(0, |it| it.start));
+        let line = before.filter(|it| *it == b'\n').count() + 1;
+        format!("{name} line {line}: {}", why.message())
+    })
 }
 
 /// A client on this host finds PostgreSQL at `localhost`, too.
@@ -144,7 +182,8 @@ fn check_watchdog(config: &Config) -> Result<(), ConfigError> {
 }
 
 fn default_file() -> Result<PathBuf, ConfigError> {
-    let found = FILES.iter().map(PathBuf::from).find(|file| file.exists());
+    let found =
+        FILES.iter().map(PathBuf::from).find(|file| file.exists()).or_else(file_beside_data);
     found.ok_or_else(|| {
         ConfigError::at(
             ConfigSource::CommandLine,

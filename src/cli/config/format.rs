@@ -31,6 +31,7 @@ pub struct ConfigFile {
     #[serde(with = "system_id")]
     pub adopt: Option<SystemId>,
     pub wait_for_first_copy: bool,
+    pub stop_wait_ms: Option<u64>,
     pub members: BTreeMap<NodeId, MemberConfig>,
     pub peers: PeersConfig,
     pub api: ApiConfig,

@@ -28,6 +28,7 @@ use crate::config::{
 };
 use crate::error::{CliError, start_runtime};
 use crate::service;
+use crate::service::restored::{self, BackupChoice};
 
 /// The name of a cluster that is configured in `postgresql.conf`.
 pub(super) const CLUSTER: &str = "main";
@@ -84,6 +85,8 @@ pub(super) struct InContainer {
     pub(super) config: Box<ConfigFile>,
     /// The member joins a running cluster with this number.
     pub(super) joins_as: Option<u64>,
+    /// The cluster begins with this backup.
+    pub(super) restores: Option<Box<BackupChoice>>,
 }
 
 impl BecomeMemberArgs {
@@ -208,7 +211,15 @@ impl BecomeMemberArgs {
     /// The database that the cluster begins with: this member's own, or that of another one.
     async fn find_database(&self, file: &Path) -> Result<SystemId, CliError> {
         let loaded = load(Some(file), &Overrides::default())?;
-        let instance = loaded.postgres_instance()?.expect("every member has a PostgreSQL here");
+        let mut instance = loaded.postgres_instance()?.expect("every member has a PostgreSQL here");
+        if let Some(choice) = self.in_container.as_ref().and_then(|it| it.restores.as_ref())
+            && !restored::is_complete(&loaded.config, &instance)
+        {
+            let fetch = choice.find(&loaded.config, &instance).await.map_err(CliError::failed)?;
+            restored::for_new_cluster(&fetch, &loaded.config, &mut instance)
+                .await
+                .map_err(CliError::failed)?;
+        }
         if self.bootstrap {
             let adopted =
                 adopt(&instance, Some(&self.config_dir), false).await.map_err(CliError::failed)?;
@@ -315,7 +326,9 @@ mod tests {
         let options = ["-c", "work_mem=8MB", "--auto_explain.log_format=a'\"=b"].map(Into::into);
         let mut config = own_keys(&options, Some(Path::new("/wal"))).unwrap();
         config.members.insert(NodeId(1), MemberConfig::on_host("db1", 7401, 5433).unwrap());
-        let container = |joins_as| Some(InContainer { config: config.clone().into(), joins_as });
+        let container = |joins_as| {
+            Some(InContainer { config: config.clone().into(), joins_as, restores: None })
+        };
         let own = r#"
             peers.listen = "0.0.0.0:7400"
             api.listen = "0.0.0.0:8008"

@@ -11,10 +11,12 @@ use pg_replica_host::mounts::is_mount_point;
 use pg_replica_host::postgres::sibling;
 use pg_replica_host::priority;
 use pg_replica_node::certificate_authority::SharedSecret;
+use pg_replica_node::net::Pem;
 use pg_replica_protocol::control::Timing;
 
 use crate::config::{API_PORT, ConfigFile, PEERS_PORT, POSTGRES_PORT};
 use crate::container::become_member::{BecomeMemberArgs, InContainer};
+use crate::service::restored::BackupChoice;
 
 use super::database::{self, DatabaseOptions, TemporaryServer};
 use super::environment::Environment;
@@ -27,7 +29,7 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
     priority::lower_programs();
     check_parent(&server.data)?;
     let config = own_keys(&server.options, server.wal_parent.as_deref())?;
-    let mut in_container = InContainer { config: Box::new(config), joins_as: None };
+    let mut in_container = InContainer { config: Box::new(config), joins_as: None, restores: None };
     let state = sibling(&server.data, "pg_replica");
     let hosts = Hosts { all: members.clone(), position: node };
     let mut is_first_primary = false;
@@ -35,7 +37,10 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
         let volume = Volume::of(server)?;
         match first_start::find_out(&hosts, volume, &secret)? {
             FirstStart::FirstPrimary => {
-                prepare_first_primary(server, volume, environment)?;
+                in_container.restores = backup_choice(environment)?.map(Box::new);
+                if in_container.restores.is_none() {
+                    prepare_first_primary(server, volume, environment)?;
+                }
                 is_first_primary = true;
             }
             FirstStart::Standby => {}
@@ -71,6 +76,25 @@ pub(super) fn secret(environment: &Environment) -> Result<SharedSecret, CliError
                    `openssl rand -hex 32`";
     let secret = environment.required("CLUSTER_SECRET", meaning)?;
     SharedSecret::new(&secret).map_err(|why| CliError::usage(format!("CLUSTER_SECRET: {why}")))
+}
+
+/// The members' HTTP interfaces and a certificate, for commands in a container that has the
+/// variables of a cluster and is no member of it, such as a Job of the Helm chart.
+pub(crate) fn access_by_secret() -> Option<(Vec<String>, [Pem; 3])> {
+    let environment = Environment::of_process();
+    let members = environment.text("CLUSTER_MEMBERS").ok()??;
+    let api = members.split(',').map(|host| format!("https://{}:{API_PORT}", host.trim()));
+    Some((api.collect(), first_start::as_operator(&secret(&environment).ok()?).ok()?.pem()))
+}
+
+fn backup_choice(environment: &Environment) -> Result<Option<BackupChoice>, CliError> {
+    let Some(time) = environment.text("CLUSTER_RESTORE")? else { return Ok(None) };
+    Ok(Some(BackupChoice {
+        from: Some(environment.text_or("CLUSTER_RESTORE_FROM", "/var/lib/pgbackrest")?),
+        target_time: Some(time).filter(|time| time != "latest"),
+        stanza: environment.text("CLUSTER_RESTORE_STANZA")?,
+        no_backups: environment.is_true("CLUSTER_RESTORE_NO_BACKUPS"),
+    }))
 }
 
 fn lease_ms(environment: &Environment) -> Result<u64, CliError> {

@@ -35,6 +35,7 @@ use crate::error::{CliError, start_runtime};
 use crate::screen::print;
 
 pub(crate) use become_member::BecomeMemberArgs;
+pub(crate) use cluster::access_by_secret;
 use database::DatabaseOptions;
 use environment::Environment;
 
@@ -86,6 +87,8 @@ Environment variables (a name with _FILE reads the value from a file):
                   as in the official image of PostgreSQL
   CLUSTER_MEMBERS, CLUSTER_SECRET, CLUSTER_NODE, CLUSTER_MODE, CLUSTER_LEASE_MS
                   a cluster with automatic failover
+  CLUSTER_RESTORE, CLUSTER_RESTORE_FROM, CLUSTER_RESTORE_STANZA, CLUSTER_RESTORE_NO_BACKUPS
+                  a new cluster that begins with a backup
   HA_MODE=native, REPLICATION_ROLE, PRIMARY_HOST, PRIMARY_PORT, REPLICATION_USER,
   REPLICATION_PASSWORD
                   a primary and replicas, without automatic failover

@@ -14,7 +14,7 @@ mod lines;
 mod nodes;
 mod poller;
 mod processes;
-mod writer;
+pub(crate) mod writer;
 
 pub use database::create_demo_database;
 pub use processes::{kill_member, processes_in, signal_member};

@@ -21,23 +21,25 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The results of all writers so far.
 #[derive(Clone, Debug, Default)]
-pub(super) struct WriteResults {
+pub(crate) struct WriteResults {
     /// The number of acknowledged commits.
-    pub(super) acknowledged: u64,
+    pub(crate) acknowledged: u64,
     /// The number of acknowledged commits in the last second.
     pub(super) rate: u64,
     /// The same, measured in the last quarter of a second.
     pub(super) rate_now: u64,
     /// The time since the last acknowledged commit.
-    pub(super) since_last: Duration,
+    pub(crate) since_last: Duration,
+    /// The longest time between two acknowledged commits.
+    pub(crate) longest_pause: Duration,
     /// The duration of each outage.
     pub(super) outages: Vec<Duration>,
     /// The time since the end of the last outage; `None` if there was none.
     pub(super) since_outage: Option<Duration>,
     /// How many statements and logins have failed.
-    pub(super) errors: u64,
+    pub(crate) errors: u64,
     /// The number of acknowledged rows that are lost; `None` before they were counted.
-    pub(super) lost: Option<u64>,
+    pub(crate) lost: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -46,6 +48,7 @@ struct Tally {
     acknowledged: u64,
     errors: u64,
     recent: Vec<Instant>,
+    longest_pause: Duration,
     outages: Vec<Duration>,
     last_outage_ended: Option<Instant>,
     /// The highest number that each writer has tried.
@@ -55,7 +58,7 @@ struct Tally {
 }
 
 /// The running clients. They share one tally.
-pub(super) struct Writers {
+pub(crate) struct Writers {
     tally: Arc<Mutex<Tally>>,
     /// How to connect to the router.
     config: Config,
@@ -68,6 +71,11 @@ impl Writers {
         let mut config = Config::new();
         config.host("127.0.0.1").port(port).application_name("demo writer");
         config.user(&user.role).password(&user.password).dbname(&user.role);
+        Self::with(writers, config)
+    }
+
+    /// They write to the table `written`.
+    pub(crate) fn with(writers: u32, config: Config) -> Self {
         let tally: Arc<Mutex<Tally>> = Arc::default();
         let write = |writer| tokio::spawn(write_rows(writer, config.clone(), tally.clone()));
         let tasks = (1..=writers).map(write).map(AbortOnDropHandle::new).collect();
@@ -88,6 +96,7 @@ impl Writers {
             rate: tally.recent.len() as u64,
             rate_now: 4 * tally.recent.iter().filter(|at| is_now(**at)).count() as u64,
             since_last: tally.last.map_or(Duration::ZERO, |last| now.duration_since(last)),
+            longest_pause: tally.longest_pause,
             outages: tally.outages.clone(),
             since_outage: tally.last_outage_ended.map(|ended| now.duration_since(ended)),
             errors: tally.errors,
@@ -96,7 +105,7 @@ impl Writers {
     }
 
     /// Stops writing, and compares the rows in the database with the acknowledged ones.
-    pub(super) async fn stop_and_count(&self) -> Result<WriteResults, String> {
+    pub(crate) async fn stop_and_count(&self) -> Result<WriteResults, String> {
         self.tasks.iter().for_each(AbortOnDropHandle::abort);
         let lost =
             self.count_lost().await.map_err(|why| format!("cannot count the rows: {why}"))?;
@@ -128,7 +137,7 @@ impl Writers {
     }
 }
 
-async fn connect(config: &Config) -> Result<Client, Error> {
+pub(crate) async fn connect(config: &Config) -> Result<Client, Error> {
     let (client, connection) = config.connect(NoTls).await?;
     // An error of the connection also reaches the pending query.
     drop(tokio::spawn(connection));
@@ -168,6 +177,7 @@ impl Tally {
         self.in_doubt.remove(&row);
         if let Some(last) = self.last.replace(now) {
             let gap = now.duration_since(last);
+            self.longest_pause = self.longest_pause.max(gap);
             if gap >= OUTAGE_MIN {
                 self.outages.push(gap);
                 self.last_outage_ended = Some(now);

@@ -93,6 +93,10 @@ pub(crate) fn status_notes(status: &Status) -> Vec<String> {
     }
     lines.extend(status.failover.iter().map(|forecast| forecast.summary.clone()));
     lines.extend(status.zones.iter().map(|zone| zone.summary.clone()));
+    if status.members.iter().any(|member| member.details.backup.is_some()) {
+        let age = status.backup_age_ms.map(|ms| format!("{} ago", duration_text(ms)));
+        lines.push(format!("last backup: {}", age.unwrap_or("NONE".into())));
+    }
     lines.extend(status.raft_voters.iter().filter_map(|voter| leaving_voter_note(status, voter)));
     if let (None, Some(why)) = (&status.primary, &status.epoch_end_reason) {
         lines.push(format!("why epoch {} ended: {why}", status.epoch));
@@ -194,6 +198,10 @@ fn member_notes(member: &MemberStatus) -> Vec<String> {
     }
     let archive = member.details.archive.as_ref().and_then(archive_note);
     lines.extend(archive.map(|why| format!("{node}: {why}")));
+    if let Some(backup) = &member.details.backup {
+        lines.extend(backup.is_running.then(|| format!("{node}: making a backup")));
+        lines.extend(backup.problem.iter().map(|why| format!("{node}: backups fail: {why}")));
+    }
     if member.details.moved_aside_bytes > 0 {
         lines.push(format!(
             "{node}: keeps {} that were moved aside; `pg_replica purge {node}` deletes them",

@@ -45,6 +45,19 @@ pub(super) async fn update_postgres(board: Arc<StatusBoard>, postgres: OsPostgre
     }
 }
 
+/// Gives PostgreSQL the cluster's setting `hba`.
+pub(super) async fn update_hba(board: Arc<StatusBoard>, postgres: OsPostgres) {
+    let mut is_due = false;
+    loop {
+        sleep(MEMBERS_INTERVAL).await;
+        let control = board.snapshot().control.clone();
+        let rules = &control.settings.hba;
+        if !control.cluster.is_empty() && (is_due || postgres.lacks_hba(rules).await) {
+            is_due = !postgres.use_hba(rules).await.unwrap_or_default();
+        }
+    }
+}
+
 /// Puts new certificates into use. Files that cannot be used change nothing: somebody may be
 /// copying them just now.
 pub(super) async fn renew_certificates(
@@ -73,7 +86,7 @@ pub(super) async fn renew_certificates(
                         again; its log says why";
         let unusable = (problem.is_some() && last_problem.is_some()).then(|| unusable.to_owned());
         let notice = expiry.and_then(|at| expiry_notice(at, OsClock.wall_ms())).or(unusable);
-        board.set_certificate(expiry, notice);
+        board.note(|host| (host.certificate_expiry, host.certificate_notice) = (expiry, notice));
         last_problem = problem;
         sleep(FILES_INTERVAL).await;
     }

@@ -4,9 +4,11 @@
 //! and the HTTP interface from `api`.
 #![allow(clippy::disallowed_methods, reason = "a node in production uses real time and tasks")]
 
+mod database_host;
 mod disks;
 mod logging;
 mod logins;
+pub(crate) mod restored;
 mod shutdown;
 mod threads;
 
@@ -21,9 +23,7 @@ use pg_replica_host::guard::{GuardPlan, OsGuard};
 use pg_replica_host::hooks::{self, Hook};
 use pg_replica_host::postgres::{Installation, OsPostgres, PostgresInstance};
 use pg_replica_host::{OsClock, OsDisk, OsEntropy, OsEnv};
-use pg_replica_node::api::{
-    self, Access, Backend, ClusterClient, HistoryReader, SettingsCheck, StatusBoard,
-};
+use pg_replica_node::api::{self, Access, Backend, ClusterClient, DatabaseHost, StatusBoard};
 use pg_replica_node::env::Clock;
 use pg_replica_node::http;
 use pg_replica_node::net::OsNetwork;
@@ -40,6 +40,7 @@ use crate::config::{Address, Config, ConfigError, LoadedConfig};
 pub use logging::install as install_log;
 pub(crate) use threads::run_until_stopped;
 
+use database_host::ThisHost;
 use shutdown::{Signals, stop_postgres};
 
 /// What the two ports of a node are for.
@@ -67,6 +68,7 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     let mut signals = Signals::listen(with_parent)
         .map_err(|cause| ServiceError::Host(format!("cannot handle signals: {cause}")))?;
     let config = &loaded.config;
+    let node_config = restored::node_config(config).map_err(ServiceError::Host)?;
     let instance = instance_to_run(&loaded).await?;
     let postgres = match &instance {
         Some(instance) => {
@@ -93,15 +95,14 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     let board = Arc::new(board.with_start(UnixTime(OsClock.wall_ms())));
     logging::use_names(board.clone(), config.names());
     let backend = ClusterClient::new(board.clone(), network.clone(), OsClock, OsEntropy);
-    let backend = backend.with_settings_check(postgres.clone().map(settings_check));
-    let backend = Arc::new(backend.with_history_reader(postgres.clone().map(history_reader)));
+    let host = postgres.clone().map(|it| Arc::new(ThisHost(it)) as Arc<dyn DatabaseHost>);
+    let backend = Arc::new(backend.with_host(host));
     let router = api::router(board.clone(), backend.clone(), access(&loaded));
     if let (Some(instance), Some(postgres)) = (&instance, &postgres) {
         spawn_upkeep(postgres, &board);
         serve_sql_functions(instance, board.clone(), backend.clone())?;
     }
-    let (own, in_use) = (config.clone(), loaded.credentials.clone());
-    drop(tokio::spawn(logins::renew_certificates(own, in_use, board.clone())));
+    spawn_watchers(&loaded, &board);
     let http_server = tokio::spawn(http::serve::<Tcp>(api_listener, router, Some(tls.clone())));
     let (hooks, no_more_changes) = (hooks(config), CancellationToken::new());
     // At the shutdown the hooks may still run for one role change, and then run for the last one.
@@ -113,9 +114,10 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     drop(tokio::spawn(begin_scheduled_switchovers(board.clone(), backend.clone())));
     // The configuration is valid, and the ports are open. There need not be a primary yet.
     notify_service_manager(NotifyState::Ready);
+    loaded.keep_as_last_good();
     let env = OsEnv::new(network, disk, postgres.clone(), guard.clone());
-    let node = runtime::run(env, config.node_config(), board.clone());
-    let prepared = shutdown::prepare(&board, &*backend, postgres.as_ref());
+    let node = runtime::run(env, node_config, board.clone());
+    let prepared = shutdown::prepare(&board, &*backend, postgres.as_ref(), config.stop_wait_ms);
     run_until_signal(node, &mut signals, prepared).await?;
     notify_service_manager(NotifyState::Stopping);
     http_server.abort();
@@ -206,6 +208,8 @@ fn log_start(config: &Config, installation: Option<&Installation>) {
 /// Starts the tasks that look after PostgreSQL beside the node's loop.
 fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>) {
     drop(tokio::spawn(logins::update_postgres(board.clone(), postgres.clone())));
+    drop(tokio::spawn(logins::update_hba(board.clone(), postgres.clone())));
+    drop(tokio::spawn(postgres.clone().make_backups(board.clone())));
     drop(tokio::spawn(postgres.clone().watch_user_files()));
     drop(tokio::spawn(postgres.clone().watch_server_log()));
     drop(tokio::spawn(shutdown::reload_on_hangup(postgres.clone())));
@@ -213,19 +217,12 @@ fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>) {
     drop(tokio::spawn(postgres.clone().watch_volume_ages()));
 }
 
-/// Asks PostgreSQL on this host whether it accepts the new parameters.
-fn settings_check(postgres: OsPostgres) -> SettingsCheck {
-    Arc::new(move |change| {
-        let postgres = postgres.clone();
-        Box::pin(async move { postgres.check_parameters(&change.parameters).await })
-    })
-}
-
-fn history_reader(postgres: OsPostgres) -> HistoryReader {
-    Arc::new(move |limit| {
-        let postgres = postgres.clone();
-        Box::pin(async move { postgres.read_history(limit).await })
-    })
+/// Starts the tasks that tell the board about this host.
+fn spawn_watchers(loaded: &LoadedConfig, board: &Arc<StatusBoard>) {
+    let (config, in_use) = (loaded.config.clone(), loaded.credentials.clone());
+    drop(tokio::spawn(disks::watch_space(config.clone(), board.clone())));
+    drop(tokio::spawn(logins::renew_certificates(config, in_use, board.clone())));
+    board.note(|host| host.config_notice.clone_from(&loaded.notice));
 }
 
 fn access(loaded: &LoadedConfig) -> Access {

@@ -9,7 +9,7 @@ use pg_replica_host::OsClock;
 use pg_replica_host::postgres::OsPostgres;
 use pg_replica_node::api::{Backend, OrderEnd, StatusBoard, WaitUntil};
 use pg_replica_node::env::{Clock, Postgres};
-use pg_replica_protocol::control::{Credential, Order};
+use pg_replica_protocol::control::{Credential, Order, Writes};
 use pg_replica_protocol::ha::{Forecaster, Report, Role};
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::{Process, Progress, StopMode};
@@ -81,9 +81,13 @@ pub(super) async fn prepare(
     board: &StatusBoard,
     backend: &dyn Backend,
     postgres: Option<&impl Postgres>,
+    wait_ms: Option<u64>,
 ) {
     board.announce_leaving();
     sleep(ANNOUNCED_AFTER).await;
+    if let Some(limit) = wait_ms.map(Duration::from_millis) {
+        drop(timeout(limit, until_not_needed(board, backend)).await);
+    }
     let node = board.snapshot().node;
     while board.snapshot().role != Role::Primary {
         if !other_primary_is_leaving(board, backend).await {
@@ -122,6 +126,31 @@ pub(super) async fn prepare(
         () = no_progress(board) => {
             tracing::warn!(%node, "the checkpoint makes no progress; shutting down without it");
         }
+    }
+}
+
+/// Waits until writes would go on without this member, or until the whole cluster is stopping. In
+/// an outage that lasts, the restart may be the remedy.
+async fn until_not_needed(board: &StatusBoard, backend: &dyn Backend) {
+    let (mut said, mut served_at) = (String::new(), Instant::now());
+    while served_at.elapsed() < STALLED_AFTER {
+        let (reports, seen) = (reports(board, backend).await, board.snapshot());
+        let (node, forecaster) = (seen.node, Forecaster::new(&seen.control, &reports, None));
+        // A new Raft leader has no reports yet.
+        let is_heard = reports.iter().any(|it| it.node == node);
+        let all_leave = reports.len() > 1 && reports.iter().all(|it| it.leaving);
+        match forecaster.why_needed(node, &seen.raft.voters).filter(|_| !all_leave) {
+            None if is_heard => return,
+            Some(why) if why != said => {
+                tracing::warn!(%node, "not shutting down yet, because writes would stop: {why}");
+                said = why;
+            }
+            None | Some(_) => {}
+        }
+        if is_heard && seen.control.writes == Writes::Possible {
+            served_at = Instant::now();
+        }
+        sleep(CHECK_INTERVAL).await;
     }
 }
 

@@ -1,11 +1,18 @@
 //! `pg_replica config`: the settings of the cluster.
 
+use std::path::{Path, PathBuf};
+
 use clap::Subcommand;
-use pg_replica_node::api::requests::Configure;
+use itertools::Itertools;
+use pg_replica_node::api::flatten_settings;
+use pg_replica_node::api::requests::{ApplySettings, Configure};
 use serde_json::{Value, json};
 
 use crate::client::{ApiClient, ClientError};
+use crate::config::read_settings_file;
 use crate::screen::table;
+
+use super::restart::restart_pending;
 
 /// The subcommands of `pg_replica config`.
 #[derive(Debug, Subcommand)]
@@ -13,39 +20,59 @@ pub(crate) enum ConfigCommand {
     /// Show all settings.
     Show,
     /// Change settings, for example: mode=quorum-sync max_lag_bytes=10MB timing.lease_ms=3000
-    /// parameters.jit=off
+    /// parameters.jit=off backup.repository=/backup
     Set {
-        /// Settings to change. An empty value removes a PostgreSQL parameter.
+        /// Settings to change. An empty value removes a parameter or a setting of backups. Repeat
+        /// hba=RULE for each rule of pg_hba.conf; these replace all earlier ones.
         #[arg(required = true, value_name = "KEY=VALUE")]
         settings: Vec<String>,
+        /// Then run `pg_replica restart --pending --yes`.
+        #[arg(long)]
+        restart: bool,
+    },
+    /// Make the settings equal to a file. A setting that the file lacks gets its default.
+    Apply {
+        /// A file in TOML or JSON, with the keys of `pg_replica config show`.
+        file: PathBuf,
+        /// Only check the file, and show what would change.
+        #[arg(long, conflicts_with = "restart")]
+        dry_run: bool,
+        /// Then run `pg_replica restart --pending --yes`.
+        #[arg(long)]
+        restart: bool,
     },
 }
 
 pub(super) async fn run(command: ConfigCommand, client: &ApiClient) -> Result<(), ClientError> {
-    match command {
-        ConfigCommand::Show => client.show("/config", text).await,
-        ConfigCommand::Set { settings } => {
-            client.order(Configure(patch(&settings).map_err(ClientError::Usage)?)).await
+    let restart = match command {
+        ConfigCommand::Show => return client.show("/config", text).await,
+        ConfigCommand::Set { settings, restart } => {
+            client.order(Configure(patch(&settings).map_err(ClientError::Usage)?)).await?;
+            restart
         }
-    }
+        ConfigCommand::Apply { file, dry_run, restart } => {
+            apply(&file, dry_run, client).await?;
+            restart
+        }
+    };
+    if restart { restart_pending(true, false, client).await } else { Ok(()) }
 }
 
-/// One line per setting, with the keys that `set` accepts. Patroni's duplicate names are left out.
+async fn apply(file: &Path, dry_run: bool, client: &ApiClient) -> Result<(), ClientError> {
+    let mut settings = read_settings_file(file).map_err(ClientError::Usage)?;
+    settings.insert("dry_run".into(), dry_run.into());
+    let response = client.send_order(ApplySettings(settings.into())).await?;
+    let lines = response["differences"].as_array().into_iter().flatten().map(plain).join("\n");
+    client.print(&response, if lines.is_empty() { "The settings equal the file." } else { &lines });
+    Ok(())
+}
+
+/// One line per setting, with the keys that `set` accepts.
 pub(super) fn text(settings: &Value) -> String {
-    const DUPLICATES: [&str; 2] = ["synchronous_mode", "maximum_lag_on_failover"];
     let mut rows = Vec::new();
-    for (key, value) in settings.as_object().into_iter().flatten() {
-        let (group, value) = match key.as_str() {
-            key if DUPLICATES.contains(&key) => continue,
-            "postgresql" => ("parameters", &value["parameters"]),
-            key => (key, value),
-        };
-        match value.as_object() {
-            Some(all) => {
-                rows.extend(all.iter().map(|(name, it)| [format!("{group}.{name}"), plain(it)]))
-            }
-            None => rows.push([key.clone(), plain(value)]),
-        }
+    for (key, value) in flatten_settings(settings) {
+        let values = value.as_array().cloned().unwrap_or(vec![value]);
+        rows.extend(values.iter().map(|value| [key.clone(), plain(value)]));
     }
     table(rows)
 }
@@ -56,14 +83,15 @@ fn plain(value: &Value) -> String {
 
 /// Converts `KEY=VALUE` arguments into the body of `PATCH /config`.
 pub(super) fn patch(settings: &[String]) -> Result<Value, String> {
-    let mut patch = json!({});
+    let (mut patch, mut rules) = (json!({}), Vec::new());
     for setting in settings {
         let Some((key, value)) = setting.split_once('=') else {
             return Err(format!("{setting} is not KEY=VALUE, such as mode=quorum-sync"));
         };
         let (key, value) = (key.trim(), value.trim());
         let Some((group, name)) = key.split_once('.') else {
-            patch[key] = scalar(value);
+            rules.extend(Some(value).filter(|rule| key == "hba" && !rule.is_empty()));
+            patch[key] = if key == "hba" { json!(rules) } else { scalar(value) };
             continue;
         };
         // An earlier argument may have given the group itself a value.
@@ -71,8 +99,8 @@ pub(super) fn patch(settings: &[String]) -> Result<Value, String> {
             patch[group] = json!({});
         }
         patch[group][name] = match group {
-            "parameters" if value.is_empty() => Value::Null,
-            "parameters" => value.into(),
+            "parameters" | "backup" if value.is_empty() => Value::Null,
+            "parameters" | "backup" => value.into(),
             _ => scalar(value),
         };
     }

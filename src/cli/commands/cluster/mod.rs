@@ -3,6 +3,8 @@
 //! They ask for confirmation where needed, send a request, and print the response: tables for
 //! people, JSON for programs. All decisions and explanations come from the node.
 
+mod backup;
+pub(super) mod can_stop;
 mod config;
 mod confirm;
 mod explain;
@@ -58,6 +60,13 @@ pub(crate) enum ClusterCommand {
     Pause(ApiArgs),
     /// Switch on automatic failover again.
     Resume(ApiArgs),
+    /// Say whether writes would go on if a member stopped now.
+    ///
+    /// Run it before you restart a node or reboot a host. The exit code is 0 for yes.
+    CanStop(can_stop::CanStopArgs),
+    /// Make a backup now, or list the backups.
+    #[command(after_help = backup::SWITCH_ON)]
+    Backup(WithSubcommand<backup::BackupCommand>),
     /// Restart PostgreSQL on a member, for example to apply changed parameters.
     Restart(restart::RestartArgs),
     /// Reload the configuration of PostgreSQL on a member.
@@ -97,6 +106,8 @@ pub(super) async fn run(subcommand: ClusterCommand) -> Result<(), ClientError> {
         ClusterCommand::Recover(args) => recover::run(&args, &client(&args.api)).await,
         ClusterCommand::Pause(api) => pause(true, &client(&api)).await,
         ClusterCommand::Resume(api) => pause(false, &client(&api)).await,
+        ClusterCommand::CanStop(args) => can_stop::run(&args, &client(&args.api)).await,
+        ClusterCommand::Backup(args) => backup::run(args.command, &client(&args.api)).await,
         ClusterCommand::Restart(args) => restart::run(&args, &client(&args.api)).await,
         ClusterCommand::Reload(args) => operator_request::reload(args).await,
         ClusterCommand::Reinit(args) => operator_request::reinitialise(args).await,

@@ -6,12 +6,13 @@ use std::time::Duration;
 use clap::Args;
 use itertools::Itertools;
 use pg_replica_host::OsClock;
-use pg_replica_node::api::requests::MemberRequest;
+use pg_replica_node::api::requests::{MemberRequest, Switchover};
 use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_node::env::Clock;
+use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ha::OperatorRequest;
 
-use super::confirm;
+use super::{can_stop, confirm};
 use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::print_line;
 
@@ -25,6 +26,8 @@ const SETTLED_AFTER: Duration = Duration::from_secs(1);
 const PROBLEM_AFTER: Duration = Duration::from_secs(10);
 /// A restart that takes longer than this is reported.
 const RESTART_LIMIT: Duration = Duration::from_mins(2);
+/// How long a restart waits until the cluster can do without the member.
+const NEEDED_LIMIT: Duration = Duration::from_secs(20);
 
 /// The arguments of `pg_replica restart`.
 #[derive(Debug, Args)]
@@ -33,9 +36,12 @@ pub(crate) struct RestartArgs {
     #[arg(required_unless_present = "pending")]
     pub node: Option<String>,
     /// Restart PostgreSQL on every member where a changed parameter waits for it: the standbys one
-    /// by one, then the primary.
+    /// by one, then the primary by a switchover.
     #[arg(long, conflicts_with = "node")]
     pub pending: bool,
+    /// Go on even if writes have to wait for the restart, as with only one standby.
+    #[arg(long)]
+    pub force: bool,
     /// Skip the confirmation prompt.
     #[arg(long, short)]
     pub yes: bool,
@@ -44,9 +50,28 @@ pub(crate) struct RestartArgs {
 }
 
 pub(super) async fn run(args: &RestartArgs, client: &ApiClient) -> Result<(), ClientError> {
-    let Some(node) = &args.node else { return restart_pending(args.yes, client).await };
+    let Some(node) = &args.node else { return restart_pending(args.yes, args.force, client).await };
     confirm(&format!("Restart PostgreSQL on {node}? Its clients are disconnected."), args.yes)?;
+    // For a member that is not well, the restart may be the remedy.
+    let status = client.status().await?;
+    let is_well = status.member(node).is_some_and(|it| {
+        it.state == PostgresState::Streaming
+            && it.failover_obstacles.is_empty()
+            && it.problem.is_none()
+    });
+    if is_well && !status.outage && status.mode == Mode::QuorumSync && !args.force {
+        wait_until_spare(client, node).await?;
+    }
     restart(client, node).await
+}
+
+async fn wait_until_spare(client: &ApiClient, node: &str) -> Result<Status, ClientError> {
+    let spare = can_stop::wait(client, Some(node), NEEDED_LIMIT).await;
+    spare.map_err(|why| {
+        ClientError::Refused(format!(
+            "{why}; `pg_replica restart --force` accepts a pause of the writes"
+        ))
+    })
 }
 
 async fn restart(client: &ApiClient, node: &str) -> Result<(), ClientError> {
@@ -54,20 +79,38 @@ async fn restart(client: &ApiClient, node: &str) -> Result<(), ClientError> {
     wait_until_running(client, node).await
 }
 
-/// A standby cannot have a lower `max_connections` than the primary, for example. If the value was
-/// lowered, the standbys therefore restart again after the primary.
-async fn restart_pending(yes: bool, client: &ApiClient) -> Result<(), ClientError> {
+/// A standby cannot have a lower `max_connections` than the primary, for example. If that value was
+/// lowered, the standbys still wait after their restart, and a switchover would not help. The
+/// primary then restarts in place, and the standbys restart again.
+pub(super) async fn restart_pending(
+    yes: bool,
+    force: bool,
+    client: &ApiClient,
+) -> Result<(), ClientError> {
     let mut nodes = pending_when_settled(client).await?;
     if nodes.is_empty() {
         print_line("No changed parameter waits for a restart.");
         return Ok(());
     }
-    let question =
-        format!("Restart PostgreSQL on {}? Clients are disconnected.", nodes.join(", then on "));
+    let question = format!(
+        "Restart PostgreSQL on {}? Direct clients are disconnected.",
+        nodes.join(", then on ")
+    );
     confirm(&question, yes)?;
     for _ in 0..2 {
         for node in &nodes {
-            restart(client, node).await?;
+            let status =
+                if force { client.status().await? } else { wait_until_spare(client, node).await? };
+            let can_hand_over =
+                status.member(node).is_some_and(|it| it.is_primary && it.stop_obstacle.is_none());
+            if can_hand_over && pending(&status) == [node.clone()] {
+                client
+                    .order(Switchover { leader: Some(node.clone()), ..Switchover::default() })
+                    .await?;
+                wait_until_running(client, node).await?;
+            } else {
+                restart(client, node).await?;
+            }
         }
         nodes = pending(&client.status().await?);
     }
@@ -98,6 +141,8 @@ async fn pending_when_settled(client: &ApiClient) -> Result<Vec<String>, ClientE
 /// The members on which changed parameters wait for a restart, the primary last.
 fn pending(status: &Status) -> Vec<String> {
     let waiting = status.members.iter().filter(|member| !member.details.pending_restart.is_empty());
+    // A member that is down gets the parameters at its start.
+    let waiting = waiting.filter(|member| member.state != PostgresState::Unknown);
     waiting.sorted_by_key(|member| member.is_primary).map(|member| member.node.clone()).collect()
 }
 

@@ -1,0 +1,82 @@
+//! `pg_replica can-stop`: whether writes would go on without a member.
+
+use std::time::Duration;
+
+use clap::Args;
+use pg_replica_host::OsClock;
+use pg_replica_node::api::{PostgresState, Status};
+use pg_replica_node::env::Clock;
+use serde_json::json;
+
+use crate::client::{ApiArgs, ApiClient, ClientError};
+use crate::screen::print_error;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The arguments of `pg_replica can-stop`.
+#[derive(Debug, Args)]
+pub(crate) struct CanStopArgs {
+    /// Name of the member, such as db2 [default: any one of the members].
+    node: Option<String>,
+    /// Wait for so many seconds until the answer is yes.
+    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    wait: u32,
+    #[command(flatten)]
+    pub(super) api: ApiArgs,
+}
+
+pub(super) async fn run(args: &CanStopArgs, client: &ApiClient) -> Result<(), ClientError> {
+    wait(client, args.node.as_deref(), Duration::from_secs(args.wait.into())).await?;
+    let who = args.node.as_deref().unwrap_or("Any one member");
+    client.print(&json!({ "can_stop": true }), &format!("{who} can stop now."));
+    Ok(())
+}
+
+/// Waits until this member can stop; with `None`, until any one can.
+pub(crate) async fn wait(
+    client: &ApiClient,
+    node: Option<&str>,
+    limit: Duration,
+) -> Result<Status, ClientError> {
+    let (begun, mut said) = (OsClock.now(), None);
+    let mut not_before = begun;
+    loop {
+        let now = OsClock.now();
+        match client.status().await.and_then(|status| check(&status, node).map(|()| status)) {
+            Ok(status) if is_newer_than(&status, now.since(not_before)) => return Ok(status),
+            Ok(_) => {}
+            Err(why) if now.since(begun) >= limit || matches!(why, ClientError::Usage(_)) => {
+                return Err(why);
+            }
+            Err(why) => {
+                if said.as_ref() != Some(&why) {
+                    print_error(&format!("waiting: {why}"));
+                }
+                (said, not_before) = (Some(why), now);
+            }
+        }
+        OsClock.sleep_until(now + POLL_INTERVAL).await;
+    }
+}
+
+fn check(status: &Status, node: Option<&str>) -> Result<(), ClientError> {
+    if status.raft_leader_unreachable.is_some() || status.epoch == 0 {
+        let why = "no Raft leader answers, or the cluster has not begun; see `pg_replica status`";
+        return Err(ClientError::Refused(why.into()));
+    }
+    let unknown =
+        |name| ClientError::Usage(format!("{name} is no member; see `pg_replica status`"));
+    let named = node.map(|name| status.member(name).ok_or_else(|| unknown(name))).transpose()?;
+    let mut asked = status.members.iter().filter(|it| named.is_none_or(|named| named == *it));
+    let needed = asked.find_map(|it| Some((&it.node, it.stop_obstacle.as_ref()?)));
+    needed.map_or(Ok(()), |(node, why)| {
+        Err(ClientError::Refused(format!("{node} cannot stop now: {why}")))
+    })
+}
+
+/// A member that has died just before the question still counts as alive. So each of those has to
+/// have reported since.
+fn is_newer_than(status: &Status, question: Duration) -> bool {
+    let mut alive = status.members.iter().filter(|it| it.state != PostgresState::Unknown);
+    alive.all(|it| it.report_age_ms.map(Duration::from_millis) < Some(question))
+}

@@ -1,0 +1,46 @@
+//! What the HTTP interface asks this host's PostgreSQL and pgBackRest.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use pg_replica_host::postgres::{OsPostgres, Repository};
+use pg_replica_node::api::DatabaseHost;
+use pg_replica_protocol::control::{ControlState, Settings, SettingsChange};
+use serde_json::{Value, json};
+
+pub(super) struct ThisHost(pub(super) OsPostgres);
+
+impl DatabaseHost for ThisHost {
+    fn check_settings(
+        &self,
+        change: SettingsChange,
+        next: Settings,
+    ) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            self.0.check_parameters(&change.parameters).await?;
+            if let Some(rules) = &change.hba {
+                self.0.check_rules(rules).await?;
+            }
+            if change.backup.is_empty() || !next.backup.contains_key("repository") {
+                return Ok(());
+            }
+            let repository = Repository::new(self.0.instance(), &next.backup, None)?;
+            repository
+                .try_out()
+                .await
+                .map_err(|why| format!("cannot write to backup.repository: {why}"))
+        })
+    }
+
+    fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>> {
+        Box::pin(self.0.read_history(limit))
+    }
+
+    fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, String>> {
+        Box::pin(async move {
+            let stanza = control.backup_stanza.clone();
+            let repository = Repository::new(self.0.instance(), &control.settings.backup, stanza)?;
+            Ok(json!(repository.backups().await?))
+        })
+    }
+}

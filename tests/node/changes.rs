@@ -1,0 +1,61 @@
+//! Planned changes on real nodes: a file of settings, restarts, and a drill. `ci/tests/backups`
+//! has the backups.
+
+use std::fs;
+
+use super::cluster::Cluster;
+use super::folder::Folder;
+use super::{assert_contains, outcome};
+
+const RULE: &str = "mode = 'quorum-sync'\nhba = ['host all postgres samenet trust']\n";
+
+fn apply(cluster: &Cluster, text: &str, option: &str) -> Result<String, String> {
+    let file = cluster.folder.path("settings.toml");
+    fs::write(&file, text).expect("the folder is ours");
+    cluster.ask(1, format!("config apply {file} {option}").trim())
+}
+
+#[test]
+fn planned_changes_reach_all_members_and_stop_none_that_is_needed() {
+    let Some(mut cluster) = Cluster::new(Folder::in_memory("changes")) else { return };
+    cluster.settings = Box::new(|_, _| {
+        ["settings.mode=quorum-sync", "tls.allow_cleartext=true"].map(String::from).into()
+    });
+    cluster.start(&[1, 2, 3]);
+    cluster.ask(1, "can-stop --wait 120").unwrap();
+    a_file_is_applied_whole_or_not_at_all(&cluster);
+
+    let before = cluster.primary();
+    apply(&cluster, &format!("{RULE}parameters.shared_buffers = '24MB'"), "--restart").unwrap();
+    (1..=3).for_each(|host| cluster.await_psql(host, "show shared_buffers", "24MB"));
+    assert_ne!(cluster.primary(), before, "the primary has restarted in place");
+
+    cluster.ask(1, "can-stop --wait 120").unwrap();
+    let drill = |cluster: &Cluster| {
+        outcome(cluster.node("drill", cluster.primary().unwrap(), &[]).arg("--yes"))
+    };
+    assert_eq!(drill(&cluster).unwrap().matches("lost rows 0 of").count(), 2);
+    cluster.await_psql(1, "select to_regnamespace('replica_drill')", "");
+
+    cluster.kill(if cluster.primary() == Some(3) { 2 } else { 3 });
+    assert!(cluster.ask(1, "can-stop n1").is_err());
+    assert_contains(&drill(&cluster).unwrap_err(), "a drill needs a healthy cluster");
+}
+
+fn a_file_is_applied_whole_or_not_at_all(cluster: &Cluster) {
+    cluster.ask(1, "config set parameters.work_mem=7MB").unwrap();
+    for (text, why) in [
+        (format!("{RULE}parameters.jit = 'perhaps'"), "jit"),
+        (format!("{RULE}backup.keep_days = 0"), "keep_days"),
+        (format!("{RULE}jit"), "line 3"),
+        (RULE.replace("trust", "trsut"), "rule 1 of hba"),
+        (RULE.replace("mode", "#"), "mode is missing"),
+    ] {
+        assert_contains(&apply(cluster, &text, "").unwrap_err(), why);
+    }
+    let differences = apply(cluster, RULE, "--dry-run").unwrap();
+    assert_contains(&differences, "parameters.work_mem: \"7MB\" -> (not set)");
+    assert_eq!(apply(cluster, RULE, "").unwrap(), differences);
+    (1..=3).for_each(|host| cluster.await_psql(host, "show work_mem", "4MB"));
+    assert_contains(&apply(cluster, RULE, "").unwrap(), "The settings equal the file");
+}
