@@ -49,6 +49,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, severity: critical}
             exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
               summary: The cluster main has no primary. Nobody can write.
               description: Run `pg_replica status` on any member. It says why no primary is elected, and what to do.
       - eval_time: 5m
@@ -56,6 +57,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: pg_replica, instance: "10.0.0.1:8008", severity: warning}
             exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
               summary: The node at 10.0.0.1:8008 does not respond.
               description: >-
                 The cluster tolerates fewer further failures. Look at the host, and at `journalctl -u pg_replica` there.
@@ -64,6 +66,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, name: n2, severity: critical}
             exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
               summary: n2 of main knows no Raft leader.
               description: >-
                 Either it is cut off from the others, or a majority of the members is down. Without a majority, the
@@ -83,6 +86,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, severity: critical}
             exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
               summary: The cluster main has a primary, but clients cannot commit.
               description: Run `pg_replica status` on any member. It says what the primary waits for, and what to do.
       - eval_time: 6m
@@ -90,6 +94,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, severity: warning}
             exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
               summary: If the primary of main failed now, writes might not go on.
               description: Run `pg_replica status` on any member. It names the cause.
   - name: no standby follows the primary, and the archive fails
@@ -109,6 +114,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, severity: critical}
             exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
               summary: No standby of main follows the primary.
               description: >-
                 If the primary fails now, nobody can take over. In quorum-sync mode, writes wait already. `pg_replica
@@ -118,6 +124,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, name: n1, severity: critical}
             exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
               summary: main cannot archive its WAL.
               description: >-
                 A restore can only reach the last archived file, and the disk of n1 fills up. PostgreSQL's log there says
@@ -127,6 +134,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, name: n1, severity: warning}
             exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
               summary: WAL of main has been waiting for the archive for 10m 0s.
               description: >-
                 The archive is slower than the clients write. A restore can only reach the last archived file.
@@ -143,6 +151,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, name: n1, severity: warning}
             exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
               summary: The certificate or the CA of n1 (main) expires in 10 days.
               description: Replace its files, which needs no restart. After that day, new connections between members fail.
   - name: a configuration file gets an invalid line
@@ -157,7 +166,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, scope: main, name: n1}
             exp_annotations:
-              summary: A configuration file of PostgreSQL on n1 of main is invalid.
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
+              summary: A configuration file on n1 of main is invalid.
               description: Its last good version stays in use. `pg_replica status` names the file and the line.
   - name: all members of one cluster are down, and one member of another
     interval: 15s
@@ -175,5 +185,78 @@ tests:
         exp_alerts:
           - exp_labels: {scope: shop, severity: critical}
             exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
               summary: No member of shop responds.
               description: Start the hosts, or repair the network. If you have removed the cluster, this alert ends after a day.
+  - name: the backups of one of two clusters fail
+    interval: 1m
+    input_series:
+      - series: pg_replica_last_backup_timestamp_seconds{scope="main",name="n1"}
+        values: "0x2300"
+      - series: pg_replica_last_backup_timestamp_seconds{scope="other",name="n1"}
+        values: "0x1440 86400x860"
+      - series: pg_replica_backup_failing{scope="main",name="n1"}
+        values: "1x60"
+    alert_rule_test:
+      - {eval_time: 30h, alertname: BackupTooOld}
+      - eval_time: 38h
+        alertname: BackupTooOld
+        exp_alerts:
+          - exp_labels: {scope: main, severity: critical}
+            exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
+              summary: "main has no backup from the last 36 hours."
+              description: "`pg_replica backup now` makes one, or says why it cannot."
+      - eval_time: 20m
+        alertname: BackupFails
+        exp_alerts:
+          - exp_labels: {scope: main, name: n1, severity: warning}
+            exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
+              summary: "Backups fail on n1 (main)."
+              description: "`pg_replica status` says why."
+  - name: one disk fills up, and another one empties
+    interval: 1m
+    input_series:
+      - series: pg_replica_disk_free_bytes{scope="main",name="n1"}
+        values: "7200-60x100"
+      - series: pg_replica_disk_size_bytes{scope="main",name="n1"}
+        values: "60000x100"
+      - series: pg_replica_disk_free_bytes{scope="main",name="n2"}
+        values: "7200+60x100"
+    alert_rule_test:
+      - {eval_time: 10m, alertname: DiskAlmostFull}
+      - eval_time: 1h
+        alertname: DiskAlmostFull
+        exp_alerts:
+          - exp_labels: {scope: main, name: n1, severity: warning}
+            exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-disk-fills-up
+              summary: "A disk of n1 (main) has only 6% left."
+              description: "Enlarge the disk, or free space."
+      - eval_time: 1h
+        alertname: DiskFillsUp
+        exp_alerts:
+          - exp_labels: {scope: main, name: n1, severity: critical}
+            exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-disk-fills-up
+              summary: "A disk of n1 (main) will be full in 1h 0m 0s."
+              description: "Enlarge the disk, or free space."
+  - name: two of three clusters have the same name
+    interval: 1m
+    input_series:
+      - series: pg_replica_cluster_id{scope="main",name="n1"}
+        values: "1x10"
+      - series: pg_replica_cluster_id{scope="main",name="n2"}
+        values: "2x10"
+      - series: pg_replica_cluster_id{scope="other",name="n1"}
+        values: "3x10"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: ClustersShareAName
+        exp_alerts:
+          - exp_labels: {scope: main, severity: warning}
+            exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#clusters-share-a-name
+              summary: "Several clusters are called main, so one can hide the outage of another."
+              description: "Let Prometheus give each its own label `scope`."

@@ -10,6 +10,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
           summary: No member of {{ $labels.scope }} responds.
           description: Start the hosts, or repair the network. If you have removed the cluster, this alert ends after a day.
       - alert: NoPrimary
@@ -18,6 +19,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
           summary: The cluster {{ $labels.scope }} has no primary. Nobody can write.
           description: Run `pg_replica status` on any member. It says why no primary is elected, and what to do.
       - alert: SeveralPrimaries
@@ -26,6 +28,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#clusters-share-a-name
           summary: Several members of {{ $labels.scope }} say that they are the primary.
           description: >-
             Prometheus probably collects the same member twice, or two clusters with the same name. If not, stop all
@@ -36,6 +39,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
           summary: The node at {{ $labels.instance }} does not respond.
           description: >-
             The cluster tolerates fewer further failures. Look at the host, and at `journalctl -u pg_replica` there.
@@ -45,6 +49,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
           summary: No standby of {{ $labels.scope }} follows the primary.
           description: >-
             If the primary fails now, nobody can take over. In quorum-sync mode, writes wait already. `pg_replica status`
@@ -55,6 +60,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
           summary: The cluster {{ $labels.scope }} has a primary, but clients cannot commit.
           description: Run `pg_replica status` on any member. It says what the primary waits for, and what to do.
       - alert: FailoverWouldStopWrites
@@ -63,6 +69,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
           summary: If the primary of {{ $labels.scope }} failed now, writes might not go on.
           description: Run `pg_replica status` on any member. It names the cause.
       - alert: StandbyBehind
@@ -71,6 +78,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
           summary: "{{ $labels.name }} of {{ $labels.scope }} is {{ $value | humanize1024 }}B behind the primary."
           description: >-
             Queries there see old data, and a failover to it takes longer. A long query or a slow disk on that host is the
@@ -81,6 +89,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
           summary: "{{ $labels.name }} of {{ $labels.scope }} cannot do its work."
           description: Run `pg_replica explain {{ $labels.name }}`. It names the reason.
       - alert: ConfigurationBroken
@@ -88,7 +97,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A configuration file of PostgreSQL on {{ $labels.name }} of {{ $labels.scope }} is invalid."
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
+          summary: "A configuration file on {{ $labels.name }} of {{ $labels.scope }} is invalid."
           description: Its last good version stays in use. `pg_replica status` names the file and the line.
       - alert: NoRaftLeader
         expr: pg_replica_raft_leader_known == 0
@@ -96,6 +106,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
           summary: "{{ $labels.name }} of {{ $labels.scope }} knows no Raft leader."
           description: >-
             Either it is cut off from the others, or a majority of the members is down. Without a majority, the cluster
@@ -106,6 +117,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
           summary: PostgreSQL of {{ $labels.name }} ({{ $labels.scope }}) runs without the extension pg_replica.
           description: >-
             In async mode, there could be two primaries if both processes of pg_replica on that host die. Install the
@@ -116,6 +128,7 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
           summary: "{{ $labels.scope }} cannot archive its WAL."
           description: >-
             A restore can only reach the last archived file, and the disk of {{ $labels.name }} fills up. PostgreSQL's log
@@ -125,13 +138,60 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
           summary: WAL of {{ $labels.scope }} has been waiting for the archive for {{ $value | humanizeDuration }}.
           description: The archive is slower than the clients write. A restore can only reach the last archived file.
+      - alert: BackupTooOld
+        expr: time() - max by (scope) (pg_replica_last_backup_timestamp_seconds) > 36 * 3600
+        for: 1h
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
+          summary: "{{ $labels.scope }} has no backup from the last 36 hours."
+          description: "`pg_replica backup now` makes one, or says why it cannot."
+      - alert: BackupFails
+        expr: pg_replica_backup_failing == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
+          summary: "Backups fail on {{ $labels.name }} ({{ $labels.scope }})."
+          description: "`pg_replica status` says why."
+      - alert: DiskAlmostFull
+        expr: min by (scope, name) (pg_replica_disk_free_bytes / pg_replica_disk_size_bytes) < 0.1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-disk-fills-up
+          summary: "A disk of {{ $labels.name }} ({{ $labels.scope }}) has only {{ $value | humanizePercentage }} left."
+          description: "Enlarge the disk, or free space."
+      - alert: DiskFillsUp
+        expr: min by (scope, name) (pg_replica_disk_free_bytes / (-deriv(pg_replica_disk_free_bytes[30m]) > 0)) < 4 * 3600
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-disk-fills-up
+          summary: "A disk of {{ $labels.name }} ({{ $labels.scope }}) will be full in {{ $value | humanizeDuration }}."
+          description: "Enlarge the disk, or free space."
+      - alert: ClustersShareAName
+        expr: max by (scope) (pg_replica_cluster_id) != min by (scope) (pg_replica_cluster_id)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#clusters-share-a-name
+          summary: "Several clusters are called {{ $labels.scope }}, so one can hide the outage of another."
+          description: "Let Prometheus give each its own label `scope`."
       - alert: CommitsNotConfirmed
         expr: increase(pg_replica_cancelled_waits_total[1h]) > 0
         labels:
           severity: warning
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
           summary: Clients of {{ $labels.scope }} cancelled commits that were waiting for a standby.
           description: >-
             A failover could lose these commits until a later one has succeeded. Give the clients a longer time limit.
@@ -140,6 +200,7 @@ groups:
         labels:
           severity: info
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
           summary: "{{ $labels.scope }} elected a new primary."
           description: "`pg_replica history` says why. If nobody ordered it, look at the host of the former primary."
       - alert: FailoverPaused
@@ -148,6 +209,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
           summary: Automatic failover of {{ $labels.scope }} has been off for four hours.
           description: If the maintenance is over, run `pg_replica resume`.
       - alert: CertificateExpires
@@ -155,6 +217,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
           summary: The certificate or the CA of {{ $labels.name }} ({{ $labels.scope }}) expires in {{ $value | printf "%.0f" }} days.
           description: Replace its files, which needs no restart. After that day, new connections between members fail.
       - alert: RestartPending
@@ -163,6 +226,7 @@ groups:
         labels:
           severity: info
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
           summary: Changed parameters of {{ $labels.name }} ({{ $labels.scope }}) have been waiting for a restart for a day.
           description: "`pg_replica restart --pending` restarts the members one after the other."
       - alert: DataMovedAside
@@ -171,6 +235,7 @@ groups:
         labels:
           severity: info
         annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-disk-fills-up
           summary: "{{ $labels.name }} of {{ $labels.scope }} keeps {{ $value | humanize1024 }}B of old data."
           description: >-
             A rewind or a new copy has moved it aside. If nobody needs it, `pg_replica purge {{ $labels.name }}` deletes
