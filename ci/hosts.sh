@@ -28,7 +28,7 @@ create_images() {
     empty_debian "$1/debian" apt
     echo force-unsafe-io >"$1/debian/etc/dpkg/dpkg.cfg.d/unsafe"
     in_root "$1/debian" "apt-get clean && apt-get update &&
-        apt-get install --yes --download-only $packages ca-certificates locales procps"
+        apt-get install --yes --download-only $packages ca-certificates locales procps '^postgresql-[0-9]+-cron$'"
     printf '#!/bin/sh\n# There is no network.\n[ "$1" = update ] || exec /usr/bin/apt-get "$@"\n' >"$1/debian/usr/local/bin/apt-get"
     chmod +x "$1/debian/usr/local/bin/apt-get"
 

@@ -28,15 +28,17 @@
 
 - name: Update the lists of packages
   ansible.builtin.command: apt-get update
-  when: pg_replica_postgres_state == 'latest' or pg_replica_member.number == ''
+  when: pg_replica_postgres_state == 'latest' or pg_replica_member.number == '' or pg_replica_extra_packages | length > 0
   changed_when: false
 
-- name: Install PostgreSQL
+- name: Install PostgreSQL and pgBackRest
   ansible.builtin.apt:
-    name: postgresql-{{ pg_replica_postgres }}
+    name: "{{ ['postgresql-' ~ pg_replica_postgres, 'pgbackrest'] + pg_replica_extra_packages }}"
     state: "{{ pg_replica_postgres_state }}"
     install_recommends: false
+  when: not pg_replica_member.witness
 
 - name: Install the extension
   ansible.builtin.apt:
     deb: /var/cache/pg_replica-packages/postgresql-{{ pg_replica_postgres }}-pg-replica.deb
+  when: not pg_replica_member.witness

@@ -1,6 +1,13 @@
+- name: Check the name of the cluster
+  ansible.builtin.assert:
+    that: pg_replica_cluster | length > 0
+    fail_msg: pg_replica_cluster is missing; give each cluster a name of its own, such as shop.
+    quiet: true
+
 - name: Look for what each host has
   ansible.builtin.shell: |
     echo "number=$(sed -n 's/^node = //p' /etc/pg_replica/pg_replica.toml)"
+    sed -n 's/^cluster = "\(.*\)"/cluster=\1/p' /etc/pg_replica/pg_replica.toml
     [ -z "$(ls /var/lib/pg_replica/raft)" ] || echo started
     [ ! -e {{ pg_replica_data_dir | quote }}/PG_VERSION ] || echo "postgres=$(cat {{ pg_replica_data_dir | quote }}/PG_VERSION)"
     [ ! -e /etc/pg_replica/tls/secret ] || echo "secret=$(sha256sum </etc/pg_replica/tls/secret | cut -c 1-16)"
@@ -14,6 +21,8 @@
       name: "{{ pg_replica_name }}"
       host: "{{ pg_replica_address | default(ansible_host) | default(inventory_hostname) }}"
       number: "{{ pg_replica_found.stdout_lines[0][7:] }}"
+      witness: "{{ pg_replica_witness | bool }}"
+      read_replica: "{{ pg_replica_read_replica | bool }}"
       started: "{{ 'started' in pg_replica_found.stdout_lines }}"
     pg_replica_secret_text: "{{ pg_replica_secret }}\n"
   no_log: true
@@ -21,6 +30,8 @@
 - name: Find the members that have been started
   ansible.builtin.set_fact:
     pg_replica_started: "{{ ansible_play_hosts | zip(members) | selectattr('1.started') | selectattr('1.number') | map('first') | list }}"
+    pg_replica_servers: "{{ ansible_play_hosts | zip(members) | rejectattr('1.witness') | map('first') | list }}"
+    pg_replica_voters: "{{ ansible_play_hosts | zip(members) | rejectattr('1.read_replica') | map('first') | list }}"
     pg_replica_numbers: "{{ members | map(attribute='number') | map('int') | list }}"
   vars:
     members: "{{ ansible_play_hosts | map('extract', hostvars, 'pg_replica_member') | list }}"
@@ -34,8 +45,14 @@
     label: "{{ item.about }}"
   loop:
     - about: hosts
-      holds: "{{ pg_replica_started | length > 0 or (ansible_play_hosts | length == groups[pg_replica_group] | length and ansible_play_hosts | length is odd) }}"
-      otherwise: A new cluster needs an odd number of hosts, and all of them at once; add a host, or leave out --limit.
+      holds: "{{ pg_replica_started | length > 0 or (ansible_play_hosts | length == groups[pg_replica_group] | length and pg_replica_voters | length is odd) }}"
+      otherwise: A new cluster needs an odd number of voters, and all hosts at once; add a host, or leave out --limit.
+    - about: servers
+      holds: "{{ pg_replica_servers | length > 0 and (pg_replica_started | length > 0 or pg_replica_voters | first in pg_replica_servers) }}"
+      otherwise: The first voter must store data; list the witness last, or leave out --limit.
+    - about: name
+      holds: "{{ pg_replica_found.stdout_lines | select('match', 'cluster=') | reject('eq', 'cluster=' ~ pg_replica_cluster) | list == [] }}"
+      otherwise: This host belongs to another cluster than pg_replica_cluster; a cluster cannot be renamed.
     - about: version
       holds: "{{ not pg_replica_packages or pg_replica_postgres | int > 0 }}"
       otherwise: pg_replica_postgres is missing; set it to a major version of PostgreSQL, such as 15.
@@ -58,3 +75,6 @@
 
 - name: Restart the members that run with old files
   ansible.builtin.import_tasks: restart.yml
+
+- name: Apply the shared settings
+  ansible.builtin.import_tasks: settings.yml

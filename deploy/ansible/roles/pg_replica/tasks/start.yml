@@ -6,6 +6,7 @@
     group: postgres
     mode: "0640"
   diff: false
+  when: not pg_replica_member.witness
 
 - name: Start the hosts that have a configuration
   ansible.builtin.systemd: &started
@@ -33,6 +34,28 @@
     before: "{{ pg_replica_numbers[:ansible_play_hosts.index(inventory_hostname)] | select('eq', 0) | list | length }}"
     later: "{{ [status.next_number, pg_replica_numbers | max + 1] | max + before | int }}"
 
+# With the secret, a witness could issue itself any certificate.
+- name: Give each new witness a certificate
+  when: pg_replica_member.witness and pg_replica_member.number == ''
+  no_log: true
+  block:
+    - name: Issue the certificate on a member with data
+      ansible.builtin.shell: |
+        set -e
+        out=$(mktemp -d) && trap 'rm -r $out' EXIT
+        pg_replica certs --cluster {{ pg_replica_cluster | quote }} --nodes {{ pg_replica_number }} --out $out \
+          --hosts {{ pg_replica_member.host | quote }} --secret-file /etc/pg_replica/tls/secret >/dev/null
+        tar --create --directory $out ca.crt n{{ pg_replica_number }}.crt n{{ pg_replica_number }}.key | base64
+      delegate_to: "{{ pg_replica_servers | first }}"
+      register: pg_replica_issued
+      changed_when: false
+
+    - name: Write the certificate
+      ansible.builtin.shell:
+        cmd: base64 --decode | tar --extract --no-same-owner --directory /etc/pg_replica/tls
+        stdin: "{{ pg_replica_issued.stdout }}"
+      changed_when: true
+
 - name: Write the configuration of new members
   ansible.builtin.template:
     src: pg_replica.toml.j2
@@ -43,12 +66,40 @@
     # Through a pipe, because the program would become the owner of the temporary file, who cannot read the secret.
     validate: &check sh -c "cat %s | pg_replica check --config /dev/stdin"
 
-- name: Say which clients may connect
+- name: Name the zone
   ansible.builtin.lineinfile:
     path: /etc/pg_replica/pg_replica.toml
-    regexp: ^hba =
-    line: hba = {{ pg_replica_hba | to_json }}
+    regexp: ^zone =
+    line: zone = {{ pg_replica_zone | to_json }}
+    insertafter: ^cluster =
+    state: "{{ pg_replica_zone | ternary('present', 'absent') }}"
     validate: *check
+
+- name: Restore the backup
+  when: pg_replica_restore | string | length > 0 and not pg_replica_started and inventory_hostname == pg_replica_voters | first
+  block:
+    - name: Write the settings of the repository
+      ansible.builtin.copy:
+        content: "{{ {'backup': pg_replica_restore_from} | to_json }}"
+        dest: /etc/pg_replica/restore.json
+        owner: root
+        group: postgres
+        mode: "0640"
+      diff: false
+
+    - name: Fetch and recover the database
+      ansible.builtin.command:
+        cmd: >-
+          pg_replica restore --yes --from /etc/pg_replica/restore.json
+          {{ '' if pg_replica_restore == 'latest' else '--target-time ' ~ pg_replica_restore | string | quote }}
+          {{ '--stanza ' ~ pg_replica_restore_stanza | quote if pg_replica_restore_stanza else '' }}
+          {{ '' if pg_replica_restore_from == pg_replica_backup else '--no-backups' }}
+        creates: "{{ pg_replica_data_dir }}/pg_replica.timelines"
+
+    - name: Delete the settings of the repository
+      ansible.builtin.file:
+        path: /etc/pg_replica/restore.json
+        state: absent
 
 - name: Start the new members
   ansible.builtin.systemd: *started
@@ -56,17 +107,18 @@
 # A new host with the name of a member replaces that member.
 - name: Let the new members join
   ansible.builtin.command:
-    argv: "{{ ['pg_replica', 'members'] + (replace if others else add) + ['--number', pg_replica_number | string] }}"
+    argv: "{{ ['pg_replica', 'members'] + (replace if others else add + kind) + ['--number', pg_replica_number | string] }}"
   vars:
     pattern: "{{ pg_replica_member.name | regex_escape }}(\\.old-[0-9]+)?$"
     others: "{{ pg_replica_status.members | selectattr('node', 'match', pattern) | rejectattr('number', 'eq', pg_replica_number | int) | list }}"
     host: "{{ pg_replica_member.host }}"
     replace: [replace, "{{ pg_replica_member.name }}", --host, "{{ host }}", --yes]
-    add: [add, "{{ pg_replica_member.name }}", --address, "{{ host }}:7400", --postgres, "{{ host }}:5432"]
+    add: [add, "{{ pg_replica_member.name }}", --address, "{{ host }}:7400"]
+    kind: "{{ ['--witness'] if pg_replica_member.witness else ['--postgres', host ~ ':5432'] + ['--no-vote'] * pg_replica_member.read_replica }}"
     numbers: "{{ pg_replica_status.members | map(attribute='number') | list }}"
-    # It has to be a member itself.
+    # It has to be a member with data itself.
     voters: "{{ pg_replica_started | zip(pg_replica_started | map('extract', hostvars, 'pg_replica_number') | map('int')) | selectattr('1', 'in', numbers) | map('first') | list }}"
-  delegate_to: "{{ voters | first | default(inventory_hostname) }}"
+  delegate_to: "{{ voters | select('in', pg_replica_servers) | first | default(inventory_hostname) }}"
   when: numbers and (others or pg_replica_number | int not in numbers)
   throttle: 1
   changed_when: true

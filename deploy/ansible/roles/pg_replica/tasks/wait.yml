@@ -1,8 +1,29 @@
-- name: Wait until every member is ready
-  ansible.builtin.uri:
+# Ansible shows nothing while it repeats a task. So the reason comes before the long wait.
+- name: Wait for half a minute until every member is ready
+  ansible.builtin.uri: &readiness
     url: http://{{ pg_replica_member.host }}:8008/readiness
     use_proxy: false
   register: pg_replica_readiness
   until: pg_replica_readiness.status | default(0) == 200
-  retries: "{{ pg_replica_wait_seconds }}"
+  retries: 30
   delay: 1
+  ignore_errors: true
+
+- name: Wait longer
+  when: pg_replica_readiness is failed
+  block:
+    - name: Ask why the member is not ready
+      ansible.builtin.command: pg_replica status
+      register: pg_replica_why
+      changed_when: false
+
+    - name: Show why the member is not ready
+      ansible.builtin.debug:
+        var: pg_replica_why.stdout_lines
+
+    - name: Wait for up to pg_replica_wait_seconds
+      ansible.builtin.uri: *readiness
+      register: pg_replica_later
+      until: pg_replica_later.status | default(0) == 200
+      retries: "{{ pg_replica_wait_seconds }}"
+      delay: 1
