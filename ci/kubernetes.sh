@@ -101,7 +101,7 @@ create_volumes() {
             ssh "root@10.0.0.$node" "mkdir -p /var/lib/docker/disks/$volume/lost+found"
             cat <<END
 {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "db$node-$volume"},
- "spec": {"storageClassName": "local", "capacity": {"storage": "10Gi"}, "accessModes": ["ReadWriteOnce"],
+ "spec": {"storageClassName": "local", "capacity": {"storage": "20Gi"}, "accessModes": ["ReadWriteOnce"],
   "local": {"path": "/var/lib/docker/disks/$volume"}, "nodeAffinity": {"required": {"nodeSelectorTerms":
    [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["db$node"]}]}]}}}}
 END
@@ -113,7 +113,7 @@ END
 start_kubernetes() {
     local number
     printf '%s\n' 'FROM pg_replica' 'ENTRYPOINT ["/bin/sleep", "infinity"]' 'CMD []' | docker build --quiet --tag pause:1 - >/dev/null
-    docker save pg_replica:latest pause:1 >"$work/images"
+    docker save pg_replica pause:1 >"$work/images"
     start_control_plane
     for number in 1 2 3; do start_node $number; done
     wait_for "three nodes are ready" eval '(($(kubectl get nodes | grep -c " Ready ") == 3))'

@@ -9,15 +9,21 @@ members: 3
 # Allows a lower number of members than before. Remove the last ones from the cluster first.
 membersWereRemoved: false
 
-# These three count only when the cluster is created. Later, use `pg_replica config set`.
+# The settings that all members share. Each `helm upgrade` applies them, and takes back what was changed by hand.
 # quorum-sync: a failover loses no commit. async: commits are faster, and a failover may lose the last ones.
 mode: quorum-sync
 # How long a primary may write without hearing from the other members.
 leaseMs: 2000
 # PostgreSQL's parameters, such as `shared_buffers: 1GB`.
 parameters: {}
+# Lines of pg_hba.conf. After them comes a line that accepts every client with a password.
+hba: []
+# The settings of docs/backup.md, such as `repository: s3://bucket/shop`.
+backup: {}
+# Any other settings, such as `max_lag_bytes: 10MB`.
+settings: {}
 
-# The volume of each member. Kubernetes does not let these values change later.
+# The volume of each member. docs/kubernetes.md says how to change its size.
 storage:
   size: 10Gi
   # Empty: the default StorageClass.
@@ -67,12 +73,19 @@ monitoring:
   enabled: false
   # The labels by which your Prometheus selects them.
   labels: {}
+  # Where your team finds docs/alerts.md, for the links in the alerts.
+  runbookUrl: file:///usr/share/doc/pg-replica/alerts.md
 
-# pgBackRest: a WAL archive and a daily backup. Give it a volume that all members can mount, or a Secret.
-backup:
-  # A PersistentVolumeClaim with the access mode ReadWriteMany.
-  claim: ""
-  # A Secret with pgBackRest's environment variables, such as PGBACKREST_REPO1_TYPE=s3.
-  secret: ""
-  # Begin a new cluster with this repository's database: `latest`, or a time such as "2026-12-24 03:00+01".
-  restore: ""
+# A Secret with the keys of the repository, as variables of pgBackRest such as PGBACKREST_REPO1_S3_KEY_SECRET.
+backupSecret: ""
+# A PersistentVolumeClaim with the access mode ReadWriteMany, for `repository: /var/lib/pgbackrest`.
+backupClaim: ""
+
+# A new cluster can begin with a backup from the repository in `backup`.
+restore:
+  # `latest`, or a time such as "2026-12-24 03:00+01".
+  time: ""
+  # Whose backup, if the repository has several clusters.
+  stanza: ""
+  # The new cluster makes no backups itself.
+  noBackups: false

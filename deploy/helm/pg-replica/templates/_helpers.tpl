@@ -49,39 +49,6 @@ securityContext:
     drop: [ALL]
 {{- end }}
 
-{{/* What the containers of a member share. The variables come last, so that a container can add its own. */}}
-{{- define "pg-replica.member" -}}
-{{ include "pg-replica.container" . }}
-volumeMounts:
-  - {name: data, mountPath: /var/lib/postgresql}
-  - {name: temporary, mountPath: /tmp, subPath: tmp}
-  - {name: temporary, mountPath: /var/run/postgresql, subPath: socket}
-  - {name: shared-memory, mountPath: /dev/shm}
-  - {name: members, mountPath: /run/members}
-  - {name: secret, mountPath: /run/secrets/cluster}
-  {{- if .Values.storage.walSize }}
-  - {name: wal, mountPath: /var/lib/postgresql-wal}
-  {{- end }}
-  {{- if .Values.serverCertificateSecret }}
-  - {name: certificate, mountPath: /run/secrets/server}
-  {{- end }}
-  {{- if .Values.backup.claim }}
-  - {name: backup, mountPath: /var/lib/pgbackrest}
-  {{- end }}
-{{- with .Values.backup.secret }}
-envFrom:
-  - secretRef: {name: {{ quote . }}}
-{{- end }}
-env:
-  - {name: CLUSTER_MEMBERS_FILE, value: /run/members/hosts}
-  {{- if .Values.storage.walSize }}
-  - {name: POSTGRES_INITDB_WALDIR, value: /var/lib/postgresql-wal}
-  {{- end }}
-  {{- range $name, $value := .Values.env }}
-  - {name: {{ quote $name }}, value: {{ include "pg-replica.text" $value | quote }}}
-  {{- end }}
-{{- end }}
-
 {{/* A volume of each member: (list "data" size class) */}}
 {{- define "pg-replica.claim" -}}
 - metadata:

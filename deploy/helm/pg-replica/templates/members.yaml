@@ -1,7 +1,6 @@
 {{- $labels := include "pg-replica.labels" (list $ "member") }}
-{{- $backup := or .Values.backup.claim .Values.backup.secret }}
-{{- if and .Values.backup.restore (not $backup) }}
-{{- fail "backup.restore needs a repository: set backup.claim or backup.secret" }}
+{{- if and .Values.restore.time (not .Values.backup.repository) }}
+{{- fail "restore.time needs a repository: set backup.repository" }}
 {{- end }}
 {{- if not (dig "requests" "cpu" "" (.Values.resources | default dict)) }}
 {{- fail "resources.requests.cpu is missing, so a busy pod on the same node could cause a failover: set it, for example to 1" }}
@@ -59,25 +58,12 @@ spec:
           whenUnsatisfiable: {{ eq .Values.spread.zones "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
           labelSelector:
             matchLabels: {{- $labels | nindent 14 }}
-      {{- with .Values.backup.restore }}
-      initContainers:
-        # The cluster begins with the database of the first member.
-        - name: restore
-          command: [bash, -c, '[[ $HOSTNAME != *-0 ]] || exec pg_replica-backup restore "$0"', {{ eq . "latest" | ternary "" . | quote }}]
-          {{- include "pg-replica.member" $ | nindent 10 }}
-      {{- end }}
       containers:
         - name: postgres
-          args:
-            - postgres
-            {{- if $backup }}
-            - --archive_mode=on
-            - --archive_command=pgbackrest --stanza=main archive-push %p
-            - --archive_timeout=60
-            {{- end }}
-            {{- range $name, $value := .Values.parameters }}
-            - {{ printf "--%s=%s" $name (include "pg-replica.text" $value) | quote }}
-            {{- end }}
+          {{- if and .Values.restore.time .Values.parameters.shared_buffers }}
+          # The backup may come from a larger pod.
+          args: [postgres, "--shared_buffers={{ include "pg-replica.text" .Values.parameters.shared_buffers }}"]
+          {{- end }}
           resources: {{ toJson .Values.resources }}
           ports:
             - {name: postgres, containerPort: 5432}
@@ -90,11 +76,48 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 3
             successThreshold: 2
-          {{- include "pg-replica.member" . | nindent 10 }}
+          {{- include "pg-replica.container" . | nindent 10 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/postgresql}
+            - {name: temporary, mountPath: /tmp, subPath: tmp}
+            - {name: temporary, mountPath: /var/run/postgresql, subPath: socket}
+            - {name: shared-memory, mountPath: /dev/shm}
+            - {name: members, mountPath: /run/members}
+            - {name: settings, mountPath: /run/settings}
+            - {name: secret, mountPath: /run/secrets/cluster}
+            {{- if .Values.storage.walSize }}
+            - {name: wal, mountPath: /var/lib/postgresql-wal}
+            {{- end }}
+            {{- if .Values.serverCertificateSecret }}
+            - {name: certificate, mountPath: /run/secrets/server}
+            {{- end }}
+            {{- if .Values.backupClaim }}
+            - {name: backup, mountPath: /var/lib/pgbackrest}
+            {{- end }}
+          {{- with .Values.backupSecret }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
+          env:
+            - {name: CLUSTER_MEMBERS_FILE, value: /run/members/hosts}
+            {{- if .Values.storage.walSize }}
+            - {name: POSTGRES_INITDB_WALDIR, value: /var/lib/postgresql-wal}
+            {{- end }}
+            {{- range $name, $value := .Values.env }}
+            - {name: {{ quote $name }}, value: {{ include "pg-replica.text" $value | quote }}}
+            {{- end }}
             - {name: CLUSTER_SECRET_FILE, value: /run/secrets/cluster/cluster}
             - {name: POSTGRES_PASSWORD_FILE, value: /run/secrets/cluster/password}
-            - {name: CLUSTER_MODE, value: {{ .Values.mode }}}
-            - {name: CLUSTER_LEASE_MS, value: {{ int .Values.leaseMs | quote }}}
+            # Until settings.yaml has applied leaseMs.
+            - {name: CLUSTER_LEASE_MS, value: "2000"}
+            # Kubernetes updates a pod even if another member is down. The node then waits for that member.
+            - {name: PG_REPLICA_STOP_WAIT_MS, value: "840000"}
+            {{- if .Values.restore.time }}
+            - {name: CLUSTER_RESTORE, value: {{ quote .Values.restore.time }}}
+            - {name: CLUSTER_RESTORE_FROM, value: /run/settings/restore.json}
+            - {name: CLUSTER_RESTORE_STANZA, value: {{ quote .Values.restore.stanza }}}
+            - {name: CLUSTER_RESTORE_NO_BACKUPS, value: {{ quote .Values.restore.noBackups }}}
+            {{- end }}
             - name: PG_REPLICA_ZONE
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
@@ -103,25 +126,20 @@ spec:
             - {name: PG_REPLICA_POSTGRES_TLS_CERT, value: /run/secrets/server/tls.crt}
             - {name: PG_REPLICA_POSTGRES_TLS_KEY, value: /run/secrets/server/tls.key}
             {{- end }}
-        {{- if $backup }}
-        - name: backup
-          command: [pg_replica-backup, schedule]
-          resources:
-            requests: {cpu: 10m, memory: 32Mi}
-          {{- include "pg-replica.member" . | nindent 10 }}
-        {{- end }}
       volumes:
         - {name: temporary, emptyDir: {}}
         - {name: shared-memory, emptyDir: {medium: Memory}}
         - name: members
           configMap: {name: {{ .Release.Name }}-members}
+        - name: settings
+          secret: {secretName: {{ .Release.Name }}-settings, defaultMode: 0440}
         - name: secret
           secret: {secretName: {{ include "pg-replica.secret" . | quote }}, defaultMode: 0440}
         {{- with .Values.serverCertificateSecret }}
         - name: certificate
           secret: {secretName: {{ quote . }}, defaultMode: 0440}
         {{- end }}
-        {{- with .Values.backup.claim }}
+        {{- with .Values.backupClaim }}
         - name: backup
           persistentVolumeClaim: {claimName: {{ quote . }}}
         {{- end }}
@@ -178,6 +196,8 @@ spec:
     - from:
         - podSelector:
             matchLabels: {{- include "pg-replica.labels" (list $ "router") | nindent 14 }}
+        - podSelector:
+            matchLabels: {{- include "pg-replica.labels" (list $ "job") | nindent 14 }}
         {{- toYaml .Values.networkPolicy.clients | nindent 8 }}
       ports: [{port: 5432}, {port: 5433}, {port: 8008}, {port: 8009}]
 {{- end }}
