@@ -9,7 +9,7 @@ members: 3
 # Allows a lower number of members than before. Remove the last ones from the cluster first.
 membersWereRemoved: false
 
-# The settings that all members share. Each `helm upgrade` applies them, and takes back what was changed by hand.
+# The settings that all members share. Each `helm upgrade` applies them, and undoes what was changed by hand.
 # quorum-sync: a failover loses no commit. async: commits are faster, and a failover may lose the last ones.
 mode: quorum-sync
 # How long a primary may write without hearing from the other members.
@@ -81,11 +81,11 @@ backupSecret: ""
 # A PersistentVolumeClaim with the access mode ReadWriteMany, for `repository: /var/lib/pgbackrest`.
 backupClaim: ""
 
-# A new cluster can begin with a backup from the repository in `backup`.
+# A new cluster can be restored from the repository in `backup`.
 restore:
   # `latest`, or a time such as "2026-12-24 03:00+01".
   time: ""
-  # Whose backup, if the repository has several clusters.
+  # The stanza to restore, if the repository has backups of several clusters.
   stanza: ""
   # The new cluster makes no backups itself.
   noBackups: false

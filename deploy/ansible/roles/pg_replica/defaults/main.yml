@@ -14,10 +14,10 @@ pg_replica_secret: "{{ lookup('password', playbook_dir ~ '/secrets/' ~ pg_replic
 pg_replica_group: pg_replica
 # How long a member may take to become ready, for example while it copies the database.
 pg_replica_wait_seconds: 3600
-# Restart a member even if writes have to wait meanwhile, as they do with only two members with data.
+# Restart a member even if writes have to wait meanwhile, which happens if only two members store data.
 pg_replica_force: false
 
-# The settings that all members share. Each run applies them, and takes back what was changed by hand.
+# The settings that all members share. Each run applies them, and undoes what was changed by hand.
 pg_replica_mode: quorum-sync
 # The networks from which clients may connect, with TLS and a password.
 pg_replica_clients: []
@@ -41,9 +41,9 @@ pg_replica_wal_dir: ""
 pg_replica_witness: false
 pg_replica_read_replica: false
 
-# These apply only when the cluster is created. It begins with a backup: `latest`, or a time such as "2026-12-24 03:00+01".
+# These apply only when the cluster is created. To restore it from a backup, set `latest`, or a time such as "2026-12-24 03:00+01".
 pg_replica_restore: ""
-# Whose backup, if the repository has several clusters.
+# The stanza to restore, if the repository has backups of several clusters.
 pg_replica_restore_stanza: ""
 # The settings of the repository with that backup.
 pg_replica_restore_from: "{{ pg_replica_backup }}"
