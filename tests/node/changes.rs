@@ -35,7 +35,7 @@ fn planned_changes_reach_all_members_and_stop_none_that_is_needed() {
         outcome(cluster.node("drill", cluster.primary().unwrap(), &[]).arg("--yes"))
     };
     assert_eq!(drill(&cluster).unwrap().matches("lost rows 0 of").count(), 2);
-    cluster.await_psql(1, "select to_regnamespace('replica_drill')", "");
+    cluster.await_psql(1, "select to_regrole('replica_drill')", "");
 
     cluster.kill(if cluster.primary() == Some(3) { 2 } else { 3 });
     assert!(cluster.ask(1, "can-stop n1").is_err());

@@ -1,13 +1,13 @@
 //! `pg_replica drill`: a crash and a switchover on a real cluster, while a client writes.
 //!
-//! The client logs in with this member's certificate, so it needs no role or rule of the user's.
+//! The client logs in with this member's certificate, so it needs no password or rule of the user's.
 #![allow(clippy::disallowed_methods, reason = "a drill uses real time and tasks")]
 
 use std::time::Duration;
 
 use clap::Args;
 use pg_replica_host::guard::kill_postgres;
-use pg_replica_host::postgres::{NODE_ROLE, PostgresInstance, REPLICATION_ROLE, ServerTls};
+use pg_replica_host::postgres::{DRILL_ROLE, NODE_ROLE, PostgresInstance, ServerTls};
 use pg_replica_node::api::requests::Switchover;
 use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_router::{CertificateFiles, Listen, Options, Router, SESSIONS_MAX};
@@ -18,13 +18,16 @@ use tokio_postgres::Config;
 
 use crate::client::ApiClient;
 use crate::config::ConfigArgs;
-use crate::demo::writer::{Writers, connect};
+use crate::demo::writer::{Writers, connect, error_text};
 use crate::error::{CliError, start_runtime};
 use crate::screen::print_line;
 
 use super::cluster::{can_stop, confirm};
 
-const DROP: &str = "drop schema if exists replica_drill cascade";
+const CREATE: &str = "create role replica_drill login; create schema authorization replica_drill; \
+                      grant connect on database postgres to replica_drill";
+const DROP: &str = "do $$ begin drop owned by replica_drill cascade; drop role replica_drill; \
+                    exception when undefined_object then end $$";
 /// How long the client writes before a fault, and after it.
 const WRITE_FOR: Duration = Duration::from_secs(2);
 /// How long the cluster may take until it could survive the next fault.
@@ -51,7 +54,7 @@ impl DrillArgs {
         start_runtime(Builder::new_current_thread())?.block_on(async {
             let status = healthy(&client).await?;
             let primary = status.primary.clone().unwrap_or_default();
-            let question = format!("Crash PostgreSQL on {primary}, and then switch over?");
+            let question = format!("Crash PostgreSQL on {primary}, then switch over and back?");
             let is_here = |status: &Status| {
                 status.members.iter().any(|it| it.is_primary && it.number == loaded.config.node)
             };
@@ -92,7 +95,7 @@ async fn drill(
         .user(NODE_ROLE)
         .dbname("postgres");
     // The socket of PostgreSQL has another number. A second drill finds this one in use.
-    routed.host_path(instance.socket_folder()).port(1).user(REPLICATION_ROLE).dbname("postgres");
+    routed.host_path(instance.socket_folder()).port(1).user(DRILL_ROLE).dbname("postgres");
     routed.options("-c search_path=replica_drill");
     let socket = instance.socket_folder().join(".s.PGSQL.1");
     let [ca, own, _] = ServerTls::files(&instance.home);
@@ -108,18 +111,11 @@ async fn drill(
         sessions_max: SESSIONS_MAX,
     };
     drop(tokio::spawn(Router::open(options).await?.run(std::future::pending())));
-    execute(&routed, "select").await?;
-    execute(
-        &local,
-        &format!("{DROP}; create schema replica_drill authorization {REPLICATION_ROLE}"),
-    )
-    .await?;
+    execute(&local, &format!("{DROP}; {CREATE}")).await?;
     let faults = async {
         let crash = async { Ok(_ = kill_postgres(&instance.data)) };
         let lost = measure("crash of PostgreSQL", crash, client, &routed).await?;
-        let switchover = async {
-            client.send_order(Switchover::default()).await.map(drop).map_err(|why| why.to_string())
-        };
+        let switchover = switch_over(client, None);
         match lost + measure("switchover", switchover, client, &routed).await? {
             0 => Ok(()),
             _ => Err(format!("acknowledged rows were lost; the mode is {}", status.mode)),
@@ -130,9 +126,27 @@ async fn drill(
         _ = term.recv() => Err("the drill was interrupted".into()),
         _ = int.recv() => Err("the drill was interrupted".into()),
     };
-    let dropped = execute(&routed, DROP).await;
+    let dropped = clean_up(client, status.primary.clone(), &local).await;
     drop(std::fs::remove_file(socket));
     dropped.map_err(|why| format!("{why}; run `{DROP}` in the database postgres")).and(result)
+}
+
+async fn switch_over(client: &ApiClient, candidate: Option<String>) -> Result<(), String> {
+    let order = Switchover { candidate, ..Switchover::default() };
+    client.send_order(order).await.map(drop).map_err(|why| why.to_string())
+}
+
+/// Makes this host's member the `primary` again, and drops the drill's role and table.
+async fn clean_up(
+    client: &ApiClient,
+    primary: Option<String>,
+    local: &Config,
+) -> Result<(), String> {
+    let status = can_stop::wait(client, None, SQL_LIMIT).await.map_err(|why| why.to_string())?;
+    if status.primary != primary {
+        switch_over(client, primary).await?;
+    }
+    execute(local, DROP).await
 }
 
 /// Prints what a client notices of the fault, and returns the number of lost rows.
@@ -161,11 +175,12 @@ async fn measure(
         seen.acknowledged,
         healed.primary.unwrap_or_default()
     ));
+    seen.last_error.iter().for_each(|why| print_line(&format!("  the last error: {why}")));
     Ok(lost)
 }
 
 async fn execute(config: &Config, sql: &str) -> Result<(), String> {
     let done = timeout(SQL_LIMIT, async { connect(config).await?.batch_execute(sql).await }).await;
     let done = done.map_err(|_| "PostgreSQL does not answer")?;
-    done.map_err(|why| why.as_db_error().map_or_else(|| why.to_string(), ToString::to_string))
+    done.map_err(|why| error_text(&why))
 }

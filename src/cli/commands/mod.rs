@@ -62,7 +62,7 @@ enum CliCommand {
     /// Test a crash and a switchover, and show what a client notices.
     ///
     /// Run it on the primary's host. It writes numbered rows through a router, into a table of its
-    /// own that it drops afterwards. Other clients notice both faults, too.
+    /// own. Then it drops the table, and switches back. Other clients notice the faults, too.
     Drill(drill::DrillArgs),
     /// Restore a backup, for a new cluster or a standby.
     Restore(restore::RestoreArgs),

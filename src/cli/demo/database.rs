@@ -79,5 +79,5 @@ async fn execute(client: &Client, statement: &str) -> Result<(), String> {
 async fn ask<T>(query: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
     let answer = timeout(OBSERVE_TIMEOUT, query).await;
     let answer = answer.map_err(|_| "PostgreSQL did not answer in time")?;
-    answer.map_err(|why| why.as_db_error().map_or_else(|| why.to_string(), ToString::to_string))
+    answer.map_err(|why| super::writer::error_text(&why))
 }

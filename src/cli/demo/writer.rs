@@ -38,6 +38,8 @@ pub(crate) struct WriteResults {
     pub(super) since_outage: Option<Duration>,
     /// How many statements and logins have failed.
     pub(crate) errors: u64,
+    /// The last of those errors.
+    pub(crate) last_error: Option<String>,
     /// The number of acknowledged rows that are lost; `None` before they were counted.
     pub(crate) lost: Option<u64>,
 }
@@ -47,6 +49,7 @@ struct Tally {
     last: Option<Instant>,
     acknowledged: u64,
     errors: u64,
+    last_error: Option<String>,
     recent: Vec<Instant>,
     longest_pause: Duration,
     outages: Vec<Duration>,
@@ -100,6 +103,7 @@ impl Writers {
             outages: tally.outages.clone(),
             since_outage: tally.last_outage_ended.map(|ended| now.duration_since(ended)),
             errors: tally.errors,
+            last_error: tally.last_error.clone(),
             lost: None,
         }
     }
@@ -144,6 +148,10 @@ pub(crate) async fn connect(config: &Config) -> Result<Client, Error> {
     Ok(client)
 }
 
+pub(crate) fn error_text(error: &Error) -> String {
+    error.as_db_error().map_or_else(|| error.to_string(), ToString::to_string)
+}
+
 /// A client as applications are: it has no time limits, and connects again after an error.
 async fn write_rows(writer: u32, config: Config, tally: Arc<Mutex<Tally>>) {
     let (name, mut number) = (i32::try_from(writer).unwrap_or_default(), 0_i64);
@@ -160,7 +168,8 @@ async fn write_rows(writer: u32, config: Config, tally: Arc<Mutex<Tally>>) {
                 sleep(COMMIT_INTERVAL).await;
             }
         };
-        let Err::<Infallible, Error>(_) = session.await;
+        let Err::<Infallible, Error>(why) = session.await;
+        tally.lock().last_error = Some(error_text(&why));
         tally.lock().errors += 1;
         sleep(RETRY_INTERVAL).await;
     }

@@ -38,7 +38,7 @@ pub use backup::fetch::Fetch;
 pub use backup::repository::{Backup, Repository, SavedCluster};
 pub use configuration::installation::{Installation, InstallationError};
 pub use configuration::instance::PostgresInstance;
-pub use configuration::names::{NODE_ROLE, REPLICATION_ROLE};
+pub use configuration::names::{DRILL_ROLE, NODE_ROLE};
 pub use configuration::tls::ServerTls;
 pub use data_directory::adopt::{Adopted, adopt};
 pub use data_directory::leave_until_copied;

@@ -12,7 +12,7 @@ use pg_replica_protocol::ids::NodeId;
 
 use super::distrust::Distrust;
 use super::instance::PostgresInstance;
-use super::names::{DATABASES, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
+use super::names::{DATABASES, DRILL_ROLE, NODE_ROLE, REPLICATION_ROLE, SPARE_ROLE};
 use super::user_files::UserFile;
 
 /// The line that marks a file which rejects all clients.
@@ -29,7 +29,8 @@ const NODE_MAP: &str = "pg_replica_node";
 pub(crate) fn write(instance: &PostgresInstance, accepts_clients: bool) -> io::Result<()> {
     let own = |role| format!("{NODE_MAP} \"{}\" {role}\n", instance.user);
     let mut maps = [NODE_ROLE, SPARE_ROLE].map(own).concat();
-    maps += &instance.read_text(&instance.home.join(MEMBERS_FILE))?;
+    let members = instance.read_text(&instance.home.join(MEMBERS_FILE))?;
+    maps += &(members.replace(REPLICATION_ROLE, DRILL_ROLE) + &members);
     maps.extend(UserFile::Ident.last_good(instance));
     instance.write_if_changed(&instance.ident_file(), &maps)?;
     let clients = UserFile::Hba.last_good(instance);
@@ -77,7 +78,7 @@ fn text(clients: &str, accepts_clients: bool) -> String {
          host replication {NODE_ROLE},{SPARE_ROLE} all reject\n"
     );
     if accepts_clients {
-        text.push_str(clients);
+        text += &format!("hostssl postgres {DRILL_ROLE} all cert map={MEMBERS_MAP}\n{clients}");
     } else {
         text.push_str(CLIENTS_REJECTED);
         text.push_str("\nlocal all all reject\nhost all all all reject\n");

@@ -8,7 +8,9 @@ pub const NODE_ROLE: &str = "replica_keeper";
 /// The role that the node uses if the first one cannot log in.
 pub(crate) const SPARE_ROLE: &str = "replica_spare";
 /// The role that members use to stream, copy and rewind from each other.
-pub const REPLICATION_ROLE: &str = "replica_streamer";
+pub(crate) const REPLICATION_ROLE: &str = "replica_streamer";
+/// The role of `pg_replica drill`: an ordinary client, which logs in with a member's certificate.
+pub const DRILL_ROLE: &str = "replica_drill";
 
 /// The databases that the node logs in to, in the order in which it tries them. Users may drop,
 /// rename or close each of them.
