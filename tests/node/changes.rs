@@ -43,7 +43,7 @@ fn planned_changes_reach_all_members_and_stop_none_that_is_needed() {
 }
 
 fn a_file_is_applied_whole_or_not_at_all(cluster: &Cluster) {
-    cluster.ask(1, "config set parameters.work_mem=7MB").unwrap();
+    cluster.ask(1, "config set parameters.work_mem=7MB").expect("it is valid");
     for (text, why) in [
         (format!("{RULE}parameters.jit = 'perhaps'"), "jit"),
         (format!("{RULE}backup.keep_days = 0"), "keep_days"),
@@ -51,11 +51,11 @@ fn a_file_is_applied_whole_or_not_at_all(cluster: &Cluster) {
         (RULE.replace("trust", "trsut"), "rule 1 of hba"),
         (RULE.replace("mode", "#"), "mode is missing"),
     ] {
-        assert_contains(&apply(cluster, &text, "").unwrap_err(), why);
+        assert_contains(&apply(cluster, &text, "").expect_err(why), why);
     }
-    let differences = apply(cluster, RULE, "--dry-run").unwrap();
+    let differences = apply(cluster, RULE, "--dry-run").expect("it is valid");
     assert_contains(&differences, "parameters.work_mem: \"7MB\" -> (not set)");
-    assert_eq!(apply(cluster, RULE, "").unwrap(), differences);
+    assert_eq!(apply(cluster, RULE, "").expect("it is valid"), differences);
     (1..=3).for_each(|host| cluster.await_psql(host, "show work_mem", "4MB"));
-    assert_contains(&apply(cluster, RULE, "").unwrap(), "The settings equal the file");
+    assert_contains(&apply(cluster, RULE, "").expect("it is valid"), "The settings equal the file");
 }

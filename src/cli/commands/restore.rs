@@ -91,7 +91,7 @@ impl RestoreArgs {
         let wanted: Vec<_> =
             wanted.into_iter().filter_map(|it| Some((it.0, it.1.clone()?))).collect();
         let purpose = if self.standby { Purpose::Standby } else { Purpose::NewCluster };
-        let recovered = restore(instance, purpose, &wanted, print_line).await;
+        let recovered = restore(instance, purpose, &wanted, None, print_line).await;
         recovered.map_err(|why| CliError::failed(why.to_string()))
     }
 

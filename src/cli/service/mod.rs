@@ -210,6 +210,7 @@ fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>) {
     drop(tokio::spawn(logins::update_postgres(board.clone(), postgres.clone())));
     drop(tokio::spawn(logins::update_hba(board.clone(), postgres.clone())));
     drop(tokio::spawn(postgres.clone().make_backups(board.clone())));
+    drop(tokio::spawn(postgres.clone().save_changes(board.clone())));
     drop(tokio::spawn(postgres.clone().watch_user_files()));
     drop(tokio::spawn(postgres.clone().watch_server_log()));
     drop(tokio::spawn(shutdown::reload_on_hangup(postgres.clone())));

@@ -83,6 +83,9 @@ impl BackupPlan {
         for (name, value) in settings {
             check_value(&format!("backup.{}", name.escape_debug()), value)?;
             options.extend(option_for(name)?.map(|option| (option, value.clone())));
+            if value.is_empty() || value.trim() != value {
+                return Err(format!("backup.{name} is empty, or has a space at one end"));
+            }
         }
         let days = |name: &str, default: u64| {
             let days = settings.get(name).map_or(Some(default), |text| text.parse().ok());
@@ -191,7 +194,7 @@ mod tests {
     #[test]
     fn no_setting_adds_an_option_that_runs_a_program() {
         let wrong = "cmd=sh host_cmd=sh s3_key=a\ncmd=sh repository=backup repository=s3:// \
-                     repository=sftp://a/b schedule=24:00 keep_days=0";
+                     repository=sftp://a/b schedule=24:00 keep_days=0 cipher_pass=";
         wrong.split(' ').for_each(|setting| assert!(plan(setting).is_err(), "{setting}"));
     }
 }

@@ -2,6 +2,7 @@
 //! restore that fails or is interrupted leaves no database behind.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::{fs, io};
 
 use pg_replica_protocol::ids::UnixTime;
@@ -28,16 +29,20 @@ pub struct Fetch {
     /// The instance, with the directory beside the data directory.
     beside: PostgresInstance,
     time: Option<String>,
+    /// Whether the replay has to reach the newest WAL file.
+    wants_all: bool,
 }
 
 impl Fetch {
-    /// Chooses the backup for this `time`; `None` means the end of the archive.
+    /// Chooses the backup for this `time`; `None` means the end of the archive, and `gap` its
+    /// first missing file.
     pub async fn plan(
         instance: &PostgresInstance,
         settings: &BTreeMap<String, String>,
         stanza: Option<String>,
         time: Option<String>,
     ) -> Result<Self, String> {
+        let (wants_all, time) = (time.is_none(), time.filter(|time| time != "gap"));
         let target = time.as_deref().map_or(Ok(UnixTime(u64::MAX)), str::parse)?;
         if !is_empty(&instance.data).map_err(|why| why.to_string())? {
             let data = instance.data.display();
@@ -59,7 +64,7 @@ impl Fetch {
         let repository = Repository::new(&beside, settings, Some(oldest.stanza.clone()))?;
         // PostgreSQL cannot read the zone `Z` in this parameter.
         let time = time.map(|it| it.replace('Z', "+00"));
-        Ok(Self { saved: repository.saved().await?, backups, repository, beside, time })
+        Ok(Self { saved: repository.saved().await?, backups, repository, beside, time, wants_all })
     }
 
     /// Fills the data directory. Returns the time of the last commit after the backup, if any.
@@ -69,6 +74,7 @@ impl Fetch {
         purpose: Purpose,
         report: impl Fn(&str),
     ) -> Result<Option<String>, String> {
+        self.check_tablespaces()?;
         let mut recovered = self.recover(&self.backups[0], purpose, &report).await;
         if let (Err(RecoveryError::OtherTimeline), Some(older)) = (&recovered, self.backups.get(1))
         {
@@ -95,8 +101,9 @@ impl Fetch {
         report(&format!("copying the backup {} of {}", backup.label, backup.stanza));
         let mut command = repository.command(&["restore", "--set", &backup.label]);
         let wal = beside.wal_parent.as_deref().map(new_wal_folder);
-        command.args(wal.map(|folder| format!("--link-map=pg_wal={}", folder.display())));
-        repository.run(command).await?;
+        command.args(wal.iter().map(|folder| format!("--link-map=pg_wal={}", folder.display())));
+        let copied = repository.run(command).await;
+        copied.inspect_err(|_| drop(wal.map(fs::remove_dir_all)))?;
         // This host may have less memory than that of the backup.
         let file = beside.data.join(settings::FILE);
         let own =
@@ -111,14 +118,29 @@ impl Fetch {
         );
         let mut wanted = vec![("restore_command", restore_command)];
         wanted.extend(self.time.clone().map(|time| ("recovery_target_time", time)));
-        restore(beside, purpose, &wanted, report).await
+        let last_wal = Some(&*backup.last_wal).filter(|_| self.wants_all);
+        restore(beside, purpose, &wanted, last_wal, report).await
     }
 
-    /// pgBackRest links only to tablespaces whose folders were empty.
+    /// These folders may still have the tablespaces of the original.
+    fn check_tablespaces(&self) -> Result<(), String> {
+        let is_free = |it: &&PathBuf| tablespaces::contents(it).is_ok_and(|all| all.is_empty());
+        let Some(used) = self.saved.tablespaces.iter().find(|it| !is_free(it)) else {
+            return Ok(());
+        };
+        Err(format!(
+            "the backup needs {} for a tablespace, but that folder is in use; move its content \
+             away, or restore on another host",
+            used.display()
+        ))
+    }
+
+    /// Deletes only tablespaces whose folders were free when this restore began.
     fn remove_leftovers(&self) -> io::Result<()> {
         let data = &self.beside.data;
         kill_postgres(data);
-        for folder in tablespaces::used_by(data).unwrap_or_default() {
+        let used = tablespaces::used_by(data).unwrap_or_default();
+        for folder in used.into_iter().filter(|it| self.saved.tablespaces.contains(it)) {
             tablespaces::contents(&folder)?.iter().try_for_each(fs::remove_dir_all)?;
         }
         remove_with_wal(&self.beside, data)

@@ -1,8 +1,8 @@
 //! A repository of pgBackRest. Each cluster has a stanza in it, and a file with its settings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Seek, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pg_replica_node::event_log;
@@ -44,6 +44,8 @@ pub struct Backup {
     pub database_bytes: u64,
     /// What it has added to the repository.
     pub stored_bytes: u64,
+    /// The newest WAL file in the archive of its stanza.
+    pub last_wal: String,
 }
 
 /// What a restore needs of the control state. The repository has only the newest version, so a
@@ -56,13 +58,15 @@ pub struct SavedCluster {
     pub system_id: Option<SystemId>,
     pub settings: Settings,
     pub grants: BTreeMap<String, Grant>,
+    /// The folders that tablespaces have ever had. Replay writes there, whatever they contain.
+    pub tablespaces: BTreeSet<PathBuf>,
 }
 
 impl SavedCluster {
-    pub(super) fn of(control: &ControlState) -> Self {
+    pub(super) fn of(control: &ControlState, tablespaces: BTreeSet<PathBuf>) -> Self {
         let ControlState { cluster, system_id, mut settings, grants, .. } = control.clone();
         settings.backup.retain(|name, _| !is_backup_secret(name));
-        Self { cluster, epoch: control.elected.epoch, system_id, settings, grants }
+        Self { cluster, epoch: control.elected.epoch, system_id, settings, grants, tablespaces }
     }
 }
 
@@ -80,7 +84,7 @@ impl Repository {
                 .map(|()| file)
         };
         let config = write().map_err(|why| format!("cannot configure pgBackRest: {why}"))?;
-        let secrets = settings.iter().filter(|(name, it)| is_backup_secret(name) && !it.is_empty());
+        let secrets = settings.iter().filter(|(name, _)| is_backup_secret(name));
         Ok(Self { plan, stanza, config, secrets: secrets.map(|it| it.1.clone()).collect() })
     }
 
@@ -101,17 +105,32 @@ impl Repository {
         for stanza in &stanzas {
             let status = &stanza["repo"][0]["status"];
             if status["code"] == UNREADABLE {
-                return Err(self.sentence(status["message"].as_str().unwrap_or_default()));
+                let why = self.sentence(status["message"].as_str().unwrap_or_default());
+                let names: Vec<_> = stanzas.iter().filter_map(|it| it["name"].as_str()).collect();
+                let advice = format!("; name one of the stanzas {}", names.join(", "));
+                return Err(if names.len() > 1 { why + &advice } else { why });
             }
             let own = stanza["backup"].as_array().into_iter().flatten();
-            backups.extend(own.filter_map(|backup| Backup::read(stanza["name"].as_str()?, backup)));
+            backups.extend(own.filter_map(|backup| Backup::read(stanza, backup)));
+        }
+        if let Some(stanza) = &self.stanza {
+            // `info` also lists backups that somebody has deleted. A label begins with that of its
+            // full backup.
+            let folders = self.ask(self.command(&["repo-ls", &format!("backup/{stanza}")])).await?;
+            let exists = |label: &str| folders.lines().any(|folder| folder == label);
+            backups.retain(|it| exists(&it.label) && it.label.split('_').take(1).all(exists));
         }
         Ok(backups)
     }
 
-    pub(super) async fn save(&self, saved: &SavedCluster) -> Result<(), String> {
-        let text = serde_json::to_vec(saved).map_err(|why| why.to_string())?;
-        self.put(&self.saved_file(), &text).await
+    /// Writes the file with the cluster's settings, unless it is up to date.
+    pub(super) async fn save(&self, mut wanted: SavedCluster) -> Result<(), String> {
+        static ONE_WRITER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+        let _alone = ONE_WRITER.lock().await;
+        let saved = self.saved().await.ok();
+        wanted.tablespaces.extend(saved.iter().flat_map(|it| it.tablespaces.clone()));
+        let text = serde_json::to_vec(&wanted).map_err(|why| why.to_string())?;
+        if saved == Some(wanted) { Ok(()) } else { self.put(&self.saved_file(), &text).await }
     }
 
     /// The settings and rights of the stanza's cluster.
@@ -179,10 +198,11 @@ impl Repository {
 }
 
 impl Backup {
-    fn read(stanza: &str, info: &Value) -> Option<Self> {
+    fn read(stanza: &Value, info: &Value) -> Option<Self> {
         let seconds = |name: &str| info["timestamp"][name].as_u64();
         Some(Self {
-            stanza: stanza.into(),
+            stanza: stanza["name"].as_str()?.into(),
+            last_wal: stanza["archive"][0]["max"].as_str().unwrap_or_default().into(),
             label: info["label"].as_str()?.into(),
             is_full: info["type"] == "full",
             began_at: UnixTime(seconds("start")?.saturating_mul(1_000)),

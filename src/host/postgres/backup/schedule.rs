@@ -10,13 +10,14 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use pg_replica_node::api::{Snapshot, StatusBoard};
 use pg_replica_node::env::Clock;
-use pg_replica_protocol::control::{BackupPlan, Writes};
+use pg_replica_protocol::control::{BackupPlan, ControlState, Writes};
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::UnixTime;
 use tokio::time::{Instant, sleep};
 
 use crate::OsClock;
 use crate::postgres::OsPostgres;
+use crate::postgres::data_directory::tablespaces;
 use crate::postgres::files::{blocking, remove_file};
 
 use super::repository::{Repository, SavedCluster, config_text};
@@ -39,7 +40,7 @@ impl OsPostgres {
             let seen = board.snapshot();
             let (is_requested, is_full) =
                 (seen.requested_backups != done, seen.requested_backups.1 > done.1);
-            let round = self.backup_round(&seen, is_requested, is_full);
+            let round = self.backup_round(&board, &seen, is_requested, is_full);
             let outdated = self.until(&board, |now| !has_same_task(&seen, now));
             let result = match select(pin!(round), pin!(outdated)).await {
                 Either::Left((result, _)) => result,
@@ -64,6 +65,31 @@ impl OsPostgres {
                 failures = 0;
             }
         }
+    }
+
+    /// Runs for as long as the node does. A backup may take hours, and a restore has to know of a
+    /// revoked right or a new tablespace at once. The next round reports errors.
+    pub async fn save_changes(self, board: Arc<StatusBoard>) {
+        let mut last = None;
+        loop {
+            sleep(TICK).await;
+            let seen = board.snapshot();
+            let (settings, stanza) = (&seen.control.settings.backup, &seen.control.backup_stanza);
+            if is_primary(&seen)
+                && stanza.is_some()
+                && let Ok(wanted) = self.to_save(&seen.control).await
+                && last.as_ref() != Some(&wanted)
+                && let Ok(repository) = Repository::new(self.instance(), settings, stanza.clone())
+            {
+                last = repository.save(wanted.clone()).await.ok().map(|()| wanted);
+            }
+        }
+    }
+
+    async fn to_save(&self, control: &ControlState) -> Result<SavedCluster, String> {
+        let data = self.instance().data.clone();
+        let folders = blocking(move || tablespaces::used_by(&data)).await;
+        Ok(SavedCluster::of(control, folders.map_err(|why| why.to_string())?.into_iter().collect()))
     }
 
     /// Waits for this condition. Meanwhile it keeps the configuration of `archive_command` up to
@@ -93,6 +119,7 @@ impl OsPostgres {
 
     async fn backup_round(
         &self,
+        board: &StatusBoard,
         seen: &Snapshot,
         is_requested: bool,
         is_full: bool,
@@ -110,16 +137,14 @@ impl OsPostgres {
         let stanza = control.backup_stanza.clone();
         let repository = Repository::new(self.instance(), &control.settings.backup, stanza)?;
         let last = self.note_last_backup(&repository).await?;
-        let (wanted, saved) = (SavedCluster::of(control), repository.saved().await);
         if !is_primary(seen) {
-            return saved.is_ok_and(|it| it.epoch >= wanted.epoch).then_some(()).ok_or(
+            let saved = repository.saved().await;
+            return saved.is_ok_and(|it| it.epoch >= control.elected.epoch).then_some(()).ok_or(
                 "this member does not find the primary's files in the repository; a path has to be \
                  the same shared disk on all hosts".into(),
             );
         }
-        if saved.as_ref() != Ok(&wanted) {
-            repository.save(&wanted).await?;
-        }
+        repository.save(self.to_save(&board.snapshot().control).await?).await?;
         if last.is_none() {
             repository.ask(repository.command(&["stanza-create"])).await?;
         }
@@ -170,7 +195,7 @@ fn has_same_task(seen: &Snapshot, now: &Snapshot) -> bool {
 /// Whether the next round should begin early. During a failover, the host has better things to do.
 fn has_news(seen: &Snapshot, now: &Snapshot) -> bool {
     let (before, control) = (&seen.control, &now.control);
-    let has_changed = before.settings != control.settings || before.grants != control.grants;
+    let has_changed = before.settings.backup != control.settings.backup;
     seen.requested_backups != now.requested_backups
         || control.writes == Writes::Possible && (has_changed || !has_same_task(seen, now))
 }

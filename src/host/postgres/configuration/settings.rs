@@ -88,6 +88,8 @@ const SUBSCRIBERS_WAIT_FOR: &str = "synchronized_standby_slots";
 /// See [`ServerSettings::slot_limit_mb`].
 const SLOT_LIMIT: &str = "max_slot_wal_keep_size";
 
+const ARCHIVE_LIBRARY: &str = "archive_library";
+
 /// See [`ServerSettings::no_apply_delay`].
 const APPLY_DELAY: &str = "recovery_min_apply_delay";
 
@@ -170,6 +172,12 @@ pub(crate) fn fixed(instance: &PostgresInstance) -> impl Iterator<Item = (&str, 
 pub(crate) fn write(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<()> {
     let mut managed = managed_names(instance)?;
     managed.extend(settings.no_apply_delay.then(|| APPLY_DELAY.to_owned()));
+    let diverts_wal = |name: &&str| instance.altered(name).is_some();
+    if managed.contains(ARCHIVE_LIBRARY)
+        && ["archive_command", ARCHIVE_LIBRARY].iter().any(diverts_wal)
+    {
+        drop(fs::write(instance.archive_gap_file(), ""));
+    }
     remove_managed(instance, &managed)?;
     instance.write_tls_files()?;
     hba::write(instance, settings.accepts_clients)?;
@@ -214,7 +222,8 @@ const COMMIT_FENCE: &str = "pg_replica.commit_fence";
 
 /// The parameters that no other file may set: those that the node owns, and those of the cluster.
 pub(crate) fn managed_names(instance: &PostgresInstance) -> io::Result<BTreeSet<String>> {
-    let own = OWN_PARAMETERS.iter().chain([&COMMIT_FENCE]);
+    let of_backups = instance.backup_config().exists().then_some(&ARCHIVE_LIBRARY);
+    let own = OWN_PARAMETERS.iter().chain([&COMMIT_FENCE]).chain(of_backups);
     let cluster = parameters::load(instance)?.into_keys().filter(|name| name != LIBRARIES);
     let too_low = minimums(instance)
         .into_iter()
@@ -242,6 +251,10 @@ pub(super) fn text(
     cluster.remove(LIBRARIES);
     if let Some((_, command)) = cluster.iter_mut().find(|it| is_own_archive_command(it.0, it.1)) {
         let _ = write!(command, " --config={}", shell_word(&instance.backup_config()));
+        // It would replace the command.
+        cluster.extend(
+            (instance.installation.major() >= 15).then(|| (ARCHIVE_LIBRARY.into(), String::new())),
+        );
     }
     let adopted = parameters::load_adopted(instance);
     // The later ones override the earlier ones.

@@ -95,11 +95,12 @@ impl From<String> for RecoveryError {
 
 /// Recovers the backup in the instance's data directory. `wanted` has settings that replace those
 /// of the backup tool. `report` gets the progress. Returns when the last transaction was committed;
-/// `None` if there was none after the backup.
+/// `None` if there was none after the backup. The replay has to reach the file `last_wal`.
 pub async fn restore(
     instance: &PostgresInstance,
     purpose: Purpose,
     wanted: &[(&'static str, String)],
+    last_wal: Option<&str>,
     mut report: impl FnMut(&str),
 ) -> Result<Option<String>, RecoveryError> {
     check_stopped(instance)?;
@@ -145,13 +146,29 @@ pub async fn restore(
             replace_file(&standby_signal, b"").map_err(cannot_prepare)?;
             remove_file(&signal).map_err(cannot_prepare)?;
         }
-        Purpose::NewCluster if !ended_itself => cut_ties(instance, &arguments).await?,
+        Purpose::NewCluster if !ended_itself => {
+            check_no_gap(&text, last_wal)?;
+            cut_ties(instance, &arguments).await?;
+        }
         Purpose::NewCluster | Purpose::Standby => {
             return Err(failure(instance, &text, last_commit));
         }
     }
     sync_file_system(instance.data.clone()).await.map_err(cannot_prepare)?;
     Ok(last_commit)
+}
+
+/// PostgreSQL takes the first missing file for the end of the archive.
+fn check_no_gap(log: &str, last_wal: Option<&str>) -> Result<(), String> {
+    let files =
+        log.lines().filter_map(|it| it.split("restored log file \"").nth(1)?.split('"').next());
+    let reached = files.filter(|name| !name.contains('.')).max().unwrap_or_default();
+    last_wal.filter(|last| reached < *last).map_or(Ok(()), |last| {
+        Err(format!(
+            "the archive has a gap after {reached}, and goes on to {last}; to give up all commits \
+             after the gap, restore to the time `gap`"
+        ))
+    })
 }
 
 fn failure(instance: &PostgresInstance, log: &str, last_commit: Option<String>) -> RecoveryError {

@@ -301,7 +301,11 @@ impl<'a> Forecaster<'a> {
             return Some("the primary is changing, or does not accept writes".into());
         }
         let is_ready = |standby: NodeId| {
-            let streams = |it: &&Report| it.receiver.is_some() && it.is_vouched_for;
+            // The Raft leader drops a standby that confirms nothing from the synchronous ones.
+            let sync = control.sync.target().filter(|sync| sync.confirmations > 0);
+            let is_dropped = control.is_sync_candidate(standby)
+                && sync.is_some_and(|sync| !sync.standbys.contains(&standby));
+            let streams = |it: &&Report| it.receiver.is_some() && it.is_vouched_for && !is_dropped;
             rest.alive
                 .get(standby)
                 .filter(streams)

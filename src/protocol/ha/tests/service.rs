@@ -410,3 +410,15 @@ fn a_member_may_stop_only_if_writes_go_on_without_it() {
         "1 3"
     );
 }
+
+#[test]
+fn the_only_synchronous_standby_may_not_stop() {
+    let (mut control, reports) = (with_primary(3, Mode::QuorumSync), healthy(3));
+    let (epoch, version, target) =
+        (Epoch(1), control.sync.version, sync_standbys(&control, 1, &[2]));
+    do_it(&mut control, &Command::WritesResumed { epoch, up_ms: 0 });
+    do_it(&mut control, &Command::ProposeSync { epoch, version, target });
+    let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));
+    let is_needed = |node| forecaster.why_needed(NodeId(node), &control.voters()).is_some();
+    assert_eq!([2, 3].map(is_needed), [true, false]);
+}
