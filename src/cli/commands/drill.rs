@@ -1,6 +1,6 @@
 //! `pg_replica drill`: a crash and a switchover on a real cluster, while a client writes.
 //!
-//! The client logs in with this member's certificate, so it needs no password or rule of the user's.
+//! The client logs in with this member's certificate, so it needs no password and no access rule.
 #![allow(clippy::disallowed_methods, reason = "a drill uses real time and tasks")]
 
 use std::time::Duration;

@@ -390,10 +390,18 @@ fn a_primary_that_shuts_down_prefers_the_ready_standby_that_was_started_last() {
     assert_eq!(successor(0, |all| all[0].user_slots = ["s".into()].into()), None);
 }
 
+fn all_streaming(nodes: u64) -> Vec<Report> {
+    let receiver =
+        crate::ha::report::ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms: 0 };
+    let mut reports = healthy(nodes);
+    reports[1..].iter_mut().for_each(|report| report.receiver = Some(receiver));
+    reports
+}
+
 #[test]
 fn a_member_may_stop_only_if_writes_go_on_without_it() {
     let needed = |nodes, mode, change: fn(&mut Vec<Report>)| {
-        let (mut control, mut reports) = (with_primary(nodes, mode), healthy(nodes));
+        let (mut control, mut reports) = (with_primary(nodes, mode), all_streaming(nodes));
         do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
         change(&mut reports);
         let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));
@@ -413,7 +421,7 @@ fn a_member_may_stop_only_if_writes_go_on_without_it() {
 
 #[test]
 fn the_only_synchronous_standby_may_not_stop() {
-    let (mut control, reports) = (with_primary(3, Mode::QuorumSync), healthy(3));
+    let (mut control, reports) = (with_primary(3, Mode::QuorumSync), all_streaming(3));
     let (epoch, version, target) =
         (Epoch(1), control.sync.version, sync_standbys(&control, 1, &[2]));
     do_it(&mut control, &Command::WritesResumed { epoch, up_ms: 0 });
