@@ -42,10 +42,13 @@ impl OsPostgres {
                 (seen.requested_backups != done, seen.requested_backups.1 > done.1);
             let round = self.backup_round(&board, &seen, is_requested, is_full);
             let outdated = self.until(&board, |now| !has_same_task(&seen, now));
-            let result = match select(pin!(round), pin!(outdated)).await {
-                Either::Left((result, _)) => result,
-                Either::Right(_) => Err("the primary or the repository has changed".into()),
-            };
+            let result = may_block(async {
+                match select(pin!(round), pin!(outdated)).await {
+                    Either::Left((result, _)) => result,
+                    Either::Right(_) => Err("the primary or the repository has changed".into()),
+                }
+            })
+            .await;
             done = seen.requested_backups;
             failures = if result.is_ok() { 0 } else { failures + 1 };
             if let Some(state) = self.backup_state().as_mut() {
@@ -79,9 +82,13 @@ impl OsPostgres {
                 && stanza.is_some()
                 && let Ok(wanted) = self.to_save(&seen.control).await
                 && last.as_ref() != Some(&wanted)
-                && let Ok(repository) = Repository::new(self.instance(), settings, stanza.clone())
             {
-                last = repository.save(wanted.clone()).await.ok().map(|()| wanted);
+                let save = async {
+                    Repository::new(self.instance(), settings, stanza.clone())?
+                        .save(wanted.clone())
+                        .await
+                };
+                last = may_block(save).await.ok().map(|()| wanted);
             }
         }
     }
@@ -175,6 +182,13 @@ impl OsPostgres {
         self.backup_state().get_or_insert_default().last_at = last;
         Ok(last.zip(backups.iter().rfind(|it| it.is_full).map(|it| it.began_at)))
     }
+}
+
+/// pgBackRest's files are on the state disk. If that hangs, the node still has to renew its lease.
+async fn may_block<T>(work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    std::future::poll_fn(|context| tokio::task::block_in_place(|| work.as_mut().poll(context)))
+        .await
 }
 
 fn is_primary(seen: &Snapshot) -> bool {
