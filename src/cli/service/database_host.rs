@@ -24,9 +24,7 @@ impl DatabaseHost for ThisHost {
             if change.backup.is_empty() || !next.backup.contains_key("repository") {
                 return Ok(());
             }
-            let repository = Repository::new(self.0.instance(), &next.backup, None)?;
-            repository
-                .try_out()
+            Repository::try_out(self.0.instance(), &next.backup)
                 .await
                 .map_err(|why| format!("cannot write to backup.repository: {why}"))
         })

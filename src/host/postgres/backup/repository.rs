@@ -1,10 +1,11 @@
 //! A repository of pgBackRest. Each cluster has a stanza in it, and a file with its settings.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Seek, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use pg_replica_node::env::Clock;
 use pg_replica_node::event_log;
 use pg_replica_protocol::control::{
     BackupPlan, ControlState, Grant, HIDDEN_VALUE, Settings, is_backup_secret,
@@ -16,12 +17,17 @@ use tempfile::NamedTempFile;
 use tokio::process::Command;
 use tokio::time::timeout;
 
+use crate::OsClock;
 use crate::postgres::configuration::instance::{PostgresInstance, command_for};
 use crate::postgres::configuration::names::NODE_ROLE;
+use crate::postgres::data_directory::CONTROL_FILE;
 use crate::postgres::programs::run_with;
 
 /// How long the repository may take for anything but a backup or a restore.
 const ANSWER_LIMIT: Duration = Duration::from_secs(25);
+/// The file with a [`SavedCluster`]. It lies among the WAL, because `archive-push` is the only
+/// command with which every version of pgBackRest stores a single file.
+const SAVED_FILE: &str = "pg_replica.json";
 
 /// A repository, with a configuration file that lasts as long as this value.
 pub struct Repository {
@@ -88,11 +94,22 @@ impl Repository {
         Ok(Self { plan, stanza, config, secrets: secrets.map(|it| it.1.clone()).collect() })
     }
 
-    /// Fails unless this host can write to the repository.
-    pub async fn try_out(&self) -> Result<(), String> {
-        const PROBE: &str = "pg_replica.probe";
-        self.put(PROBE, PROBE.as_bytes()).await?;
-        self.ask(self.command(&["repo-rm", PROBE])).await.map(drop)
+    /// Fails unless this host can create a stanza in the repository of these settings. A host that
+    /// has no database yet can only try to read.
+    pub async fn try_out(
+        instance: &PostgresInstance,
+        settings: &BTreeMap<String, String>,
+    ) -> Result<(), String> {
+        let stanza = format!("probe_{}", OsClock.wall_ms());
+        let probe = Self::new(instance, settings, Some(stanza.clone()))?;
+        if !instance.data.join(CONTROL_FILE).exists() {
+            return probe.ask(probe.command(&["repo-ls"])).await.map(drop);
+        }
+        probe.ask(probe.command(&["stanza-create", "--no-online"])).await?;
+        for folder in [format!("backup/{stanza}"), format!("archive/{stanza}")] {
+            probe.ask(probe.command(&["repo-rm", "--recurse", &folder])).await?;
+        }
+        Ok(())
     }
 
     /// The backups, oldest first within each stanza.
@@ -130,32 +147,28 @@ impl Repository {
         let saved = self.saved().await.ok();
         wanted.tablespaces.extend(saved.iter().flat_map(|it| it.tablespaces.clone()));
         let text = serde_json::to_vec(&wanted).map_err(|why| why.to_string())?;
-        if saved == Some(wanted) { Ok(()) } else { self.put(&self.saved_file(), &text).await }
+        if saved == Some(wanted) { Ok(()) } else { self.push_saved(&text).await }
     }
 
     /// The settings and rights of the stanza's cluster.
     pub(super) async fn saved(&self) -> Result<SavedCluster, String> {
-        let file = self.saved_file();
-        let mut command = self.command(&["repo-get", &file]);
-        // pgBackRest finds the passphrase only for its own files.
-        let of_settings = || self.plan.options.get("repo1-cipher-pass").cloned();
-        let passphrase = std::env::var("PGBACKREST_REPO1_CIPHER_PASS").ok().or_else(of_settings);
-        command.envs(passphrase.map(|it| ("PGBACKREST_CIPHER_PASS", it)));
-        let text = self.ask(command).await?;
+        let archive = format!("archive/{}", self.stanza.as_deref().unwrap_or_default());
+        // A stanza belongs to one database, so it has one folder, such as `17-1`.
+        let folder = self.ask(self.command(&["repo-ls", "--filter=^[0-9]+-1$", &archive])).await?;
+        let folder = folder.lines().next().ok_or(format!("{archive} is not in the repository"))?;
+        let file = format!("{archive}/{folder}/{SAVED_FILE}");
+        let text = self.ask(self.command(&["repo-get", &file])).await?;
         serde_json::from_str(&text).map_err(|_| format!("{file} in the repository is damaged"))
     }
 
-    fn saved_file(&self) -> String {
-        format!("{}.json", self.stanza.as_deref().unwrap_or_default())
-    }
-
-    async fn put(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
-        let input = || -> io::Result<_> {
-            let mut file = tempfile::tempfile_in(self.config.path().with_file_name(""))?;
-            file.write_all(bytes).and_then(|()| file.rewind()).map(|()| file)
-        };
-        let mut command = self.command(&["repo-put", name]);
-        command.stdin(input().map_err(|why| format!("cannot prepare {name}: {why}"))?);
+    async fn push_saved(&self, bytes: &[u8]) -> Result<(), String> {
+        let failed = |why| format!("cannot prepare {SAVED_FILE}: {why}");
+        let folder = tempfile::tempdir_in(self.config.path().with_file_name("")).map_err(failed)?;
+        let file = folder.path().join(SAVED_FILE);
+        std::fs::write(&file, bytes).map_err(failed)?;
+        // With a full queue, pgBackRest would drop the file and report success.
+        let mut command = self.command(&["archive-push", "--reset-archive-push-queue-max"]);
+        command.arg("--no-archive-async").arg(file);
         self.ask(command).await.map(drop)
     }
 

@@ -151,10 +151,10 @@ impl OsPostgres {
                  the same shared disk on all hosts".into(),
             );
         }
-        repository.save(self.to_save(&board.snapshot().control).await?).await?;
         if last.is_none() {
             repository.ask(repository.command(&["stanza-create"])).await?;
         }
+        repository.save(self.to_save(&board.snapshot().control).await?).await?;
         if waits_for_restart(seen) {
             return Err("archiving begins after `pg_replica restart --pending`".into());
         }

@@ -55,7 +55,7 @@ pub(super) fn is_unneeded(data: &Path) -> io::Result<bool> {
     }
 }
 
-const CONTROL_FILE: &str = "global/pg_control";
+pub(super) const CONTROL_FILE: &str = "global/pg_control";
 
 /// Files of tables that `initdb` has created have lower numbers.
 const FIRST_USER_FILE: u64 = 16_384;
