@@ -49,6 +49,24 @@ fn no_role_can_keep_a_slot_from_being_copied() {
     holder.kill().and_then(|()| holder.wait()).expect("it ends");
 }
 
+#[test]
+fn the_copies_of_a_slot_advance_in_any_database() {
+    let Some((cluster, primary)) = cluster("slot-database") else { return };
+    cluster.psql(primary, "create database shop");
+    let url = format!("postgresql://postgres@{}/shop", cluster.hosts[primary].postgres);
+    for statement in [
+        "select lsn from pg_create_logical_replication_slot('s', 'pgoutput')",
+        "select end_lsn from pg_replication_slot_advance('s', pg_current_wal_lsn())",
+    ] {
+        cluster.psql(primary, "select lo_create(0)");
+        let position = printed(&mut cluster.tool("psql", &["-AtXc", statement, &url]));
+        let of_copy = "select confirmed_flush_lsn from pg_replication_slots where slot_name = 's'";
+        for host in 1..=3 {
+            cluster.await_psql(host, of_copy, position.trim());
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_router_key_shows_nothing_of_other_roles() {
     let Some((cluster, primary)) = cluster("router-key") else { return };

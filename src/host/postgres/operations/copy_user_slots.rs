@@ -92,7 +92,7 @@ impl OsPostgres {
         let known = user_slots::known(instance, timeline);
         let (mut failed, mut missing) = (None, Vec::new());
         for change in user_slots::changes(&own, &of_upstream, &known, standby) {
-            failed = user_slots::apply(&client, &change).await.err().or(failed);
+            failed = user_slots::apply(instance, &client, &change).await.err().or(failed);
             if let CopyChange::Load(name) = change {
                 missing.push(name);
             }

@@ -24,7 +24,7 @@ use pg_replica_protocol::postgres::PostgresError;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{remove_folder, replace_file, sync_folder, transient};
 use crate::postgres::process::session::{
-    LOCAL_TIMEOUT, REMOTE_TIMEOUT, Row, Session, SessionError, literal,
+    LOCAL_TIMEOUT, REMOTE_TIMEOUT, Row, Session, SessionError, connect_to_database, literal,
 };
 use crate::postgres::wal::parse_lsn;
 
@@ -162,7 +162,11 @@ pub(crate) fn changes(
 }
 
 /// Makes the change, except for [`CopyChange::Load`].
-pub(crate) async fn apply(client: &Session, change: &CopyChange) -> Result<(), SessionError> {
+pub(crate) async fn apply(
+    instance: &PostgresInstance,
+    client: &Session,
+    change: &CopyChange,
+) -> Result<(), SessionError> {
     let sql = match change {
         CopyChange::Create { name, retain_wal } => {
             format!("select pg_create_physical_replication_slot({}, {retain_wal})", literal(name))
@@ -175,7 +179,20 @@ pub(crate) async fn apply(client: &Session, change: &CopyChange) -> Result<(), S
             format!("select pg_drop_replication_slot({})", literal(name))
         }
         CopyChange::Advance(name, to) => {
-            format!("select pg_replication_slot_advance({}, '{to}')", literal(name))
+            let name = literal(name);
+            let advance = format!("select pg_replication_slot_advance({name}, '{to}')");
+            // Before PostgreSQL 17, only a session in its own database can advance a logical slot.
+            let other_database = format!(
+                "select datname from pg_get_replication_slots() join pg_database on oid = datoid \
+                 where slot_name = {name} and datname <> current_database()"
+            );
+            if instance.installation.major() < 17
+                && let Some(row) = client.rows(&other_database, LOCAL_TIMEOUT).await?.first()
+            {
+                let there = connect_to_database(instance, row.text(0).unwrap_or_default()).await?;
+                return there.execute(&advance, CHANGE_TIMEOUT).await;
+            }
+            advance
         }
         CopyChange::Load(_) => return Ok(()),
     };

@@ -74,6 +74,14 @@ pub(crate) async fn connect(instance: &PostgresInstance) -> Result<Session, Sess
     in_any_database(&DATABASES, LOCAL_TIMEOUT, DATABASE_PATIENCE, login).await
 }
 
+/// Logs in to a user's database on this host, for one statement that works only there.
+pub(crate) async fn connect_to_database(
+    instance: &PostgresInstance,
+    name: &str,
+) -> Result<Session, SessionError> {
+    within(LOCAL_TIMEOUT, connect_locally(instance, name, "")).await
+}
+
 /// Logs in to the event log of this host's server. Its commits need a lease, as those of clients.
 pub(crate) async fn connect_to_event_log(
     instance: &PostgresInstance,
@@ -202,7 +210,7 @@ fn is_about_role(code: &SqlState) -> bool {
 
 async fn connect_locally(
     instance: &PostgresInstance,
-    database: &'static str,
+    database: &str,
     options: &str,
 ) -> Result<Session, SessionError> {
     if !has_room_for_node(&instance.data).await {
@@ -229,13 +237,14 @@ async fn connect_locally(
 async fn connect_locally_as(
     instance: &PostgresInstance,
     role: &str,
-    database: &'static str,
+    database: &str,
     options: &str,
 ) -> Result<Session, SessionError> {
     // From PostgreSQL 17 on, a trigger can refuse every login.
     let triggers = if instance.installation.major() >= 17 { "-c event_triggers=off" } else { "" };
     let mut config = config(instance, role, &format!("{SUPERUSER_OPTIONS} {triggers} {options}"));
-    config.application_name("pg_replica node");
+    config.application_name("pg_replica node").dbname(database);
+    let database = DATABASES.into_iter().find(|own| *own == database).unwrap_or("of a user");
     let turn = Turn::wait(instance.node, &instance.socket_file().to_string_lossy(), database).await;
     let stream = WalsenderStream::new(local_stream(instance).await?, Replication::Database);
     let mut session = turn.run(open(config, database, stream, NoTls)).await?;
@@ -316,7 +325,10 @@ where
     T: TlsConnect<S>,
     T::Stream: Send + 'static,
 {
-    let (client, connection) = config.dbname(database).connect_raw(stream, tls).await?;
+    if config.get_dbname().is_none() {
+        config.dbname(database);
+    }
+    let (client, connection) = config.connect_raw(stream, tls).await?;
     let connection = tokio::spawn(async move {
         // If the connection breaks, the next query reports it.
         let _ = connection.await;
