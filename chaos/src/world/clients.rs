@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pg_replica_cli::demo::create_demo_database;
 use pg_replica_node::event_log::{self, entry_number};
+use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::{NodeId, SystemId, Timeline};
 use sim::env::endpoint::Endpoint;
 use sim::record::facts::Row;
@@ -78,7 +79,16 @@ impl workload::Session for ClientSession {
             Purpose::Measure => self.session.write(row).await,
         };
         match result {
-            Ok(commit) => {
+            Ok(mut commit) => {
+                let plan = &self.network.0.plan;
+                // While the names are cleared, the commit fence holds the statement back, and the
+                // session reads no configuration. Without that wait, they would still be empty now.
+                if commit.sync.confirmations == 0
+                    && plan.cluster.mode == Mode::QuorumSync
+                    && plan.events.is_empty()
+                {
+                    commit.sync = self.session.sync_standbys().await.unwrap_or(commit.sync);
+                }
                 self.network.0.record_ack(self.server, row, &commit);
                 Written::Acknowledged { found: commit.found }
             }

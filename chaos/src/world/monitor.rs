@@ -256,7 +256,11 @@ impl World {
         let session = self.superuser_session(node).await?;
         for (name, wanted) in agreed {
             let actual = session.value(&format!("show {name}")).await?;
-            if actual != *wanted {
+            // The node raises this one to what five members need.
+            let is_raised = name == "max_wal_senders"
+                && actual == "30"
+                && wanted.parse().is_ok_and(|it: u32| it < 30);
+            if actual != *wanted && !is_raised {
                 return Err(format!("{name} is {actual} instead of {wanted}"));
             }
         }

@@ -155,6 +155,10 @@ impl PostgresSession {
         read().ok_or(WriteError::Unknown)
     }
 
+    pub(crate) async fn sync_standbys(&self) -> Result<SyncStandbys, String> {
+        Ok(parse_names(&self.value("show synchronous_standby_names").await?))
+    }
+
     /// The rows of an answer, as texts. NULL is the empty text.
     pub(crate) async fn ask(&self, question: &str) -> Result<Vec<Vec<String>>, String> {
         self.query(question).await.map_err(|error| error.to_string())
