@@ -17,7 +17,7 @@ use pg_replica_protocol::ids::ActionId;
 use pg_replica_protocol::postgres::{Check, CheckFailure, Observation};
 use tokio::sync::mpsc;
 
-use crate::env::{Clock, Postgres};
+use crate::env::{Clock, Guard, Postgres};
 
 use super::NodeEnv;
 use super::context::NodeContext;
@@ -51,10 +51,24 @@ pub(super) async fn run_check<E: NodeEnv>(
         context.env.postgres().ok_or_else(refused)?.check(&check).await
     };
     let failure = match select(pin!(checked), too_late).await {
+        Either::Left((Ok(()), too_late)) if check == Check::OwnLogin => {
+            check_guard(&context, too_late).await
+        }
         Either::Left((result, _)) => result.err(),
         Either::Right(_) => Some(CheckFailure::Dead(format!("no answer within {limit:?}"))),
     };
     context.send_event(Event::Checked { check, failure }).await;
+}
+
+/// A primary needs its guard for every lease. A standby would find out only in a failover.
+async fn check_guard<E: NodeEnv>(
+    context: &NodeContext<E>,
+    too_late: impl Future<Output = ()> + Unpin,
+) -> Option<CheckFailure> {
+    let is_standby = context.raft.control().elected.primary != Some(context.config.node);
+    let asked = pin!(context.env.guard().filter(|_| is_standby)?.armed());
+    let has_answered = matches!(select(asked, too_late).await, Either::Left((Ok(_), _)));
+    (!has_answered).then(|| CheckFailure::Unfit("its guard process does not answer".into()))
 }
 
 /// Runs the operations on PostgreSQL and passes their results to the loop.
