@@ -32,10 +32,16 @@ impl Coordinator {
         // A fault of all members may just have ended, and a standby was the first to notice.
         let is_certain =
             now.since(since) >= CheckPace::of(&self.control.settings.timing).recovery();
+        // While commits go on and the others can log in, clients have not noticed anything yet.
+        let alive = Alive::new(&self.control, self.recent_reports(now));
+        let noticed = match alive.failed_logins_to(primary).is_empty() {
+            true => lasts.min(now.since(self.current.outages.advanced_at)),
+            false => lasts,
+        };
         (lasts >= limit && is_certain).then(|| Command::EndEpoch {
             epoch: self.control.elected.epoch,
             why: EndReason::CannotServe { why, in_a_row: before.saturating_add(1) },
-            down_ms: millis(self.current.outages.down_for(lasts, now, &self.control)),
+            down_ms: millis(self.current.outages.down_for(noticed, now, &self.control)),
         })
     }
 
