@@ -105,21 +105,27 @@ on_log_message(ErrorData *error)
 		next_emit_log(error);
 }
 
+#if PG_VERSION_NUM >= 190000
+#define OWN_LOG_LEVEL log_min_messages[MyBackendType]
+#else
+#define OWN_LOG_LEVEL log_min_messages
+#endif
+
 void
 begin_confirmed_commit(void)
 {
 	must_wait = needs_standbys();
-	usual_log_level = log_min_messages;
+	usual_log_level = OWN_LOG_LEVEL;
 	/* The hook sees only messages that are logged. */
-	if (must_wait && (log_min_messages > WARNING || log_min_messages == LOG))
-		log_min_messages = WARNING;
+	if (must_wait && (OWN_LOG_LEVEL > WARNING || OWN_LOG_LEVEL == LOG))
+		OWN_LOG_LEVEL = WARNING;
 }
 
 void
 end_confirmed_commit(void)
 {
 	if (must_wait)
-		log_min_messages = usual_log_level;
+		OWN_LOG_LEVEL = usual_log_level;
 	must_wait = false;
 }
 

@@ -2,6 +2,7 @@
 #include "postgres.h"
 
 #include "commit_fence.h"
+#include "access/htup_details.h"
 #include "fmgr.h"
 #include "funcapi.h"
 #include "hand_over.h"

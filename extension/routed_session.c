@@ -12,6 +12,7 @@
  *   pg_replica.pinned       see session_pins.c
  *   pg_replica.shape        before ParseComplete; see statement_shapes.c
  *   pg_replica.terminated   before the last error, if only this session ends and not the server
+ *   pg_replica.uncommitted  before the last error of a shutdown: the number of a request without a commit
  *   pg_replica.deallocated  "=name" of a prepared statement that SQL has removed, or "all"
  *
  * The router's commands look like SET, so that they need no CREATE EXTENSION. None of them gives a
@@ -57,6 +58,8 @@ static uint64 request;
 /* Whether the request has begun a statement, and whether the running one is a COMMIT that came first. */
 static bool has_statement;
 static bool is_first_commit;
+/* Whether the request may have committed. */
+static bool has_commit;
 
 /* From this request on, the transaction stands in for one that was lost with another server; or 0. */
 static uint64 lost_from;
@@ -187,7 +190,7 @@ reporting_putmessage(char type, const char *message, size_t length)
 		case 'Z':				/* ReadyForQuery */
 			report_changes(message[0] == 'I');
 			request++;
-			has_statement = is_first_commit = false;
+			has_statement = is_first_commit = has_commit = false;
 			was_pinned = reported_pin != NULL;
 			break;
 		case '1':				/* ParseComplete */
@@ -207,6 +210,9 @@ reporting_putmessage(char type, const char *message, size_t length)
 		case 'E':				/* ErrorResponse */
 			if (is_terminated)
 				report("terminated", "");
+			/* The second field is the severity in English. After FATAL, the session commits nothing. */
+			else if (!has_commit && !was_pinned && strcmp(message + strlen(message) + 1, "VFATAL") == 0)
+				report("uncommitted", psprintf("%llx", (unsigned long long) request));
 	}
 	return usual_methods->putmessage(type, message, length);
 }
@@ -234,6 +240,7 @@ before_commit(bool is_prepare)
 	if (!TransactionIdIsValid(GetTopTransactionIdIfAny()))
 		return;
 	require_lease();
+	has_commit = true;
 	if (pin() != NULL)
 		committed = COMMITTED_WITH_STATE;
 	if (!was_pinned)
@@ -264,7 +271,11 @@ begin_statement(bool ends_transaction)
 
 /* The statement would be prepared without the tables and settings of the lost transaction. */
 static void
+#if PG_VERSION_NUM >= 190000
+on_analysis(ParseState *parser, Query *query, const JumbleState *jumble)
+#else
 on_analysis(ParseState *parser, Query *query, JumbleState *jumble)
+#endif
 {
 	if (query->utilityStmt == NULL || !IsA(query->utilityStmt, TransactionStmt))
 		refuse_if_lost(ERROR);
@@ -334,7 +345,10 @@ before_utility(Node *statement)
 	/* These two have no transaction ID of their own. */
 	if (control && IsTransactionState() &&
 		(control->kind == TRANS_STMT_COMMIT_PREPARED || control->kind == TRANS_STMT_ROLLBACK_PREPARED))
+	{
+		has_commit = true;
 		write_commit_marker(key, request, COMMITTED_PERHAPS);
+	}
 }
 
 static void

@@ -22,6 +22,10 @@
 #include "utils/guc.h"
 #include "utils/plancache.h"
 
+#if PG_VERSION_NUM >= 190000
+#define standard_conforming_strings true
+#endif
+
 #define COMMENT "-- pg_replica restores "
 
 /* The statement that was just prepared. It is the last in a ring whose head PostgreSQL does not export. */
@@ -79,6 +83,10 @@ read_columns(StringInfo shape)
 		TupleDescInitEntry(columns, number, name, type, pq_getmsgint(shape, 4), 0);
 		TupleDescInitEntryCollation(columns, number, pq_getmsgint(shape, 4));
 	}
+#if PG_VERSION_NUM >= 190000
+	if (columns)
+		TupleDescFinalize(columns);
+#endif
 	return columns;
 }
 
