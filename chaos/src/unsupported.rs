@@ -55,6 +55,9 @@ fn in_fault(fault: &Fault) -> Option<&'static str> {
         Fault::Order { order: Order::Failover { to: None, .. }, .. } => {
             Some("the HTTP API needs a candidate for a failover")
         }
+        Fault::Order { order: Order::Upgrade { .. }, .. } => {
+            Some("`ci/tests/upgrade` has the major upgrades")
+        }
         Fault::Order { order: Order::SetRepository { .. }, .. } => {
             Some("`chaos explore` and `ci/tests/backups` have the backups")
         }

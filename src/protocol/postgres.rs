@@ -11,7 +11,10 @@ use derive_more::Display;
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{ClusterId, Epoch, Lsn, NodeId, SystemId, Timeline, UnixTime, WalPosition};
+use crate::control::UpgradePlan;
+use crate::ids::{
+    ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Timeline, UnixTime, WalPosition,
+};
 
 /// How long `observe` waits for the server. After that it reports [`Process::Hung`]. The limits of
 /// the other operations are in `ha::agent::decide::remedies`, which ends them with a stop.
@@ -377,9 +380,52 @@ pub enum Unusable {
     /// A rewind has begun with crash recovery, and ended before `pg_rewind` changed anything. The
     /// recovery has added WAL that no primary wrote, so the rewind has to be repeated.
     AwaitsRewind,
+    /// `pg_upgrade` works on it, or was interrupted. [`UpgradeWork::KeepOld`] repairs it.
+    InUpgrade,
     /// A file is damaged, or `pg_rewind` stopped halfway. Only a base backup helps. The history is
     /// unknown, and the system identifier is zero if that is unknown, too.
     Damaged(String),
+}
+
+/// The data directory that a major upgrade has put beside the one in use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SecondDirectory {
+    /// An empty one of the new version, for this order. It comes with the result of the check,
+    /// which is `None` while that runs.
+    Empty(CommandId, Option<Result<(), String>>),
+    /// What is left of an attempt. It is never used.
+    Unfinished,
+    /// The old version's directory. It shares its table files with the new one, which is in use.
+    Old,
+}
+
+/// What a major upgrade does on one member. Each step is durable when it returns.
+#[derive(Clone, Debug, Display, PartialEq, Eq)]
+pub enum UpgradeWork {
+    /// Begins to create and check a [`SecondDirectory::Empty`], and returns. The server runs on.
+    #[display("checking PostgreSQL {}", plan.to)]
+    Check {
+        /// The ID of the order.
+        id: CommandId,
+        /// The order.
+        plan: UpgradePlan,
+        /// Whether this member will take a base backup.
+        copies: bool,
+    },
+    /// Runs `pg_upgrade` on a stopped primary of this cluster, and puts the result in use as a
+    /// standby. Its first timeline belongs to the epoch that has ended.
+    #[display("running pg_upgrade")]
+    Convert(ClusterId),
+    /// Makes the database with this identifier from a member's catalogs and the own table files,
+    /// and puts it in use. It fails for good unless the server stopped at the right checkpoint.
+    #[display("fetching the new version's catalogs from {}", _0.node)]
+    Relink(Upstream, SystemId),
+    /// Deletes the new directory. If that one is in use, its server has to be down.
+    #[display("deleting the new version's data directory")]
+    KeepOld,
+    /// Deletes the old directory.
+    #[display("deleting the old version's data directory")]
+    KeepNew,
 }
 
 /// What an operator wants to know about a server. It travels unchanged from the host through the
@@ -421,6 +467,8 @@ pub struct Observation {
     /// Why no server can be started on the directory; `None` if one can, or runs. An unusable
     /// directory has no `flush_lsn`.
     pub unusable: Option<Unusable>,
+    /// `None` unless a major upgrade has made one.
+    pub second_directory: Option<SecondDirectory>,
     /// Whether a server was ever started in the directory. If not, it holds only what `initdb`
     /// created, and no user data.
     pub ever_started: bool,
@@ -493,6 +541,7 @@ impl Observation {
             created_by: None,
             is_adopted: false,
             unusable: None,
+            second_directory: None,
             ever_started: false,
             process: Process::Down { clean: true },
             side: Side::Standby,
@@ -536,7 +585,7 @@ impl Observation {
     pub fn damage(&self) -> Option<&str> {
         match &self.unusable {
             Some(Unusable::Damaged(why)) => Some(why),
-            Some(Unusable::AwaitsRewind) | None => None,
+            Some(Unusable::AwaitsRewind | Unusable::InUpgrade) | None => None,
         }
     }
 

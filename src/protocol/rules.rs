@@ -246,6 +246,14 @@ rules! {
     keep_majority_when_voters_change: CountOnSilentVoter,
     /// A synchronous standby is removed only after commits have stopped depending on it.
     leave_sync_sets_before_removal: RemoveSyncStandbyAtOnce,
+    /// I3: a standby re-links for an upgrade only if it has replayed the shutdown checkpoint.
+    relink_only_with_checkpoint: RelinkWithoutCheckpoint,
+    /// I9: the new version is chosen only when standbys have it, too.
+    upgrade_standbys_first: CommitUpgradeAlone,
+    /// I2: after an upgrade, a data directory of the old version has no WAL that counts.
+    discount_former_version: ElectOldVersion,
+    /// I7: a member that uses the new version has deleted the old directory with the same files.
+    use_one_linked_directory: ReviveLinkedDirectory,
     /// I12: a router asks what a request has committed before it sends the request again.
     ask_what_was_committed: RepeatWithoutAsking,
     /// I12: it asks only after a restart or a failover, when the old session has ended.

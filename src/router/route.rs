@@ -26,6 +26,8 @@ pub struct Route {
     pub epoch: Epoch,
     pub(crate) last_lossy_epoch: Epoch,
     pub(crate) last_crashed_epoch: Epoch,
+    /// While a major upgrade is in progress, requests wait so much longer than [`WAIT_LIMIT`].
+    pub(crate) pause: Duration,
     /// `None` once the epoch has ended.
     pub primary: Option<Server>,
     /// Whether the primary's node has said that it takes clients, and no login has failed since.
@@ -111,6 +113,7 @@ impl KnownMembers {
             epoch: page.epoch,
             last_lossy_epoch: page.last_lossy_epoch,
             last_crashed_epoch: page.last_crashed_epoch,
+            pause: Duration::from_secs(page.pause_s),
             primary: page.primary.and_then(server),
             ..*route
         };

@@ -197,7 +197,8 @@ impl BecomeMemberArgs {
         let listen = if listen.contains("*") { "*".into() } else { listen.iter().join(", ") };
         config.postgres.listen = Some(listen);
         config.postgres.data_dir = Some(self.data_dir.clone());
-        config.postgres.bin_dir = Some(self.bin_dir.clone());
+        // The next image may have another version.
+        config.postgres.bin_dir = self.in_container.is_none().then(|| self.bin_dir.clone());
         config.settings.mode = self.mode.parse().map_err(|why: String| format!("{mode}: {why}"))?;
         config.settings.timing.lease_ms = self.failover_timeout_ms;
         Ok(format!(

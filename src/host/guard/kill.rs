@@ -121,6 +121,12 @@ pub fn kill_copy_tools(folder: &Path) -> usize {
     kill_all(folder, COPY_PROGRAMS, BTreeSet::new())
 }
 
+/// The same for `pg_upgrade` and the programs that it runs. Its servers work in other folders.
+pub(crate) fn kill_upgrade_tools(folder: &Path) -> usize {
+    let of_postgres = ["initdb", "pg_upgrade", "pg_ctl", "pg_resetwal", "postgres"];
+    kill_all(folder, &[&of_postgres[..], &["sh", "cp"]].concat(), BTreeSet::new())
+}
+
 fn kill_all(folder: &Path, names: &[&str], mut ended: BTreeSet<i32>) -> usize {
     loop {
         let Ok(found) = find_processes(folder, names) else {

@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::account::SECRET_VARIABLES;
 
-pub(crate) use kill::KnownServer;
+pub(crate) use kill::{KnownServer, kill_upgrade_tools};
 pub use kill::{
     children, command_line, is_server_process, kill_copy_tools, kill_postgres, server_processes,
 };

@@ -60,7 +60,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 
 /// Does work that waits for the disk, which may be busy. Meanwhile another thread goes on with the
 /// node's other tasks: they renew the lease.
-fn beside_other_tasks<T>(work: impl FnOnce() -> T) -> T {
+pub(super) fn beside_other_tasks<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
         // Here no other task has to go on: there is no runtime, or it belongs to a short command.

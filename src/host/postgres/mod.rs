@@ -12,6 +12,7 @@
 //! - `observe`: the state of the server
 //! - `operations`: everything that changes a running server, and its start
 //! - `backup`: backups and restores with pgBackRest
+//! - `upgrade`: the change to another major version
 
 mod backup;
 mod configuration;
@@ -22,6 +23,7 @@ mod operations;
 mod process;
 mod programs;
 mod replication;
+mod upgrade;
 mod wal;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +33,7 @@ use pg_replica_node::event_log::RecentHistory;
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
-    SyncStandbys, TimelineOrigin, Upstream,
+    SyncStandbys, TimelineOrigin, UpgradeWork, Upstream,
 };
 
 pub use backup::fetch::Fetch;
@@ -126,6 +128,10 @@ impl Postgres for OsPostgres {
     async fn purge(&self) -> Result<(), PostgresError> {
         self.begin_purge();
         Ok(())
+    }
+
+    async fn upgrade(&self, work: &UpgradeWork, epoch: Epoch) -> Result<(), PostgresError> {
+        self.run(Box::pin(self.do_upgrade_work(work, epoch))).await
     }
 
     async fn accept_clients(&self) -> Result<(), PostgresError> {

@@ -160,6 +160,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         observed: true,
         system_id: seen.system_id,
         created_by: seen.created_by,
+        checked_upgrade: None,
         may_be_first: false,
         zone: None,
         process: seen.process,

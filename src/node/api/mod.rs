@@ -154,6 +154,8 @@ fn routes() -> Vec<EndpointRow> {
         route(Method::GET, "/backups", Operator, pages::backups_page),
         route(Method::POST, "/switchover", Operator, orders::switchover),
         route(Method::DELETE, "/switchover", Operator, orders::cancel_switchover),
+        route(Method::POST, "/upgrade", Admin, orders::upgrade),
+        route(Method::DELETE, "/upgrade", Operator, orders::cancel_upgrade),
         route(Method::POST, "/failover", Operator, orders::failover),
         route(Method::POST, "/recover", Admin, orders::recover),
         route(Method::POST, "/members", Admin, orders::add_member),

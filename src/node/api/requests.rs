@@ -49,6 +49,28 @@ pub struct Switchover {
 #[derive(Clone, Copy, Debug)]
 pub struct CancelSwitchover;
 
+/// Changes to another major version of PostgreSQL.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct MajorUpgrade {
+    /// The new major version.
+    pub version: u32,
+    /// Only check it.
+    pub check: bool,
+    /// After so many seconds without a primary, the old version serves again. `None`: 25.
+    pub max_pause_s: Option<u64>,
+    /// The standby that keeps its old data directory.
+    pub keep: Option<String>,
+    /// Upgrade even if that loses replication slots.
+    pub lose_slots: bool,
+    /// The user's own `archive_command` for the new version.
+    pub archive_command: Option<String>,
+}
+
+/// Ends the upgrade in progress, and keeps the old version.
+#[derive(Clone, Copy, Debug)]
+pub struct CancelUpgrade;
+
 /// Replaces the primary, although it may be alive.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -182,6 +204,18 @@ impl From<Switchover> for ApiRequest {
 impl From<CancelSwitchover> for ApiRequest {
     fn from(_: CancelSwitchover) -> Self {
         Self::new(Method::DELETE, "/switchover", Value::Null)
+    }
+}
+
+impl From<MajorUpgrade> for ApiRequest {
+    fn from(request: MajorUpgrade) -> Self {
+        Self::new(Method::POST, "/upgrade", json!(request))
+    }
+}
+
+impl From<CancelUpgrade> for ApiRequest {
+    fn from(_: CancelUpgrade) -> Self {
+        Self::new(Method::DELETE, "/upgrade", Value::Null)
     }
 }
 

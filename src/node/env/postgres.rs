@@ -13,7 +13,7 @@ use std::future::Future;
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
-    SyncStandbys, TimelineOrigin, Upstream,
+    SyncStandbys, TimelineOrigin, UpgradeWork, Upstream,
 };
 
 use crate::event_log::RecentHistory;
@@ -230,6 +230,16 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// Begins to delete the data directories and WAL that base backups and rewinds have moved
     /// aside, and returns. **A second call is harmless.**
     fn purge(&self) -> impl Future<Output = Result<(), PostgresError>> + Send;
+
+    /// Takes a step of a major upgrade that ends `epoch`.
+    ///
+    /// **If it fails or is cancelled**, one complete directory is in use, and
+    /// [`Observation::second_directory`] says which. `UpgradeWork::KeepOld` restores the old one.
+    fn upgrade(
+        &self,
+        work: &UpgradeWork,
+        epoch: Epoch,
+    ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
     /// Lets clients connect.
     ///

@@ -126,6 +126,13 @@ impl ControlState {
                 return self.operate(*id, order, by.as_ref(), at, rules);
             }
             Command::EndHandover { id, outcome } => self.end_handover(*id, outcome),
+            Command::AdvanceUpgrade { id, step, down_ms } => {
+                self.advance_upgrade(*id, *step, *down_ms)
+            }
+            Command::CommitUpgrade { id, standbys } => self.commit_upgrade(*id, standbys),
+            Command::AbortUpgrade { id, why } => {
+                self.upgrade_of(*id).map(|_| self.abort_upgrade(why))
+            }
             Command::EndRemoval { id, is_needed } => self.end_removal(*id, *is_needed, rules),
         };
         match result {
@@ -207,6 +214,7 @@ impl ControlState {
         }
         self.handover_after_epoch_end(epoch, why);
         self.refuse_pending_removals();
+        self.abort_upgrade(&why.to_string());
         Ok(())
     }
 
@@ -220,6 +228,9 @@ impl ControlState {
         }
         if let Some(present) = self.elected.primary {
             return refuse(format!("{present} is the elected primary already"));
+        }
+        if self.upgrade.is_some() {
+            return refuse("nobody is elected during an upgrade");
         }
         if sync_version != self.sync.version {
             return Err(Refusal::SyncHasChanged);
@@ -258,6 +269,7 @@ impl ControlState {
             last_primary: Some(primary),
             wal_end,
             end_reason: None,
+            shut_down_at: None,
         };
         let basis = election_basis(reports, proof, not_gathered);
         let what = format!("{primary} was elected primary: {basis}");
@@ -271,8 +283,8 @@ impl ControlState {
         let end_of = |node| election.reports.get(&node).copied().flatten();
         let switchover = self.handover.as_ref().filter(|it| it.kind == HandoverKind::Switchover);
         let former = switchover.filter(|it| it.from == election.after).and_then(|it| it.former);
-        let has_all =
-            former.and_then(end_of).is_some_and(|end| Some(end) <= end_of(election.primary));
+        let end = self.elected.shut_down_at.or(former.and_then(end_of));
+        let has_all = end.is_some_and(|end| Some(end) <= end_of(election.primary));
         self.has_had_primary() && !self.sync.relies_on_standbys() && !has_all
     }
 

@@ -17,6 +17,7 @@ use crate::postgres::{SyncStandbys, TimelineOrigin};
 use super::rights::{Author, Grant};
 use super::settings::{Settings, SettingsChange};
 use super::state::{Member, OrderOutcome, to_member, with_data_loss};
+use super::upgrade::{UpgradePlan, UpgradeStep};
 use super::zones::{relays_sentence, zone_sentence};
 
 /// Why an epoch ended. The name of the variant is a label of a metric.
@@ -50,7 +51,7 @@ pub enum EndReason {
     /// An operator has declared a majority of the members lost.
     #[display("a majority of the members was lost")]
     MajorityLost,
-    /// An operator ordered a switchover or failover.
+    /// An operator ordered a switchover, a failover or an upgrade.
     #[display("an operator ordered it")]
     Operator,
 }
@@ -178,6 +179,11 @@ pub enum Order {
         /// The name that was given the role.
         name: String,
     },
+    /// Change to another major version of PostgreSQL.
+    Upgrade(UpgradePlan),
+    /// End the upgrade in progress, and keep the old version.
+    #[display("cancel the upgrade")]
+    CancelUpgrade,
     /// Record a request that went to one member directly, because it must work without Raft.
     #[display("{request} {node}")]
     RecordRequest {
@@ -426,6 +432,32 @@ pub enum Command {
         id: CommandId,
         /// How it ended.
         outcome: OrderOutcome,
+    },
+    /// An upgrade goes on to its next step.
+    #[display("upgrade, {step}")]
+    AdvanceUpgrade {
+        /// The ID of the order.
+        id: CommandId,
+        /// That step.
+        step: UpgradeStep,
+        /// If this ends the epoch: for how long PostgreSQL has been down.
+        down_ms: u64,
+    },
+    /// Decides for the new version. There is no way back.
+    #[display("the upgrade is complete on the former primary and on [{}]", list(standbys))]
+    CommitUpgrade {
+        /// The ID of the order.
+        id: CommandId,
+        /// The standbys that have the new version and may become primary.
+        standbys: BTreeSet<NodeId>,
+    },
+    /// Decides for the old version.
+    #[display("the upgrade is given up: {why}")]
+    AbortUpgrade {
+        /// The ID of the order.
+        id: CommandId,
+        /// Why.
+        why: String,
     },
     /// Ends the pending removal of a synchronous standby.
     #[display("commits {} the member in order {}", need(*is_needed), id.0)]

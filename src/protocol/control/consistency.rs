@@ -37,6 +37,11 @@ impl ControlState {
         assert!(self.sync.configs.is_sorted_by_key(|set| set.epoch));
         assert!(self.sync.configs.iter().all(|it| it.standbys.len() >= it.confirmations as usize));
         assert!(self.settings.longest_lease_ms >= self.lease_ms(), "L4: a lease is not waited for");
+        if let Some(upgrade) = &self.upgrade {
+            assert_eq!(primary.is_none(), self.elected.shut_down_at.is_some());
+            assert_eq!(self.outcome_of(upgrade.id), Some(&OrderOutcome::Pending), "I10");
+            assert!(self.handover.is_none());
+        }
         if let Some(handover) = &self.handover {
             assert!(handover.from <= epoch);
             assert_eq!(self.outcome_of(handover.id), Some(&OrderOutcome::Pending), "I10");

@@ -110,6 +110,10 @@ impl ControlState {
             let why = "a majority of the members was declared lost".into();
             self.record_outcome(handover.id, OrderOutcome::Unknown(why));
         }
+        if let Some(upgrade) = self.upgrade.take() {
+            let why = "a majority was declared lost, and the others keep the old version".into();
+            self.record_outcome(upgrade.id, OrderOutcome::Unknown(why));
+        }
         // It is refused if the epoch has ended already.
         let _ = self.end_epoch(self.elected.epoch, &EndReason::MajorityLost, 0);
         self.scheduled_switchover = None;

@@ -31,6 +31,7 @@ mod snapshot;
 mod state;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 mod zones;
 
 pub use apply::Applied;
@@ -54,4 +55,5 @@ pub use state::{
     ControlState, ElectedPrimary, Handover, HandoverKind, Member, MemberKind, MemberTags,
     OrderOutcome, OrderRecord, ScheduledSwitchover, SyncConfigs, TimelineRecord,
 };
+pub use upgrade::{FormerVersion, Upgrade, UpgradePlan, UpgradeStep};
 pub use zones::check_zone;

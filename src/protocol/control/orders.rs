@@ -72,6 +72,7 @@ impl ControlState {
         order: &Order,
         rules: Rules,
     ) -> Result<OrderOutcome, Refusal> {
+        self.refuse_during_upgrade(order)?;
         match order {
             Order::Switchover { to } => self.begin_handover(id, HandoverKind::Switchover, *to),
             Order::Failover { to, accept_data_loss } => self.begin_handover(
@@ -94,6 +95,8 @@ impl ControlState {
             Order::ChangeMember { node, change } => self.change_member(*node, change),
             Order::Grant { name, grant } => self.grant(name, grant),
             Order::Revoke { name } => self.revoke(name),
+            Order::Upgrade(plan) => self.begin_upgrade(id, plan),
+            Order::CancelUpgrade => self.cancel_upgrade(),
             Order::RecordRequest { outcome, .. } => Ok(outcome.clone()),
         }
     }
@@ -147,6 +150,7 @@ impl ControlState {
         if let Some(to) = to {
             self.check_candidate(to)?;
         }
+        self.abort_upgrade(&format!("a {kind} was ordered"));
         let elected = &self.elected;
         let (from, former) = (elected.epoch, elected.last_primary);
         self.handover = Some(Handover { id, kind, from, former, to, begun: false });
@@ -290,7 +294,7 @@ impl ControlState {
         Ok(OrderOutcome::Done(String::new()))
     }
 
-    fn configure(&mut self, change: &SettingsChange) -> Result<OrderOutcome, Refusal> {
+    pub(super) fn configure(&mut self, change: &SettingsChange) -> Result<OrderOutcome, Refusal> {
         if change.expected_version.is_some_and(|v| v != self.settings.version) {
             return refuse(format!(
                 "the settings were changed in the meantime and have version {} now; read them \

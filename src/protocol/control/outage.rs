@@ -11,6 +11,7 @@ use crate::ids::Epoch;
 use super::history::ClusterEvent;
 use super::refusal::Refusal;
 use super::state::ControlState;
+use super::upgrade::UpgradeStep;
 
 /// Whether clients can commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +42,8 @@ impl ControlState {
             return Err("it is recorded already that clients cannot write".into());
         }
         let what = format!("clients cannot write on {node}: {why}");
-        let (reason, planned) = (why.to_owned(), self.handover.is_some());
+        let is_stopping = self.upgrade.as_ref().is_some_and(|it| it.step == UpgradeStep::Stopping);
+        let (reason, planned) = (why.to_owned(), self.handover.is_some() || is_stopping);
         self.note(ClusterEvent::WritesStopped { node, reason, planned, down_ms }, what);
         self.begin_outage(down_ms);
         Ok(())

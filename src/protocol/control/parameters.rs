@@ -52,6 +52,7 @@ pub const OWN_PARAMETERS: &[&str] = &[
     "unix_socket_directories",
     "update_process_title",
     "wal_log_hints",
+    "wal_sender_shutdown_timeout",
 ];
 
 /// Whether only the node sets this PostgreSQL parameter. Upper and lower case are the same.

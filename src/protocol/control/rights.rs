@@ -127,10 +127,12 @@ impl Order {
             | Self::CancelSwitchover { .. }
             | Self::BeginScheduledSwitchover { .. }
             | Self::Failover { accept_data_loss: false, .. }
+            | Self::CancelUpgrade
             | Self::Pause
             | Self::Resume => AccessRole::Operator,
             Self::Failover { accept_data_loss: true, .. }
             | Self::Configure(_)
+            | Self::Upgrade(_)
             | Self::AddMember { .. }
             | Self::RemoveMember { .. }
             | Self::ChangeMember { .. }

@@ -18,6 +18,7 @@ use super::lost_majority::Recovery;
 use super::outage::Writes;
 use super::refusal::Refusal;
 use super::rights::Grant;
+use super::upgrade::{FormerVersion, Upgrade};
 
 /// How many orders are kept with their outcomes. An older order is answered with "unknown".
 pub(super) const ORDERS_MAX: usize = 64;
@@ -111,6 +112,8 @@ pub struct ElectedPrimary {
     pub wal_end: Option<WalPosition>,
     /// Why the epoch ended; `None` while it lasts.
     pub end_reason: Option<EndReason>,
+    /// If the primary has shut down for an upgrade: a member with this WAL has every commit.
+    pub shut_down_at: Option<WalPosition>,
 }
 
 /// The timeline that an elected primary created when it was promoted.
@@ -333,6 +336,10 @@ pub struct ControlState {
     /// PostgreSQL's system identifier. `None` until the first primary is promoted, unless the
     /// cluster was bootstrapped on an existing database.
     pub system_id: Option<SystemId>,
+    /// What the database was before each major upgrade, oldest first.
+    pub former_versions: Vec<FormerVersion>,
+    /// The major upgrade in progress.
+    pub upgrade: Option<Upgrade>,
     /// The timelines by epoch. An epoch without an entry had no promoted primary, or ended before
     /// the promotion was recorded.
     pub timelines: BTreeMap<Epoch, TimelineRecord>,

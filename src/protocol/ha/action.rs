@@ -11,7 +11,7 @@ use itertools::Itertools;
 
 use crate::control::Command;
 use crate::ids::{ActionId, ClusterId, Epoch, Lsn, Moment, NodeId};
-use crate::postgres::{Check, StartMode, StopMode, SyncStandbys, Upstream};
+use crate::postgres::{Check, StartMode, StopMode, SyncStandbys, UpgradeWork, Upstream};
 
 use super::event::{Ask, HeartbeatReply, RequestId};
 use super::lease::Lease;
@@ -49,6 +49,8 @@ pub enum Operation {
     SetParameters(BTreeMap<String, String>),
     /// Delete the data directories and WAL that were moved aside.
     Purge,
+    /// Take a step of a major upgrade.
+    Upgrade(UpgradeWork),
     /// Stop PostgreSQL.
     Stop(StopMode),
 }
@@ -199,6 +201,7 @@ impl Operation {
             | Self::AcceptClients
             | Self::SetParameters(_)
             | Self::Purge
+            | Self::Upgrade(_)
             | Self::Stop(_) => false,
         }
     }
@@ -229,6 +232,7 @@ impl Operation {
             | Self::AcceptClients
             | Self::SetParameters(_)
             | Self::Purge
+            | Self::Upgrade(_)
             | Self::Stop(_) => false,
         }
     }
@@ -260,6 +264,7 @@ impl fmt::Display for Operation {
             Self::Checkpoint => f.write_str("requesting a checkpoint"),
             Self::AcceptClients => f.write_str("opening PostgreSQL to clients"),
             Self::SetParameters(_) => f.write_str("setting PostgreSQL parameters"),
+            Self::Upgrade(work) => work.fmt(f),
             Self::Purge => f.write_str("deleting what was moved aside"),
             Self::Stop(StopMode::Fast) => f.write_str("shutting down PostgreSQL"),
             Self::Stop(StopMode::Immediate) => f.write_str("stopping PostgreSQL immediately"),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::control::Timing;
-use crate::ids::{ClusterId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
+use crate::ids::{ClusterId, CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{
     AttachedStandby, Check, CheckFailure, Details, Process, Progress, ReplayHold, Side,
     SyncStandbys, TimelineOrigin,
@@ -75,6 +75,8 @@ pub struct Report {
     pub created_by: Option<ClusterId>,
     /// Whether that database may become the first primary of a cluster that takes it over.
     pub may_be_first: bool,
+    /// The order to upgrade whose check it has passed.
+    pub checked_upgrade: Option<CommandId>,
     /// What its PostgreSQL process is doing.
     pub process: Process,
     /// Whether PostgreSQL is in recovery.

@@ -75,6 +75,12 @@ impl ClientSession {
         };
         let is_report = message.kind() == server::PARAMETER;
         self.is_terminated |= is_report && message.text(0) == b"pg_replica.terminated";
+        if let Some(request) = self.request.as_mut().filter(|_| is_report)
+            && message.text(0) == b"pg_replica.uncommitted"
+        {
+            // The next server need not be asked. After a major upgrade, it could not tell.
+            request.sent.take_if(|sent| message.text(1) == format!("{:x}", sent.number).as_bytes());
+        }
         if is_farewell(message) && !self.is_terminated {
             return self.lose(Loss::Announced(Some(message.0.to_vec())));
         }

@@ -9,7 +9,7 @@ use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, Scr
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 use crate::message::{self, KEPT_BYTES_MAX, Message, Problem, Startup, client, server};
 use crate::route::{Route, Server, WAIT_LIMIT};
@@ -67,7 +67,7 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// Repeats the attempt until it succeeds or is refused, for [`WAIT_LIMIT`] at most.
+/// Repeats the attempt until it succeeds or is refused, or until the time is over.
 pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
     shared: &Shared,
     mut attempt: impl FnMut(Route, Server) -> F,
@@ -98,10 +98,11 @@ pub(super) async fn with_primary<T, F: Future<Output = Result<T, Failure>>>(
             failed = route;
         }
     };
-    let result = timeout_at(Instant::now() + WAIT_LIMIT, attempts).await;
+    let limit = WAIT_LIMIT.saturating_add(shared.cluster.route.borrow().pause);
+    let result = timeout(limit, attempts).await;
     result.unwrap_or_else(|_| {
         let why = last_failure.unwrap_or_else(|| shared.cluster.why_no_primary());
-        let text = format!("no primary for {} s: {why}", WAIT_LIMIT.as_secs());
+        let text = format!("no primary for {} s: {why}", limit.as_secs());
         Err(Failure::Own(Problem::new("57P03", text)))
     })
 }

@@ -10,7 +10,7 @@
 //!
 //! **Databases.** Once the cluster has recorded the system identifier of its database, no server
 //! becomes primary with another database, and none acknowledges commits with another one in any
-//! epoch.
+//! epoch. Only the decision for a major upgrade records another one.
 //!
 //! **Assumptions.** A member may freeze during the bootstrap before its database was recorded, and
 //! later continue as primary with a database of its own. This is allowed: no client ever had access
@@ -70,6 +70,13 @@ impl OnePrimary {
     pub(super) fn control(&mut self, at: Duration, state: &ControlState, findings: &mut Findings) {
         let first = state.timelines.keys().next().copied().unwrap_or_default();
         self.system_id = self.system_id.or(state.system_id.map(|system_id| (system_id, first)));
+        if let (Some(former), Some(new)) = (state.former_versions.last(), state.system_id)
+            && self.system_id.is_some_and(|(known, _)| state.is_former_version(Some(known)))
+        {
+            // The new database has timelines of its own.
+            self.system_id = Some((new, former.wal_end.epoch));
+            self.creations.clear();
+        }
         let Some(primary) = state.elected.primary else { return };
         let epoch = state.elected.epoch;
         let known = *self.elected.entry(epoch).or_insert(primary);

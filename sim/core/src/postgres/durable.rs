@@ -76,6 +76,17 @@ pub struct Fork {
     pub at: Lsn,
 }
 
+/// Where a major upgrade has begun a database.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Upgraded {
+    /// The old database and its shutdown checkpoint.
+    pub(super) from: (SystemId, WalPosition),
+    /// The end of the WAL that `pg_upgrade` has written.
+    pub(super) first_lsn: Lsn,
+    /// Whether this directory has what a standby needs to re-link.
+    pub(super) has_bundle: bool,
+}
+
 /// A data directory.
 #[derive(Clone, Debug)]
 pub struct Directory {
@@ -107,6 +118,12 @@ pub struct Directory {
     /// Whether the first segment of a timeline was received only in part. It begins with a copy of
     /// the previous timeline's WAL, and PostgreSQL reads this copy instead of the complete segment.
     pub has_partial_segment: bool,
+    /// Set if a major upgrade has made this database.
+    pub(super) upgraded: Option<Upgraded>,
+    /// Whether `pg_upgrade` works on it, or was interrupted.
+    pub(super) is_converting: bool,
+    /// The old version's directory beside this one. They share their table files.
+    pub(super) old_version: Option<Box<Self>>,
     wal: Vec<Record>,
     base: Lsn,
     recycled_to: Lsn,
@@ -137,6 +154,9 @@ impl Directory {
             replay_lsn: FIRST_LSN,
             min_recovery: None,
             has_partial_segment: false,
+            upgraded: None,
+            is_converting: false,
+            old_version: None,
             wal: Vec::new(),
             base: FIRST_LSN,
             recycled_to: FIRST_LSN,
@@ -153,6 +173,7 @@ impl Directory {
     pub fn backup(&self) -> Self {
         let mut copy = self.clone();
         copy.lose_unflushed();
+        copy.old_version = None;
         copy.clean = true;
         copy.has_damaged_file = false;
         copy.standby_signal = true;
@@ -162,6 +183,24 @@ impl Directory {
         copy.has_partial_segment = false;
         copy.replay_lsn = copy.flush_lsn;
         copy
+    }
+
+    /// Puts a standby of the next major version in the place of this directory. It has the same
+    /// rows, and none of the old WAL.
+    pub(super) fn upgrade(
+        &mut self,
+        system_id: SystemId,
+        cluster: Option<ClusterId>,
+        how: Upgraded,
+    ) {
+        let mut new = Self::new(system_id, cluster, how.from.1.epoch);
+        let rows = self.wal.iter().filter(|record| record.row.is_some());
+        new.wal = rows.map(|it| Record { timeline: Timeline(1), marker: None, ..*it }).collect();
+        new.append(how.from.1.epoch, None, how.first_lsn.ahead_of(new.written()));
+        new.flush_to(how.first_lsn);
+        new.recycle();
+        (new.rows, new.upgraded) = (self.rows, Some(how));
+        self.old_version = Some(Box::new(std::mem::replace(self, new.backup())));
     }
 
     /// Whether the flushed WAL reaches the point at which the directory is consistent.

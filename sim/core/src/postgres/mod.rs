@@ -35,6 +35,7 @@ mod server;
 mod session;
 mod state;
 mod tools;
+mod upgrade;
 mod upstream;
 mod walsender;
 mod wire;

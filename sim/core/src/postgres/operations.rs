@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::Future;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -21,8 +21,8 @@ use pg_replica_node::event_log::{RecentHistory, entry_number};
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     AttachedStandby, Check, CheckFailure, OBSERVE_TIMEOUT, Observation, PostgresError, Process,
-    Progress, ReplayHold, RewindReport, Side, StartMode, StopMode, SyncStandbys, TimelineOrigin,
-    Upstream, WalReceiver,
+    Progress, ReplayHold, RewindReport, SecondDirectory, Side, StartMode, StopMode, SyncStandbys,
+    TimelineOrigin, UpgradeWork, Upstream, WalReceiver,
 };
 use tokio::sync::oneshot;
 
@@ -32,12 +32,13 @@ use super::process::STALL_CHECK_INTERVAL;
 use super::server::Server;
 use super::session::WriteOutcome;
 use super::state::{Phase, Receiver, State, Walsender};
-use super::tools;
 use super::upstream::UpstreamHandshake;
 use super::wire::Input;
+use super::{tools, upgrade};
 use crate::env::clock::{sleep, true_now};
 use crate::record::facts::Row;
 use crate::scenario::PostgresFlaw;
+use crate::streams::lock;
 
 /// How long the node waits for a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,6 +60,8 @@ pub struct SimPostgres {
     /// The last disk stall during which an operation wrote its file. The write waits in the kernel
     /// until the stall is over; nothing can interrupt it, and a stop waits too.
     stalled_in: Arc<AtomicU64>,
+    /// The check of an upgrade, which a restart of the node forgets.
+    checked: Arc<Mutex<Option<SecondDirectory>>>,
 }
 
 impl SimPostgres {
@@ -66,7 +69,12 @@ impl SimPostgres {
     #[must_use]
     pub fn new(server: Server) -> Self {
         let stalled_in = Arc::new(AtomicU64::new(0));
-        Self { server, handshake: UpstreamHandshake::default(), stalled_in }
+        Self {
+            server,
+            handshake: UpstreamHandshake::default(),
+            stalled_in,
+            checked: Arc::default(),
+        }
     }
 
     /// The server.
@@ -187,7 +195,9 @@ impl Postgres for SimPostgres {
         if is_damaged && state.running.is_some() {
             return Err(PostgresError::Permanent("a file is damaged".to_owned()));
         }
-        Ok(observation_of(&mut state, process))
+        let old = state.directory.as_ref().and_then(|own| own.old_version.as_ref());
+        let second_directory = lock(&self.checked).clone().or(old.map(|_| SecondDirectory::Old));
+        Ok(Observation { second_directory, ..observation_of(&mut state, process) })
     }
 
     async fn ended(&self) {
@@ -359,6 +369,25 @@ impl Postgres for SimPostgres {
 
     async fn purge(&self) -> Result<(), PostgresError> {
         self.server.core().state().moved_aside.clear();
+        Ok(())
+    }
+
+    async fn upgrade(&self, work: &UpgradeWork, _: Epoch) -> Result<(), PostgresError> {
+        let core = self.server.core();
+        *lock(&self.checked) = None;
+        self.write_request_file().await?;
+        match work {
+            UpgradeWork::Check { id, .. } => {
+                let result = upgrade::require_space(core).map_err(|why| why.to_string());
+                *lock(&self.checked) = Some(SecondDirectory::Empty(*id, Some(result)));
+            }
+            UpgradeWork::Convert(cluster) => upgrade::convert(core, *cluster).await?,
+            UpgradeWork::Relink(source, new) => upgrade::relink(core, source, *new).await?,
+            UpgradeWork::KeepOld => upgrade::keep_old(core),
+            UpgradeWork::KeepNew => {
+                core.state().directory.iter_mut().for_each(|it| it.old_version = None)
+            }
+        }
         Ok(())
     }
 

@@ -74,6 +74,8 @@ impl RunningServer<'_> {
                     |it: &Marker| key == u64::from(it.key) && request <= u64::from(it.request);
                 let found = self.dir.markers_after(after).find(is_its);
                 let answer = found.map(|it| if it.is_commit { "commit" } else { "result" });
+                let is_gone = self.dir.upgraded.is_some_and(|it| after < it.first_lsn);
+                let answer = if is_gone { Some("perhaps") } else { answer };
                 reports.push(("committed", answer.unwrap_or("nothing").into()));
             }
         }
@@ -92,6 +94,8 @@ enum Transaction {
 /// A routed session on its server. Its functions return `None` if the connection has ended.
 pub(crate) struct RoutedBackend {
     pub(crate) output: Vec<u8>,
+    /// What the router still reads when the connection has ended.
+    pub(crate) last_words: Vec<u8>,
     session: Session,
     key: u32,
     request: u32,
@@ -105,7 +109,14 @@ impl RoutedBackend {
         key: u32,
     ) -> Option<(Self, Greeting)> {
         let (session, transaction) = (servers.connect(from, to).await.ok()?, Transaction::None);
-        let mut backend = Self { output: Vec::new(), session, key, request: 1, transaction };
+        let mut backend = Self {
+            output: Vec::new(),
+            last_words: Vec::new(),
+            session,
+            key,
+            request: 1,
+            transaction,
+        };
         backend.ask(RoutedRequest::Greet).await?;
         let greeting = Greeting::parse(key.into(), &std::mem::take(&mut backend.output));
         Some((backend, greeting))
@@ -159,7 +170,13 @@ impl RoutedBackend {
             _ => (Vec::new(), before),
         };
         for request in requests {
-            self.ask(request).await?;
+            if self.ask(request).await.is_none() {
+                // Only a real shutdown says so. It would be just as true after a crash.
+                let has_waited = matches!(request, RoutedRequest::Begin);
+                let report = format!("pg_replica.uncommitted\0{:x}\0", self.request);
+                has_waited.then(|| message::put(&mut self.last_words, b'S', &[report.as_bytes()]));
+                return None;
+            }
         }
         self.transaction = after;
         let (kind, body) = match words[0] {

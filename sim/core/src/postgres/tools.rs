@@ -23,7 +23,7 @@ use crate::record::facts::{Fact, Row};
 use crate::scenario::PostgresFlaw;
 
 /// A running tool. A stop interrupts it.
-struct Tool<'a> {
+pub(super) struct Tool<'a> {
     core: &'a Core,
     stopped: oneshot::Receiver<()>,
 }
@@ -77,6 +77,7 @@ pub(super) async fn base_backup(
     }
     let mut copy = tool.copy_source(source, false).await?;
     copy.recycle_to(start_lsn);
+    copy.upgraded.iter_mut().for_each(|it| it.has_bundle = false);
     let mut state = tool.core.state();
     if state.flaws.has(PostgresFlaw::DiskFull) {
         return Err(PostgresError::Transient("no space left on device".to_owned()));
@@ -150,7 +151,7 @@ fn find_fork(target: &Directory, source: &Directory) -> Result<Fork, String> {
 }
 
 impl<'a> Tool<'a> {
-    fn begin(core: &'a Core) -> Result<Self, PostgresError> {
+    pub(super) fn begin(core: &'a Core) -> Result<Self, PostgresError> {
         let mut state = core.state();
         state.powered_off = false;
         if state.running.is_some() {
@@ -170,7 +171,7 @@ impl<'a> Tool<'a> {
         self.wait(self.core.draw_for_size(typical, worst)).await
     }
 
-    async fn wait(&mut self, span: Duration) -> Result<(), PostgresError> {
+    pub(super) async fn wait(&mut self, span: Duration) -> Result<(), PostgresError> {
         self.unless_stopped(sleep(span)).await
     }
 
@@ -189,7 +190,7 @@ impl<'a> Tool<'a> {
     }
 
     /// What the source has on its disk.
-    async fn copy_source(
+    pub(super) async fn copy_source(
         &mut self,
         source: &Upstream,
         primary_only: bool,
@@ -204,7 +205,7 @@ impl<'a> Tool<'a> {
         }
     }
 
-    fn with_directory<T>(
+    pub(super) fn with_directory<T>(
         &self,
         read: impl FnOnce(&mut Directory) -> Result<T, String>,
     ) -> Result<T, PostgresError> {
@@ -271,6 +272,9 @@ impl Directory {
     pub(super) fn unusable(&self) -> Option<Unusable> {
         if self.broken || self.has_damaged_file {
             return Some(Unusable::Damaged("the data directory is damaged".to_owned()));
+        }
+        if self.is_converting {
+            return Some(Unusable::InUpgrade);
         }
         self.awaits_rewind.then_some(Unusable::AwaitsRewind)
     }

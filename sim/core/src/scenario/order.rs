@@ -38,6 +38,15 @@ pub enum Order {
         #[serde(default)]
         accept_data_loss: bool,
     },
+    /// Change to PostgreSQL 18.
+    Upgrade {
+        /// The standby that keeps its old data directory.
+        keep: Option<Target>,
+        /// The longest pause. `None`: the default.
+        max_pause: Option<Duration>,
+    },
+    /// End the upgrade in progress.
+    CancelUpgrade,
     /// Pause automatic failover.
     Pause,
     /// Resume automatic failover.
@@ -172,12 +181,14 @@ impl Order {
         match self {
             Self::Switchover { to }
             | Self::ScheduleSwitchover { to, .. }
+            | Self::Upgrade { keep: to, .. }
             | Self::Failover { to, .. } => to.as_mut(),
             Self::Remove { target }
             | Self::Tag { target, .. }
             | Self::SetVote { target, .. }
             | Self::Request { target, .. } => Some(target),
             Self::CancelSwitchover
+            | Self::CancelUpgrade
             | Self::Recover { .. }
             | Self::Pause
             | Self::Resume
@@ -207,6 +218,9 @@ impl fmt::Display for Order {
                 to.map_or(Ok(()), |to| write!(f, " to {to}"))?;
                 f.write_str(if *accept_data_loss { ", data loss accepted" } else { "" })
             }
+            Self::Upgrade { keep: None, .. } => f.write_str("upgrade"),
+            Self::Upgrade { keep: Some(keep), .. } => write!(f, "upgrade, and keep {keep}"),
+            Self::CancelUpgrade => f.write_str("cancel the upgrade"),
             Self::Pause => f.write_str("pause automatic failover"),
             Self::Resume => f.write_str("resume automatic failover"),
             Self::Add { node, witness: false } => write!(f, "add {node}"),

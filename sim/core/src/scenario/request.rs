@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use pg_replica_node::api::requests::{
-    AddMember, ApiRequest, CancelSwitchover, ChangeMember, Configure, Failover, GrantRole,
-    MemberRequest, Pause, Recover, RemoveMember, RevokeRole, Switchover,
+    AddMember, ApiRequest, CancelSwitchover, CancelUpgrade, ChangeMember, Configure, Failover,
+    GrantRole, MajorUpgrade, MemberRequest, Pause, Recover, RemoveMember, RevokeRole, Switchover,
 };
 use pg_replica_protocol::control::{AccessRole, MemberChange};
 use pg_replica_protocol::ids::{NodeId, UnixTime, millis};
@@ -33,6 +33,12 @@ impl Order {
             Self::Failover { accept_data_loss, .. } => {
                 Failover { candidate: node, accept_data_loss: *accept_data_loss }.into()
             }
+            Self::Upgrade { max_pause, .. } => {
+                let max_pause_s = max_pause.map(|it| it.as_secs());
+                MajorUpgrade { version: 18, max_pause_s, keep: member, ..MajorUpgrade::default() }
+                    .into()
+            }
+            Self::CancelUpgrade => CancelUpgrade.into(),
             Self::Pause => Pause(true).into(),
             Self::Resume => Pause(false).into(),
             Self::Add { node, witness } => {

@@ -10,7 +10,7 @@ use pg_replica_node::runtime::RecoverRequest;
 use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::control::{
     AccessRole, Applied, Command, Grant, MemberChange, Order as ControlOrder, OrderOutcome,
-    SettingsChange,
+    SettingsChange, UpgradePlan,
 };
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 
@@ -218,6 +218,8 @@ impl World {
             &Order::Failover { accept_data_loss, .. } => {
                 ControlOrder::Failover { to, accept_data_loss }
             }
+            Order::Upgrade { max_pause, .. } => upgrade(to, *max_pause),
+            Order::CancelUpgrade => ControlOrder::CancelUpgrade,
             Order::Pause => ControlOrder::Pause,
             Order::Resume => ControlOrder::Resume,
             Order::Add { node, witness } => self.add_member_order(*node, *witness).await?,
@@ -295,4 +297,9 @@ impl World {
 fn new_host(node: NodeId) -> AddMember {
     let (address, postgres) = (node.to_string(), Some(format!("{node}-postgres:5432")));
     AddMember { address, postgres, priority: Some(1), ..AddMember::default() }
+}
+
+fn upgrade(keep: Option<NodeId>, max_pause: Option<Duration>) -> ControlOrder {
+    let max_pause_s = max_pause.map_or(UpgradePlan::DEFAULT_PAUSE_S, |it| it.as_secs());
+    ControlOrder::Upgrade(UpgradePlan { to: 18, max_pause_s, keep, ..UpgradePlan::default() })
 }

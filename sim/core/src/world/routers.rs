@@ -166,7 +166,10 @@ impl Router {
                 assert!(!input.is_empty(), "the session waits for an answer to nothing");
                 match self.wait(used, was_broken, server.take(&input)).await {
                     Some(()) => session.read_server(&mut backend.insert(server).output),
-                    None => session.lose_server(),
+                    None => {
+                        session.read_server(&mut server.last_words);
+                        session.lose_server();
+                    }
                 }
             } else if let Some((server, greeting, route)) = self.log_in().await {
                 session.follow(used, &route);

@@ -20,6 +20,7 @@ mod status;
 mod switchover;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 use clap::{Args, Subcommand};
 use pg_replica_node::api::requests::Pause;
@@ -82,6 +83,11 @@ pub(crate) enum ClusterCommand {
     /// Show, grant or revoke the roles of people and tools.
     #[command(after_help = rights::ROLES)]
     Rights(WithSubcommand<rights::RightsCommand>),
+    /// Change to a newer major version of PostgreSQL, with a pause of seconds.
+    ///
+    /// The primary runs `pg_upgrade --link`, and the standbys keep their table files. If any step
+    /// fails, the old version serves again by itself. docs/upgrade.md has the details.
+    Upgrade(upgrade::UpgradeArgs),
     /// Explain whether a member can take over, and what it is waiting for.
     Explain(explain::ExplainArgs),
 }
@@ -115,6 +121,7 @@ pub(super) async fn run(subcommand: ClusterCommand) -> Result<(), ClientError> {
         ClusterCommand::Config(args) => config::run(args.command, &client(&args.api)).await,
         ClusterCommand::Members(args) => members::run(args.command, &client(&args.api)).await,
         ClusterCommand::Rights(args) => rights::run(args.command, &client(&args.api)).await,
+        ClusterCommand::Upgrade(args) => upgrade::run(&args, &client(&args.api)).await,
         ClusterCommand::Explain(args) => explain::run(&args, &client(&args.api)).await,
     }
 }

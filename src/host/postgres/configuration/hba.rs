@@ -27,14 +27,19 @@ const NODE_MAP: &str = "pg_replica_node";
 
 /// Writes both files. PostgreSQL reads them when it starts or reloads.
 pub(crate) fn write(instance: &PostgresInstance, accepts_clients: bool) -> io::Result<()> {
-    let own = |role| format!("{NODE_MAP} \"{}\" {role}\n", instance.user);
+    let own = |role: &str| format!("{NODE_MAP} \"{}\" {role}\n", instance.user);
     let mut maps = [NODE_ROLE, SPARE_ROLE].map(own).concat();
+    let of_upgrade =
+        fs::read_to_string(instance.upgrade_login_file()).map(|it| format!("\"{it}\""));
+    maps.extend(of_upgrade.as_deref().map(own));
     let members = instance.read_text(&instance.home.join(MEMBERS_FILE))?;
     maps += &(members.replace(REPLICATION_ROLE, DRILL_ROLE) + &members);
     maps.extend(UserFile::Ident.last_good(instance));
     instance.write_if_changed(&instance.ident_file(), &maps)?;
     let clients = UserFile::Hba.last_good(instance);
     let clients = clients.unwrap_or_else(|| UserFile::Hba.present(instance));
+    let of_upgrade = of_upgrade.map(|role| format!("local all {role} peer map={NODE_MAP}\n"));
+    let clients = of_upgrade.unwrap_or_default() + &clients;
     instance.write_if_changed(&instance.hba_file(), &text(&clients, accepts_clients)).map(drop)
 }
 

@@ -5,6 +5,9 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// The oldest major version that has the `pg_rewind` and the reloadable `primary_conninfo` that the
 /// node relies on.
@@ -32,16 +35,18 @@ pub enum InstallationError {
     },
 }
 
-/// The programs of one PostgreSQL version.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The programs of one PostgreSQL version. After a major upgrade, all clones have the new ones.
+#[derive(Clone, Debug)]
 pub struct Installation {
-    folder: PathBuf,
-    major: u32,
+    /// Their folder, and the major version.
+    programs: Arc<Mutex<(PathBuf, u32)>>,
+    /// Whether `postgres.bin_dir` names them, so that the node must use no others.
+    is_configured: bool,
 }
 
 impl fmt::Display for Installation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PostgreSQL {}", self.major)
+        write!(f, "PostgreSQL {}", self.major())
     }
 }
 
@@ -51,24 +56,18 @@ impl Installation {
     /// version that created the data directory `data`, then the newest.
     pub fn find(configured: Option<&Path>, data: Option<&Path>) -> Result<Self, InstallationError> {
         if let Some(folder) = configured {
-            return Self::at(folder);
+            return Ok(Self { is_configured: true, ..Self::at(folder)? });
         }
-        let mut folders: Vec<PathBuf> = Vec::new();
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        // Of two with the same version, the later one counts.
-        folders.extend(std::env::split_paths(&path).filter(|it| has_server(it)));
-        folders.reverse();
-        folders.extend(std::env::var_os("CONDA_PREFIX").map(|it| Path::new(&it).join("bin")));
-        folders.extend(packaged_folders(Path::new("/usr")));
-        folders.extend(pg_config_bindir());
-        let found = folders.iter().filter_map(|folder| Self::at(folder).ok());
         let of_data = data.and_then(|data| major_version_of(data).ok());
-        found.max_by_key(|found| (Some(found.major) == of_data, found.major)).ok_or_else(|| {
-            let patterns = ["/usr/lib/postgresql/*/bin", "/usr/pgsql-*/bin", "$PATH"];
-            folders.extend(patterns.map(PathBuf::from));
-            let looked: Vec<String> = folders.iter().map(|f| f.display().to_string()).collect();
-            InstallationError::Missing { looked: looked.join(", ") }
-        })
+        Self::all()
+            .max_by_key(|it| (Some(it.major()) == of_data, it.major(), it.has_extension()))
+            .ok_or_else(|| {
+                let mut folders = usual_folders();
+                let patterns = ["/usr/lib/postgresql/*/bin", "/usr/pgsql-*/bin", "$PATH"];
+                folders.extend(patterns.map(PathBuf::from));
+                let looked: Vec<String> = folders.iter().map(|f| f.display().to_string()).collect();
+                InstallationError::Missing { looked: looked.join(", ") }
+            })
     }
 
     /// The programs for the demo and the tests: those that the variable
@@ -76,6 +75,37 @@ impl Installation {
     pub fn find_any() -> Result<Self, InstallationError> {
         let configured = std::env::var_os("PG_REPLICA_POSTGRES_BIN_DIR").map(PathBuf::from);
         Self::find(configured.as_deref(), None)
+    }
+
+    fn all() -> impl Iterator<Item = Self> {
+        usual_folders().into_iter().filter_map(|folder| Self::at(&folder).ok())
+    }
+
+    /// The programs of this major version, which may be the present ones.
+    pub(crate) fn of_version(&self, major: u32) -> Result<Self, String> {
+        if major == self.major() {
+            return Ok(self.clone());
+        }
+        if self.is_configured {
+            return Err(format!(
+                "postgres.bin_dir names {self}; install PostgreSQL {major}, remove that key, and \
+                 restart the node"
+            ));
+        }
+        let found = Self::all().filter(|it| it.major() == major).max_by_key(Self::has_extension);
+        found.ok_or(format!("PostgreSQL {major} is not installed; install it beside {self}"))
+    }
+
+    /// The oldest version that the node may use. Every server accepts the options of its logins.
+    pub(crate) fn oldest(&self) -> Self {
+        let found = (!self.is_configured).then(|| Self::all().min_by_key(Self::major));
+        found.flatten().unwrap_or_else(|| self.clone())
+    }
+
+    /// The data directory has the version of `other` now.
+    pub(crate) fn change_to(&self, other: &Self) {
+        let programs = other.programs.lock().clone();
+        *self.programs.lock() = programs;
     }
 
     fn at(folder: &Path) -> Result<Self, InstallationError> {
@@ -99,13 +129,16 @@ impl Installation {
                 "this is PostgreSQL {major}, and pg_replica needs {OLDEST_MAJOR} or newer"
             )));
         }
-        Ok(Self { folder: folder.to_owned(), major })
+        Ok(Self {
+            programs: Arc::new(Mutex::new((folder.to_owned(), major))),
+            is_configured: false,
+        })
     }
 
     /// The path of one of its programs.
     #[must_use]
     pub fn program(&self, name: &str) -> PathBuf {
-        self.folder.join(name)
+        self.programs.lock().0.join(name)
     }
 
     /// Whether the extension `pg_replica`, which contains the commit fence, is installed.
@@ -130,7 +163,7 @@ impl Installation {
     /// The major version. These programs work with data directories of this version only.
     #[must_use]
     pub fn major(&self) -> u32 {
-        self.major
+        self.programs.lock().1
     }
 
     /// Whether the role `pg_checkpoint` exists. Without it, only a superuser may run `CHECKPOINT`.
@@ -144,6 +177,17 @@ pub(crate) fn major_version_of(data: &Path) -> io::Result<u32> {
     let text = fs::read_to_string(data.join("PG_VERSION"))?;
     let major = text.trim().split('.').next().unwrap_or_default().parse();
     major.map_err(|_| io::Error::other(format!("`{}` is not a version", text.trim())))
+}
+
+/// Of two folders with the same version, the later one counts.
+fn usual_folders() -> Vec<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut folders: Vec<_> = std::env::split_paths(&path).filter(|it| has_server(it)).collect();
+    folders.reverse();
+    folders.extend(std::env::var_os("CONDA_PREFIX").map(|it| Path::new(&it).join("bin")));
+    folders.extend(packaged_folders(Path::new("/usr")));
+    folders.extend(pg_config_bindir());
+    folders
 }
 
 /// A relative folder would depend on the working directory.

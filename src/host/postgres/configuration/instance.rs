@@ -139,6 +139,11 @@ impl PostgresInstance {
         self.home.join("archive_gap")
     }
 
+    /// While `pg_upgrade --check` runs, this file names the superuser as which it logs in.
+    pub(crate) fn upgrade_login_file(&self) -> PathBuf {
+        self.home.join("upgrade_login")
+    }
+
     /// The server log.
     #[must_use]
     pub fn server_log(&self) -> PathBuf {

@@ -121,6 +121,8 @@ pub(crate) async fn check(
     let lines = parameters.iter().map(|(name, value)| format!("{name} = {}\n", quoted(value)));
     let file = folder.path().join("postgresql.conf");
     fs::write(file, lines.collect::<String>()).map_err(transient)?;
+    // PostgreSQL would log that it is missing.
+    fs::write(folder.path().join("postgresql.auto.conf"), "").map_err(transient)?;
     let mut command = instance.command("postgres");
     command.arg("-D").arg(folder.path()).args(["-C", "cluster_name"]);
     let mut reasons = Vec::new();

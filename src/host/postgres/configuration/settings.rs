@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
+use std::ops::Range;
+use std::path::PathBuf;
 use std::{fs, io};
 
 use pg_replica_protocol::control::{OWN_PARAMETERS, is_own_archive_command};
@@ -56,9 +58,13 @@ const FIXED: [(&str, &str); 9] = [
     ("post_auth_delay", "0"),
 ];
 
-/// The same for parameters that PostgreSQL has only up to this major version.
-const FIXED_UP_TO: [(u32, (&str, &str)); 2] =
-    [(15, ("promote_trigger_file", "")), (16, ("db_user_namespace", "off"))];
+/// The same for parameters that only these major versions have.
+const FIXED_IN: [(Range<u32>, (&str, &str)); 3] = [
+    (0..16, ("promote_trigger_file", "")),
+    (0..17, ("db_user_namespace", "off")),
+    // A clean shutdown has to send all WAL to the standbys.
+    (19..u32::MAX, ("wal_sender_shutdown_timeout", "-1")),
+];
 
 /// Defaults, which the cluster's parameters override.
 pub(crate) const DEFAULTS: [(&str, &str); 10] = [
@@ -164,8 +170,8 @@ impl ServerSettings {
 
 /// These are also on the server's command line, so that no file changes them even for a moment.
 pub(crate) fn fixed(instance: &PostgresInstance) -> impl Iterator<Item = (&str, &str)> {
-    let older = FIXED_UP_TO.into_iter().filter(|(last, _)| instance.installation.major() <= *last);
-    FIXED.into_iter().chain(older.map(|(_, parameter)| parameter))
+    let own = FIXED_IN.into_iter().filter(|(of, _)| of.contains(&instance.installation.major()));
+    FIXED.into_iter().chain(own.map(|(_, parameter)| parameter))
 }
 
 /// Writes all configuration files. PostgreSQL reads them when it starts or reloads.
@@ -189,9 +195,24 @@ impl PostgresInstance {
     /// Whether the server can have logical replication slots after its next start.
     pub(crate) fn is_logical(&self) -> io::Result<bool> {
         const LEVEL: &str = "wal_level";
+        // From PostgreSQL 19 on, such a slot raises the level by itself.
+        if self.installation.major() >= 19 && self.logical_slots().is_ok_and(|it| !it.is_empty()) {
+            return Ok(true);
+        }
         let level = parameters::load(self)?.remove(LEVEL).or_else(|| self.altered(LEVEL));
         let level = level.or_else(|| parameters::load_adopted(self).remove(LEVEL));
         Ok(level.is_some_and(|level| level.eq_ignore_ascii_case("logical")))
+    }
+
+    /// The folders of the logical slots. A slot's state begins with four numbers and its name. Then
+    /// follows the ID of its database, which is 0 for a physical slot.
+    pub(crate) fn logical_slots(&self) -> io::Result<Vec<PathBuf>> {
+        let is_logical = |folder: &PathBuf| {
+            let state = fs::read(folder.join("state")).unwrap_or_default();
+            state.get(80..84).is_some_and(|database| database != [0; 4])
+        };
+        let folders = fs::read_dir(self.data.join("pg_replslot"))?.flatten();
+        Ok(folders.map(|entry| entry.path()).filter(is_logical).collect())
     }
 
     /// The value that `ALTER SYSTEM` has given to this parameter, if any.
@@ -243,7 +264,7 @@ fn is_below(value: &str, minimum: usize) -> bool {
 }
 
 /// The content of the file, with these parameters of the cluster.
-pub(super) fn text(
+pub(crate) fn text(
     instance: &PostgresInstance,
     settings: &ServerSettings,
     mut cluster: BTreeMap<String, String>,

@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::guard::kill_copy_tools;
 use crate::postgres::configuration::conninfo::conninfo;
+use crate::postgres::configuration::installation::Installation;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{
     is_empty, remove_file, replace_file, sibling, sync_file_system, sync_folder, transient,
@@ -45,8 +46,12 @@ pub(crate) async fn base_backup(
         return Err(PostgresError::Transient("there is no member to copy".into()));
     };
     instance.disks.check().map_err(PostgresError::Transient)?;
+    let of_any =
+        PostgresInstance { installation: instance.installation.oldest(), ..instance.clone() };
+    let installation =
+        programs_for(instance, primary, &connect_to(&of_any, &primary.address).await?).await?;
+    let (present, instance) = (instance, &PostgresInstance { installation, ..instance.clone() });
     let client = connect_to(instance, &primary.address).await?;
-    check_version(instance, primary, &client).await?;
     check_is_primary(primary, &client).await?;
     let source = tablespaces::of_source(&client).await.map_err(not_begun)?;
     let copy = sibling(&instance.data, "copy");
@@ -54,7 +59,7 @@ pub(crate) async fn base_backup(
         .await
         .and_then(|()| fs::create_dir(&copy))
         .map_err(transient)?;
-    free_shared_memory(instance).await;
+    free_shared_memory(present).await;
     let shortage = tablespaces::shortage(&instance.data, &source);
     if let Some(shortage) = shortage.or_else(|| attempts.known_shortage(instance)) {
         let why = attempts.make_room(instance, shortage).await;
@@ -98,6 +103,7 @@ pub(crate) async fn base_backup(
         moved_aside::replace_data(instance, &copy)?;
         sync_folder(instance.data.parent().unwrap_or(Path::new("/"))).map_err(transient)?;
     }
+    present.installation.change_to(&instance.installation);
     tablespaces::keep(instance).map_err(transient)?;
     // These files were about the directory that was replaced.
     remove_file(&unneeded_file(&instance.data)).map_err(transient)?;
@@ -207,24 +213,19 @@ async fn check_is_primary(source: &Upstream, client: &Session) -> Result<(), Pos
     )))
 }
 
-/// A copy has the version of its source, and the installed programs could not start it if theirs is
-/// another one.
-async fn check_version(
+/// A copy has the version of its source.
+async fn programs_for(
     instance: &PostgresInstance,
     source: &Upstream,
     client: &Session,
-) -> Result<(), PostgresError> {
+) -> Result<Installation, PostgresError> {
     let answer = client.row("show server_version_num", QUERY_TIMEOUT).await.map_err(not_begun)?;
-    let number = answer.number::<u32>(0).unwrap_or_default();
-    let (theirs, ours) = (number / 10_000, instance.installation.major());
-    if theirs == ours {
-        return Ok(());
-    }
-    Err(PostgresError::Transient(format!(
-        "cannot copy {}: it runs PostgreSQL {theirs}, but the programs on this host are version \
-         {ours}; install PostgreSQL {theirs} here and set postgres.bin_dir to its programs",
-        source.node
-    )))
+    let (major, node) = (answer.number::<u32>(0).unwrap_or_default() / 10_000, source.node);
+    instance.installation.of_version(major).map_err(|why| {
+        PostgresError::Transient(format!(
+            "cannot copy {node}: it runs PostgreSQL {major}, but {why}"
+        ))
+    })
 }
 
 /// Not `Unknown`: the base backup has not begun.

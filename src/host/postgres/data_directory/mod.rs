@@ -58,9 +58,9 @@ pub(super) fn is_unneeded(data: &Path) -> io::Result<bool> {
 pub(super) const CONTROL_FILE: &str = "global/pg_control";
 
 /// Files of tables that `initdb` has created have lower numbers.
-const FIRST_USER_FILE: u64 = 16_384;
+pub(super) const FIRST_USER_FILE: u64 = 16_384;
 /// The table with all large objects.
-const LARGE_OBJECTS: &str = "2613";
+pub(super) const LARGE_OBJECTS: &str = "2613";
 
 /// Leaves the data directory of a new database, or of a standby, in place until the member has
 /// copied another one. Refuses a database that somebody has used.
@@ -118,7 +118,7 @@ pub(super) fn check_startable(instance: &PostgresInstance) -> Result<(), Postgre
     check_version(instance)
 }
 
-/// Fails unless the installed programs can work on the data directory.
+/// Chooses the programs that can work on the data directory. Fails if there are none.
 pub(super) fn check_version(instance: &PostgresInstance) -> Result<(), PostgresError> {
     let data = instance.data.display();
     let version = match major_version_of(&instance.data) {
@@ -131,13 +131,10 @@ pub(super) fn check_version(instance: &PostgresInstance) -> Result<(), PostgresE
             return Err(PostgresError::Transient(why));
         }
     };
-    let major = instance.installation.major();
-    if version != major {
-        return Err(PostgresError::Transient(format!(
-            "{data} was created by PostgreSQL {version}, but the installed programs are version \
-             {major}: install PostgreSQL {version} and set postgres.bin_dir to its programs"
-        )));
-    }
+    let programs = instance.installation.of_version(version).map_err(|why| {
+        PostgresError::Transient(format!("{data} was created by PostgreSQL {version}, but {why}"))
+    })?;
+    instance.installation.change_to(&programs);
     Ok(())
 }
 

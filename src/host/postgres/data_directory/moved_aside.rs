@@ -165,7 +165,7 @@ fn moved_at(folder: &Path) -> SystemTime {
 }
 
 /// The size of a folder, with the tablespaces that it links to.
-pub(super) fn size_of(folder: &Path) -> io::Result<u64> {
+pub(crate) fn size_of(folder: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     let mut folders = vec![folder.to_owned()];
     for tablespace in tablespaces::used_by(folder).unwrap_or_default() {

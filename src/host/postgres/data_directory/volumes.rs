@@ -42,7 +42,7 @@ pub(crate) fn advance(data: &Path, has_started: bool) -> Result<(), PostgresErro
 }
 
 /// The files in this folder were copied from elsewhere, so its count means nothing here.
-pub(super) fn forget(folder: &Path) -> io::Result<()> {
+pub(crate) fn forget(folder: &Path) -> io::Result<()> {
     remove_file(&folder.join(FILE))
 }
 

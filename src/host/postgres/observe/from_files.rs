@@ -29,7 +29,7 @@ pub(super) async fn from_files(
     let unusable = unfinished_rewind::read(&instance.data);
     let seen = match &unusable {
         Some(Unusable::Damaged(why)) => Err(PostgresError::Permanent(why.clone())),
-        Some(Unusable::AwaitsRewind) | None => read_files(instance, process).await,
+        Some(_) | None => read_files(instance, process).await,
     };
     match seen {
         Ok(seen) if unusable.is_some() => {

@@ -33,7 +33,8 @@ impl OsPostgres {
             if let Some(keep_for) = state.instance.keep_moved_aside {
                 moved_aside::delete(&state.instance, keep_for)?;
             }
-            state.moved_aside.update(&state.instance)
+            state.moved_aside.update(&state.instance)?;
+            state.upgrade.sweep(&state.instance)
         };
         let read = blocking(read_files).await.map_err(transient);
         let client = self.session().await?;

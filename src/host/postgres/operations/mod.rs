@@ -50,7 +50,6 @@ use super::configuration::user_files::BrokenFile;
 use super::data_directory::attempts::Attempts;
 use super::data_directory::copy_progress::CopyProgress;
 use super::data_directory::moved_aside::MovedAside;
-use super::data_directory::roles::Roles;
 use super::files::{blocking, transient};
 use super::observe::ServerObserver;
 use super::process::lease_file::LeaseFile;
@@ -61,6 +60,7 @@ use super::process::session::{
 use super::process::{progress, server, server_log, stuck_startup};
 use super::replication::upstream::{FollowedUpstream, UpstreamQueries};
 use super::replication::user_slots;
+use super::upgrade::{self, UpgradeMemory};
 
 use check::DiskCheck;
 use copy_user_slots::UserSlotNotes;
@@ -79,7 +79,6 @@ struct Managed {
     instance: PostgresInstance,
     observer: ServerObserver,
     sessions: KeptSessions,
-    roles: Roles,
     operations: OperationLock,
     /// The settings that were written last.
     settings: Mutex<ServerSettings>,
@@ -111,6 +110,7 @@ struct Managed {
     active_slots: Mutex<BTreeSet<NodeId>>,
     user_slots: Mutex<UserSlotNotes>,
     lease_file: LeaseFile,
+    upgrade: UpgradeMemory,
 }
 
 impl fmt::Debug for OsPostgres {
@@ -130,9 +130,9 @@ impl OsPostgres {
         open_lease_file(&instance, &lease_file);
         Ok(Self(Arc::new(Managed {
             lease_file,
+            upgrade: UpgradeMemory::default(),
             settings: Mutex::new(ServerSettings::read(&instance)),
             parameters: Mutex::new(ClusterParameters { values, ..ClusterParameters::default() }),
-            roles: Roles::of(&instance),
             instance,
             observer: ServerObserver::default(),
             sessions: KeptSessions::default(),
@@ -193,7 +193,7 @@ impl OsPostgres {
     }
 
     /// Keeps the ID: an operation may be waiting until PostgreSQL has read it.
-    fn write_settings_again(&self) -> Result<(), PostgresError> {
+    pub(super) fn write_settings_again(&self) -> Result<(), PostgresError> {
         settings::write(self.instance(), &self.0.settings.lock()).map_err(transient)?;
         server::reload(&self.instance().data);
         Ok(())
@@ -219,7 +219,8 @@ impl OsPostgres {
         // A server that is down cannot tell, and it has to be possible to correct its parameters.
         let Ok(client) = self.session().await else { return Ok(()) };
         let own = user_slots::read(&client).await.unwrap_or_default();
-        user_slots::check_parameters(&own, changes)
+        let needs_level = self.instance().installation.major() < 19;
+        if needs_level { user_slots::check_parameters(&own, changes) } else { Ok(()) }
     }
 
     pub(super) fn extend_commit_lease(
@@ -237,6 +238,10 @@ impl OsPostgres {
             open_lease_file(self.instance(), &self.0.lease_file);
         }
         &self.0.lease_file
+    }
+
+    pub(super) fn upgrade_memory(&self) -> &UpgradeMemory {
+        &self.0.upgrade
     }
 
     pub(super) fn backup_state(&self) -> MutexGuard<'_, Option<BackupState>> {
@@ -274,7 +279,12 @@ impl OsPostgres {
 
     pub(super) async fn observation(&self) -> Result<Observation, PostgresError> {
         let upstream = self.0.upstream.lock().clone();
-        let seen = self.0.observer.observe(self.instance(), &self.0.sessions, &upstream).await?;
+        let seen = match upgrade::while_converting(self.instance()) {
+            Some(seen) => seen,
+            None => self.0.observer.observe(self.instance(), &self.0.sessions, &upstream).await?,
+        };
+        let seen =
+            Observation { second_directory: self.second_directory().map_err(transient)?, ..seen };
         let ClusterParameters { values, pending_restart, .. } = self.0.parameters.lock().clone();
         let checkpointing = self.is_checkpointing();
         let is_busy = checkpointing

@@ -7,7 +7,7 @@ use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::distrust::Distrust;
 use crate::postgres::configuration::names::{DATABASES, REPLICATION_ROLE, TEMPLATE};
-use crate::postgres::data_directory::roles::restore_grants;
+use crate::postgres::data_directory::roles::{Roles, restore_grants};
 use crate::postgres::files::transient;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect};
 
@@ -19,7 +19,7 @@ impl OsPostgres {
         if client.row("select pg_is_in_recovery()", LOCAL_TIMEOUT).await?.is_true(0) {
             return Ok(());
         }
-        self.0.roles.restore(client).await?;
+        Roles::of(self.instance()).restore(client).await?;
         if client.database() == DATABASES[0] {
             return Ok(restore_grants(client).await?);
         }

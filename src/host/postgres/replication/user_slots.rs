@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use pg_replica_protocol::ids::Lsn;
@@ -253,19 +253,7 @@ pub(crate) fn remove_unusable(instance: &PostgresInstance) -> io::Result<()> {
 
 /// The folders of the slots with which PostgreSQL would not start.
 pub(crate) fn unusable(instance: &PostgresInstance) -> io::Result<Vec<PathBuf>> {
-    if instance.is_logical()? {
-        return Ok(Vec::new());
-    }
-    let folders = fs::read_dir(instance.data.join(FOLDER))?.flatten().map(|entry| entry.path());
-    Ok(folders.filter(|folder| is_logical_slot(folder)).collect())
-}
-
-/// The state begins with four numbers and the slot's name. Then follows the ID of its database,
-/// which is 0 for a physical slot.
-fn is_logical_slot(folder: &Path) -> bool {
-    const DATABASE: std::ops::Range<usize> = 80..84;
-    let state = fs::read(folder.join(STATE)).unwrap_or_default();
-    state.get(DATABASE).is_some_and(|database| database != [0; 4])
+    if instance.is_logical()? { Ok(Vec::new()) } else { instance.logical_slots() }
 }
 
 /// Refuses parameters with which a server that has these slots would not start.

@@ -117,6 +117,9 @@ impl Counters {
             | Command::WritesResumed { .. }
             | Command::CorrectOutage { .. }
             | Command::Operate { .. }
+            | Command::AdvanceUpgrade { .. }
+            | Command::CommitUpgrade { .. }
+            | Command::AbortUpgrade { .. }
             | Command::EndHandover { .. }
             | Command::EndRemoval { .. } => {}
         }
@@ -164,6 +167,7 @@ fn label(operation: &Operation) -> &'static str {
         Operation::SetSyncStandbys(_) => "set_sync_standbys",
         Operation::AcceptClients => "accept_clients",
         Operation::Checkpoint => "checkpoint",
+        Operation::Upgrade(_) => "upgrade",
         Operation::Purge => "purge",
         Operation::SetParameters(_) => "set_parameters",
         Operation::Stop(StopMode::Fast) => "stop_fast",

@@ -11,7 +11,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::{
-    Author, ControlState, MemberChange, Order, OrderOutcome, Refusal, default_name,
+    Author, ControlState, MemberChange, Order, OrderOutcome, Refusal, UpgradePlan, default_name,
 };
 use pg_replica_protocol::ha::{Forecaster, OperatorRequest, Report};
 use pg_replica_protocol::ids::{NodeId, StoreId, UnixTime};
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use crate::runtime::RecoverRequest;
 
 use super::cluster_client::WaitUntil;
-use super::requests::{AddMember, Failover, Recover, Switchover};
+use super::requests::{AddMember, Failover, MajorUpgrade, Recover, Switchover};
 use super::response::{ApiError, ApiResult, ErrorCode, json_response};
 use super::{ApiState, rights};
 
@@ -178,6 +178,26 @@ pub(super) async fn failover(received: Received) -> ApiResult {
     }
     let to = Some(received.node(&candidate)?);
     received.execute(Order::Failover { to, accept_data_loss }).await
+}
+
+/// `POST /upgrade`.
+pub(super) async fn upgrade(received: Received) -> ApiResult {
+    let request: MajorUpgrade = received.decode()?;
+    let plan = UpgradePlan {
+        to: request.version,
+        check_only: request.check,
+        max_pause_s: request.max_pause_s.unwrap_or(UpgradePlan::DEFAULT_PAUSE_S),
+        keep: received.optional_node(request.keep.as_deref())?,
+        lose_slots: request.lose_slots,
+        archive_command: request.archive_command,
+    };
+    received.execute(Order::Upgrade(plan)).await
+}
+
+/// `DELETE /upgrade`.
+pub(super) async fn cancel_upgrade(received: Received) -> ApiResult {
+    let NoFields {} = received.decode()?;
+    received.execute(Order::CancelUpgrade).await
 }
 
 /// The body of a [`MemberRequest`](super::requests::MemberRequest).

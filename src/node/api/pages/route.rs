@@ -37,6 +37,8 @@ pub struct RoutePage {
     pub last_lossy_epoch: Epoch,
     /// The last epoch that ended because PostgreSQL crashed.
     pub last_crashed_epoch: Epoch,
+    /// For how many seconds the upgrade in progress may pause the cluster; otherwise zero.
+    pub pause_s: u64,
     /// The address of the PostgreSQL of each member with data.
     pub postgres: BTreeMap<NodeId, String>,
     /// Whether the answering member takes clients: as the primary, or else as a standby.
@@ -64,6 +66,7 @@ impl RoutePage {
             primary: control.elected.primary,
             last_lossy_epoch: control.last_lossy_epoch,
             last_crashed_epoch: control.last_crashed_epoch,
+            pause_s: control.upgrade.as_ref().map_or(0, |upgrade| upgrade.plan.max_pause_s),
             postgres: with_data.map(|(node, member)| (*node, member.postgres.clone())).collect(),
             ..Self::default()
         }

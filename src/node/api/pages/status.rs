@@ -314,7 +314,7 @@ pub(super) fn status(
         quorum_sync_after_copy: control.quorum_sync_after_copy,
         synchronous_standbys: synchronous_standbys(control),
         paused: control.settings.paused,
-        handover: handover(control),
+        handover: handover(control).or(control.upgrade.as_ref().map(ToString::to_string)),
         scheduled_switchover: control.scheduled_switchover.as_ref().map(ToString::to_string),
         election_obstacle: reports.election_obstacle.clone().filter(|_| control.has_no_primary()),
         outage: matches!(control.writes, Writes::Stopped { .. }),

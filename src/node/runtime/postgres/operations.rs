@@ -227,6 +227,7 @@ async fn perform<Rt: AsyncRuntime>(
         Operation::AcceptClients => postgres.accept_clients().await?,
         Operation::SetParameters(parameters) => postgres.set_parameters(parameters).await?,
         Operation::ReleaseReplay => postgres.release_replay().await?,
+        Operation::Upgrade(work) => postgres.upgrade(work, epoch).await?,
         Operation::Purge => postgres.purge().await?,
         Operation::Stop(how) => postgres.stop(*how).await?,
     }
@@ -351,6 +352,13 @@ mod tests {
             Ok(())
         }
         async fn checkpoint(&self) -> Result<(), PostgresError> {
+            Ok(())
+        }
+        async fn upgrade(
+            &self,
+            _: &pg_replica_protocol::postgres::UpgradeWork,
+            _: Epoch,
+        ) -> Result<(), PostgresError> {
             Ok(())
         }
         async fn purge(&self) -> Result<(), PostgresError> {

@@ -127,6 +127,9 @@ impl Agent {
         if cx.control.relay_of(cx.me) != before.relay_of(cx.me) {
             self.directory.forget_refusal();
         }
+        if cx.control.upgrade != before.upgrade {
+            self.observe(cx);
+        }
         if is_other_primary {
             self.begin_epoch(cx);
         }

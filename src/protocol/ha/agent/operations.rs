@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::control::{Command, EndReason};
 use crate::ids::{ActionId, Epoch, Moment};
-use crate::postgres::{Outcome, PostgresError, Process, Side, StartMode};
+use crate::postgres::{Outcome, PostgresError, Process, Side, StartMode, UpgradeWork};
 
 use super::Agent;
 use super::decide::remedies::limits_of;
@@ -130,6 +130,7 @@ impl Agent {
             }
             Operation::Initdb(_)
             | Operation::Rewind(_)
+            | Operation::Upgrade(_)
             | Operation::Follow(_)
             | Operation::Detach
             | Operation::SetSyncStandbys(_)
@@ -195,6 +196,9 @@ impl Agent {
         if is_permanent && is_standby {
             // For example, WAL is gone that the directory needs to become consistent.
             self.directory.needs_base_backup = true;
+        }
+        if let (true, Operation::Upgrade(UpgradeWork::Relink(_, new))) = (is_permanent, operation) {
+            self.directory.cannot_relink = Some(*new);
         }
         let retry_ms = self.retry.at.since(cx.now).as_millis();
         let sentence = format!("{operation} failed: {why}");

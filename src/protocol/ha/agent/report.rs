@@ -26,7 +26,8 @@ impl Agent {
         // An old observation proves no WAL position, and not that the upstream is alive. A member
         // without a position is never elected.
         let trusted = self.postgres.trusted(now);
-        let position = trusted.and_then(Observation::position);
+        let counted = trusted.filter(|_| !self.has_former_version(cx));
+        let position = counted.and_then(Observation::position);
         let detached = self.detached.filter(|_| trusted.is_some());
         // The observed standbys are in force, and no others can replace them by themselves.
         let sync = self.postgres.current().map(|seen| &seen.sync);
@@ -43,12 +44,13 @@ impl Agent {
             system_id: seen.and_then(|seen| seen.system_id),
             created_by: seen.and_then(|seen| seen.created_by),
             may_be_first: seen.is_some_and(|it| it.is_adopted && it.is_usable() && !it.restored),
+            checked_upgrade: self.checked_upgrade(),
             process: seen.map_or(Process::Down { clean: true }, |seen| seen.process),
             side: seen.map_or(Side::Standby, |seen| seen.side),
             origin: seen.and_then(|seen| seen.history.last().copied()),
             position: detached.map_or(position, |detached| detached.position),
             is_vouched_for: self.continuity.is_vouched_for(),
-            replay_lsn: trusted.and_then(Observation::replay_position),
+            replay_lsn: counted.and_then(Observation::replay_position),
             replay_hold: seen.and_then(|seen| seen.replay_hold),
             is_replay_stalled: self.postgres.is_replay_stalled(now),
             receive_speed: self.postgres.receiving.bytes_per_second,
@@ -132,7 +134,8 @@ impl Agent {
     pub(super) fn went_back(&self, cx: &Context) -> Option<String> {
         // A running primary is ahead of its last observation, and its standbys may be, too.
         let position = self.postgres.last().filter(|seen| !seen.may_write())?.position()?;
-        let known = cx.control.went_back_from(cx.me, position)?;
+        let known = cx.control.went_back_from(cx.me, position);
+        let known = known.filter(|_| !self.has_other_system_id(cx))?;
         Some(format!(
             "the data directory is older than it was, as after a restored snapshot or lost writes: \
              it had WAL to {known}. It gets the rest from the primary, and until then no election \

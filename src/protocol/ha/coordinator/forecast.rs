@@ -277,6 +277,9 @@ impl<'a> Forecaster<'a> {
     #[must_use]
     pub fn why_needed(&self, node: NodeId, raft_voters: &BTreeSet<NodeId>) -> Option<String> {
         let (control, own) = (self.control, self.alive.get(node)?);
+        if control.upgrade.is_some() {
+            return Some("a major upgrade is in progress".into());
+        }
         if !raft_voters.contains(&node) && !control.is_candidate(node) {
             return None;
         }

@@ -20,6 +20,7 @@ mod raft_members;
 mod relays;
 mod reports;
 mod sync_standbys;
+mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -74,6 +75,8 @@ pub(super) struct Coordinator {
     /// Since when a switchover or failover order is being carried out, or when the primary last
     /// made progress with it.
     handover_since: Option<Moment>,
+    /// Since when a major upgrade is in progress.
+    upgrade_since: Option<Moment>,
     /// Why no primary can be elected now.
     pub(super) obstacle: Option<Obstacle>,
     /// The proposal that awaits an answer.
@@ -150,6 +153,7 @@ impl Coordinator {
             unpromoted_since: None,
             failed: BTreeMap::new(),
             handover_since: None,
+            upgrade_since: None,
             obstacle: None,
             proposal: None,
             propose_after: since,
@@ -168,6 +172,10 @@ impl Coordinator {
         // An operator always gets an answer, with or without a primary (`orders`).
         if let Some(refusal) = self.refuse_overdue_handover(now) {
             return Some(refusal.into());
+        }
+        // A major upgrade goes on, or is given up (`upgrade`).
+        if let Some(step) = self.next_upgrade_step(now) {
+            return Some(step.into());
         }
         // Without a primary, nothing matters but the next one (`election`).
         let Some(primary) = self.control.elected.primary else { return self.elect(now) };
@@ -236,6 +244,11 @@ impl Coordinator {
             self.current = CurrentEpoch { is_unheard: true, ..CurrentEpoch::new(epoch, now) };
             self.leases.begin_epoch(epoch);
         }
+        if self.control.upgrade.is_some() && control.upgrade.is_none() {
+            // The election and its waits begin only now.
+            (self.electing_since, self.unpromoted_since) = (None, None);
+        }
+        note_since(&mut self.upgrade_since, control.upgrade.is_some(), now);
         if !control.has_no_primary() || epoch == Epoch::default() {
             (self.electing_since, self.obstacle) = (None, None);
         } else if self.electing_since.is_none() {

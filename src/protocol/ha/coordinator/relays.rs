@@ -45,7 +45,10 @@ impl Coordinator {
         if let Some(report) = moved {
             return Some(Command::NoteZone { node: report.node, zone: report.zone.clone() });
         }
-        let relays = self.current.relays.choose(now, control, primary, &alive);
+        let relays = match control.upgrade {
+            Some(_) => BTreeMap::new(),
+            None => self.current.relays.choose(now, control, primary, &alive),
+        };
         let epoch = control.elected.epoch;
         (relays != control.relays).then_some(Command::SetRelays { epoch, relays })
     }

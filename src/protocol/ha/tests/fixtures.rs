@@ -165,6 +165,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         observed: true,
         system_id: Some(SYSTEM),
         created_by: None,
+        checked_upgrade: None,
         may_be_first: false,
         zone: None,
         process: Process::Up,

@@ -45,7 +45,7 @@ pub(crate) struct BrokenFile {
 }
 
 impl UserFile {
-    const ALL: [Self; 4] = [Self::Parameters, Self::AlterSystem, Self::Hba, Self::Ident];
+    pub(crate) const ALL: [Self; 4] = [Self::Parameters, Self::AlterSystem, Self::Hba, Self::Ident];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -70,18 +70,23 @@ impl UserFile {
         matches!(self, Self::Parameters | Self::AlterSystem)
     }
 
-    fn copy(self, instance: &PostgresInstance) -> PathBuf {
+    pub(crate) fn copy(self, instance: &PostgresInstance) -> PathBuf {
         instance.data.join(FOLDER).join(format!("{}.good", self.name()))
     }
 }
 
 impl BrokenFile {
-    /// The sentence for `status`, which every viewer may read. It ends before the first quotation.
-    pub(crate) fn sentence(&self) -> String {
+    /// Where and why, for every viewer. It ends before the first quotation.
+    pub(crate) fn without_quotations(&self) -> String {
         let why = self.why.split('"').next().unwrap_or_default().trim_end_matches([' ', ':']);
+        format!("{}: {why}", self.place)
+    }
+
+    /// The sentence for `status`.
+    pub(crate) fn sentence(&self) -> String {
         format!(
-            "{}: {why}; the last good version of {} stays in use until you correct that and reload",
-            self.place,
+            "{}; the last good version of {} stays in use until you correct that and reload",
+            self.without_quotations(),
             self.file.name()
         )
     }

@@ -75,6 +75,9 @@ impl Agent {
     pub(crate) fn is_of_other_cluster(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.last() else { return false };
         let control = &cx.control;
+        if control.is_former_version(seen.system_id) {
+            return false;
+        }
         if seen.damage().is_some() {
             return seen.system_id != Some(SystemId::default()) && self.has_other_system_id(cx);
         }
@@ -83,8 +86,9 @@ impl Agent {
     }
 
     /// Whether the data directory and the control state name different databases.
-    pub(super) fn has_other_system_id(&self, cx: &Context) -> bool {
+    pub(crate) fn has_other_system_id(&self, cx: &Context) -> bool {
         let own = self.postgres.last().and_then(|seen| seen.system_id);
+        let own = own.filter(|_| cx.rules.discount_former_version());
         own.zip(cx.control.system_id).is_some_and(|(own, of_cluster)| own != of_cluster)
     }
 }

@@ -23,6 +23,7 @@ mod standby;
 mod standing;
 pub(super) mod stop;
 pub(super) mod symptoms;
+mod upgrade;
 
 use super::Agent;
 use crate::ha::context::Context;

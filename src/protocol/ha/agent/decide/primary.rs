@@ -1,7 +1,7 @@
 //! The steps of the elected primary: from any state of its PostgreSQL to a primary that accepts
 //! clients, or to the end of its epoch.
 
-use crate::control::{Command, EndReason, Handover, HandoverKind, OrderOutcome};
+use crate::control::{Command, EndReason, Handover, HandoverKind, OrderOutcome, UpgradeStep};
 use crate::ids::{CommandId, NodeId};
 use crate::postgres::{Process, Side, StartMode, SyncStandbys};
 
@@ -67,6 +67,13 @@ impl Situation<'_> {
     fn start_primary(&self) -> NextStep {
         if let Some(switchover) = switchover(self.cx) {
             return self.end_epoch_for_switchover(switchover.id);
+        }
+        if let (Some(id), Some(old_end)) = (stopping_upgrade(self.cx), self.seen.position())
+            && matches!(self.last_run(), LastRun::StoppedCleanly)
+        {
+            let (step, down_ms) =
+                (UpgradeStep::Converting { old_end }, self.agent.down_ms(self.cx.now));
+            return NextStep::Propose(Command::AdvanceUpgrade { id, step, down_ms });
         }
         match self.last_run() {
             LastRun::NeverPromoted => START_DETACHED,
@@ -176,6 +183,9 @@ impl Situation<'_> {
                 self.shut_down_after_checkpoint(StopReason::Switchover)
             }
             Some(_) => OBSERVE_SOON,
+            None if stopping_upgrade(self.cx).is_some() => {
+                self.shut_down_after_checkpoint(StopReason::Upgrade)
+            }
             None => NextStep::Nothing,
         }
     }
@@ -254,4 +264,9 @@ impl Agent {
 pub(super) fn switchover(cx: &Context) -> Option<&Handover> {
     let handover = cx.control.handover.as_ref()?;
     (handover.from == cx.epoch() && handover.kind == HandoverKind::Switchover).then_some(handover)
+}
+
+/// The upgrade that waits for the primary's shutdown.
+fn stopping_upgrade(cx: &Context) -> Option<CommandId> {
+    cx.control.upgrade.as_ref().filter(|it| it.step == UpgradeStep::Stopping).map(|it| it.id)
 }

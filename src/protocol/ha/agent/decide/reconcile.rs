@@ -134,6 +134,9 @@ impl Situation<'_> {
         if next.only_waits() && self.must_release_replay() {
             return NextStep::Run(Operation::ReleaseReplay);
         }
+        if let Some(step) = self.check_or_clean_up().filter(|_| next.only_waits()) {
+            return step;
+        }
         // Parameters and restarts come after all other steps, but before a start, so that it uses
         // the new parameters.
         let gives_way = next.only_waits() || matches!(next, NextStep::Run(Operation::Start(_)));
@@ -146,6 +149,9 @@ impl Situation<'_> {
         };
         if member.kind == MemberKind::Witness {
             return NextStep::Nothing;
+        }
+        if let Some(step) = self.step_for_upgrade() {
+            return step;
         }
         let elected = &self.cx.control.elected;
         match elected.primary {
@@ -196,7 +202,7 @@ impl Situation<'_> {
 
     /// No primary is elected. The standby detaches first and reports afterwards, so that no
     /// election relies on a WAL position that still changes.
-    fn during_election(&self) -> NextStep {
+    pub(super) fn during_election(&self) -> NextStep {
         match self.seen.process {
             Process::Hung | Process::Starting | Process::Stopping => OBSERVE_LATER,
             Process::Up | Process::Down { .. } => self.detach_or_recover(),
@@ -251,7 +257,7 @@ impl Situation<'_> {
     }
 
     /// The cluster's parameters, and a reload or restart that an operator has requested.
-    fn maintenance(&self) -> Option<NextStep> {
+    pub(super) fn maintenance(&self) -> Option<NextStep> {
         if !self.seen.is_usable() || self.seen.system_id != self.cx.control.system_id {
             return None;
         }

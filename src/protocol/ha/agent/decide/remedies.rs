@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use crate::control::{EndReason, Timing};
-use crate::postgres::{Process, StartMode, StopMode};
+use crate::postgres::{Process, StartMode, StopMode, UpgradeWork};
 
 use super::stop::{Overdue, StopReason};
 use super::symptoms::Symptom;
@@ -64,7 +64,7 @@ impl Agent {
     /// The table. Of the rows that apply and whose symptom has outlasted its limit, the first one
     /// wins. `is_idle` says that `reconcile` has nothing to do for a server that is up.
     #[rustfmt::skip]
-    fn table(&self, is_idle: bool, cx: &Context) -> [RemedyRow; 30] {
+    fn table(&self, is_idle: bool, cx: &Context) -> [RemedyRow; 31] {
         use {Process::{Starting, Stopping}, Remedy::*, Stance::*, StopMode::*, Symptom::*};
         let (waits, secs, millis) = (&self.waits, Duration::from_secs, Duration::from_millis);
         let doubling_s = |first| secs(first) * (1 << waits.restarts.min(DOUBLINGS_MAX));
@@ -97,6 +97,7 @@ impl Agent {
             (NoProgress,      true,                     of_operation,     Kill),
             (Overruled,       true,                     AT_ONCE,          Kill),
             (BlocksElection,  true,                     AT_ONCE,          Kill),
+            (UpgradeAborted,  true,                     AT_ONCE,          Kill),
             (UpstreamLost,    true,                     AT_ONCE,          Kill),
             // Crash recovery may take hours, and another member can take over within seconds.
             (PrimaryDown,     starts_primary,           restart,          Kill),
@@ -271,6 +272,10 @@ pub(crate) fn limits_of(operation: &Operation, timing: &Timing) -> (Duration, Du
             (Duration::from_hours(12), secs(3))
         }
         // Its source may be writing a checkpoint, or the disk here may be syncing the copy.
-        Operation::BaseBackup(_) => (Duration::from_hours(1), secs(3)),
+        Operation::BaseBackup(_) | Operation::Upgrade(UpgradeWork::Relink(..)) => {
+            (Duration::from_hours(1), secs(3))
+        }
+        // The Raft leader limits an upgrade.
+        Operation::Upgrade(_) => (Duration::from_hours(24), secs(1)),
     }
 }

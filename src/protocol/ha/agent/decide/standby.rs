@@ -167,7 +167,7 @@ pub(super) fn base_backup(primary: Upstream, cx: &Context) -> Operation {
     Operation::BaseBackup(sources.chain([primary.clone()]).collect())
 }
 
-fn upstream(node: NodeId, cx: &Context) -> Option<Upstream> {
+pub(super) fn upstream(node: NodeId, cx: &Context) -> Option<Upstream> {
     let uses_old_epoch = !cx.rules.attach_under_current_epoch() && cx.epoch() > Epoch(1);
     let epoch = if uses_old_epoch { Epoch(cx.epoch().0 - 1) } else { cx.epoch() };
     Some(Upstream { node, address: cx.control.members.get(&node)?.postgres.clone(), epoch })

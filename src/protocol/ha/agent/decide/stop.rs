@@ -21,6 +21,9 @@ pub enum StopReason {
     /// Only a shutdown sends all WAL to the next primary.
     #[display("an operator has ordered a switchover")]
     Switchover,
+    /// The data directories of two versions change places.
+    #[display("a major upgrade exchanges its data directory")]
+    Upgrade,
     /// `pg_replica restart`.
     #[display("an operator has requested a restart")]
     Restart,

@@ -32,6 +32,8 @@ pub(crate) enum Symptom {
     Overruled,
     #[display("the election needs this member's WAL position")]
     BlocksElection,
+    #[display("the upgrade was given up")]
+    UpgradeAborted,
     #[display("the upstream sends no WAL any more")]
     UpstreamLost,
     #[display("another member can take over sooner, because this primary has not been up")]
@@ -119,6 +121,7 @@ impl Agent {
                     && cx.control.has_no_primary()
                     && postgres.last().is_none_or(Observation::is_usable),
             ),
+            Symptom::UpgradeAborted => now_if(self.works_for_aborted_upgrade(cx)),
             Symptom::UpstreamLost => now_if(self.has_lost_upstream(cx)),
             Symptom::PrimaryDown => self.primary.down_since,
             Symptom::Unobservable => postgres.failing_since(),
@@ -192,8 +195,9 @@ impl Agent {
     pub(super) fn note_waits(&mut self, cx: &Context) {
         self.note_primary_down(cx);
         self.note_stall(cx);
-        let is_stop_planned =
-            super::primary::switchover(cx).is_some() || self.is_requested(OperatorRequest::Restart);
+        let is_stop_planned = super::primary::switchover(cx).is_some()
+            || cx.control.upgrade.is_some()
+            || self.is_requested(OperatorRequest::Restart);
         if self.is_free(cx) && !is_stop_planned {
             self.primary.checkpoint_since = None;
         }

@@ -1,7 +1,7 @@
 //! What this member knows of its data directory beyond the last observation: it decides whether the
 //! directory can follow the primary as it is, or has to be replaced.
 
-use crate::ids::{Lsn, Moment};
+use crate::ids::{Lsn, Moment, SystemId};
 use crate::postgres::Observation;
 
 /// Facts about the data directory that outlive an observation.
@@ -15,6 +15,8 @@ pub(crate) struct DataDirectory {
     pub(crate) shutdown_interrupted: bool,
     /// A rewind, a start or the stream has failed permanently: only a base backup helps.
     pub(crate) needs_base_backup: bool,
+    /// The upgraded database that cannot be made from this directory.
+    pub(crate) cannot_relink: Option<SystemId>,
     /// Since when the upstream says that it cannot stream to this server.
     pub(crate) refused_since: Option<Moment>,
     /// What the upstream said, once it has said so for long enough: only a base backup helps.

@@ -93,6 +93,7 @@ impl Instructions {
             | Operation::ReleaseReplay
             | Operation::AcceptClients
             | Operation::SetParameters(_)
+            | Operation::Upgrade(_)
             | Operation::Purge => {}
         }
     }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::ids::{ActionId, Epoch, Moment};
-use crate::postgres::{Observation, Outcome, Process, Side};
+use crate::postgres::{Observation, Outcome, Process, SecondDirectory, Side};
 
 use crate::ha::action::{Action, Operation};
 use crate::ha::agent::decide::remedies::Stance;
@@ -58,7 +58,8 @@ impl Agent {
         }
         // The history takes the end of an outage from this report.
         let has_opened = was_closed && self.postgres.serves_clients();
-        if self.leader.awaits_observation || is_awaited || has_opened {
+        let is_upgrading = cx.control.upgrade.is_some() && cx.control.has_no_primary();
+        if self.leader.awaits_observation || is_awaited || has_opened || is_upgrading {
             self.send_heartbeat(cx);
         }
         if !self.postgres.is_current(requested) {
@@ -110,6 +111,13 @@ impl Agent {
         if self.postgres.is_current(requested) {
             let operation = self.running.as_ref().map(|running| &running.operation);
             self.instructions.confirm(&observation, operation);
+        }
+        let is_upgraded = |it: &Observation| it.second_directory == Some(SecondDirectory::Old);
+        if let Some(last) = self.postgres.last().filter(|it| it.system_id != observation.system_id)
+            && (is_upgraded(last) || is_upgraded(&observation))
+        {
+            // An upgrade has exchanged the data directory.
+            (self.directory, self.continuity) = Default::default();
         }
         self.directory.update(&observation, cx.now);
         if observation.receiver.is_none() && self.symptom_for(Stance::AcceptRefusal, cx).is_some() {
@@ -167,7 +175,7 @@ impl Agent {
         let postgres = &self.postgres;
         let seen = if keeps_rules { postgres.current() } else { postgres.last() };
         let Some(seen) = seen else { return };
-        if is_copying && seen.is_usable() {
+        if (is_copying && seen.is_usable()) || self.is_between_versions(cx) {
             return;
         }
         if seen.may_write() || (keeps_rules && self.may_receive(seen, cx)) {
@@ -180,7 +188,8 @@ impl Agent {
         // A rewound directory that lacks WAL cannot start without an upstream. It says so, or the
         // election would wait for its position.
         let cannot_start = !seen.complete && seen.process.is_down();
-        let counts = seen.is_usable() && !has_lost_epochs && !cannot_start;
+        let counts =
+            seen.is_usable() && !has_lost_epochs && !cannot_start && !self.has_former_version(cx);
         if counts && position.is_none() {
             // Only crash recovery can tell where the WAL of this database ends.
             return;

@@ -3,7 +3,7 @@
 //!
 //! # When is a member not elected?
 //!
-//! 1. Nobody is elected while the election waits for other members (`waits`).
+//! 1. Nobody is elected during an upgrade, or while the election waits for others (`waits`).
 //! 2. A member takes no part if it is silent, or has not detached yet. Only then is its WAL
 //!    position final (`Alive::detached`).
 //! 3. It is left out if it would probably fail as primary, and the others can do without its WAL
@@ -87,6 +87,9 @@ impl Election<'_> {
     pub(in crate::ha) fn decide(&self) -> Result<Decision, Obstacle> {
         if !self.control.has_had_primary() {
             return self.bootstrap();
+        }
+        if self.control.upgrade.is_some() {
+            return Err(Obstacle::Upgrade);
         }
         self.await_all_after_recovery()?;
         self.exclude_recovery()?;
@@ -190,7 +193,10 @@ impl Election<'_> {
             return SyncStandbys { epoch, confirmations: 0, standbys: BTreeSet::new() };
         }
         let eligible = || control.joined_candidates().filter(move |node| *node != primary);
-        let alive = || eligible().filter(|node| self.alive.contains(*node));
+        let can_stream = |node: &NodeId| {
+            self.alive.get(*node).is_some_and(|it| !control.is_former_version(it.system_id))
+        };
+        let alive = || eligible().filter(can_stream);
         let confirmations = control.confirmations_with(alive().count(), self.rules);
         let mut standbys: BTreeSet<NodeId> =
             alive().filter(|node| control.is_sync_candidate(*node)).collect();
@@ -218,7 +224,8 @@ impl Election<'_> {
     /// The last primary, if its epoch has ended only because its PostgreSQL has to restart.
     fn restarting(&self) -> Option<NodeId> {
         let elected = &self.control.elected;
-        elected.last_primary.filter(|_| elected.end_reason == Some(EndReason::PostgresStopped))
+        let has_crashed = elected.end_reason == Some(EndReason::PostgresStopped);
+        elected.last_primary.filter(|_| has_crashed || elected.shut_down_at.is_some())
     }
 
     /// The primary that a switchover replaces.

@@ -70,6 +70,9 @@ pub enum Obstacle {
         _0.iter().join(", ")
     )]
     UnheardVoters(BTreeSet<NodeId>),
+    /// It is not decided yet which version the next primary has.
+    #[display("a major upgrade is in progress; `pg_replica upgrade --cancel` ends it")]
+    Upgrade,
     /// An operator has paused automatic failover.
     #[display("automatic failover is paused; run `pg_replica resume` or `pg_replica failover`")]
     Paused,

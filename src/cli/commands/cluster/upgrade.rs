@@ -1,0 +1,110 @@
+//! `pg_replica upgrade`: changes to another major version of PostgreSQL.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::future::{Either, select};
+use pg_replica_host::OsClock;
+use pg_replica_node::api::requests::{CancelUpgrade, MajorUpgrade};
+use pg_replica_node::env::Clock;
+use pg_replica_protocol::control::UpgradePlan;
+
+use super::confirm;
+use crate::client::{ApiArgs, ApiClient, ClientError};
+use crate::screen::print_error;
+
+const ASK_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the command waits for the next primary.
+const ELECTION_LIMIT: Duration = Duration::from_mins(1);
+
+const NEXT_STEPS: &str = "\
+Next, as a superuser:
+  vacuumdb --all --analyze-only --missing-stats-only
+  ALTER EXTENSION … UPDATE, in each database that has extensions";
+
+/// The arguments of `pg_replica upgrade`.
+#[derive(Debug, Args)]
+pub(crate) struct UpgradeArgs {
+    /// New major version, 18 or later. Install it on every host first, beside the old one.
+    #[arg(long, value_name = "VERSION", required_unless_present = "cancel")]
+    to: Option<u32>,
+    /// Only check whether every member is ready. Clients are not interrupted.
+    #[arg(long)]
+    check: bool,
+    /// Go back to the old version if clients have waited for this long.
+    #[arg(long, value_name = "SECONDS", default_value_t = UpgradePlan::DEFAULT_PAUSE_S)]
+    max_pause: u64,
+    /// Standby that keeps its old data directory as a way back, and takes a base backup.
+    #[arg(long, value_name = "NODE")]
+    keep: Option<String>,
+    /// Upgrade even if that loses replication slots.
+    #[arg(long)]
+    lose_slots: bool,
+    /// If you have an `archive_command` of your own: the one for the new version's archive.
+    #[arg(long, value_name = "COMMAND")]
+    archive_command: Option<String>,
+    /// End the upgrade in progress, and keep the old version.
+    #[arg(long, conflicts_with_all = ["to", "check"])]
+    cancel: bool,
+    /// Skip the confirmation prompt.
+    #[arg(long, short)]
+    yes: bool,
+    #[command(flatten)]
+    pub(super) api: ApiArgs,
+}
+
+pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), ClientError> {
+    let Some(version) = args.to else { return client.order(CancelUpgrade).await };
+    let before = client.status().await?;
+    let way_back = args.keep.as_ref().map(|keep| format!("the directory that {keep} keeps"));
+    let question = format!(
+        "Upgrade cluster {} to PostgreSQL {version}? Clients wait for up to {} s, and unlogged \
+         tables are emptied. Afterwards, the only way back is {}, which lacks all newer writes.",
+        before.cluster,
+        args.max_pause,
+        way_back.as_deref().unwrap_or("an earlier backup")
+    );
+    confirm(&question, args.yes || args.check)?;
+    let order = client.send_order(MajorUpgrade {
+        version,
+        check: args.check,
+        max_pause_s: Some(args.max_pause),
+        keep: args.keep.clone(),
+        lose_slots: args.lose_slots,
+        archive_command: args.archive_command.clone(),
+    });
+    let response = match select(pin!(order), pin!(show_steps(client))).await {
+        Either::Left((ended, _)) => ended?,
+        Either::Right((never, _)) => match never {},
+    };
+    if args.check {
+        client.print_outcome(&response);
+        return Ok(());
+    }
+    let limit = OsClock.now() + ELECTION_LIMIT;
+    while !client.status().await.is_ok_and(|now| now.epoch > before.epoch && !now.outage) {
+        if OsClock.now() > limit {
+            return Err(ClientError::Unknown(format!(
+                "the cluster has PostgreSQL {version}, but no client can write yet; see \
+                 `pg_replica status`"
+            )));
+        }
+        OsClock.sleep_until(OsClock.now() + ASK_INTERVAL).await;
+    }
+    client.print(&response, &format!("Clients write on PostgreSQL {version}.\n{NEXT_STEPS}"));
+    Ok(())
+}
+
+async fn show_steps(client: &ApiClient) -> Infallible {
+    let mut shown = String::new();
+    loop {
+        OsClock.sleep_until(OsClock.now() + ASK_INTERVAL).await;
+        let step = client.status().await.ok().and_then(|status| status.handover);
+        if let Some(step) = step.filter(|step| *step != shown) {
+            print_error(&step);
+            shown = step;
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! The *bundle*: what a standby needs to make the new data directory from its own table files.
+//!
+//! After `pg_upgrade --link`, a file that both directories share belongs to a table, and its inode
+//! tells its old path. The bundle has these pairs of paths, and the content of all other files.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, symlink};
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use pg_replica_protocol::ids::{Lsn, SystemId, Timeline};
+use pg_replica_protocol::postgres::{PostgresError, Upstream};
+use serde::{Deserialize, Serialize};
+
+use crate::postgres::configuration::installation::major_version_of;
+use crate::postgres::configuration::instance::{PostgresInstance, make_folder};
+use crate::postgres::data_directory::wal_folder::new_wal_folder;
+use crate::postgres::files::{beside_other_tasks, damaged, remove_file, transient};
+use crate::postgres::process::session::{Session, connect_to};
+use crate::postgres::wal::control_file::ControlFile;
+use crate::postgres::wal::timeline_epochs;
+
+use super::{entries, folder_of_version, name_of};
+
+/// Its two files in the data directory. Backups and rewinds leave out names that begin like this.
+const LIST: &str = "pgsql_tmp.upgrade.json";
+const BYTES: &str = "pgsql_tmp.upgrade";
+/// How long it is kept for members that are late.
+const KEPT_FOR: Duration = Duration::from_hours(24);
+/// One query fetches so many bytes, within this time.
+const PIECE_BYTES: usize = 2 << 20;
+const PIECE_LIMIT: Duration = Duration::from_secs(10);
+
+/// The parts of a data directory that are the same on all members. The version comes first, because
+/// it tells which folders of the tablespaces an interrupted attempt has filled.
+#[rustfmt::skip]
+pub(super) const CONTENT: [&str; 19] = [
+    "PG_VERSION", "base", "global", "pg_commit_ts", "pg_dynshmem", "pg_logical", "pg_multixact",
+    "pg_notify", "pg_replslot", "pg_serial", "pg_snapshots", "pg_stat", "pg_stat_tmp",
+    "pg_subtrans", "pg_tblspc", "pg_twophase", "pg_wal", "pg_xact", timeline_epochs::FILE,
+];
+
+#[derive(Serialize, Deserialize)]
+struct BundleList {
+    /// The old database and its shutdown checkpoint.
+    old: (SystemId, Timeline, Lsn),
+    new: SystemId,
+    /// Paths in the new directory, each folder before its content.
+    parts: Vec<(PathBuf, Part)>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Part {
+    Folder,
+    /// It is in [`BYTES`], without the zeros at its end.
+    File {
+        stored: u64,
+        length: u64,
+    },
+    /// A table or an index, with all its forks and segments. Which of those exist differs between
+    /// members: empty pages and free space maps are not replicated.
+    Table {
+        old: PathBuf,
+    },
+}
+
+fn checkpoint_of(control: &ControlFile) -> (SystemId, Timeline, Lsn) {
+    (control.system_id, control.checkpoint_timeline, control.checkpoint)
+}
+
+/// Writes the bundle into the `new` directory.
+pub(super) fn pack(
+    old: &Path,
+    new: &Path,
+    before: &ControlFile,
+    after: SystemId,
+) -> io::Result<()> {
+    let inode = |of: &fs::Metadata| (of.dev(), of.ino());
+    let old_paths: BTreeMap<_, _> = walk(old)?.into_iter().map(|it| (inode(&it.1), it.0)).collect();
+    let (mut bytes, mut parts) = (create(&new.join(BYTES))?, Vec::new());
+    for (path, about) in walk(new)? {
+        let part = match old_paths.get(&inode(&about)) {
+            _ if about.is_dir() => Part::Folder,
+            Some(_) if name_of(&path).contains(['.', '_']) => continue,
+            Some(old) => Part::Table { old: old.clone() },
+            None => {
+                let content = fs::read(new.join(&path))?;
+                let stored = content.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
+                bytes.write_all(&content[..stored])?;
+                Part::File { stored: stored as u64, length: about.len() }
+            }
+        };
+        parts.push((path, part));
+    }
+    let list = BundleList { old: checkpoint_of(before), new: after, parts };
+    create(&new.join(LIST))?.write_all(&serde_json::to_vec(&list)?)
+}
+
+/// Everything in [`CONTENT`], with paths that are relative to `data`.
+pub(super) fn walk(data: &Path) -> io::Result<Vec<(PathBuf, fs::Metadata)>> {
+    let (major, mut found) = (major_version_of(data)?, Vec::new());
+    let mut open: Vec<PathBuf> = CONTENT.iter().rev().map(PathBuf::from).collect();
+    while let Some(path) = open.pop() {
+        let about = match fs::metadata(data.join(&path)) {
+            Err(why) if why.kind() == io::ErrorKind::NotFound => continue,
+            about => about?,
+        };
+        let inside = match about.is_dir() {
+            _ if is_tablespace(&path) => {
+                Vec::from_iter(folder_of_version(&data.join(&path), major)?)
+            }
+            true => entries(&data.join(&path))?,
+            false => Vec::new(),
+        };
+        open.extend(inside.iter().filter_map(|it| Some(path.join(it.file_name()?))));
+        found.push((path, about));
+    }
+    Ok(found)
+}
+
+fn is_tablespace(path: &Path) -> bool {
+    path.parent() == Some(Path::new("pg_tblspc"))
+}
+
+/// Copies the source's bundle into the empty `new` directory, if it fits the stopped standby.
+pub(super) async fn fetch(
+    old: &PostgresInstance,
+    source: &Upstream,
+    system_id: SystemId,
+    new: &Path,
+) -> Result<(), PostgresError> {
+    let session = connect_to(old, &source.address).await?;
+    download(&session, LIST, new).await?;
+    let (list, own) = (read_list(new).map_err(transient)?, ControlFile::read(old).await?);
+    if !own.clean || (list.old, list.new) != (checkpoint_of(&own), system_id) {
+        let why = "this standby has not stopped at the old primary's last checkpoint";
+        return Err(PostgresError::Permanent(why.into()));
+    }
+    download(&session, BYTES, new).await
+}
+
+async fn download(session: &Session, name: &str, to: &Path) -> Result<(), PostgresError> {
+    let mut file = create(&to.join(name)).map_err(transient)?;
+    for offset in (0..).step_by(PIECE_BYTES) {
+        let (offset, length): (u64, _) = (offset, PIECE_BYTES);
+        let query = format!(
+            "select encode(pg_read_binary_file('{name}', {offset}, {length}, true), 'hex')"
+        );
+        let row = session.row(&query, PIECE_LIMIT).await?;
+        let gone = || PostgresError::Permanent("that member no longer has them".into());
+        let digits = row.text(0).ok_or_else(gone)?.as_bytes();
+        let value = |digit: u8| (digit & 15) + 9 * (digit >> 6 & 1);
+        let piece = digits.chunks_exact(2).map(|pair| value(pair[0]) << 4 | value(pair[1]));
+        beside_other_tasks(|| file.write_all(&piece.collect::<Vec<_>>())).map_err(transient)?;
+        if digits.len() < 2 * length {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Fills the `new` directory, which has only the bundle so far.
+pub(super) fn unpack(old: &PostgresInstance, new: &Path) -> io::Result<()> {
+    let mut bytes = File::open(new.join(BYTES))?;
+    for (path, part) in read_list(new)?.parts {
+        let to = inside(new, &path)?;
+        match (part, old.wal_parent.as_deref().filter(|_| path == Path::new("pg_wal"))) {
+            (Part::Folder, Some(parent)) => {
+                symlink(new_wal_folder(parent), &to)?;
+                make_folder(&fs::read_link(&to)?)?;
+            }
+            // Each member has its own path.
+            (Part::Folder, _) if is_tablespace(&path) => {
+                symlink(fs::read_link(old.data.join(&path))?, to)?
+            }
+            (Part::Folder, _) => make_folder(&to)?,
+            (Part::Table { old: from }, _) => link_table(&inside(&old.data, &from)?, &to)?,
+            (Part::File { stored, length }, _) => {
+                // Real zeros: a hole in a WAL file would need space at a commit.
+                let zeros = io::repeat(0).take(length.saturating_sub(stored));
+                if io::copy(&mut (&mut bytes).take(stored).chain(zeros), &mut create(&to)?)?
+                    != length
+                {
+                    return Err(damaged("the catalogs are incomplete".into()));
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+fn link_table(from: &Path, to: &Path) -> io::Result<()> {
+    let with =
+        |path: &Path, ending: &str| path.with_file_name(format!("{}{ending}", name_of(path)));
+    // A standby has no rows of an unlogged table.
+    if with(from, "_init").try_exists()? {
+        return Ok(());
+    }
+    if !from.try_exists()? {
+        return Err(damaged(format!("{} is missing", from.display())));
+    }
+    for fork in ["", "_fsm", "_vm"] {
+        let later = (1..u32::MAX).map(|segment| format!("{fork}.{segment}"));
+        for ending in [fork.to_owned()].into_iter().chain(later) {
+            if !with(from, &ending).try_exists()? {
+                break;
+            }
+            fs::hard_link(with(from, &ending), with(to, &ending))?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the bundle of this directory if it is old.
+pub(super) fn expire(data: &Path) -> io::Result<()> {
+    let age = fs::metadata(data.join(LIST)).ok().and_then(|it| it.modified().ok()?.elapsed().ok());
+    [BYTES, LIST]
+        .iter()
+        .filter(|_| age > Some(KEPT_FOR))
+        .try_for_each(|it| remove_file(&data.join(it)))
+}
+
+fn read_list(data: &Path) -> io::Result<BundleList> {
+    Ok(serde_json::from_slice(&fs::read(data.join(LIST))?)?)
+}
+
+/// The path comes from another host.
+fn inside(data: &Path, path: &Path) -> io::Result<PathBuf> {
+    let is_inside = path.components().all(|it| matches!(it, Component::Normal(_)))
+        && CONTENT.iter().any(|part| path.starts_with(part));
+    is_inside
+        .then(|| data.join(path))
+        .ok_or_else(|| damaged(format!("{} is no path of a database", path.display())))
+}
+
+/// It never overwrites a file, which may be a link to a table.
+fn create(file: &Path) -> io::Result<File> {
+    File::options().write(true).create_new(true).mode(0o600).open(file)
+}

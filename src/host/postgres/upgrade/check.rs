@@ -1,0 +1,206 @@
+//! The check before a major upgrade. Each member runs it beside its own server, while clients
+//! write. It leaves an empty database of the new version, which `pg_upgrade` fills on the primary.
+
+use std::path::Path;
+use std::{fs, io};
+
+use pg_replica_protocol::control::UpgradePlan;
+use pg_replica_protocol::postgres::{PostgresError, Side};
+
+use crate::mounts::is_mount_point;
+use crate::postgres::OsPostgres;
+use crate::postgres::configuration::instance::{PostgresInstance, command_for};
+use crate::postgres::configuration::parameters;
+use crate::postgres::configuration::settings::{self, ServerSettings};
+use crate::postgres::configuration::user_files::{self, UserFile};
+use crate::postgres::data_directory::wal_folder::new_wal_option;
+use crate::postgres::data_directory::{FIRST_USER_FILE, LARGE_OBJECTS, moved_aside};
+use crate::postgres::files::{remove_file, replace_file, transient};
+use crate::postgres::process::session::{REMOTE_TIMEOUT, Row};
+use crate::postgres::programs::run;
+use crate::postgres::replication::user_slots;
+
+use super::{bundle, carry_over_files, exchange, name_of, pg_upgrade, second_of_version};
+
+const FACTS: &str = "select (select rolname from pg_authid where oid = 10) as superuser, \
+     current_setting('data_checksums')::boolean as has_checksums, \
+     pg_size_bytes(current_setting('wal_segment_size')) >> 20 as segment_mb, \
+     (select count(*) > 0 from pg_subscription) as has_subscriptions, \
+     current_setting('archive_mode') <> 'off' as archives, \
+     current_setting('archive_command') as command, \
+     coalesce(current_setting('archive_library', true), '') <> '' as has_library";
+
+/// From this version on, `pg_upgrade` carries logical slots and subscriptions over.
+const KEEPS_LOGICAL_REPLICATION: u32 = 17;
+/// Room for the new database's WAL, and for the dumps of `pg_upgrade`.
+const SPARE_BYTES: u64 = 256 << 20;
+
+fn require(holds: bool, otherwise: impl Into<String>) -> Result<(), PostgresError> {
+    if holds { Ok(()) } else { Err(PostgresError::Permanent(otherwise.into())) }
+}
+
+impl OsPostgres {
+    /// `copies`: this member will take a base backup.
+    pub(super) async fn check_upgrade(
+        &self,
+        plan: &UpgradePlan,
+        copies: bool,
+    ) -> Result<(), PostgresError> {
+        let (old, to) = (self.instance(), plan.to);
+        let present = &old.installation;
+        require(to > present.major(), format!("it runs {present} already; name a newer version"))?;
+        let new = self.on_files(move |old| second_of_version(old, to)).await?;
+        let advice = format!("install the extension pg_replica for PostgreSQL {to}");
+        require(new.installation.has_extension() || !present.has_extension(), advice)?;
+        let facts = self.session().await?.row(FACTS, REMOTE_TIMEOUT).await?;
+        self.check_next_archive(plan, &facts).await?;
+        self.check_replication(plan, &facts).await?;
+        self.make_empty_second().await?;
+        self.on_files(move |old| check_disks(old, copies)).await?;
+        let superuser = facts.text("superuser").unwrap_or_default();
+        let is_plain = !superuser.contains(['"', '\n', '\r']) && !superuser.starts_with('/');
+        require(is_plain, "pg_hba.conf cannot name the first superuser; rename that role")?;
+        pg_upgrade::prepare_folder(old, superuser).map_err(transient)?;
+        create_database(&new, superuser, &facts).await?;
+        self.check_configuration(&new).await?;
+        replace_file(&old.upgrade_login_file(), superuser.as_bytes()).map_err(transient)?;
+        self.write_settings_again()?;
+        let checked = pg_upgrade::check(old, &new).await;
+        self.end_login_of_check().and(checked)
+    }
+
+    pub(super) fn end_login_of_check(&self) -> Result<(), PostgresError> {
+        let was_allowed = fs::remove_file(self.instance().upgrade_login_file()).is_ok();
+        if was_allowed { self.write_settings_again() } else { Ok(()) }
+    }
+
+    /// The old archive has to be complete, and the new version needs another one.
+    async fn check_next_archive(
+        &self,
+        plan: &UpgradePlan,
+        facts: &Row,
+    ) -> Result<(), PostgresError> {
+        let archive = self.observation().await?.details.archive.unwrap_or_default();
+        require(archive.failed_file.is_none(), "archiving fails; see `pg_replica status`")?;
+        if self.instance().backup_config().exists() {
+            return check_pgbackrest(plan.to).await;
+        }
+        let command = facts.text("command").unwrap_or_default();
+        if !facts.is_true("archives") || (command.is_empty() && !facts.is_true("has_library")) {
+            return Ok(());
+        }
+        let mixes = "old and new WAL must not share an archive";
+        let can_change = !facts.is_true("has_library") && !self.instance().locks_programs;
+        require(can_change, format!("{mixes}; switch archiving off until after the upgrade"))?;
+        let is_other = plan.archive_command.as_ref().is_some_and(|new| new != command);
+        require(is_other, format!("{mixes}; name another one with --archive-command"))
+    }
+
+    async fn check_replication(
+        &self,
+        plan: &UpgradePlan,
+        facts: &Row,
+    ) -> Result<(), PostgresError> {
+        let old = &self.instance().installation;
+        let keeps_logical = old.major() >= KEEPS_LOGICAL_REPLICATION;
+        let why = format!("subscriptions of {old} would silently skip rows; drop them first");
+        require(keeps_logical || !facts.is_true("has_subscriptions"), why)?;
+        let is_primary = self.observation().await?.side == Side::Primary;
+        for slot in user_slots::read(&*self.session().await?).await? {
+            let why = format!("the replication slot {} would be lost; add --lose-slots", slot.name);
+            require(!is_primary || plan.lose_slots || (slot.logical && keeps_logical), why)?;
+        }
+        Ok(())
+    }
+
+    /// Gives the new version this member's configuration, and has it read that.
+    async fn check_configuration(&self, new: &PostgresInstance) -> Result<(), PostgresError> {
+        let refused = |why: String| {
+            PostgresError::Permanent(format!(
+                "{} refuses {why}; correct that first",
+                new.installation
+            ))
+        };
+        let of_cluster = parameters::load(new).map_err(transient)?;
+        let checked = parameters::check(new, &of_cluster).await;
+        checked.map_err(|why| refused(format!("the cluster's parameters: {why}")))?;
+        let own = new.clone();
+        self.on_files(move |old| {
+            carry_over_files(&old.data, &own.data)?;
+            let text = settings::text(&own, &ServerSettings::default(), of_cluster)?;
+            replace_file(&own.data.join(settings::FILE), text.as_bytes())?;
+            // Only the old version has found them good.
+            UserFile::ALL.iter().try_for_each(|file| remove_file(&file.copy(&own)))
+        })
+        .await?;
+        let broken = user_files::check(new).await.map_err(transient)?;
+        let Some(broken) = broken.first() else { return Ok(()) };
+        tracing::warn!("{} refuses {}: {}", new.installation, broken.place, broken.why);
+        let [second, data] = [&new.data, &self.instance().data].map(|it| it.to_string_lossy());
+        Err(refused(broken.without_quotations().replace(&*second, &data)))
+    }
+}
+
+async fn create_database(
+    new: &PostgresInstance,
+    superuser: &str,
+    facts: &Row,
+) -> Result<(), PostgresError> {
+    let mut command = new.command("initdb");
+    command.current_dir(pg_upgrade::folder(new)).arg("-D").arg(&new.data);
+    // `pg_upgrade` sets the encoding and the locale.
+    command.args(["-U", superuser, "--no-sync", "--no-locale"]);
+    command.args(["--wal-segsize", facts.text("segment_mb").unwrap_or_default()]);
+    command.args((!facts.is_true("has_checksums")).then_some("--no-data-checksums"));
+    command.args(new.wal_parent.as_deref().map(new_wal_option));
+    run(command).await.map(drop)
+}
+
+/// An older pgBackRest would refuse all new WAL, which would then fill the disk.
+async fn check_pgbackrest(to: u32) -> Result<(), PostgresError> {
+    let mut command = command_for(Path::new("pgbackrest"));
+    command.arg("version");
+    let printed = run(command).await?.stdout;
+    let found: Vec<u32> =
+        printed.split([' ', '.', '\n']).filter_map(|it| it.parse().ok()).collect();
+    let minor = if to == 18 { 55 } else { 59 };
+    let why = format!("PostgreSQL {to} needs pgBackRest 2.{minor} or newer; update it first");
+    require(found >= vec![2, minor], why)
+}
+
+fn check_disks(old: &PostgresInstance, copies: bool) -> io::Result<()> {
+    let refuse = |why: String| Err(io::Error::other(why));
+    let (data, wal) = (old.data.display(), old.data.join("pg_wal"));
+    let probe = || tempfile::tempdir_in(super::second(old));
+    if old.data.is_symlink()
+        || is_mount_point(&old.data)
+        || exchange(probe()?.path(), probe()?.path()).is_err()
+    {
+        return refuse(format!(
+            "cannot exchange {data} with another folder; it has to be a plain folder on a local disk"
+        ));
+    }
+    if is_mount_point(&wal) && !wal.is_symlink() || wal.is_symlink() && old.wal_parent.is_none() {
+        return refuse("the new WAL would be on the data's disk; set postgres.wal_dir".into());
+    }
+    let is_catalog = |name: &str| {
+        name != LARGE_OBJECTS && name.parse().is_ok_and(|it: u64| it < FIRST_USER_FILE)
+    };
+    let catalogs = bundle::walk(&old.data)?.into_iter().filter(|it| is_catalog(name_of(&it.0)));
+    // In the new directory, in the bundle, and in the WAL.
+    let mut needed = 3 * catalogs.map(|it| it.1.len()).sum::<u64>() + SPARE_BYTES;
+    if copies {
+        needed += moved_aside::size_of(&old.data.join("base"))?;
+    }
+    for (folder, needed, free) in
+        [(&old.data, needed, old.free_bytes()), (&wal, SPARE_BYTES, old.free_wal_bytes())]
+    {
+        let (folder, needed, free) = (folder.display(), needed >> 20, free >> 20);
+        if free < needed {
+            return refuse(format!(
+                "the disk of {folder} needs {needed} MB free and has {free} MB; enlarge it"
+            ));
+        }
+    }
+    Ok(())
+}

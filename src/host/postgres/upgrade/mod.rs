@@ -1,0 +1,310 @@
+//! This host's part in a major upgrade. The protocol is in `control::upgrade`.
+//!
+//! The new data directory is made in `DATA.upgrade`. When it is complete, the two directories
+//! change places in one system call. So their files `PG_VERSION` tell how far the host has come.
+//! The directory that loses is renamed to `DATA.discarded`, and deleted in the background.
+
+mod bundle;
+mod check;
+mod pg_upgrade;
+
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use parking_lot::Mutex;
+use pg_replica_protocol::ids::{ClusterId, CommandId, Epoch, SystemId};
+use pg_replica_protocol::postgres::{
+    Observation, PostgresError, SecondDirectory, Unusable, UpgradeWork, Upstream,
+};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::guard::{kill_postgres, kill_upgrade_tools};
+
+use super::OsPostgres;
+use super::configuration::installation::major_version_of;
+use super::configuration::instance::{PostgresInstance, make_folder};
+use super::data_directory::wal_folder::remove_with_wal;
+use super::data_directory::{CONTROL_FILE, check_version, tablespaces, volumes};
+use super::files::{
+    beside_other_tasks, blocking, remove_file, remove_folder, replace_file, sibling,
+    sync_file_system, sync_folder, transient,
+};
+use super::wal::control_file::ControlFile;
+use super::wal::timeline_epochs::TimelineEpochs;
+
+/// This file is in the old directory from the start of `pg_upgrade`, with its system identifier.
+const CONVERTING: &str = "pg_replica.converting";
+
+/// Files whose names begin like this are about one run of a server, and are not carried over.
+const OF_ONE_RUN: [&str; 8] = [
+    "postmaster.",
+    "standby.signal",
+    "backup_label",
+    "backup_manifest",
+    "tablespace_map",
+    "pgsql_tmp",
+    "pg_replica.age",
+    CONVERTING,
+];
+
+#[derive(Default)]
+pub(super) struct UpgradeMemory {
+    /// The last check, until its directory is used or deleted.
+    check: Mutex<Option<RunningCheck>>,
+    /// Held while a thread works on the second directory. It goes on if its operation is cancelled.
+    working: Mutex<()>,
+    /// The same for the discarded directory.
+    sweeping: Mutex<()>,
+}
+
+struct RunningCheck {
+    order: CommandId,
+    task: AbortOnDropHandle<()>,
+    result: Option<Result<(), String>>,
+}
+
+/// The servers of `pg_upgrade` take no clients, and must not look like a primary.
+pub(super) fn while_converting(instance: &PostgresInstance) -> Option<Observation> {
+    let text = fs::read_to_string(instance.data.join(CONVERTING)).ok()?;
+    let seen = Observation::of_damaged_directory(SystemId(text.parse().ok()?), String::new());
+    Some(Observation { unusable: Some(Unusable::InUpgrade), ..seen })
+}
+
+fn second(instance: &PostgresInstance) -> PathBuf {
+    sibling(&instance.data, "upgrade")
+}
+
+/// The second directory with the programs of this version.
+fn second_of_version(old: &PostgresInstance, major: u32) -> io::Result<PostgresInstance> {
+    let installation = old.installation.of_version(major).map_err(io::Error::other)?;
+    Ok(PostgresInstance { data: second(old), installation, ..old.clone() })
+}
+
+impl OsPostgres {
+    pub(super) fn second_directory(&self) -> io::Result<Option<SecondDirectory>> {
+        if let Some(check) = &*self.upgrade_memory().check.lock() {
+            return Ok(Some(SecondDirectory::Empty(check.order, check.result.clone())));
+        }
+        let (second, data) = (second(self.instance()), &self.instance().data);
+        if !second.try_exists()? {
+            return Ok(None);
+        }
+        let versions = major_version_of(&second).ok().zip(major_version_of(data).ok());
+        let is_old = versions.is_some_and(|(second, used)| second < used);
+        Ok(Some(if is_old { SecondDirectory::Old } else { SecondDirectory::Unfinished }))
+    }
+
+    pub(super) async fn do_upgrade_work(
+        &self,
+        work: &UpgradeWork,
+        epoch: Epoch,
+    ) -> Result<(), PostgresError> {
+        self.end_check().await?;
+        match work.clone() {
+            UpgradeWork::Check { id, plan, copies } => {
+                let (own, mut check) = (self.clone(), self.upgrade_memory().check.lock());
+                let task = AbortOnDropHandle::new(tokio::spawn(async move {
+                    let result = own.check_upgrade(&plan, copies).await;
+                    if let Some(check) = &mut *own.upgrade_memory().check.lock() {
+                        check.result = Some(result.map_err(|why| why.to_string()));
+                    }
+                }));
+                *check = Some(RunningCheck { order: id, task, result: None });
+                Ok(())
+            }
+            UpgradeWork::Convert(cluster) => self.convert(cluster, epoch).await,
+            UpgradeWork::Relink(source, system_id) => self.relink(&source, system_id).await,
+            UpgradeWork::KeepOld => self.keep_old().await,
+            UpgradeWork::KeepNew => self.discard_second().await,
+        }
+    }
+
+    async fn end_check(&self) -> Result<(), PostgresError> {
+        let check = self.upgrade_memory().check.lock().take();
+        if let Some(RunningCheck { task, .. }) = check {
+            task.abort();
+            drop(task.await);
+        }
+        self.end_login_of_check()
+    }
+
+    async fn convert(&self, cluster: ClusterId, epoch: Epoch) -> Result<(), PostgresError> {
+        let old = self.instance();
+        let new =
+            self.on_files(|old| second_of_version(old, major_version_of(&second(old))?)).await?;
+        let before = ControlFile::read(old).await?;
+        let system_id = before.system_id.0.to_string();
+        replace_file(&old.data.join(CONVERTING), system_id.as_bytes()).map_err(transient)?;
+        pg_upgrade::convert(old, &new).await?;
+        let after = ControlFile::read(&new).await?.system_id;
+        self.on_files(move |old| {
+            TimelineEpochs::of_new_cluster(cluster, epoch).write(&second(old))?;
+            bundle::pack(&old.data, &second(old), &before, after)
+        })
+        .await?;
+        self.put_new_in_use().await
+    }
+
+    async fn relink(&self, source: &Upstream, system_id: SystemId) -> Result<(), PostgresError> {
+        self.make_empty_second().await?;
+        bundle::fetch(self.instance(), source, system_id, &second(self.instance())).await?;
+        let unpacked = self.on_files(|old| Ok(bundle::unpack(old, &second(old)))).await?;
+        unpacked.map_err(super::files::unreadable)?;
+        self.put_new_in_use().await
+    }
+
+    async fn put_new_in_use(&self) -> Result<(), PostgresError> {
+        let finish = |old: &PostgresInstance| {
+            let new = second(old);
+            // Without the programs, the node could not even observe the directory.
+            second_of_version(old, major_version_of(&new)?)?;
+            carry_over_files(&old.data, &new)?;
+            fs::write(new.join("standby.signal"), "")?;
+            Ok([tablespaces::used_by(&new)?, vec![new.join("pg_wal"), new]].concat())
+        };
+        for folder in self.on_files(finish).await? {
+            sync_file_system(folder).await.map_err(transient)?;
+        }
+        self.exchange()
+    }
+
+    async fn keep_old(&self) -> Result<(), PostgresError> {
+        if self.second_directory().map_err(transient)? == Some(SecondDirectory::Old) {
+            // The new directory has counted on the same tablespaces.
+            self.on_files(|new| volumes::forget(&second(new)).and(sync_folder(&second(new))))
+                .await?;
+            self.exchange()?;
+        }
+        self.on_files(undo_pg_upgrade).await?;
+        self.discard_second().await
+    }
+
+    /// It does not run in another thread, because it must not happen after a cancellation.
+    fn exchange(&self) -> Result<(), PostgresError> {
+        let (instance, data) = (self.instance(), &self.instance().data);
+        beside_other_tasks(|| {
+            exchange(data, &second(instance)).map_err(transient)?;
+            check_version(instance)?;
+            sync_folder(data.parent().unwrap_or(data)).map_err(transient)
+        })
+    }
+
+    async fn discard_second(&self) -> Result<(), PostgresError> {
+        let own = self.clone();
+        self.on_files(move |instance| own.upgrade_memory().discard(instance)).await
+    }
+
+    async fn make_empty_second(&self) -> Result<(), PostgresError> {
+        self.discard_second().await?;
+        let own = self.clone();
+        self.on_files(move |it| own.upgrade_memory().sweep(it).and(make_folder(&second(it)))).await
+    }
+
+    async fn on_files<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&PostgresInstance) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, PostgresError> {
+        let own = self.clone();
+        let in_turn = move || {
+            let _turn = own.upgrade_memory().working.lock();
+            work(own.instance())
+        };
+        blocking(in_turn).await.map_err(transient)
+    }
+}
+
+impl UpgradeMemory {
+    /// Makes the second directory unusable for good. That is quick, because an election waits.
+    fn discard(&self, instance: &PostgresInstance) -> io::Result<()> {
+        let (second, discarded) = (second(instance), sibling(&instance.data, "discarded"));
+        kill_upgrade_tools(&pg_upgrade::folder(instance));
+        if !second.try_exists()? {
+            return Ok(());
+        }
+        kill_postgres(&second);
+        self.sweep(instance)?;
+        fs::rename(&second, &discarded)?;
+        sync_folder(second.parent().unwrap_or(&second))?;
+        remove_file(&discarded.join(CONTROL_FILE))
+    }
+
+    /// Deletes the discarded directory, and a bundle that nobody needs any more.
+    pub(super) fn sweep(&self, instance: &PostgresInstance) -> io::Result<()> {
+        let (_turn, discarded) = (self.sweeping.lock(), sibling(&instance.data, "discarded"));
+        if let (Ok(lost), Ok(used)) =
+            (major_version_of(&discarded), major_version_of(&instance.data))
+            && lost != used
+        {
+            // Both versions have a folder in each tablespace.
+            for tablespace in tablespaces::used_by(&instance.data)? {
+                folder_of_version(&tablespace, lost)?.map_or(Ok(()), |it| remove_folder(&it))?;
+            }
+        }
+        remove_with_wal(instance, &discarded)?;
+        bundle::expire(&instance.data)
+    }
+}
+
+/// Ends `pg_upgrade` and its server on the old directory, and gives that its control file back.
+fn undo_pg_upgrade(old: &PostgresInstance) -> io::Result<()> {
+    let (marker, control) = (old.data.join(CONVERTING), old.data.join(CONTROL_FILE));
+    if !marker.try_exists()? {
+        return Ok(());
+    }
+    kill_upgrade_tools(&pg_upgrade::folder(old));
+    kill_postgres(&old.data);
+    if !control.try_exists()? {
+        fs::rename(sibling(&control, "old"), &control)?;
+    }
+    sync_folder(&old.data.join("global"))?;
+    remove_file(&marker)?;
+    sync_folder(&old.data)
+}
+
+fn exchange(one: &Path, other: &Path) -> io::Result<()> {
+    Ok(renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?)
+}
+
+/// A folder such as `PG_15_202209061`.
+fn folder_of_version(tablespace: &Path, major: u32) -> io::Result<Option<PathBuf>> {
+    let is_of_version = |it: &PathBuf| name_of(it).starts_with(&format!("PG_{major}_"));
+    Ok(tablespaces::contents(tablespace)?.into_iter().find(is_of_version))
+}
+
+fn name_of(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+fn entries(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect()
+}
+
+/// Gives the new directory this host's configuration, and whatever else its user keeps there.
+fn carry_over_files(old: &Path, new: &Path) -> io::Result<()> {
+    let is_of_user = |path: &PathBuf| {
+        let name = name_of(path);
+        !bundle::CONTENT.contains(&name) && !OF_ONE_RUN.iter().any(|it| name.starts_with(it))
+    };
+    entries(old)?.into_iter().filter(is_of_user).try_for_each(|path| link_into(new, &path))
+}
+
+fn link_into(folder: &Path, from: &Path) -> io::Result<()> {
+    let to = folder.join(from.file_name().unwrap_or_default());
+    let linked = if from.is_symlink() {
+        remove_file(&to).and_then(|()| symlink(fs::read_link(from)?, &to))
+    } else if from.is_dir() {
+        make_folder(&to).and_then(|()| entries(from)?.iter().try_for_each(|it| link_into(&to, it)))
+    } else {
+        // Only its owner may link a file.
+        remove_file(&to)?;
+        fs::hard_link(from, &to).or_else(|_| fs::copy(from, &to).map(drop))
+    };
+    match linked {
+        Err(why) if why.kind() != io::ErrorKind::NotFound => {
+            Err(io::Error::other(format!("cannot copy {}: {why}", from.display())))
+        }
+        Ok(()) | Err(_) => Ok(()),
+    }
+}

@@ -1,0 +1,141 @@
+//! Running `pg_upgrade`. Its servers have the user's configuration, and only a private socket.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use itertools::Itertools;
+use pg_replica_protocol::postgres::PostgresError;
+use tokio::process::Command;
+use tokio::time::Instant;
+
+use crate::postgres::configuration::instance::{PostgresInstance, make_folder};
+use crate::postgres::configuration::parameters::{self, LIBRARIES};
+use crate::postgres::files::{remove_folder, transient};
+use crate::priority::make_program_usual;
+
+use super::{entries, name_of};
+
+/// Files in [`folder`]: the rules for logins, and the name of the role that `initdb` has created.
+const HBA: &str = "hba.conf";
+const SUPERUSER: &str = "superuser";
+/// An error goes into the control state, so it has to be short.
+const ERROR_CHARS_MAX: usize = 600;
+
+/// Settings of both servers. An empty `archive_command` keeps WAL for later.
+const OVERRIDES: [&str; 6] = [
+    "archive_command=",
+    "synchronous_standby_names=",
+    "ssl=off",
+    "huge_pages=off",
+    "shared_buffers=64MB",
+    "pg_replica.commit_fence=off",
+];
+/// Settings of the sessions, which override those of a database or role.
+const OF_SESSIONS: &str = "-c statement_timeout=0 -c idle_session_timeout=0 -c jit=off \
+     -c idle_in_transaction_session_timeout=0";
+
+/// Its working directory, with its sockets. If the node is killed, the next one finds it there.
+pub(super) fn folder(instance: &PostgresInstance) -> PathBuf {
+    instance.home.join("upgrade")
+}
+
+pub(super) fn prepare_folder(instance: &PostgresInstance, superuser: &str) -> std::io::Result<()> {
+    let folder = folder(instance);
+    remove_folder(&folder)?;
+    make_folder(&folder)?;
+    // Only the node's own account can enter the folder.
+    fs::write(folder.join(HBA), "local all all trust\n")?;
+    fs::write(folder.join(SUPERUSER), superuser)
+}
+
+/// `pg_upgrade --check`, beside the running server.
+pub(super) async fn check(
+    old: &PostgresInstance,
+    new: &PostgresInstance,
+) -> Result<(), PostgresError> {
+    let mut command = command(old, new).await?;
+    // I1: if that server has just stopped, `pg_upgrade` would start it. This option prevents that.
+    command.args(["--check", "--old-port", &old.port.to_string(), "--old-options=--never=start"]);
+    run(command, new).await
+}
+
+pub(super) async fn convert(
+    old: &PostgresInstance,
+    new: &PostgresInstance,
+) -> Result<(), PostgresError> {
+    let mut command = command(old, new).await?;
+    let no_library = (old.installation.major() >= 15).then_some("archive_library=");
+    command.args(["--old-port=2", "--old-options", &options(old, no_library).await?]);
+    let began = Instant::now();
+    run(command, new).await?;
+    tracing::info!("pg_upgrade took {:.2} s", began.elapsed().as_secs_f64());
+    Ok(())
+}
+
+async fn command(old: &PostgresInstance, new: &PostgresInstance) -> Result<Command, PostgresError> {
+    let superuser = fs::read_to_string(folder(old).join(SUPERUSER)).map_err(transient)?;
+    let jobs = std::thread::available_parallelism().map_or(1, usize::from).min(8);
+    let mut command = new.command("pg_upgrade");
+    command.current_dir(folder(old)).env("PGOPTIONS", OF_SESSIONS).env_remove("PGSERVICE");
+    command
+        .arg("--old-datadir")
+        .arg(&old.data)
+        .arg("--old-bindir")
+        .arg(old.installation.program(""));
+    command.arg("--new-datadir").arg(&new.data).args(["--new-port=1", "--username", &superuser]);
+    command.args(["--new-options", &options(new, Some("archive_mode=off")).await?]);
+    command.args(["--link", "--no-sync", "--jobs", &jobs.to_string()]);
+    Ok(command)
+}
+
+/// The command line of a server. It passes through two shells, the first with double quotes.
+async fn options(instance: &PostgresInstance, more: Option<&str>) -> Result<String, PostgresError> {
+    let paths = [
+        ("data_directory", instance.data.clone()),
+        ("config_file", instance.config_file()),
+        ("hba_file", folder(instance).join(HBA)),
+        ("external_pid_file", folder(instance).join("pid")),
+        ("ident_file", instance.ident_file()),
+    ];
+    let mut all = paths.map(|(name, path)| format!("{name}={}", path.display())).to_vec();
+    all.push(format!("{LIBRARIES}={}", parameters::libraries(instance).await?));
+    all.extend(OVERRIDES.into_iter().chain(more).map(String::from));
+    let line = all.iter().map(|it| format!("-c '{}'", it.replace('\'', r"'\''"))).join(" ");
+    Ok(['\\', '"', '$', '`'].iter().fold(line, |line, it| line.replace(*it, &format!("\\{it}"))))
+}
+
+async fn run(mut command: Command, new: &PostgresInstance) -> Result<(), PostgresError> {
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let child = command.spawn().map_err(transient)?;
+    make_program_usual(child.id());
+    let output = child.wait_with_output().await.map_err(transient)?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let last_step = printed.rsplit(" ok\n").next().unwrap_or_default();
+    // These files are about to be deleted with the directory.
+    let details = details_in(&new.data.join("pg_upgrade_output.d"));
+    tracing::warn!("pg_upgrade failed: {last_step:?} {details:?}");
+    let last_step =
+        last_step.split("A list of").next().unwrap_or_default().rsplit("fatal\n").next();
+    let lines = details.iter().take(2).map(String::as_str).chain(last_step);
+    let why = lines.map(|line| line.split_whitespace().join(" ")).join("; ");
+    let why: String = why.chars().filter(|it| !it.is_control()).take(ERROR_CHARS_MAX).collect();
+    Err(PostgresError::Transient(format!("pg_upgrade says: {why} (this node's log has more)")))
+}
+
+/// Its lists of objects that are in the way, and the errors in its logs.
+fn details_in(path: &Path) -> Vec<String> {
+    if let Ok(inside) = entries(path) {
+        return inside.iter().sorted().flat_map(|it| details_in(it)).collect();
+    }
+    let extension = path.extension().unwrap_or_default();
+    let is_list = extension == "txt";
+    let is_log = extension == "log" && name_of(path) != "pg_upgrade_internal.log";
+    let text = if is_list || is_log { fs::read(path).unwrap_or_default() } else { Vec::new() };
+    let is_error = |line: &str| ["FATAL:", "error:"].iter().any(|it| line.contains(it));
+    let is_wanted = |line: &&str| is_list || (is_error(line) && !line.contains("\"never\""));
+    String::from_utf8_lossy(&text).lines().filter(is_wanted).take(100).map(String::from).collect()
+}

@@ -1,0 +1,261 @@
+//! The upgrade to another major version of PostgreSQL (`docs/upgrade.md`).
+//!
+//! The primary shuts down and runs `pg_upgrade --link`. Each standby then *re-links*: it fetches
+//! the new catalogs, and adds hard links to its own table files. Now these members have two data
+//! directories, and nobody writes to either, because nobody is elected during an upgrade.
+//!
+//! One Raft entry decides: [`Command::CommitUpgrade`](super::Command::CommitUpgrade), or any other
+//! end of the upgrade. Each member deletes the directory that has lost, and an ordinary election
+//! follows. The steps are in `ha::coordinator::upgrade` and `ha::agent::decide::upgrade`.
+
+use std::collections::BTreeSet;
+
+use derive_more::Display;
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{CommandId, NodeId, SystemId, WalPosition};
+use crate::postgres::SyncStandbys;
+
+use super::command::{EndReason, Order};
+use super::refusal::{Refusal, refuse};
+use super::settings::SettingsChange;
+use super::state::{ControlState, OrderOutcome};
+
+/// From this version on, `pg_upgrade` keeps the planner's statistics.
+const OLDEST_TARGET: u32 = 18;
+const PAUSE_MAX_S: u64 = 86_400;
+
+/// What an operator has asked for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[display("{}upgrade to PostgreSQL {to}", if *check_only { "check the " } else { "" })]
+pub struct UpgradePlan {
+    /// The new major version.
+    pub to: u32,
+    /// Whether the order ends after the check.
+    pub check_only: bool,
+    /// After so many seconds without a primary, the old version serves again.
+    pub max_pause_s: u64,
+    /// The member that keeps its old data directory, and takes a base backup.
+    pub keep: Option<NodeId>,
+    /// Whether replication slots may be lost that `pg_upgrade` cannot carry over.
+    pub lose_slots: bool,
+    /// The user's own `archive_command` for the new version.
+    pub archive_command: Option<String>,
+}
+
+/// How far an upgrade has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
+pub enum UpgradeStep {
+    /// Clients still write.
+    #[display("step 1 of 4: every member checks the new version")]
+    Checking,
+    /// As in a switchover.
+    #[display("step 2 of 4: the primary writes a checkpoint and shuts down")]
+    Stopping,
+    /// The epoch has ended.
+    #[display("step 3 of 4: pg_upgrade runs")]
+    Converting {
+        /// Where the old version's WAL ends.
+        old_end: WalPosition,
+    },
+    /// The former primary runs the new version, as a standby.
+    #[display("step 4 of 4: the standbys fetch the new catalogs")]
+    Relinking {
+        /// That of the new database.
+        system_id: SystemId,
+        /// Where its WAL ends.
+        new_end: WalPosition,
+    },
+}
+
+/// The upgrade in progress.
+#[derive(Clone, Debug, PartialEq, Eq, Display, Serialize, Deserialize)]
+#[display("{plan}, {step}")]
+pub struct Upgrade {
+    /// The ID of the operator's order.
+    pub id: CommandId,
+    /// The order.
+    pub plan: UpgradePlan,
+    /// How far it has come.
+    pub step: UpgradeStep,
+}
+
+/// The database as it was before an upgrade. A member that was late may still have it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerVersion {
+    /// Its system identifier.
+    pub system_id: SystemId,
+    /// Where its WAL ended. Only a directory that has replayed this can re-link.
+    pub wal_end: WalPosition,
+    /// The member that must not re-link.
+    pub keep: Option<NodeId>,
+}
+
+impl UpgradePlan {
+    /// The usual `max_pause_s`. It is below the time for which a router usually waits.
+    pub const DEFAULT_PAUSE_S: u64 = 25;
+
+    fn settings_change(&self) -> Option<SettingsChange> {
+        let parameters = [("archive_command".into(), Some(self.archive_command.clone()?))].into();
+        Some(SettingsChange { parameters, ..SettingsChange::default() })
+    }
+}
+
+impl ControlState {
+    /// Whether this is the cluster's database from before an upgrade.
+    #[must_use]
+    pub fn is_former_version(&self, system_id: Option<SystemId>) -> bool {
+        self.former_versions.iter().any(|former| Some(former.system_id) == system_id)
+    }
+
+    /// How many standbys need the new version before it is chosen. Then the first commit can be
+    /// confirmed, and the new database survives the loss of a host.
+    #[must_use]
+    pub fn standbys_for_upgrade(&self) -> usize {
+        let has_standby = self.candidates().any(|it| Some(it) != self.elected.last_primary);
+        (self.confirmations() as usize).max(has_standby.into())
+    }
+
+    /// The check has seen these members and settings, so they stay.
+    pub(super) fn refuse_during_upgrade(&self, order: &Order) -> Result<(), Refusal> {
+        use Order::{AddMember, ChangeMember, Configure, RemoveMember};
+        let interferes = matches!(order, Order::Upgrade(_) | Configure(_))
+            || matches!(order, AddMember { .. } | RemoveMember { .. } | ChangeMember { .. });
+        if interferes && self.upgrade.is_some() {
+            return refuse("an upgrade is in progress; wait, or run `pg_replica upgrade --cancel`");
+        }
+        Ok(())
+    }
+
+    pub(super) fn begin_upgrade(
+        &mut self,
+        id: CommandId,
+        plan: &UpgradePlan,
+    ) -> Result<OrderOutcome, Refusal> {
+        if plan.to < OLDEST_TARGET {
+            return refuse(format!("the target must be PostgreSQL {OLDEST_TARGET} or newer"));
+        }
+        if !(1..=PAUSE_MAX_S).contains(&plan.max_pause_s) {
+            return refuse(format!("the longest pause must be from 1 to {PAUSE_MAX_S} seconds"));
+        }
+        if !self.primary_is_promoted() || self.orders.iter().any(|it| !it.has_ended()) {
+            return refuse("the primary or the members are changing; try again afterwards");
+        }
+        if let Some(node) = self.joining.first() {
+            return refuse(format!("{node} is still joining; try again when it streams"));
+        }
+        let is_standby = |node: &NodeId| Some(*node) != self.elected.primary;
+        if let Some(keep) = plan.keep {
+            if !is_standby(&keep) || !self.keeps_data(keep) || self.is_delayed(keep) {
+                return refuse(format!("--keep needs a standby without a delay, not {keep}"));
+            }
+            let others = self.candidates().filter(|it| is_standby(it) && *it != keep).count();
+            if others < self.standbys_for_upgrade() {
+                return refuse(format!("the new version needs {keep}; add a standby for --keep"));
+            }
+        }
+        plan.settings_change().map(|change| self.settings.after(&change)).transpose()?;
+        // A relay may stop before it has passed the last WAL on.
+        self.relays.clear();
+        self.upgrade = Some(Upgrade { id, plan: plan.clone(), step: UpgradeStep::Checking });
+        Ok(OrderOutcome::Pending)
+    }
+
+    /// Whether this member replays late on purpose, and so cannot re-link.
+    #[must_use]
+    pub fn is_delayed(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.tags.delay_seconds > 0)
+    }
+
+    pub(super) fn advance_upgrade(
+        &mut self,
+        id: CommandId,
+        step: UpgradeStep,
+        down_ms: u64,
+    ) -> Result<(), Refusal> {
+        use UpgradeStep::{Checking, Converting, Relinking, Stopping};
+        let upgrade = self.upgrade_of(id)?;
+        match (upgrade.step, step) {
+            (Checking, Stopping) if upgrade.plan.check_only => {
+                let what = format!("every member is ready for PostgreSQL {}", upgrade.plan.to);
+                self.end_upgrade(OrderOutcome::Done(what));
+                return Ok(());
+            }
+            (Checking, Stopping) | (Converting { .. }, Relinking { .. }) => {}
+            (Stopping, Converting { old_end }) => {
+                // Any other end of the epoch aborts the upgrade.
+                self.upgrade = None;
+                self.end_epoch(self.elected.epoch, &EndReason::Operator, down_ms)?;
+                (self.elected.shut_down_at, self.recorded_position) =
+                    (Some(old_end), Some(old_end));
+            }
+            _ => return refuse("the upgrade is at another step"),
+        }
+        self.upgrade = Some(Upgrade { step, ..upgrade });
+        Ok(())
+    }
+
+    /// Decides for the new version, which the former primary and these `standbys` have.
+    pub(super) fn commit_upgrade(
+        &mut self,
+        id: CommandId,
+        standbys: &BTreeSet<NodeId>,
+    ) -> Result<(), Refusal> {
+        let Upgrade { plan, step, .. } = self.upgrade_of(id)?;
+        let (UpgradeStep::Relinking { system_id, new_end }, Some(former)) =
+            (step, self.version_to_replace())
+        else {
+            return refuse("the upgrade is at another step");
+        };
+        // Old and new WAL must not share an archive.
+        plan.settings_change().map(|change| self.configure(&change)).transpose()?;
+        self.settings.version += 1;
+        self.begin_backup_stanza();
+        self.former_versions.push(former);
+        self.system_id = Some(system_id);
+        // Positions and timelines of the old database say nothing about the new one.
+        let epoch = self.elected.epoch;
+        (self.elected.shut_down_at, self.recorded_position) = (Some(new_end), Some(new_end));
+        self.known_wal.clear();
+        self.timelines.retain(|of, _| *of == epoch);
+        // I3: each of these standbys has every commit, as if all of them had confirmed it.
+        let standbys = if self.confirmations() > 0 { standbys.clone() } else { BTreeSet::new() };
+        let confirmations = u32::try_from(standbys.len()).unwrap_or(u32::MAX);
+        self.sync.configs = vec![SyncStandbys { epoch, confirmations, standbys }];
+        self.sync.version += 1;
+        self.end_upgrade(OrderOutcome::Done(format!("the cluster has PostgreSQL {} now", plan.to)));
+        Ok(())
+    }
+
+    /// The present database, once an upgrade has shut it down.
+    #[must_use]
+    pub fn version_to_replace(&self) -> Option<FormerVersion> {
+        let keep = self.upgrade.as_ref()?.plan.keep;
+        Some(FormerVersion {
+            system_id: self.system_id?,
+            wal_end: self.elected.shut_down_at?,
+            keep,
+        })
+    }
+
+    /// Decides for the old version, if an upgrade is in progress.
+    pub(super) fn abort_upgrade(&mut self, why: &str) {
+        self.end_upgrade(OrderOutcome::refused(format!("the old version stays: {why}")));
+    }
+
+    pub(super) fn cancel_upgrade(&mut self) -> Result<OrderOutcome, Refusal> {
+        self.upgrade.as_ref().ok_or("no upgrade is in progress")?;
+        self.abort_upgrade("an operator has cancelled the upgrade");
+        Ok(OrderOutcome::Done("the upgrade is cancelled, and the old version stays".into()))
+    }
+
+    fn end_upgrade(&mut self, outcome: OrderOutcome) {
+        if let Some(upgrade) = self.upgrade.take() {
+            self.record_outcome(upgrade.id, outcome);
+        }
+    }
+
+    pub(super) fn upgrade_of(&self, id: CommandId) -> Result<Upgrade, Refusal> {
+        self.upgrade.clone().filter(|it| it.id == id).ok_or(Refusal::NotInProgress(id))
+    }
+}

@@ -1,0 +1,179 @@
+//! A member's steps in a major upgrade (`control::upgrade`). They follow from the control state and
+//! the two data directories, so a node may crash anywhere.
+//!
+//! The two directories share their table files, and a write to one ruins the other. So a member
+//! that has both reports to no election and gets no upstream until it has deleted one.
+
+use crate::control::{Command, FormerVersion, Upgrade, UpgradeStep};
+use crate::ids::{CommandId, SystemId};
+use crate::postgres::{Process, SecondDirectory, Unusable, UpgradeWork};
+
+use super::reconcile::{NextStep, OBSERVE_LATER, OBSERVE_SOON, START_DETACHED, Situation};
+use super::standby::upstream;
+use super::stop::StopReason;
+use crate::ha::action::Operation;
+use crate::ha::agent::Agent;
+use crate::ha::context::Context;
+use crate::ha::event::OperatorRequest;
+
+fn run(work: UpgradeWork) -> NextStep {
+    NextStep::Run(Operation::Upgrade(work))
+}
+
+impl Situation<'_> {
+    /// The steps that come before those of any role.
+    pub(super) fn step_for_upgrade(&self) -> Option<NextStep> {
+        let Self { agent, cx, seen } = *self;
+        let pausing = cx.control.upgrade.as_ref().filter(|_| cx.control.has_no_primary());
+        if seen.second_directory == Some(SecondDirectory::Old) {
+            let is_undecided = pausing.is_some() && agent.newest_epoch() == Some(cx.epoch());
+            return if is_undecided { Some(self.show_new_version()) } else { self.keep_one() };
+        }
+        if let Some(upgrade) = pausing.filter(|_| cx.control.elected.last_primary == Some(cx.me)) {
+            return Some(self.convert(upgrade));
+        }
+        if seen.unusable == Some(Unusable::InUpgrade) {
+            return Some(run(UpgradeWork::KeepOld));
+        }
+        match pausing.map(|upgrade| upgrade.step) {
+            Some(UpgradeStep::Relinking { system_id, .. }) => {
+                self.relink(cx.control.version_to_replace()?, system_id)
+            }
+            // Its shutdown then has little to write. Clients can read until then.
+            Some(_) if seen.process == Process::Up && agent.primary.checkpoint_since.is_none() => {
+                Some(NextStep::Run(Operation::Checkpoint))
+            }
+            Some(_) => None,
+            None if cx.is_elected() || !agent.has_former_version(cx) => None,
+            None => {
+                let late = self.relink(*cx.control.former_versions.last()?, cx.control.system_id?);
+                late.or_else(|| (!cx.control.primary_is_promoted()).then(|| self.during_election()))
+            }
+        }
+    }
+
+    /// The steps that can wait until there is nothing else to do.
+    pub(super) fn check_or_clean_up(&self) -> Option<NextStep> {
+        let Self { cx, seen, .. } = *self;
+        let second = seen.second_directory.as_ref();
+        let Some(Upgrade { id, plan, step }) = &cx.control.upgrade else {
+            let is_left_over = second.is_some_and(|it| *it != SecondDirectory::Old);
+            return is_left_over.then(|| run(UpgradeWork::KeepOld));
+        };
+        match second {
+            _ if *step != UpgradeStep::Checking || seen.process != Process::Up => None,
+            Some(SecondDirectory::Empty(of, result)) if of == id => {
+                Some(self.abort(*id, result.as_ref()?.as_ref().err()?))
+            }
+            _ => {
+                let copies = plan.keep == Some(cx.me) || cx.control.is_delayed(cx.me);
+                Some(run(UpgradeWork::Check { id: *id, plan: plan.clone(), copies }))
+            }
+        }
+    }
+
+    /// `pg_upgrade` writes WAL after the recorded end, so it gets one attempt.
+    fn convert(&self, upgrade: &Upgrade) -> NextStep {
+        let Self { agent, cx, seen } = *self;
+        let is_untouched =
+            seen.process.is_down() && seen.position() == cx.control.elected.shut_down_at;
+        if is_untouched && agent.checked_upgrade() == Some(upgrade.id) {
+            return run(UpgradeWork::Convert(cx.control.id));
+        }
+        self.abort(upgrade.id, agent.problem.as_deref().unwrap_or("its node has restarted"))
+    }
+
+    /// I3: only a standby that has replayed the shutdown checkpoint has the primary's table pages.
+    /// `None` if this one needs a base backup instead.
+    fn relink(&self, old: FormerVersion, new: SystemId) -> Option<NextStep> {
+        let Self { agent, cx, seen } = *self;
+        let wants_copy = old.keep == Some(cx.me)
+            || agent.directory.cannot_relink == Some(new)
+            || agent.directory.needs_base_backup
+            || agent.is_requested(OperatorRequest::Reinitialise);
+        let is_sound = seen.system_id == Some(old.system_id) && seen.is_usable() && seen.complete;
+        if wants_copy || !is_sound {
+            return None;
+        }
+        let source = cx.control.elected.last_primary.filter(|it| *it != cx.me)?;
+        let has_replayed =
+            seen.replay_position() == Some(old.wal_end) || !cx.rules.relink_only_with_checkpoint();
+        let lacks_wal = seen.position().is_some_and(|own| own != old.wal_end);
+        Some(match seen.process {
+            Process::Up if has_replayed => NextStep::ShutDown(StopReason::Upgrade),
+            Process::Up if lacks_wal || cx.control.is_delayed(cx.me) => return None,
+            Process::Up if seen.replay_hold.is_some() => NextStep::Run(Operation::ReleaseReplay),
+            Process::Up => OBSERVE_SOON,
+            Process::Down { clean: true } => run(UpgradeWork::Relink(upstream(source, cx)?, new)),
+            Process::Down { clean: false } => START_DETACHED,
+            Process::Starting | Process::Stopping | Process::Hung => OBSERVE_LATER,
+        })
+    }
+
+    /// The Raft leader waits to see the new version run. Without an upstream, it changes no table.
+    fn show_new_version(&self) -> NextStep {
+        match self.seen.position() {
+            _ if self.seen.process.is_down() => START_DETACHED,
+            None => OBSERVE_SOON,
+            Some(_) => NextStep::Nothing,
+        }
+    }
+
+    /// The upgrade has ended, and this member still has both directories.
+    fn keep_one(&self) -> Option<NextStep> {
+        let Self { agent, cx, seen } = *self;
+        if seen.system_id == cx.control.system_id {
+            // Parameters first: not even a timeline's history may reach the old archive.
+            let step = self.maintenance().unwrap_or(run(UpgradeWork::KeepNew));
+            return cx.rules.use_one_linked_directory().then_some(step);
+        }
+        Some(match seen.process {
+            // An outdated control state may lack the decision for the new version.
+            _ if !agent.leader.is_current(cx) && cx.rules.use_one_linked_directory() => {
+                NextStep::ConfirmControlState
+            }
+            Process::Down { .. } => run(UpgradeWork::KeepOld),
+            Process::Up | Process::Starting => NextStep::ShutDown(StopReason::Upgrade),
+            Process::Stopping | Process::Hung => OBSERVE_LATER,
+        })
+    }
+
+    fn abort(&self, id: CommandId, why: &str) -> NextStep {
+        NextStep::Propose(Command::AbortUpgrade { id, why: format!("{}: {why}", self.cx.me) })
+    }
+}
+
+impl Agent {
+    /// The order whose check this member has passed.
+    pub(crate) fn checked_upgrade(&self) -> Option<CommandId> {
+        let second = self.postgres.last()?.second_directory.as_ref()?;
+        if let SecondDirectory::Empty(id, Some(Ok(()))) = second { Some(*id) } else { None }
+    }
+
+    /// L3: whether the data directory may still be exchanged, so that its position is not final.
+    pub(crate) fn is_between_versions(&self, cx: &Context) -> bool {
+        let has_both = self.postgres.last().is_some_and(|seen| {
+            seen.second_directory == Some(SecondDirectory::Old)
+                || seen.unusable == Some(Unusable::InUpgrade)
+        });
+        cx.control.upgrade.is_some() || (has_both && cx.rules.use_one_linked_directory())
+    }
+
+    /// Whether the cluster was upgraded without this data directory.
+    pub(crate) fn has_former_version(&self, cx: &Context) -> bool {
+        cx.control.is_former_version(self.postgres.last().and_then(|seen| seen.system_id))
+            && cx.rules.discount_former_version()
+    }
+
+    /// Whether the operation in progress makes a database that the cluster will never use.
+    pub(super) fn works_for_aborted_upgrade(&self, cx: &Context) -> bool {
+        let is_of_use = match self.operation() {
+            Some(Operation::Upgrade(UpgradeWork::Convert(_))) => false,
+            Some(Operation::Upgrade(UpgradeWork::Relink(_, new))) => {
+                cx.control.system_id == Some(*new)
+            }
+            _ => true,
+        };
+        !is_of_use && cx.control.upgrade.is_none()
+    }
+}

@@ -1,0 +1,102 @@
+//! The Raft leader's steps in a major upgrade (`control::upgrade`), and its time limits.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::control::{Command, Upgrade, UpgradeStep};
+use crate::ids::{Moment, NodeId};
+use crate::postgres::Process;
+
+use super::Coordinator;
+use crate::ha::report::{Report, report_limit};
+
+/// How long the check and the primary's checkpoint may take. Clients write meanwhile.
+const PREPARATION_LIMIT: Duration = Duration::from_mins(30);
+/// How long a standby may take to change from its relay to the primary.
+const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+
+impl Coordinator {
+    /// The next step of the upgrade, or its end; `None` while it has to wait.
+    pub(super) fn next_upgrade_step(&self, now: Moment) -> Option<Command> {
+        let upgrade = self.control.upgrade.as_ref()?;
+        let abort = |why| Command::AbortUpgrade { id: upgrade.id, why };
+        self.advance(upgrade, now).or_else(|| self.why_abort(upgrade, now).map(abort))
+    }
+
+    fn advance(&self, upgrade: &Upgrade, now: Moment) -> Option<Command> {
+        let (control, id) = (&self.control, upgrade.id);
+        let report_of = |node| self.recent_report(node, now);
+        let primary = report_of(control.elected.last_primary?)?;
+        let runs = |it: &Report| it.process == Process::Up && it.position.is_some();
+        let to = |step| Command::AdvanceUpgrade { id, step, down_ms: 0 };
+        match upgrade.step {
+            UpgradeStep::Checking => {
+                let has_passed =
+                    |it| report_of(it).is_some_and(|it| it.checked_upgrade == Some(id));
+                let is_ready = control.data_members().all(has_passed) && self.absent(now).is_none();
+                is_ready.then(|| to(UpgradeStep::Stopping))
+            }
+            // The primary itself says when it has stopped.
+            UpgradeStep::Stopping => None,
+            UpgradeStep::Converting { old_end } => {
+                let system_id = primary.system_id.filter(|it| Some(*it) != control.system_id)?;
+                let new_end = primary.position.filter(|it| it.epoch == old_end.epoch)?;
+                runs(primary).then(|| to(UpgradeStep::Relinking { system_id, new_end }))
+            }
+            UpgradeStep::Relinking { system_id, .. } => {
+                let has_it = |node: &NodeId| {
+                    report_of(*node).is_some_and(|it| runs(it) && it.system_id == Some(system_id))
+                };
+                let standbys: BTreeSet<_> =
+                    control.candidates().filter(|it| *it != primary.node && has_it(it)).collect();
+                let are_enough = standbys.len() >= control.standbys_for_upgrade()
+                    || !self.rules.upgrade_standbys_first();
+                let is_kept = upgrade.plan.keep.is_none_or(|keep| {
+                    report_of(keep).is_some_and(|it| it.position == control.elected.shut_down_at)
+                });
+                (has_it(&primary.node) && are_enough && is_kept)
+                    .then_some(Command::CommitUpgrade { id, standbys })
+            }
+        }
+    }
+
+    fn why_abort(&self, upgrade: &Upgrade, now: Moment) -> Option<String> {
+        let Some((paused_at, _)) = self.electing_since else {
+            let lasts = now.since(self.upgrade_since?);
+            let may_judge = upgrade.step == UpgradeStep::Checking && lasts > CONNECT_LIMIT;
+            if let Some(node) = self.absent(now).filter(|_| may_judge) {
+                return Some(format!(
+                    "{node} is down or does not stream; repair or remove it first"
+                ));
+            }
+            return (lasts > PREPARATION_LIMIT).then(|| format!("it hangs at {}", upgrade.step));
+        };
+        let former = self.control.elected.last_primary?;
+        if now.since(self.last_heard(former)) > report_limit(&self.control.settings.timing) * 2 {
+            return Some(format!("{former} stopped responding"));
+        }
+        let limit = upgrade.plan.max_pause_s;
+        let problem = |it: &Report| Some(format!("{}: {}", it.node, it.problem.as_ref()?));
+        (now.since(paused_at) > Duration::from_secs(limit)).then(|| {
+            let next = self.recent_reports(now).find_map(problem);
+            let next = next.unwrap_or("try a longer --max-pause".into());
+            format!("the pause of {limit} s was over at {}; {next}", upgrade.step)
+        })
+    }
+
+    /// A member that would miss the primary's last WAL, or whose vote is missing.
+    fn absent(&self, now: Moment) -> Option<NodeId> {
+        let (control, primary) = (&self.control, self.control.elected.primary?);
+        let is_there = |it: &Report| {
+            let needs_no_wal = it.node == primary || control.is_delayed(it.node);
+            !control.keeps_data(it.node)
+                || (needs_no_wal && it.process == Process::Up)
+                || it.receiver_from(primary, control.elected.epoch).is_some()
+        };
+        control
+            .members
+            .keys()
+            .copied()
+            .find(|it| !self.recent_report(*it, now).is_some_and(is_there))
+    }
+}
