@@ -35,7 +35,7 @@ jobs:
           username: ${{ github.actor }}
           password: ${{ secrets.GITHUB_TOKEN }}
       - run: |
-          for major in $POSTGRES; do
+          for major in $POSTGRES all; do
             image=ghcr.io/${GITHUB_REPOSITORY,,}:$GITHUB_REF_NAME-postgres$major-$(dpkg --print-architecture)
             docker tag "pg_replica:$major" "$image"
             docker push "$image"
@@ -70,7 +70,7 @@ jobs:
           "$CONDA/bin/conda" create --yes --prefix ~/tools --override-channels --channel conda-forge syft cosign
           echo ~/tools/bin >>"$GITHUB_PATH"
       - run: |
-          for major in $POSTGRES; do
+          for major in $POSTGRES all; do
             image=ghcr.io/${GITHUB_REPOSITORY,,}:$GITHUB_REF_NAME-postgres$major
             docker buildx imagetools create --tag "$image" "$image"-{amd64,arm64}
             cosign sign --yes "$image@$(docker buildx imagetools inspect "$image" --format '{{.Manifest.Digest}}')"

@@ -4,16 +4,18 @@
 # It does not begin with the official image of PostgreSQL. That declares a volume at another path, which would hide
 # that a container has no volume for its database.
 FROM debian:bookworm-slim
+# The version of the programs in the PATH, and a pattern for all versions in the image.
 ARG POSTGRES
+ARG VERSIONS=$POSTGRES
 
-COPY pg-replica_*.deb postgresql-${POSTGRES}-pg-replica_*.deb /tmp/
+COPY pg-replica_*.deb postgresql-${VERSIONS}-pg-replica_*.deb /tmp/
 # The user's number and the locale are those of the official image, so that its volumes work here.
 RUN export DEBIAN_FRONTEND=noninteractive install="apt-get install --yes --no-install-recommends" && \
     groupadd --system --gid 999 postgres && \
     useradd --system --uid 999 --gid postgres --home-dir /var/lib/postgresql --shell /bin/bash postgres && \
     apt-get update && $install /tmp/pg-replica_*.deb ca-certificates locales procps postgresql-common && \
     localedef --inputfile en_US --charmap UTF-8 en_US.UTF-8 && \
-    { apt-cache show "postgresql-$POSTGRES" >/dev/null 2>&1 || /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y; } && \
+    { $install --simulate /tmp/postgresql-*.deb >/dev/null 2>&1 || /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y; } && \
     $install /tmp/postgresql-*.deb pgbackrest && \
     install -d -o postgres -g postgres /var/lib/postgresql /var/lib/postgresql-wal /var/lib/pgbackrest /var/run/postgresql && \
     apt-get clean && rm -rf /tmp/*.deb /var/lib/apt/lists/* /etc/ssl/private/ssl-cert-snakeoil.key

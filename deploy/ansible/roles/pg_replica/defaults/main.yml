@@ -4,6 +4,9 @@ pg_replica_cluster: ""
 pg_replica_packages: ""
 # The major version of PostgreSQL, such as 15. Required if the role installs packages.
 pg_replica_postgres: ""
+# Whether the role may upgrade the database to that version, and further options of `pg_replica upgrade`.
+pg_replica_upgrade: false
+pg_replica_upgrade_options: ""
 # `latest` also installs new minor versions of PostgreSQL.
 pg_replica_postgres_state: present
 # More packages for every member with data, such as postgresql-15-postgis-3.

@@ -28,7 +28,7 @@
 
 - name: Update the lists of packages
   ansible.builtin.command: apt-get update
-  when: pg_replica_postgres_state == 'latest' or pg_replica_member.number == '' or pg_replica_extra_packages | length > 0
+  when: pg_replica_postgres_state == 'latest' or pg_replica_member.number == '' or pg_replica_upgrade | bool or pg_replica_extra_packages | length > 0
   changed_when: false
 
 - name: Install PostgreSQL and pgBackRest
