@@ -203,7 +203,8 @@ repack() {
 next_version() { repack "$1" "$2" sed -i 's/^Version: .*/Version: 99/' DEBIAN/control; }
 
 # Lets `docker` on this machine use the engine of the host NUMBER, and builds the artifacts with it. There is no
-# registry, so the base of the image is a Debian from debootstrap, as the official one is.
+# registry, so the base of the image is a Debian from debootstrap, as the official one is. Further arguments are a
+# command that changes this base.
 build_with_docker() {
     mkdir -p "$work/bin"
     ln -sf "$images/docker/usr/bin/docker" "$work/bin"
@@ -212,6 +213,7 @@ build_with_docker() {
     wait_for "Docker runs" docker info
     tar --create --directory "$images/debian" . |
         docker import --change 'ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin' - debian:bookworm-slim >/dev/null
+    "${@:2}"
     deploy/build tarball image >"$work/log" 2>&1 || fail "cannot build the image: $(tail -n 20 "$work/log")"
 }
 
