@@ -74,7 +74,8 @@ impl Agent {
             leader.unanswered = leader.unanswered.saturating_add(1);
             return;
         };
-        if needs_renewal && reply.down_ms > 0 {
+        let is_first = reply.heard && self.primary.told_down.is_none();
+        if needs_renewal && (reply.down_ms > 0 || is_first) {
             self.primary.told_down = Some((cx.now, Duration::from_millis(reply.down_ms)));
         }
         if reply.heard {

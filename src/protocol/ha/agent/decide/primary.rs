@@ -86,6 +86,7 @@ impl Situation<'_> {
             LastRun::StoppedCleanly => self.sync_standbys().map_or(NextStep::Nothing, |sync| {
                 NextStep::Run(Operation::Start(StartMode::Primary { epoch: sync.epoch, sync }))
             }),
+            LastRun::Crashed if self.awaits_start_of_outage() => OBSERVE_SOON,
             LastRun::Crashed => match self.agent.checks.disk_failure() {
                 Some(why) => self.step_down(&format!("its disk has failed: {why}")),
                 None if self.agent.retry.keeps_crashing(self.cx.now) => {
@@ -95,6 +96,13 @@ impl Situation<'_> {
                 None => self.end_epoch(EndReason::PostgresStopped),
             },
         }
+    }
+
+    /// A restarted node learns from the Raft leader since when clients have waited. Voters may
+    /// have promised it a lease before that.
+    fn awaits_start_of_outage(&self) -> bool {
+        let memory = &self.agent.primary;
+        memory.last_served.is_none() && memory.told_down.is_none() && !self.is_down_too_long()
     }
 
     fn last_run(&self) -> LastRun {
