@@ -96,13 +96,10 @@ async fn serve_http<Rt: AsyncRuntime>(
         // The check of the rights protects the slot of an order against eviction.
         request.extensions_mut().insert(slot.clone());
         request.extensions_mut().insert(caller.clone());
-        let answer = service.call(request);
-        async move {
-            match with_timeout::<Rt, _>(REQUEST_MAX, answer).await {
-                Ok(answer) => answer,
-                Err(_) => Ok::<_, Infallible>(timeout_response()),
-            }
-        }
+        let only_reads = request.method().is_safe();
+        let answer =
+            with_timeout::<Rt, _>(REQUEST_MAX, run::<Rt>(service.call(request), only_reads));
+        async { Ok::<_, Infallible>(answer.await.ok().flatten().unwrap_or_else(timeout_response)) }
     });
     http1::Builder::new()
         // A slot that has served an order cannot be evicted, so the connection has to end after
@@ -114,6 +111,15 @@ async fn serve_http<Rt: AsyncRuntime>(
         .serve_connection(TokioIo::new(stream), service_with_caller)
         .await
         .map_err(io::Error::other)
+}
+
+/// A change gets a task that outlives its connection. Otherwise, a client could hang up between
+/// the change and its entry in the history.
+async fn run<Rt: AsyncRuntime>(
+    handler: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
+    only_reads: bool,
+) -> Option<Response<Body>> {
+    if only_reads { handler.await.ok() } else { Rt::spawn(handler).await.ok()?.ok() }
 }
 
 fn timeout_response() -> Response<Body> {

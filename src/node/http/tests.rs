@@ -87,6 +87,22 @@ async fn requests_without_rights_cannot_keep_a_health_check_out() {
 }
 
 #[tokio::test]
+async fn a_client_that_hangs_up_does_not_cancel_its_order() {
+    let (done, mut steps) = tokio::sync::mpsc::unbounded_channel();
+    let act_and_record = move || async move {
+        done.send("acted").unwrap();
+        tokio::time::sleep(SECOND / 5).await;
+        done.send("recorded").unwrap();
+    };
+    let address = serve_here(Router::new().route("/", axum::routing::post(act_and_record))).await;
+    let mut stream = TcpStream::connect(&address).await.unwrap();
+    stream.write_all(b"POST / HTTP/1.0\r\n\r\n").await.unwrap();
+    assert_eq!(steps.recv().await, Some("acted"));
+    drop(stream);
+    assert_eq!(tokio::time::timeout(5 * SECOND, steps.recv()).await, Ok(Some("recorded")));
+}
+
+#[tokio::test]
 async fn http_1_0_without_a_host_header_is_answered_and_garbage_is_not() {
     let address = serve_callers().await;
     let mut check = TcpStream::connect(&address).await.unwrap();
