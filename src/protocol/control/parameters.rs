@@ -3,7 +3,9 @@
 //! A parameter reaches every member within a second, so a harmful one would stop all of them at
 //! once. What can be judged without a server is judged here, before the control state changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use itertools::Itertools;
 use std::ops::RangeInclusive;
 
 /// PostgreSQL parameters that the node sets itself, because replication, fencing or failover relies
@@ -71,6 +73,20 @@ pub fn runs_programs(name: &str) -> bool {
 
 /// What callers who may not see the value of a parameter get instead.
 pub const HIDDEN_VALUE: &str = "(hidden)";
+
+/// Another program's error, for callers who may not see these values. A program may quote a value
+/// in part or in another spelling, so each word is hidden that shares a name or number with one.
+pub fn hide_values<'a>(error: &str, values: impl IntoIterator<Item = &'a String>) -> String {
+    fn pieces(text: &str) -> impl Iterator<Item = String> {
+        let pieces = text.split(|it: char| !it.is_alphanumeric() && it != '_');
+        pieces.filter(|it| !it.is_empty()).map(str::to_lowercase)
+    }
+    let known: BTreeSet<_> = values.into_iter().flat_map(|it| pieces(it)).collect();
+    // Such as `on`, without quotes.
+    let is_prose = |word: &str| word.len() <= 3 && word.chars().all(char::is_alphabetic);
+    let tells = |word: &str| !is_prose(word) && pieces(word).any(|it| known.contains(&it));
+    error.split(' ').map(|word| if tells(word) { HIDDEN_VALUE } else { word }).join(" ")
+}
 
 /// Words that make PostgreSQL read another file, which could set anything.
 const DIRECTIVES: [&str; 3] = ["include", "include_dir", "include_if_exists"];
@@ -173,4 +189,15 @@ fn milliseconds(text: &str) -> Option<u64> {
         [("ms", 1), ("s", 1_000), ("min", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
     let with_unit = |(unit, ms): &(&str, u64)| decimal(text.strip_suffix(unit)?)?.checked_mul(*ms);
     decimal(text).or_else(|| UNITS.iter().find_map(with_unit))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_error_shows_no_part_of_a_value_in_any_spelling() {
+        let values = ["on, /opt//x/../Secret".into(), "s3://vault/db".into(), "77".into()];
+        let error = "no \"/opt/secret.so\" on 'vault.example:443': max_connections (77) is low";
+        let shown = super::hide_values(error, &values);
+        assert_eq!(shown, "no (hidden) on (hidden) max_connections (hidden) is low");
+    }
 }

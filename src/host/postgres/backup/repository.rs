@@ -202,7 +202,7 @@ impl Repository {
         })
     }
 
-    /// Every viewer sees it. The lines after the first may have the headers of a request.
+    /// It goes to the log. The lines after the first may have the headers of a request.
     fn sentence(&self, error: &str) -> String {
         let first = error.lines().next().unwrap_or_default().trim_end_matches(':');
         let hide = |text: String, secret: &String| text.replace(secret, HIDDEN_VALUE);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use pg_replica_node::api::{Snapshot, StatusBoard};
 use pg_replica_node::env::Clock;
-use pg_replica_protocol::control::{BackupPlan, ControlState, Writes};
+use pg_replica_protocol::control::{BackupPlan, ControlState, Writes, hide_values};
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::UnixTime;
 use tokio::time::{Instant, sleep};
@@ -54,8 +54,10 @@ impl OsPostgres {
             if let Some(state) = self.backup_state().as_mut() {
                 let is_told =
                     is_requested || failures > FAILURES_EXPECTED || state.problem.is_some();
-                let problem = result.err().filter(|_| is_told);
-                if let Some(why) = problem.as_ref().filter(|_| problem != state.problem) {
+                let why = result.err().filter(|_| is_told);
+                let settings = &seen.control.settings.backup;
+                let problem = why.as_ref().map(|why| hide_values(why, settings.values()));
+                if let Some(why) = why.filter(|_| problem != state.problem) {
                     tracing::warn!("backups fail: {why}");
                 }
                 (state.is_running, state.problem) = (false, problem);

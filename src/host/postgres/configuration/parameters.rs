@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use futures_util::future::join_all;
-use pg_replica_protocol::control::{is_own_archive_command, runs_programs};
+use pg_replica_protocol::control::{hide_values, is_own_archive_command, runs_programs};
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::files::{replace_file, transient};
@@ -136,6 +136,22 @@ pub(crate) async fn check(
         // If PostgreSQL cannot even read them, that is not their fault.
         Ok(_) | Err(_) => Ok(()),
     }
+}
+
+/// An error as `status` may show it. Only the node's log gets the values of these parameters.
+pub(crate) fn for_viewers(
+    mut error: PostgresError,
+    parameters: &BTreeMap<String, String>,
+) -> PostgresError {
+    use PostgresError::{Permanent, Transient, Unknown};
+    let (Transient(why) | Permanent(why) | Unknown(why)) = &mut error;
+    let secret = parameters.iter().filter(|(name, value)| !is_own_archive_command(name, value));
+    let shown = hide_values(why, secret.map(|(_, value)| value));
+    if shown != *why {
+        tracing::warn!("{why}");
+        *why = shown + " (this node's log has the hidden words)";
+    }
+    error
 }
 
 /// Refuses preloaded libraries that are not installed on this host. PostgreSQL accepts any name,

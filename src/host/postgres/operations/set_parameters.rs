@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use pg_replica_protocol::control::HIDDEN_VALUE;
 use pg_replica_protocol::postgres::{PostgresError, StartMode};
 
 use crate::postgres::configuration::parameters::{self, ClusterParameters, LIBRARIES};
@@ -25,8 +24,10 @@ impl OsPostgres {
             return Err(PostgresError::Permanent(why));
         }
         let allowed = parameters::allowed(instance, values.clone());
-        parameters::check(instance, &allowed).await?;
-        parameters::check_libraries(instance, &allowed).await.map_err(PostgresError::Permanent)?;
+        let hidden = |why| parameters::for_viewers(why, values);
+        parameters::check(instance, &allowed).await.map_err(hidden)?;
+        let libraries = parameters::check_libraries(instance, &allowed).await;
+        libraries.map_err(PostgresError::Permanent).map_err(hidden)?;
         parameters::save(instance, values).map_err(transient)?;
         let reload_id = self.change_settings(|_| {})?;
         let mut pending_restart = Vec::new();
@@ -57,15 +58,18 @@ impl OsPostgres {
             return parameters::save_proven(instance, &wanted, &[]).map_err(transient);
         };
         let proven = parameters::load_proven(instance).map_err(transient)?;
-        if proven == wanted || !why.to_string().contains(ENDED_DURING_START) {
+        if !why.to_string().contains(ENDED_DURING_START) {
+            return Err(why);
+        }
+        let why = parameters::for_viewers(why, &wanted);
+        if proven == wanted {
             return Err(why);
         }
         parameters::save(instance, &proven).map_err(transient)?;
-        self.start_server(mode, None).await?;
+        self.start_server(mode, None).await.map_err(|why| parameters::for_viewers(why, &proven))?;
         let mut present = self.0.parameters.lock();
         present.values = proven;
-        let why = wanted.values().fold(why.to_string(), |why, value| without(value, &why));
-        present.refused = Some((wanted, why));
+        present.refused = Some((wanted, why.to_string()));
         Ok(())
     }
 
@@ -80,22 +84,5 @@ impl OsPostgres {
         );
         let rows = self.session().await?.rows(&pending, LOCAL_TIMEOUT).await?;
         Ok(rows.iter().filter_map(|row| row.text(0).map(ToOwned::to_owned)).collect())
-    }
-}
-
-/// Everybody may read the error in the status. It may quote the value, or one item of a list.
-fn without(value: &str, why: &str) -> String {
-    let items = value.split(',').map(|item| item.trim_matches([' ', '"']));
-    // Shorter ones, such as `on`, are also parts of other words.
-    let why = why.replace(&format!("\"{value}\""), HIDDEN_VALUE);
-    items.filter(|item| item.len() > 3).fold(why, |why, item| why.replace(item, HIDDEN_VALUE))
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn the_error_of_a_start_shows_no_item_of_a_value() {
-        let shown = super::without("on, secret", "not one \"/lib/secret.so\": /lib/secret.so");
-        assert_eq!(shown, "not one \"/lib/(hidden).so\": /lib/(hidden).so");
     }
 }

@@ -16,7 +16,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use pg_replica_protocol::control::{AccessRole, Author};
+use pg_replica_protocol::control::{AccessRole, Author, hide_values};
 
 use super::orders::{self, settings};
 use super::response::{ApiError, ErrorCode, json_response, response};
@@ -99,7 +99,10 @@ pub(super) async fn config_page(State(api): State<Shared>, by: Extension<Author>
 pub(super) async fn backups_page(State(api): State<Shared>) -> Response {
     match api.backend.backups().await {
         Ok(backups) => json_response(StatusCode::OK, &backups),
-        Err(why) => ApiError::new(ErrorCode::Unavailable, why).into_response(),
+        Err(why) => {
+            let why = hide_values(&why, api.control().settings.backup.values());
+            ApiError::new(ErrorCode::Unavailable, why).into_response()
+        }
     }
 }
 

@@ -116,9 +116,10 @@ impl Agent {
             return Some(if needs_advice { with_advice(problem, cx) } else { problem.clone() });
         }
         let stalled = self.stalled(cx).map(|what| with_advice(&what, cx));
-        stalled
-            .or_else(|| self.went_back(cx))
-            .or_else(|| self.rejected_parameters.as_ref().map(|(_, why)| why.clone()))
+        stalled.or_else(|| self.went_back(cx)).or_else(|| {
+            let (rejected, why) = self.rejected_parameters.as_ref()?;
+            (*rejected == *cx.control.parameters_of(cx.me)).then(|| why.clone())
+        })
     }
 
     fn stalled(&self, cx: &Context) -> Option<String> {
