@@ -415,7 +415,12 @@ pub enum UpgradeWork {
     /// Runs `pg_upgrade` on a stopped primary of this cluster, and puts the result in use as a
     /// standby. Its first timeline belongs to the epoch that has ended.
     #[display("running pg_upgrade")]
-    Convert(ClusterId),
+    Convert {
+        /// The cluster.
+        cluster: ClusterId,
+        /// Whether it succeeds although the result lacks a replication slot.
+        lose_slots: bool,
+    },
     /// Makes the database with this identifier from a member's catalogs and the own table files,
     /// and puts it in use. It fails for good unless the server stopped at the right checkpoint.
     #[display("fetching the new version's catalogs from {}", _0.node)]

@@ -381,7 +381,7 @@ impl Postgres for SimPostgres {
                 let result = upgrade::require_space(core).map_err(|why| why.to_string());
                 *lock(&self.checked) = Some(SecondDirectory::Empty(*id, Some(result)));
             }
-            UpgradeWork::Convert(cluster) => upgrade::convert(core, *cluster).await?,
+            UpgradeWork::Convert { cluster, .. } => upgrade::convert(core, *cluster).await?,
             UpgradeWork::Relink(source, new) => upgrade::relink(core, source, *new).await?,
             UpgradeWork::KeepOld => upgrade::keep_old(core),
             UpgradeWork::KeepNew => {

@@ -152,12 +152,23 @@ impl Installation {
         self.library_folders().into_iter().find(|folder| folder.join("plpgsql.so").exists())
     }
 
+    /// The folder with `extension` and `tsearch_data`; `None` if it is in an unusual place.
+    pub(crate) fn share_folder(&self) -> Option<PathBuf> {
+        let of_debian = format!("../../../share/postgresql/{}", self.major());
+        let folders = self.below_prefix(&["share", "share/postgresql", "share/pgsql", &of_debian]);
+        folders.iter().find(|it| it.join("postgres.bki").exists())?.canonicalize().ok()
+    }
+
     /// The places in which installations keep their libraries.
     fn library_folders(&self) -> Vec<PathBuf> {
-        // PostgreSQL looks for its libraries relative to its program, which may be a link.
+        self.below_prefix(&["lib", "lib/postgresql", "lib64/pgsql"])
+    }
+
+    /// PostgreSQL looks for its files relative to its program, which may be a link.
+    fn below_prefix(&self, folders: &[&str]) -> Vec<PathBuf> {
         let Ok(program) = fs::canonicalize(self.program("postgres")) else { return Vec::new() };
         let prefix = program.ancestors().nth(2).unwrap_or(Path::new("/"));
-        ["lib", "lib/postgresql", "lib64/pgsql"].map(|lib| prefix.join(lib)).into()
+        folders.iter().map(|it| prefix.join(it)).collect()
     }
 
     /// The major version. These programs work with data directories of this version only.

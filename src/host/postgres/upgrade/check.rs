@@ -20,12 +20,16 @@ use crate::postgres::process::session::{REMOTE_TIMEOUT, Row};
 use crate::postgres::programs::run;
 use crate::postgres::replication::user_slots;
 
-use super::{bundle, carry_over_files, exchange, name_of, pg_upgrade, second_of_version};
+use super::{
+    bundle, carry_over_files, databases, exchange, name_of, pg_upgrade, require, second_of_version,
+    would_be_lost,
+};
 
 const FACTS: &str = "select (select rolname from pg_authid where oid = 10) as superuser, \
      current_setting('data_checksums')::boolean as has_checksums, \
      pg_size_bytes(current_setting('wal_segment_size')) >> 20 as segment_mb, \
      (select count(*) > 0 from pg_subscription) as has_subscriptions, \
+     (select min(roname) from pg_replication_origin where roname !~ '^pg_') as origin, \
      current_setting('archive_mode') <> 'off' as archives, \
      current_setting('archive_command') as command, \
      coalesce(current_setting('archive_library', true), '') <> '' as has_library";
@@ -34,10 +38,6 @@ const FACTS: &str = "select (select rolname from pg_authid where oid = 10) as su
 const KEEPS_LOGICAL_REPLICATION: u32 = 17;
 /// Room for the new database's WAL, and for the dumps of `pg_upgrade`.
 const SPARE_BYTES: u64 = 256 << 20;
-
-fn require(holds: bool, otherwise: impl Into<String>) -> Result<(), PostgresError> {
-    if holds { Ok(()) } else { Err(PostgresError::Permanent(otherwise.into())) }
-}
 
 impl OsPostgres {
     /// `copies`: this member will take a base backup.
@@ -63,6 +63,7 @@ impl OsPostgres {
         pg_upgrade::prepare_folder(old, superuser).map_err(transient)?;
         create_database(&new, superuser, &facts).await?;
         self.check_configuration(&new).await?;
+        databases::check(old, &new).await?;
         replace_file(&old.upgrade_login_file(), superuser.as_bytes()).map_err(transient)?;
         self.write_settings_again()?;
         let checked = pg_upgrade::check(old, &new).await;
@@ -105,9 +106,12 @@ impl OsPostgres {
         let keeps_logical = old.major() >= KEEPS_LOGICAL_REPLICATION;
         let why = format!("subscriptions of {old} would silently skip rows; drop them first");
         require(keeps_logical || !facts.is_true("has_subscriptions"), why)?;
+        if let Some(origin) = facts.text("origin") {
+            require(plan.lose_slots, would_be_lost("origin", origin))?;
+        }
         let is_primary = self.observation().await?.side == Side::Primary;
         for slot in user_slots::read(&*self.session().await?).await? {
-            let why = format!("the replication slot {} would be lost; add --lose-slots", slot.name);
+            let why = would_be_lost("slot", &slot.name);
             require(!is_primary || plan.lose_slots || (slot.logical && keeps_logical), why)?;
         }
         Ok(())
@@ -123,6 +127,7 @@ impl OsPostgres {
         };
         let of_cluster = parameters::load(new).map_err(transient)?;
         let checked = parameters::check(new, &of_cluster).await;
+        let checked = checked.map_err(|why| parameters::for_viewers(why, &of_cluster));
         checked.map_err(|why| refused(format!("the cluster's parameters: {why}")))?;
         let own = new.clone();
         self.on_files(move |old| {

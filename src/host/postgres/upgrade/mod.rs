@@ -6,6 +6,7 @@
 
 mod bundle;
 mod check;
+mod databases;
 mod pg_upgrade;
 
 use std::os::unix::fs::symlink;
@@ -114,7 +115,9 @@ impl OsPostgres {
                 *check = Some(RunningCheck { order: id, task, result: None });
                 Ok(())
             }
-            UpgradeWork::Convert(cluster) => self.convert(cluster, epoch).await,
+            UpgradeWork::Convert { cluster, lose_slots } => {
+                self.convert(cluster, epoch, lose_slots).await
+            }
             UpgradeWork::Relink(source, system_id) => self.relink(&source, system_id).await,
             UpgradeWork::KeepOld => self.keep_old().await,
             UpgradeWork::KeepNew => self.discard_second().await,
@@ -130,14 +133,24 @@ impl OsPostgres {
         self.end_login_of_check()
     }
 
-    async fn convert(&self, cluster: ClusterId, epoch: Epoch) -> Result<(), PostgresError> {
+    async fn convert(
+        &self,
+        cluster: ClusterId,
+        epoch: Epoch,
+        lose_slots: bool,
+    ) -> Result<(), PostgresError> {
         let old = self.instance();
         let new =
             self.on_files(|old| second_of_version(old, major_version_of(&second(old))?)).await?;
+        let why = "the shutdown did not end in time; if archiving is slow, raise --max-pause";
+        require(!old.data.join("postmaster.pid").exists(), why)?;
         let before = ControlFile::read(old).await?;
         let system_id = before.system_id.0.to_string();
         replace_file(&old.data.join(CONVERTING), system_id.as_bytes()).map_err(transient)?;
         pg_upgrade::convert(old, &new).await?;
+        if let Some(slot) = self.on_files(lost_slot).await? {
+            require(lose_slots, would_be_lost("slot", &slot))?;
+        }
         let after = ControlFile::read(&new).await?.system_id;
         self.on_files(move |old| {
             TimelineEpochs::of_new_cluster(cluster, epoch).write(&second(old))?;
@@ -245,6 +258,22 @@ impl UpgradeMemory {
         remove_with_wal(instance, &discarded)?;
         bundle::expire(&instance.data)
     }
+}
+
+fn require(holds: bool, otherwise: impl Into<String>) -> Result<(), PostgresError> {
+    if holds { Ok(()) } else { Err(PostgresError::Permanent(otherwise.into())) }
+}
+
+fn would_be_lost(kind: &str, name: &str) -> String {
+    format!("the replication {kind} {} would be lost; add --lose-slots", name.escape_debug())
+}
+
+/// A user's slot that the new directory lacks. It may have been created after the check.
+fn lost_slot(old: &PostgresInstance) -> io::Result<Option<String>> {
+    let slots = entries(&old.data.join("pg_replslot"))?;
+    let is_kept = |name: &str| second(old).join("pg_replslot").join(name).exists();
+    let mut names = slots.iter().map(|it| name_of(it));
+    Ok(names.find(|name| !name.starts_with("pg_replica_") && !is_kept(name)).map(Into::into))
 }
 
 /// Ends `pg_upgrade` and its server on the old directory, and gives that its control file back.

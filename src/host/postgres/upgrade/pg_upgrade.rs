@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use itertools::Itertools;
+use pg_replica_protocol::control::hide_values;
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::process::Command;
 use tokio::time::Instant;
@@ -33,7 +34,7 @@ const OVERRIDES: [&str; 6] = [
 ];
 /// Settings of the sessions, which override those of a database or role.
 const OF_SESSIONS: &str = "-c statement_timeout=0 -c idle_session_timeout=0 -c jit=off \
-     -c idle_in_transaction_session_timeout=0";
+     -c idle_in_transaction_session_timeout=0 -c role=none";
 
 /// Its working directory, with its sockets. If the node is killed, the next one finds it there.
 pub(super) fn folder(instance: &PostgresInstance) -> PathBuf {
@@ -77,7 +78,9 @@ async fn command(old: &PostgresInstance, new: &PostgresInstance) -> Result<Comma
     let superuser = fs::read_to_string(folder(old).join(SUPERUSER)).map_err(transient)?;
     let jobs = std::thread::available_parallelism().map_or(1, usize::from).min(8);
     let mut command = new.command("pg_upgrade");
-    command.current_dir(folder(old)).env("PGOPTIONS", OF_SESSIONS).env_remove("PGSERVICE");
+    let newer = if old.installation.major() >= 17 { " -c transaction_timeout=0" } else { "" };
+    let of_sessions = OF_SESSIONS.to_owned() + newer;
+    command.current_dir(folder(old)).env("PGOPTIONS", of_sessions).env_remove("PGSERVICE");
     command
         .arg("--old-datadir")
         .arg(&old.data)
@@ -123,6 +126,7 @@ async fn run(mut command: Command, new: &PostgresInstance) -> Result<(), Postgre
     let lines = details.iter().take(2).map(String::as_str).chain(last_step);
     let why = lines.map(|line| line.split_whitespace().join(" ")).join("; ");
     let why: String = why.chars().filter(|it| !it.is_control()).take(ERROR_CHARS_MAX).collect();
+    let why = hide_values(&why, parameters::load(new).map_err(transient)?.values());
     Err(PostgresError::Transient(format!("pg_upgrade says: {why} (this node's log has more)")))
 }
 

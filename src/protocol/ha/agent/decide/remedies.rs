@@ -70,7 +70,8 @@ impl Agent {
         let doubling_s = |first| secs(first) * (1 << waits.restarts.min(DOUBLINGS_MAX));
         let (stop, restart) = (millis(cx.timing().stop_ms), cx.control.restart_limit());
         let unresponsive = millis(cx.timing().unresponsive_ms);
-        let of_operation = self.operation_limit(cx);
+        let of_operation = self.or_pause_of_upgrade(self.operation_limit(cx), cx);
+        let restart = self.or_pause_of_upgrade(restart, cx);
         let (of_answer, restart) = (self.or_one_sync(ANSWER_LIMIT), self.or_one_sync(restart));
 
         let (elected, free, down) = (cx.is_elected(), self.is_free(cx), self.is_down(cx));

@@ -4,9 +4,11 @@
 //! The two directories share their table files, and a write to one ruins the other. So a member
 //! that has both reports to no election and gets no upstream until it has deleted one.
 
+use std::time::Duration;
+
 use crate::control::{Command, FormerVersion, Upgrade, UpgradeStep};
 use crate::ids::{CommandId, SystemId};
-use crate::postgres::{Process, SecondDirectory, Unusable, UpgradeWork};
+use crate::postgres::{Process, SecondDirectory, StopMode, Unusable, UpgradeWork};
 
 use super::reconcile::{NextStep, OBSERVE_LATER, OBSERVE_SOON, START_DETACHED, Situation};
 use super::standby::upstream;
@@ -78,7 +80,8 @@ impl Situation<'_> {
         let is_untouched =
             seen.process.is_down() && seen.position() == cx.control.elected.shut_down_at;
         if is_untouched && agent.checked_upgrade() == Some(upgrade.id) {
-            return run(UpgradeWork::Convert(cx.control.id));
+            let lose_slots = upgrade.plan.lose_slots;
+            return run(UpgradeWork::Convert { cluster: cx.control.id, lose_slots });
         }
         self.abort(upgrade.id, agent.problem.as_deref().unwrap_or("its node has restarted"))
     }
@@ -165,10 +168,20 @@ impl Agent {
             && cx.rules.discount_former_version()
     }
 
+    /// A longer limit during the primary's shutdown for an upgrade. That shutdown waits for the
+    /// archiver, because no later server could complete the old version's archive.
+    pub(super) fn or_pause_of_upgrade(&self, limit: Duration, cx: &Context) -> Duration {
+        let shuts_down =
+            self.operation() == Some(&Operation::Stop(StopMode::Fast)) && cx.is_elected();
+        let upgrade = cx.control.upgrade.as_ref().filter(|it| it.step == UpgradeStep::Stopping);
+        let pause_s = upgrade.filter(|_| shuts_down).map_or(0, |it| it.plan.max_pause_s);
+        limit.max(Duration::from_secs(pause_s))
+    }
+
     /// Whether the operation in progress makes a database that the cluster will never use.
     pub(super) fn works_for_aborted_upgrade(&self, cx: &Context) -> bool {
         let is_of_use = match self.operation() {
-            Some(Operation::Upgrade(UpgradeWork::Convert(_))) => false,
+            Some(Operation::Upgrade(UpgradeWork::Convert { .. })) => false,
             Some(Operation::Upgrade(UpgradeWork::Relink(_, new))) => {
                 cx.control.system_id == Some(*new)
             }

@@ -1,0 +1,72 @@
+//! What the databases need of the new version on this host, and `pg_upgrade --check` overlooks.
+
+use std::collections::BTreeMap;
+
+use pg_replica_protocol::postgres::PostgresError;
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::parameters;
+use crate::postgres::process::session::{
+    REMOTE_TIMEOUT, Session, SessionError, connect, connect_to_database, literal,
+};
+
+use super::require;
+
+const DATABASES: &str = "select datname from pg_database where datallowconn and datconnlimit > -2";
+
+/// Those of `ALTER ROLE` and `ALTER DATABASE`: each list of libraries, and one value of the others.
+const SETTINGS: &str = "select name, min(substr(it, length(name) + 2)) \
+     from pg_db_role_setting, unnest(setconfig) it, split_part(it, '=', 1) name \
+     group by name, case when name ~ '_libraries$' then it end";
+
+/// The files in the installation's `share` that extensions and text search dictionaries may read.
+const FILES: &str = "select 'extension/' || extname || '.control' from pg_extension union \
+     select 'tsearch_data/' || word[1] || '.' || ending \
+     from pg_ts_dict, regexp_matches(dictinitoption, '[a-z0-9_]+', 'g') word, \
+     unnest(array['affix', 'dict', 'rules', 'stop', 'syn', 'ths']) ending where oid >= 16384";
+
+/// The locales of the collations that are in use.
+const LOCALES: &str = "select distinct unnest(array[collcollate, collctype]) from pg_collation \
+     where collprovider = 'c' \
+     and oid in (select refobjid from pg_depend where refclassid = 'pg_collation'::regclass)";
+
+pub(super) async fn check(
+    old: &PostgresInstance,
+    new: &PostgresInstance,
+) -> Result<(), PostgresError> {
+    let (session, version) = (connect(old).await?, &new.installation);
+    for row in session.rows(SETTINGS, REMOTE_TIMEOUT).await? {
+        let [name, value] = [0, 1].map(|it| row.text(it).unwrap_or_default().to_owned());
+        let why = format!("{version} refuses the {name} of a role or database; see \\drds in psql");
+        let setting = [(name, value)].into();
+        require(accepts(new, &setting).await || !accepts(old, &setting).await, why)?;
+    }
+    let shares = old.installation.share_folder().zip(version.share_folder());
+    for database in column(&session, DATABASES).await? {
+        let session = connect_to_database(old, &database).await?;
+        let needs = |what| format!("the database {database:?} needs {what}; install it first");
+        if let Some((old, new)) = &shares {
+            for file in column(&session, FILES).await? {
+                let (old, new) = (old.join(&file), new.join(&file));
+                require(new.is_file() || !old.is_file(), needs(new.display().to_string()))?;
+            }
+        }
+        for locale in column(&session, LOCALES).await? {
+            let load = format!("select set_config('lc_time', {}, true)", literal(&locale));
+            let loaded = session.execute(&load, REMOTE_TIMEOUT).await;
+            let is_missing = matches!(loaded, Err(SessionError::Refused(..)));
+            require(!is_missing, needs(format!("the locale {locale:?}")))?;
+        }
+    }
+    Ok(())
+}
+
+async fn accepts(instance: &PostgresInstance, setting: &BTreeMap<String, String>) -> bool {
+    parameters::check(instance, setting).await.is_ok()
+        && parameters::check_libraries(instance, setting).await.is_ok()
+}
+
+async fn column(session: &Session, query: &str) -> Result<Vec<String>, SessionError> {
+    let rows = session.rows(query, REMOTE_TIMEOUT).await?;
+    Ok(rows.iter().filter_map(|row| row.text(0).map(Into::into)).collect())
+}
