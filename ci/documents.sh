@@ -26,7 +26,7 @@ become_user() {
     # If a command of `run` fails, the trap runs while the standard error is still redirected.
     exec {errors}>&2
     trap '(($? == 0)) || tail -n 30 "$work/output" >&$errors' EXIT
-    run "unpack" < <(commands_below packages.md '## Unpack')
+    run "unpack" < <(commands_below install/packages.md '## Unpack')
 }
 
 # run TITLE: runs the commands that it reads. What they print is shown only if something fails.

@@ -13,9 +13,9 @@ install_drivers() {
     dpkg --status "${drivers[@]}" >/dev/null 2>&1 || packages "${drivers[@]}"
 }
 
-# The code below a heading of docs/frameworks.md.
+# The code below a heading of docs/applications/frameworks.md.
 retry_loop() {
-    awk -v heading="## $1" '/^## / { here = $0 == heading } /^```/ { code = !code; next } here && code' docs/frameworks.md
+    awk -v heading="## $1" '/^## / { here = $0 == heading } /^```/ { code = !code; next } here && code' docs/applications/frameworks.md
 }
 
 use_frameworks() {

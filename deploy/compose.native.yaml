@@ -1,4 +1,4 @@
-# A primary and a replica, without automatic failover: PostgreSQL's own replication. docs/containers.md has the commands,
+# A primary and a replica, without automatic failover: PostgreSQL's own replication. docs/install/docker.md has the commands,
 # and creates the two secrets.
 name: pg_replica-native
 

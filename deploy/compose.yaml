@@ -1,5 +1,5 @@
 # A cluster of three members with automatic failover, on one computer. Against the loss of a host, run each member on a
-# host of its own. docs/containers.md has the commands, and creates the two secrets.
+# host of its own. docs/install/docker.md has the commands, and creates the two secrets.
 name: pg_replica
 
 x-member: &member

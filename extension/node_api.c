@@ -42,7 +42,7 @@ connect_to_node(void)
 	if (path == NULL || path[0] == '\0')
 		ereport(ERROR, (errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 						errmsg("this server is not a member of a pg_replica cluster"),
-						errhint("A member's PostgreSQL is started by its node. See docs/extension.md.")));
+						errhint("A member's PostgreSQL is started by its node. See docs/reference/sql.md.")));
 	strlcpy(address.sun_path, path, sizeof(address.sun_path));
 	node = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
 	if (node < 0)

@@ -1,5 +1,5 @@
 /*
- * The server's side of `pg_replica router` (docs/router.md).
+ * The server's side of `pg_replica router` (docs/applications/router.md).
  *
  * A routed session is one whose startup packet has pg_replica.router_key. Before each ReadyForQuery it
  * tells its router what has changed, in ParameterStatus messages. So the router knows the session's

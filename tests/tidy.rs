@@ -374,18 +374,18 @@ fn every_scenario_begins_with_its_claim() {
 
 #[test]
 fn every_mutant_is_documented() {
-    let safety = read("docs/safety.md");
+    let safety = read("docs/internals/proof.md");
     let missing: Vec<String> = Mutant::ALL
         .iter()
         .map(|mutant| mutant_name(*mutant))
         .filter(|name| !safety.contains(&format!("`{name}`")))
         .collect();
-    assert_none("docs/safety.md lists every mutant", &missing);
+    assert_none("docs/internals/proof.md lists every mutant", &missing);
 }
 
 #[test]
 fn every_invariant_has_a_check_and_a_place_in_the_documents() {
-    let safety = read("docs/safety.md");
+    let safety = read("docs/internals/proof.md");
     let checks = files("sim/core/src/invariants", "rs");
     let mut violations = Vec::new();
     for number in 1..=12 {
@@ -396,7 +396,7 @@ fn every_invariant_has_a_check_and_a_place_in_the_documents() {
         };
         let name = check.rsplit('/').next().expect("a path has a last part");
         if !safety.contains(name) || !safety.contains(&format!("**I{number} ")) {
-            violations.push(format!("docs/safety.md does not state I{number} or name {name}"));
+            violations.push(format!("docs/internals/proof.md does not state I{number} or name {name}"));
         }
         if !read(check).starts_with(&format!("//! **I{number} ")) {
             violations.push(format!("{check} does not open with its invariant"));
@@ -464,16 +464,16 @@ fn table(text: &str, head: &str) -> Vec<Vec<String>> {
 
 #[test]
 fn every_promise_has_a_scenario() {
-    let safety = read("docs/safety.md");
+    let safety = read("docs/internals/proof.md");
     let promises = table(&safety, "| fault | quorum-sync |");
     let scenarios = table(&safety, "| fault | scenarios:");
-    assert!(!promises.is_empty(), "docs/safety.md has no table of the guarantee");
+    assert!(!promises.is_empty(), "docs/internals/proof.md has no table of the guarantee");
     let faults = |rows: &[Vec<String>]| rows.iter().map(|row| row[0].clone()).collect::<Vec<_>>();
     assert_eq!(faults(&promises), faults(&scenarios), "the tables have the same rows");
     let mut violations = Vec::new();
     for (promised, run) in promises.iter().zip(&scenarios) {
         for (column, (promise, cell)) in promised.iter().zip(run).enumerate().skip(1) {
-            let links = cell.matches("](../scenarios/").count();
+            let links = cell.matches("](../../scenarios/").count();
             if links == 0 && promise != "—" {
                 violations.push(format!("{}, column {column}", promised[0]));
             }
@@ -508,7 +508,7 @@ fn the_first_documents_exist_and_name_the_first_commands() {
         assert!(readme.contains(command), "README.md does not tell `{command}`");
     }
     assert!(read("ci/check").contains(" cargo test --features sim "), "the gate runs it, too");
-    assert!(read("docs/testing.md").contains("cargo run -p sim -- run "));
+    assert!(read("docs/internals/testing.md").contains("cargo run -p sim -- run "));
     assert!(read("CONTRIBUTING.md").contains("ci/check"));
 }
 

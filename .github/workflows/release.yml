@@ -1,4 +1,4 @@
-# A tag such as v0.1.0 builds the files of docs/packages.md for both types of processor, signs them, and publishes them.
+# A tag such as v0.1.0 builds the files of docs/install/packages.md for both types of processor, signs them, and publishes them.
 name: Release
 on:
   push:

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The functions that every script of an action can use. docs/explore.md describes the variables.
+# The functions that every script of an action can use. docs/internals/real-servers.md describes the variables.
 set -eu
 
 # Runs each argument as one statement on the member, and prints the values of the answers.

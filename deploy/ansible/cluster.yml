@@ -1,4 +1,4 @@
-# Creates the cluster, or brings it up to date with the inventory and the packages. docs/ansible.md describes it.
+# Creates the cluster, or brings it up to date with the inventory and the packages. docs/install/ansible.md describes it.
 - name: Run a cluster of pg_replica
   hosts: pg_replica
   become: true

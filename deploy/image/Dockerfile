@@ -1,5 +1,5 @@
 # PostgreSQL, pg_replica and pgBackRest. `deploy/build image` builds it, from the Debian packages of pg_replica.
-# docs/containers.md describes how to use it.
+# docs/install/docker.md describes how to use it.
 #
 # It does not begin with the official image of PostgreSQL. That declares a volume at another path, which would hide
 # that a container has no volume for its database.

@@ -3,7 +3,7 @@
 //!
 //! Code that implements a rule asks for it: `if rules.detach_before_election() { … }`. In
 //! production every rule is the constant `true`. With the `sim` feature, a [`Mutant`] switches one
-//! of them off. `docs/safety.md` lists which invariant detects which mutant.
+//! of them off. `docs/internals/proof.md` lists which invariant detects which mutant.
 
 /// Declares every rule together with the mutant that breaks it.
 macro_rules! rules {

@@ -1,5 +1,5 @@
 //! `pg_replica router`: a process beside the application that moves its sessions to the next
-//! primary. `docs/router.md` says what it promises.
+//! primary. `docs/applications/router.md` says what it promises.
 //!
 //! * [`session`] decides everything about one session, without any input or output.
 //! * [`route`] chooses the primary and the standbys, also without any.

@@ -50,7 +50,7 @@ async def with_asyncpg():
 
 
 def keep_writing(write):
-    """The frameworks use the retry loops of docs/frameworks.md, so they see no error at all."""
+    """The frameworks use the retry loops of docs/applications/frameworks.md, so they see no error at all."""
     for number in itertools.count(1):
         write(number)
         report(number)

@@ -1,4 +1,4 @@
-# The same as app.py, with Rails and the retry loop of docs/frameworks.md: ruby app.rb URL
+# The same as app.py, with Rails and the retry loop of docs/applications/frameworks.md: ruby app.rb URL
 require "active_record"
 require "retry_rails"
 

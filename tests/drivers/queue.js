@@ -1,4 +1,4 @@
-// The same as app.py, but a job of pg-boss writes each row. It follows the code of docs/frameworks.md.
+// The same as app.py, but a job of pg-boss writes each row. It follows the code of docs/applications/frameworks.md.
 const PgBoss = require("pg-boss");
 const { Client } = require("pg");
 

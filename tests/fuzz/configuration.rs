@@ -5,7 +5,7 @@ use pg_replica_cli::config::{Overrides, read};
 
 /// The examples of the documentation.
 fn examples() -> impl Iterator<Item = &'static str> {
-    let blocks = include_str!("../../docs/configuration.md").split("```toml\n").skip(1);
+    let blocks = include_str!("../../docs/reference/configuration.md").split("```toml\n").skip(1);
     blocks.filter_map(|block| block.split("```").next())
 }
 

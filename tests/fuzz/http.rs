@@ -20,7 +20,7 @@ const BODIES: [&str; 5] = [
 
 /// Each request that the documentation names, with each of the bodies.
 fn examples() -> impl Iterator<Item = String> {
-    let quoted = include_str!("../../docs/api.md").split('`');
+    let quoted = include_str!("../../docs/reference/http.md").split('`');
     let requests =
         quoted.filter(|it| it.split_once(" /").is_some_and(|(method, _)| method.len() < 8));
     requests.flat_map(|it| BODIES.map(|body| format!("{it}\nhost:db1\naccept:*/*\n\n{body}")))

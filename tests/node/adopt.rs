@@ -119,9 +119,9 @@ fn a_standby_that_lacks_commits_becomes_primary_only_if_the_loss_is_accepted() {
     assert_eq!(cluster.psql(standby, "select count(*) from kept"), "2");
 }
 
-/// The part of docs/backup.md between `begin` and `end`.
+/// The part of docs/tasks/backup.md between `begin` and `end`.
 fn documented(begin: &str, end: &str) -> String {
-    let text = include_str!("../../docs/backup.md");
+    let text = include_str!("../../docs/tasks/backup.md");
     let after = text.split(begin).nth(1).expect("the documentation contains it");
     after.split(end).next().expect("it ends").to_owned()
 }

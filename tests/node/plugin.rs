@@ -1,4 +1,4 @@
-//! A cluster that is configured in `postgresql.conf` alone, as in `docs/extension.md`, and the SQL
+//! A cluster that is configured in `postgresql.conf` alone, as in `docs/reference/sql.md`, and the SQL
 //! functions of the extension.
 
 use std::fs;

@@ -1,6 +1,6 @@
 //! Actions: what a person, a program or the platform does to a cluster, as a few lines of data.
 //!
-//! `docs/explore.md` is the reference for those who write one.
+//! `docs/internals/real-servers.md` is the reference for those who write one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,4 +1,4 @@
-//! Seeded random runs on real servers (`docs/explore.md`).
+//! Seeded random runs on real servers (`docs/internals/real-servers.md`).
 //!
 //! The simulator cannot find what its model of PostgreSQL lacks. So a seed draws a layout, a mode,
 //! one to three actions and a fault of the primary, and a real cluster has to keep eight rules.

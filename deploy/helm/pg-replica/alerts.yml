@@ -1,4 +1,4 @@
-# Alerts for Prometheus. docs/monitoring.md says how to collect the metrics. `scope` is the name of the cluster, and `name`
+# Alerts for Prometheus. docs/tasks/monitoring.md says how to collect the metrics. `scope` is the name of the cluster, and `name`
 # that of the member.
 groups:
   - name: pg_replica

@@ -1,4 +1,4 @@
-# docs/kubernetes.md describes the chart.
+# docs/install/kubernetes.md describes the chart.
 
 # The image of pg_replica, such as registry.example.org/pg_replica:17. Required.
 image: ""
@@ -18,12 +18,12 @@ leaseMs: 2000
 parameters: {}
 # Lines of pg_hba.conf. After them comes a line that accepts every client with a password.
 hba: []
-# The settings of docs/backup.md, such as `repository: s3://bucket/shop`.
+# The settings of docs/tasks/backup.md, such as `repository: s3://bucket/shop`.
 backup: {}
 # Any other settings, such as `max_lag_bytes: 10MB`.
 settings: {}
 
-# The volume of each member. docs/kubernetes.md says how to change its size.
+# The volume of each member. docs/install/kubernetes.md says how to change its size.
 storage:
   size: 10Gi
   # Empty: the default StorageClass.
@@ -73,7 +73,7 @@ monitoring:
   enabled: false
   # The labels by which your Prometheus selects them.
   labels: {}
-  # Where your team finds docs/alerts.md, for the links in the alerts.
+  # Where your team finds docs/on-call/alerts.md, for the links in the alerts.
   runbookUrl: file:///usr/share/doc/pg-replica/alerts.md
 
 # A Secret with the keys of the repository, as variables of pgBackRest such as PGBACKREST_REPO1_S3_KEY_SECRET.

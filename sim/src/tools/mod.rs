@@ -44,7 +44,7 @@ Examples:
   sim sweep chaos/profiles/everything.toml --seeds 1..500 --jobs 4
 
 Exit codes: 0 = no violations, 1 = violations, 2 = invalid input.
-The format of scenarios and profiles is described in docs/scenarios.md.";
+The format of scenarios and profiles is described in docs/internals/scenarios.md.";
 
 /// Runs pg_replica clusters in a simulator, injects faults and checks the guarantees.
 #[derive(Parser)]

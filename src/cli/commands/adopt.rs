@@ -37,8 +37,8 @@ pub(super) struct AdoptArgs {
 const PREPARATION: &str = "\
 Shut down PostgreSQL first: the primary, and then its standbys. Then run this command on each host
 whose data you want to keep. In the configuration file, postgres.data_dir must be its data
-directory. The other members will copy the database. docs/getting-started.md describes all steps,
-and docs/move-from-patroni.md those for a cluster with standbys.";
+directory. The other members will copy the database. docs/install/hosts.md describes all steps,
+and docs/install/move-from-patroni.md those for a cluster with standbys.";
 
 impl AdoptArgs {
     pub(super) fn run(self) -> Result<(), CliError> {

@@ -3,7 +3,7 @@
 //! `pg_replica init` uses that file as its template. Each of its paragraphs is a comment,
 //! followed by the name of a section or by a key with its default value, or else with an example.
 //! `N` stands for a member's number, `NAME` for a PostgreSQL parameter. Tests compare the file with
-//! [`ConfigFile`](super::ConfigFile) and with `docs/configuration.md`.
+//! [`ConfigFile`](super::ConfigFile) and with `docs/reference/configuration.md`.
 
 use std::sync::LazyLock;
 
@@ -153,7 +153,7 @@ fn unknown_key(path: &[&str], pattern: &[&str]) -> String {
             format!("`{near}` belongs above the first section")
         }
         Some(near) => format!("did you mean `{near}`?"),
-        None if here.is_empty() => "remove it, or see docs/configuration.md".into(),
+        None if here.is_empty() => "remove it, or see docs/reference/configuration.md".into(),
         None => format!("the keys here are {here}"),
     };
     format!("unknown key {}; {remedy}", quoted(&path.join(".")))
@@ -183,6 +183,6 @@ fn unknown_variable(rest: &str) -> String {
         Some((0..=2, known)) => {
             format!("there is no key with this name; did you mean {PREFIX}{known}?")
         }
-        _ => "there is no key with this name; unset it, or see docs/configuration.md".into(),
+        _ => "there is no key with this name; unset it, or see docs/reference/configuration.md".into(),
     }
 }

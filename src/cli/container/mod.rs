@@ -92,7 +92,7 @@ Environment variables (a name with _FILE reads the value from a file):
   HA_MODE=native, REPLICATION_ROLE, PRIMARY_HOST, PRIMARY_PORT, REPLICATION_USER,
   REPLICATION_PASSWORD
                   a primary and replicas, without automatic failover
-docs/containers.md describes them.";
+docs/install/docker.md describes them.";
 
 /// What the modes have in common.
 #[derive(Clone)]

@@ -1,7 +1,7 @@
 //! The HTTP interface of a node: health checks for load balancers, status pages, and the orders of
 //! operators.
 //!
-//! It follows Patroni's conventions, so that tools written for Patroni keep working; `docs/api.md`
+//! It follows Patroni's conventions, so that tools written for Patroni keep working; `docs/reference/http.md`
 //! lists the endpoints and the differences.
 //!
 //! * The [`StatusBoard`] watches the node's main loop and keeps its latest state.

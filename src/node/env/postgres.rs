@@ -5,7 +5,7 @@
 //! PostgreSQL is listed here.
 //!
 //! Some requirements look arbitrary. Each exists because a real server behaved in an unexpected
-//! way; `docs/postgres.md` describes what was measured.
+//! way; `docs/internals/postgres.md` describes what was measured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;

@@ -1,4 +1,4 @@
-//! The upgrade to another major version of PostgreSQL (`docs/upgrade.md`).
+//! The upgrade to another major version of PostgreSQL (`docs/tasks/major-upgrade.md`).
 //!
 //! The primary shuts down and runs `pg_upgrade --link`. Each standby then *re-links*: it fetches
 //! the new catalogs, and adds hard links to its own table files. Now these members have two data

@@ -59,7 +59,7 @@
 //! nothing destroyed · **I8** Raft's own guarantees · **I9** liveness · **I10** every order of an
 //! operator is carried out once, refused, or reported as unknown.
 //!
-//! `docs/safety.md` has the proof, with its lemmas L1 to L6. For each invariant it names the check
+//! `docs/internals/proof.md` has the proof, with its lemmas L1 to L6. For each invariant it names the check
 //! in the simulator, the scenarios that need it, and the mutants that it catches: builds in which
 //! one of the [`crate::rules`] is broken on purpose.
 //!

@@ -108,7 +108,7 @@ impl Explorer<'_> {
         child.map(Script)
     }
 
-    /// `docs/explore.md` describes them.
+    /// `docs/internals/real-servers.md` describes them.
     fn variables(&self, Context { actor, node, chance }: Context) -> Vec<(&'static str, String)> {
         let cluster = &self.world.cluster;
         let text = |path: PathBuf| path.display().to_string();

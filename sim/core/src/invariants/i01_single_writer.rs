@@ -17,7 +17,7 @@
 //! older primary that waited for no standby are counted, and the time during which two servers
 //! could acknowledge is measured.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I1 in `docs/safety.md`.
+//! **Counter-tests.** The tests below, and the mutants of I1 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

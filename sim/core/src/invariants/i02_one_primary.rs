@@ -16,7 +16,7 @@
 //! later continue as primary with a database of its own. This is allowed: no client ever had access
 //! to it, and it is moved aside.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I2 in `docs/safety.md`.
+//! **Counter-tests.** The tests below, and the mutants of I2 in `docs/internals/proof.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -15,7 +15,7 @@
 //! **Assumptions.** Rows that an operator gave up by a forced failover or a recovery may be lost.
 //! After a change to `async` mode the earlier commits are covered by I4 instead.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I3 in `docs/safety.md`.
+//! **Counter-tests.** The tests below, and the mutants of I3 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

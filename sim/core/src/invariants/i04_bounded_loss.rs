@@ -10,7 +10,7 @@
 //! that reached the others; that can be as much as it writes during one lease. This part is
 //! measured, but it is not a violation. A forced failover or a recovery may lose more.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I4 in `docs/safety.md`.
+//! **Counter-tests.** The tests below, and the mutants of I4 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -11,7 +11,7 @@
 //! **Assumptions.** Where the guarantee does not cover a fault (see `Exemption`), for example a
 //! frozen host without a commit fence, late commits are counted instead.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I5 in `docs/safety.md`.
+//! **Counter-tests.** The tests below, and the mutants of I5 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

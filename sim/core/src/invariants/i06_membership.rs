@@ -8,7 +8,7 @@
 //! before. After that it may only acknowledge the late commits that I1 allows. A recovery begins a
 //! new Raft group, whose first voters are not compared with those of the old one.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I6 in `docs/safety.md`.
+//! **Counter-tests.** The tests below, and the mutants of I6 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

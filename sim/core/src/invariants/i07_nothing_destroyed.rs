@@ -7,7 +7,7 @@
 //!
 //! **Assumptions.** A directory without rows of its own may be deleted.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I7 in `docs/safety.md`.
+//! **Counter-tests.** The tests below, and the mutants of I7 in `docs/internals/proof.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

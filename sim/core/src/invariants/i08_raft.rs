@@ -12,7 +12,7 @@
 //! again. A member whose host was put back to a snapshot may begin again with the term and the
 //! control state of that snapshot, once. Everything else holds for it as for any other.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I8 in `docs/safety.md`.
+//! **Counter-tests.** The tests below, and the mutants of I8 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

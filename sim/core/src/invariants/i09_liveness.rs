@@ -13,7 +13,7 @@
 //!
 //! **Assumptions.** Members that are still affected by faults do not have to recover.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I9 in `docs/safety.md`.
+//! **Counter-tests.** The tests below, and the mutants of I9 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -10,7 +10,7 @@
 //! [`RECORDED_WITHIN`] after all faults had ended, the order must be in the control state.
 //! A recovery forgets what only the lost members knew of an order, so that order may run again.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I10 in `docs/safety.md`.
+//! **Counter-tests.** The tests below, and the mutants of I10 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

@@ -9,7 +9,7 @@
 //! writes it again, so the check at the end also holds in this mode. A recovery loses the events
 //! that only the lost members knew, unless they are in the log already.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I11 in `docs/safety.md`.
+//! **Counter-tests.** The tests below, and the mutants of I11 in `docs/internals/proof.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -7,7 +7,7 @@
 //! **Assumptions.** A failover in `async` mode, or with accepted data loss, may undo what was true.
 //! But no session goes on after that: none of its later rows is there if an earlier one is lost.
 //!
-//! **Counter-tests.** The tests below, and the mutants of I12 in `docs/safety.md`.
+//! **Counter-tests.** The tests below, and the mutants of I12 in `docs/internals/proof.md`.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The cells of the guarantee in `docs/safety.md` that promise nothing.
+//! The cells of the guarantee in `docs/internals/proof.md` that promise nothing.
 //!
 //! Under nearly every fault, the guarantee is one writer at a time. A random plan never contains
 //! the few combinations of faults that it excludes, and a scenario with one must say so.

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) const SWITCH_ON: &str = "\
 To switch backups on: pg_replica config set backup.repository=/backup --restart
-docs/backup.md has the settings for S3, the schedule and the retention.";
+docs/tasks/backup.md has the settings for S3, the schedule and the retention.";
 
 /// The subcommands of `pg_replica backup`.
 #[derive(Debug, Subcommand)]

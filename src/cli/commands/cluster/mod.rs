@@ -86,7 +86,7 @@ pub(crate) enum ClusterCommand {
     /// Change to a newer major version of PostgreSQL, with a pause of seconds.
     ///
     /// The primary runs `pg_upgrade --link`, and the standbys keep their table files. If any step
-    /// fails, the old version serves again by itself. docs/upgrade.md has the details.
+    /// fails, the old version serves again by itself. docs/tasks/major-upgrade.md has the details.
     Upgrade(upgrade::UpgradeArgs),
     /// Explain whether a member can take over, and what it is waiting for.
     Explain(explain::ExplainArgs),

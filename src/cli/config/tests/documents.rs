@@ -11,7 +11,7 @@ use super::super::keys::{Key, SECTIONS};
 use super::super::value::ValueKind;
 use super::*;
 
-const DOCUMENT: &str = include_str!("../../../../docs/configuration.md");
+const DOCUMENT: &str = include_str!("../../../../docs/reference/configuration.md");
 
 /// The fields of the struct, with the values of a file that sets as few keys as possible.
 fn fields() -> Value {
@@ -70,7 +70,7 @@ fn docs_configuration_md_has_the_same_table_of_keys() {
             expected.push_str(&format!("| `{}` | {default} | {about} |\n", key.name));
         }
     }
-    assert!(DOCUMENT.contains(&expected), "docs/configuration.md must contain:\n{expected}");
+    assert!(DOCUMENT.contains(&expected), "docs/reference/configuration.md must contain:\n{expected}");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! Before a WAL receiver streams anything, it fetches the history files of all newer timelines.
 //! PostgreSQL follows the newest history that it has, while it runs and after every start, and
 //! never fetches a history file again if it has one with that number. If the upstream is lost
-//! before any WAL of the new timeline arrived, the history causes two problems (docs/postgres.md,
+//! before any WAL of the new timeline arrived, the history causes two problems (docs/internals/postgres.md,
 //! "Timelines and rewinding"):
 //!
 //! - The next primary creates another timeline. The standby does not change to it, and waits

@@ -3,7 +3,7 @@
 //! Before a standby accepts sessions, it has to know which transactions were running on the
 //! primary. If one with more than 64 subtransactions was open at the checkpoint where recovery
 //! began, only a later WAL record of the primary tells that. Without a primary this record never
-//! comes (docs/postgres.md). Such a server cannot be queried, but it can be told to follow an
+//! comes (docs/internals/postgres.md). Such a server cannot be queried, but it can be told to follow an
 //! upstream, and it can be promoted.
 //!
 //! The node reads the end of its WAL from the files, which do not change while the server has no

@@ -1,4 +1,4 @@
-//! `GET /route`: where routers send their sessions (`docs/router.md`).
+//! `GET /route`: where routers send their sessions (`docs/applications/router.md`).
 //!
 //! Routers ask many times a second during a failover, so the answer never waits for another member.
 //! Only `?apis` does, which they ask for every few seconds.

@@ -496,7 +496,7 @@ fn no_commit_fence(mode: Mode) -> String {
     };
     format!(
         "PostgreSQL has not loaded the extension pg_replica, so {risk}. Install it as in \
-         docs/extension.md, then run `pg_replica restart`"
+         docs/reference/sql.md, then run `pg_replica restart`"
     )
 }
 

@@ -1,4 +1,4 @@
-//! Every request with every kind of caller, against the table of rights in `docs/api.md`.
+//! Every request with every kind of caller, against the table of rights in `docs/reference/http.md`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use pg_replica_protocol::ids::{CommandId, NodeId};
 use crate::api::fixtures::{TestApi, TestNode, apply};
 use crate::api::{Access, CHECKS, Caller, endpoints, token_hash};
 
-const DOCUMENT: &str = include_str!("../../../../docs/api.md");
+const DOCUMENT: &str = include_str!("../../../../docs/reference/http.md");
 
 /// The rows of the document's table: each request, the body that it names, and its role.
 fn documented() -> Vec<(String, String, AccessRole)> {

@@ -28,7 +28,7 @@ pg_replica_clients: []
 pg_replica_hba: "{{ pg_replica_clients | map('regex_replace', '^(.+)$', 'hostssl all all \\1 scram-sha-256') | list }}"
 # PostgreSQL's parameters, such as `shared_buffers: 1GB`.
 pg_replica_parameters: {}
-# The settings of docs/backup.md, such as `repository: /backup`.
+# The settings of docs/tasks/backup.md, such as `repository: /backup`.
 pg_replica_backup: {}
 # Any other settings, such as `timing: {lease_ms: 3000}`.
 pg_replica_settings: {}

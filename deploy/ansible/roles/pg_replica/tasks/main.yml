@@ -59,7 +59,7 @@
       otherwise: pg_replica_postgres is missing; set it to a major version of PostgreSQL, such as 15.
     - about: database
       holds: "{{ not pg_replica_packages or pg_replica_upgrade | bool or not pg_replica_has_other_version }}"
-      otherwise: The database has another major version than pg_replica_postgres; correct the variable, or see docs/upgrade.md.
+      otherwise: The database has another major version than pg_replica_postgres; correct the variable, or see docs/tasks/major-upgrade.md.
     - about: secret
       holds: "{{ pg_replica_found.stdout_lines | select('match', 'secret=') | reject('eq', 'secret=' ~ (pg_replica_secret_text | hash('sha256'))[:16]) | list == [] }}"
       otherwise: This host has another secret than pg_replica_secret; use the content of its file /etc/pg_replica/tls/secret.

@@ -4,7 +4,7 @@
 //! Two timelines are the same only if they were created in the same epoch at the same LSN. Every
 //! epoch has a timeline number of its own, but a server that somebody promotes by hand may take the
 //! same number. PostgreSQL's own tools compare by number alone
-//! (docs/postgres.md), so they are not used where that would mislead them.
+//! (docs/internals/postgres.md), so they are not used where that would mislead them.
 
 use crate::control::ControlState;
 use crate::ids::{Lsn, SystemId};
@@ -72,7 +72,7 @@ pub(super) fn compare(
 
 /// Where the timeline before these ends: at the lowest start LSN among them. That is not always the
 /// next one: a standby may be promoted before it has reached the newest timeline that it knows of.
-/// The new timeline then names that one as its parent, and starts before it (docs/postgres.md).
+/// The new timeline then names that one as its parent, and starts before it (docs/internals/postgres.md).
 fn end_of_common(later: &[TimelineOrigin]) -> Option<Lsn> {
     later.iter().map(|origin| origin.start_lsn).min()
 }

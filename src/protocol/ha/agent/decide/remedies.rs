@@ -2,7 +2,7 @@
 //!
 //! The remedies are always the same, and each costs more than the last: connect again, restart
 //! PostgreSQL, take a base backup or step down, and tell the operator. [`super::symptoms`] says
-//! since when each symptom has lasted. `docs/operations.md` describes the same for operators.
+//! since when each symptom has lasted. `docs/on-call/symptoms.md` describes the same for operators.
 
 use std::time::Duration;
 
