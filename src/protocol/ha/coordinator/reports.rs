@@ -42,7 +42,10 @@ impl Coordinator {
         let node = report.node;
         self.on_report(report, now);
         if ask == Ask::Nothing {
-            let answer = HeartbeatReply { heard: true, down_ms: self.down_ms(now), ..nothing };
+            // This leader may be unable to record the outage. The next one dates it by this answer.
+            let failed = self.control.elected.primary.and_then(|it| self.end_failed_epoch(now, it));
+            let heard = failed.is_none();
+            let answer = HeartbeatReply { heard, down_ms: self.down_ms(now), ..nothing };
             return Action::AnswerHeartbeat { request, answer };
         }
         self.unconfirmed.insert(request, (node, ask));
@@ -135,7 +138,7 @@ impl Coordinator {
     }
 
     /// Notes that the member hears the primary's PostgreSQL. Otherwise, returns the epoch whose
-    /// stream it has lost. A member that hears a relay says nothing about the primary.
+    /// stream it has lost. A member that hears a cascading standby says nothing about the primary.
     fn note_stream(&mut self, report: &Report, now: Moment) -> Option<Epoch> {
         let (primary, epoch) = (self.control.elected.last_primary, self.current.epoch);
         if let Some(receiver) = report.receiver_from(primary?, epoch) {
@@ -144,7 +147,7 @@ impl Coordinator {
             self.current.outages.on_stream_heard(heard_at);
             return None;
         }
-        if report.process != Process::Up || self.control.relay_of(report.node).is_some() {
+        if report.process != Process::Up || self.control.cascade_source(report.node).is_some() {
             return None;
         }
         let last = self.last_reports.get(&report.node)?;
