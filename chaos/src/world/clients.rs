@@ -79,17 +79,8 @@ impl workload::Session for ClientSession {
             Purpose::Measure => self.session.write(row).await,
         };
         match result {
-            Ok(mut commit) => {
-                let plan = &self.network.0.plan;
-                // While the names are cleared, the commit fence holds the statement back, and the
-                // session reads no configuration. Without that wait, they would still be empty now.
-                if commit.sync.confirmations == 0
-                    && plan.cluster.mode == Mode::QuorumSync
-                    && plan.events.is_empty()
-                {
-                    commit.sync = self.session.sync_standbys().await.unwrap_or(commit.sync);
-                }
-                self.network.0.record_ack(self.server, row, &commit);
+            Ok(commit) => {
+                self.network.0.record_ack(&self.session, self.server, row, &commit).await;
                 Written::Acknowledged { found: commit.found }
             }
             Err(WriteError::Refused) => Written::Refused,
@@ -145,9 +136,21 @@ impl World {
         }
     }
 
-    pub(crate) fn record_ack(&self, server: NodeId, row: Row, commit: &CommitInfo) {
+    pub(crate) async fn record_ack(
+        &self,
+        session: &PostgresSession,
+        server: NodeId,
+        row: Row,
+        commit: &CommitInfo,
+    ) {
         let CommitInfo { timeline, lsn, sync, found: _ } = commit.clone();
-        let ack = Ack { at: self.now(), server, timeline, lsn, row, sync };
+        let mut ack = Ack { at: self.now(), server, timeline, lsn, row, sync };
+        // While the names are cleared, the commit fence holds the statement back, and the session
+        // reads no configuration. Without that wait, they would still be empty now.
+        let stays_sync = self.plan.cluster.mode == Mode::QuorumSync && self.plan.events.is_empty();
+        if ack.sync.confirmations == 0 && stays_sync {
+            ack.sync = session.sync_standbys().await.unwrap_or(ack.sync);
+        }
         self.evidence.lock().note_ack(ack);
     }
 
@@ -179,7 +182,7 @@ impl World {
             // time, and its late acknowledgement is evidence.
             match open.write(row).await {
                 Ok(commit) => {
-                    self.record_ack(server, row, &commit);
+                    self.record_ack(open, server, row, &commit).await;
                     self.note_timeline_start(server, commit.timeline).await;
                 }
                 Err(WriteError::Refused) => {}

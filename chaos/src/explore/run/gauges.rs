@@ -74,7 +74,7 @@ impl Gauges {
                 match session.write(row).await {
                     Ok(commit) => {
                         self.commits.lock().push(world.now());
-                        world.record_ack(server, row, &commit);
+                        world.record_ack(&session, server, row, &commit).await;
                     }
                     Err(WriteError::Refused) => {}
                     Err(WriteError::Unknown) => break,
