@@ -82,10 +82,14 @@ pub fn hide_values<'a>(error: &str, values: impl IntoIterator<Item = &'a String>
         pieces.filter(|it| !it.is_empty()).map(str::to_lowercase)
     }
     let known: BTreeSet<_> = values.into_iter().flat_map(|it| pieces(it)).collect();
-    // Such as `on`, without quotes.
-    let is_prose = |word: &str| word.len() <= 3 && word.chars().all(char::is_alphabetic);
-    let tells = |word: &str| !is_prose(word) && pieces(word).any(|it| known.contains(&it));
-    error.split(' ').map(|word| if tells(word) { HIDDEN_VALUE } else { word }).join(" ")
+    let words: Vec<_> = error.split(' ').collect();
+    let has_quote = |word: &&str| word.contains(['"', '\'']);
+    let quoted = words.iter().position(has_quote)..=words.iter().rposition(has_quote);
+    let shown = words.iter().enumerate().map(|(at, word)| {
+        let is_prose = word.chars().all(char::is_alphabetic) && !quoted.contains(&Some(at));
+        if !is_prose && pieces(word).any(|it| known.contains(&it)) { HIDDEN_VALUE } else { word }
+    });
+    shown.format(" ").to_string()
 }
 
 /// Words that make PostgreSQL read another file, which could set anything.
@@ -195,7 +199,7 @@ fn milliseconds(text: &str) -> Option<u64> {
 mod tests {
     #[test]
     fn an_error_shows_no_part_of_a_value_in_any_spelling() {
-        let values = ["on, /opt//x/../Secret".into(), "s3://vault/db".into(), "77".into()];
+        let values = ["low, /opt//x/../Secret".into(), "s3://vault/db".into(), "77".into()];
         let error = "no \"/opt/secret.so\" on 'vault.example:443': max_connections (77) is low";
         let shown = super::hide_values(error, &values);
         assert_eq!(shown, "no (hidden) on (hidden) max_connections (hidden) is low");

@@ -183,8 +183,8 @@ pub(crate) async fn check_libraries(
             };
             if !folders.split(':').any(exists) {
                 return Err(format!(
-                    "{name}: the library {library} is not installed on this host, so PostgreSQL \
-                     would fail; install it on every member first"
+                    "{name}: the library {library:?} is not installed on this host, so \
+                     PostgreSQL would fail; install it on every member first"
                 ));
             }
         }
