@@ -304,7 +304,6 @@ mod tests {
         cluster = "main"
         state_dir = "/v/own/state"
         postgres.data_dir = "/v/main"
-        postgres.bin_dir = "/bin"
         postgres.listen = "db2, localhost"
         settings = { mode = "quorum-sync", lease_ms = 3000 }
     "#;
@@ -318,7 +317,8 @@ mod tests {
 
     #[test]
     fn the_settings_of_plugin_mode_become_a_configuration_file() {
-        let expected = format!("{INITIAL_MEMBER}tls.secret_file = '/secret'");
+        let expected =
+            format!("{INITIAL_MEMBER}tls.secret_file = '/secret'\npostgres.bin_dir = '/bin'");
         assert_eq!(written(None, Some(SystemId(u64::MAX))), meaning(SHARED, &expected));
     }
 
