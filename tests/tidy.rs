@@ -396,7 +396,7 @@ fn every_invariant_has_a_check_and_a_place_in_the_documents() {
         };
         let name = check.rsplit('/').next().expect("a path has a last part");
         if !safety.contains(name) || !safety.contains(&format!("**I{number} ")) {
-            violations.push(format!("docs/internals/proof.md does not state I{number} or name {name}"));
+            violations.push(format!("proof.md does not state I{number} or name {name}"));
         }
         if !read(check).starts_with(&format!("//! **I{number} ")) {
             violations.push(format!("{check} does not open with its invariant"));
@@ -405,13 +405,45 @@ fn every_invariant_has_a_check_and_a_place_in_the_documents() {
     assert_none("an invariant's number leads to its check", &violations);
 }
 
+fn documents() -> Vec<String> {
+    let top = ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"];
+    [files("docs", "md"), top.map(String::from).into()].concat()
+}
+
+#[test]
+fn the_manual_stays_within_its_budgets() {
+    let count = |path: &str| read(path).split_whitespace().count();
+    let all: usize = documents().iter().map(|path| count(path)).sum();
+    assert!(all <= 58_000, "the documents have {all} words");
+    assert!(count("README.md") <= 1_200);
+    assert!((1..=20).contains(&read("docs/reference/glossary.md").matches("\n- **").count()));
+}
+
+#[test]
+fn the_contents_list_every_page() {
+    let (contents, mut pages) = (read("docs/README.md"), files("docs", "md"));
+    pages.retain(|it| it != "docs/README.md" && !contents.contains(&it.replace("docs/", "](")));
+    assert_none("the site has only the pages in docs/README.md", &pages);
+}
+
+#[test]
+fn every_page_that_the_code_names_exists() {
+    let mut violations = Vec::new();
+    for source in all_sources() {
+        let words = source.text.split(|it: char| !it.is_alphanumeric() && !"/-.".contains(it));
+        for word in words.map(|it| it.trim_end_matches('.')) {
+            if word.starts_with("docs/") && word.ends_with(".md") && !root().join(word).exists() {
+                violations.push(format!("{} names {word}", source.path));
+            }
+        }
+    }
+    assert_none("messages and comments lead to pages that exist", &violations);
+}
+
 #[test]
 fn every_path_that_the_documents_name_exists() {
     let mut violations = Vec::new();
-    for document in files("docs", "md")
-        .into_iter()
-        .chain(["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md"].map(String::from))
-    {
+    for document in documents() {
         let Ok(text) = fs::read_to_string(root().join(&document)) else { continue };
         for quoted in text.split('`').skip(1).step_by(2) {
             let starts = ["src/", "sim/", "scenarios/", "chaos/", "docs/", "tests/", "ci/"];
@@ -438,9 +470,7 @@ fn has_heading(document: &Path, anchor: &str) -> bool {
 #[test]
 fn every_link_of_the_documents_leads_somewhere() {
     let mut violations = Vec::new();
-    let documents =
-        ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "SECURITY.md"].map(String::from);
-    for document in files("docs", "md").into_iter().chain(documents) {
+    for document in documents() {
         let text = read(&document);
         let folder = root().join(&document).parent().expect("a file has a folder").to_owned();
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
@@ -464,18 +494,13 @@ fn table(text: &str, head: &str) -> Vec<Vec<String>> {
 
 #[test]
 fn every_promise_has_a_scenario() {
-    let safety = read("docs/internals/proof.md");
-    let promises = table(&safety, "| fault | quorum-sync |");
-    let scenarios = table(&safety, "| fault | scenarios:");
+    let promises = table(&read("docs/internals/proof.md"), "| fault | quorum-sync |");
     assert!(!promises.is_empty(), "docs/internals/proof.md has no table of the guarantee");
-    let faults = |rows: &[Vec<String>]| rows.iter().map(|row| row[0].clone()).collect::<Vec<_>>();
-    assert_eq!(faults(&promises), faults(&scenarios), "the tables have the same rows");
     let mut violations = Vec::new();
-    for (promised, run) in promises.iter().zip(&scenarios) {
-        for (column, (promise, cell)) in promised.iter().zip(run).enumerate().skip(1) {
-            let links = cell.matches("](../../scenarios/").count();
-            if links == 0 && promise != "—" {
-                violations.push(format!("{}, column {column}", promised[0]));
+    for row in &promises {
+        for (column, cell) in row.iter().enumerate().skip(1) {
+            if cell != "—" && !cell.contains("](../../scenarios/") {
+                violations.push(format!("{}, column {column}", row[0]));
             }
         }
     }

@@ -17,7 +17,7 @@ use crate::runner::{Ending, Report};
 
 const RESULTS: &str = "results.jsonl";
 const FAILED_TRIALS: &str = "void.jsonl";
-const TABLE: &str = "table.md";
+const TABLE: &str = "table.txt";
 
 /// Increased with every change to what a trial does or measures. Trials of another version are run
 /// again, and are in no table.

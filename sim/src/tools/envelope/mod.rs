@@ -43,7 +43,7 @@ const AROUND_THE_CUT: (Duration, Duration) = (Duration::from_secs(6), Duration::
 
 #[derive(Args)]
 pub(super) struct EnvelopeArgs {
-    /// Write table.md and figure.svg into this folder. Default: print the tables.
+    /// Write table.txt and figure.svg into this folder. Default: print the tables.
     #[arg(short)]
     out: Option<PathBuf>,
     /// Number of runs per pair of drift and freeze, each at another phase of the lease.
@@ -155,7 +155,7 @@ pub(super) fn envelope(runner: Runner, args: &EnvelopeArgs) -> Result<Outcome, B
     match &args.out {
         None => print!("{tables}"),
         Some(folder) => {
-            write(folder, "table.md", &tables)?;
+            write(folder, "table.txt", &tables)?;
             let promised =
                 |case, cell| outside_guarantee(&plan(&base, case, cell, (0, 1))).is_none();
             write(folder, "figure.svg", &figure::svg(&measured, lease, promised))?;
