@@ -237,6 +237,7 @@ download_and_isolate() {
     provide_images
     "$1"
     if [[ ! -e $work/downloaded ]]; then
+        deploy/manual/build
         touch "$work/downloaded"
         exec unshare --net "$script" "${@:2}"
     fi

@@ -49,7 +49,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, severity: critical}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#nobody-can-write
               summary: The cluster main has no primary. Nobody can write.
               description: Run `pg_replica status` on any member. It says why no primary is elected, and what to do.
       - eval_time: 5m
@@ -57,7 +57,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: pg_replica, instance: "10.0.0.1:8008", severity: warning}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-member-is-not-well
               summary: The node at 10.0.0.1:8008 does not respond.
               description: >-
                 The cluster tolerates fewer further failures. Look at the host, and at `journalctl -u pg_replica` there.
@@ -66,7 +66,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, name: n2, severity: critical}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#nobody-can-write
               summary: n2 of main knows no Raft leader.
               description: >-
                 Either it is cut off from the others, or a majority of the members is down. Without a majority, the
@@ -86,7 +86,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, severity: critical}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#nobody-can-write
               summary: The cluster main has a primary, but clients cannot commit.
               description: Run `pg_replica status` on any member. It says what the primary waits for, and what to do.
       - eval_time: 6m
@@ -94,7 +94,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, severity: warning}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-member-is-not-well
               summary: If the primary of main failed now, writes might not go on.
               description: Run `pg_replica status` on any member. It names the cause.
   - name: no standby follows the primary, and the archive fails
@@ -114,7 +114,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, severity: critical}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-member-is-not-well
               summary: No standby of main follows the primary.
               description: >-
                 If the primary fails now, nobody can take over. In quorum-sync mode, writes wait already. `pg_replica
@@ -124,7 +124,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, name: n1, severity: critical}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
               summary: main cannot archive its WAL.
               description: >-
                 A restore can only reach the last archived file, and the disk of n1 fills up. PostgreSQL's log there says
@@ -134,7 +134,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, name: n1, severity: warning}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
               summary: WAL of main has been waiting for the archive for 10m 0s.
               description: >-
                 The archive is slower than the clients write. A restore can only reach the last archived file.
@@ -151,7 +151,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, name: n1, severity: warning}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#something-is-left-to-do
               summary: The certificate or the CA of n1 (main) expires in 10 days.
               description: Replace its files, which needs no restart. After that day, new connections between members fail.
   - name: a configuration file gets an invalid line
@@ -166,7 +166,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, scope: main, name: n1}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#something-is-left-to-do
               summary: A configuration file on n1 of main is invalid.
               description: Its last good version stays in use. `pg_replica status` names the file and the line.
   - name: all members of one cluster are down, and one member of another
@@ -185,7 +185,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: shop, severity: critical}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#nobody-can-write
               summary: No member of shop responds.
               description: Start the hosts, or repair the network. If you have removed the cluster, this alert ends after a day.
   - name: the backups of one of two clusters fail
@@ -204,7 +204,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, severity: critical}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
               summary: "main has no backup from the last 36 hours."
               description: "`pg_replica backup now` makes one, or says why it cannot."
       - eval_time: 20m
@@ -212,7 +212,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, name: n1, severity: warning}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
               summary: "Backups fail on n1 (main)."
               description: "`pg_replica status` says why."
   - name: one disk fills up, and another one empties
@@ -231,7 +231,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, name: n1, severity: warning}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-disk-fills-up
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-disk-fills-up
               summary: "A disk of n1 (main) has only 6% left."
               description: "Enlarge the disk, or free space."
       - eval_time: 1h
@@ -239,7 +239,7 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, name: n1, severity: critical}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-disk-fills-up
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-disk-fills-up
               summary: "A disk of n1 (main) will be full in 1h 0m 0s."
               description: "Enlarge the disk, or free space."
   - name: two of three clusters have the same name
@@ -257,6 +257,6 @@ tests:
         exp_alerts:
           - exp_labels: {scope: main, severity: warning}
             exp_annotations:
-              runbook_url: file:///usr/share/doc/pg-replica/alerts.md#clusters-share-a-name
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#clusters-share-a-name
               summary: "Several clusters are called main, so one can hide the outage of another."
               description: "Let Prometheus give each its own label `scope`."

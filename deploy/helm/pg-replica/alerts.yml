@@ -10,7 +10,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#nobody-can-write
           summary: No member of {{ $labels.scope }} responds.
           description: Start the hosts, or repair the network. If you have removed the cluster, this alert ends after a day.
       - alert: NoPrimary
@@ -19,7 +19,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#nobody-can-write
           summary: The cluster {{ $labels.scope }} has no primary. Nobody can write.
           description: Run `pg_replica status` on any member. It says why no primary is elected, and what to do.
       - alert: SeveralPrimaries
@@ -28,7 +28,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#clusters-share-a-name
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#clusters-share-a-name
           summary: Several members of {{ $labels.scope }} say that they are the primary.
           description: >-
             Prometheus probably collects the same member twice, or two clusters with the same name. If not, stop all
@@ -39,7 +39,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-member-is-not-well
           summary: The node at {{ $labels.instance }} does not respond.
           description: >-
             The cluster tolerates fewer further failures. Look at the host, and at `journalctl -u pg_replica` there.
@@ -49,7 +49,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-member-is-not-well
           summary: No standby of {{ $labels.scope }} follows the primary.
           description: >-
             If the primary fails now, nobody can take over. In quorum-sync mode, writes wait already. `pg_replica status`
@@ -60,7 +60,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#nobody-can-write
           summary: The cluster {{ $labels.scope }} has a primary, but clients cannot commit.
           description: Run `pg_replica status` on any member. It says what the primary waits for, and what to do.
       - alert: FailoverWouldStopWrites
@@ -69,7 +69,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-member-is-not-well
           summary: If the primary of {{ $labels.scope }} failed now, writes might not go on.
           description: Run `pg_replica status` on any member. It names the cause.
       - alert: StandbyBehind
@@ -78,7 +78,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-member-is-not-well
           summary: "{{ $labels.name }} of {{ $labels.scope }} is {{ $value | humanize1024 }}B behind the primary."
           description: >-
             Queries there see old data, and a failover to it takes longer. A long query or a slow disk on that host is the
@@ -89,7 +89,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-member-is-not-well
           summary: "{{ $labels.name }} of {{ $labels.scope }} cannot do its work."
           description: Run `pg_replica explain {{ $labels.name }}`. It names the reason.
       - alert: ConfigurationBroken
@@ -97,7 +97,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#something-is-left-to-do
           summary: "A configuration file on {{ $labels.name }} of {{ $labels.scope }} is invalid."
           description: Its last good version stays in use. `pg_replica status` names the file and the line.
       - alert: NoRaftLeader
@@ -106,7 +106,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#nobody-can-write
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#nobody-can-write
           summary: "{{ $labels.name }} of {{ $labels.scope }} knows no Raft leader."
           description: >-
             Either it is cut off from the others, or a majority of the members is down. Without a majority, the cluster
@@ -117,7 +117,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#something-is-left-to-do
           summary: PostgreSQL of {{ $labels.name }} ({{ $labels.scope }}) runs without the extension pg_replica.
           description: >-
             In async mode, there could be two primaries if both processes of pg_replica on that host die. Install the
@@ -128,7 +128,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
           summary: "{{ $labels.scope }} cannot archive its WAL."
           description: >-
             A restore can only reach the last archived file, and the disk of {{ $labels.name }} fills up. PostgreSQL's log
@@ -138,7 +138,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
           summary: WAL of {{ $labels.scope }} has been waiting for the archive for {{ $value | humanizeDuration }}.
           description: The archive is slower than the clients write. A restore can only reach the last archived file.
       - alert: BackupTooOld
@@ -147,7 +147,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
           summary: "{{ $labels.scope }} has no backup from the last 36 hours."
           description: "`pg_replica backup now` makes one, or says why it cannot."
       - alert: BackupFails
@@ -156,7 +156,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#backups-fail
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
           summary: "Backups fail on {{ $labels.name }} ({{ $labels.scope }})."
           description: "`pg_replica status` says why."
       - alert: DiskAlmostFull
@@ -165,7 +165,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-disk-fills-up
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-disk-fills-up
           summary: "A disk of {{ $labels.name }} ({{ $labels.scope }}) has only {{ $value | humanizePercentage }} left."
           description: "Enlarge the disk, or free space."
       - alert: DiskFillsUp
@@ -174,7 +174,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-disk-fills-up
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-disk-fills-up
           summary: "A disk of {{ $labels.name }} ({{ $labels.scope }}) will be full in {{ $value | humanizeDuration }}."
           description: "Enlarge the disk, or free space."
       - alert: ClustersShareAName
@@ -183,7 +183,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#clusters-share-a-name
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#clusters-share-a-name
           summary: "Several clusters are called {{ $labels.scope }}, so one can hide the outage of another."
           description: "Let Prometheus give each its own label `scope`."
       - alert: CommitsNotConfirmed
@@ -191,7 +191,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-member-is-not-well
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-member-is-not-well
           summary: Clients of {{ $labels.scope }} cancelled commits that were waiting for a standby.
           description: >-
             A failover could lose these commits until a later one has succeeded. Give the clients a longer time limit.
@@ -200,7 +200,7 @@ groups:
         labels:
           severity: info
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#something-is-left-to-do
           summary: "{{ $labels.scope }} elected a new primary."
           description: "`pg_replica history` says why. If nobody ordered it, look at the host of the former primary."
       - alert: FailoverPaused
@@ -209,7 +209,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#something-is-left-to-do
           summary: Automatic failover of {{ $labels.scope }} has been off for four hours.
           description: If the maintenance is over, run `pg_replica resume`.
       - alert: CertificateExpires
@@ -217,7 +217,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#something-is-left-to-do
           summary: The certificate or the CA of {{ $labels.name }} ({{ $labels.scope }}) expires in {{ $value | printf "%.0f" }} days.
           description: Replace its files, which needs no restart. After that day, new connections between members fail.
       - alert: RestartPending
@@ -226,7 +226,7 @@ groups:
         labels:
           severity: info
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#something-is-left-to-do
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#something-is-left-to-do
           summary: Changed parameters of {{ $labels.name }} ({{ $labels.scope }}) have been waiting for a restart for a day.
           description: "`pg_replica restart --pending` restarts the members one after the other."
       - alert: DataMovedAside
@@ -235,7 +235,7 @@ groups:
         labels:
           severity: info
         annotations:
-          runbook_url: file:///usr/share/doc/pg-replica/alerts.md#a-disk-fills-up
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#a-disk-fills-up
           summary: "{{ $labels.name }} of {{ $labels.scope }} keeps {{ $value | humanize1024 }}B of old data."
           description: >-
             A rewind or a new copy has moved it aside. If nobody needs it, `pg_replica purge {{ $labels.name }}` deletes

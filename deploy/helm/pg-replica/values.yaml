@@ -23,7 +23,7 @@ backup: {}
 # Any other settings, such as `max_lag_bytes: 10MB`.
 settings: {}
 
-# The volume of each member. docs/install/kubernetes.md says how to change its size.
+# The volume of each member. docs/tasks/disks.md says how to change its size.
 storage:
   size: 10Gi
   # Empty: the default StorageClass.
@@ -74,7 +74,7 @@ monitoring:
   # The labels by which your Prometheus selects them.
   labels: {}
   # Where your team finds docs/on-call/alerts.md, for the links in the alerts.
-  runbookUrl: file:///usr/share/doc/pg-replica/alerts.md
+  runbookUrl: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html
 
 # A Secret with the keys of the repository, as variables of pgBackRest such as PGBACKREST_REPO1_S3_KEY_SECRET.
 backupSecret: ""
