@@ -1,8 +1,10 @@
-//! A snapshot of the complete help.
+//! A snapshot of the complete help, and the list in `docs/reference/commands.md`.
 //!
 //! To accept changed texts: `INSTA_UPDATE=always cargo test -p pg_replica_cli commands::`.
 
-use clap::Command;
+use clap::{Arg, Command};
+use itertools::Itertools;
+use pg_replica_node::api::fixtures::assert_reference;
 
 use super::help::{GROUPS, command_line};
 
@@ -40,4 +42,53 @@ fn collect_help(command: &Command, text: &mut String) {
     for subcommand in command.get_subcommands().filter(|command| command.get_name() != "help") {
         collect_help(subcommand, text);
     }
+}
+
+#[test]
+fn the_reference_lists_every_command() {
+    let mut program = command_line();
+    program.build();
+    let (mut commands, mut shared) = (String::new(), Vec::new());
+    for name in GROUPS.iter().flat_map(|(_, names)| *names) {
+        commands += &describe_command(program.find_subcommand(name).unwrap(), &mut shared);
+    }
+    assert_reference("commands.md", &(shared.into_iter().unique().join("") + &commands));
+}
+
+/// The section of a command, or those of its subcommands. Shared options go to `shared`.
+fn describe_command(command: &Command, shared: &mut Vec<String>) -> String {
+    if command.get_name() == "help" {
+        return String::new();
+    } else if command.has_subcommands() {
+        return command.get_subcommands().map(|it| describe_command(it, shared)).collect();
+    }
+    let name = command.get_bin_name().unwrap();
+    let (mut required, mut optional, mut own) = (vec![name.to_owned()], Vec::new(), String::new());
+    for arg in command.get_arguments().filter(|arg| !arg.is_hide_set() && arg.get_id() != "help") {
+        let (line, long) = (describe_argument(arg), arg.get_long().unwrap_or_default());
+        if arg.is_positional() || arg.is_required_set() {
+            required.push(arg.to_string());
+        }
+        if arg.get_help_heading() == Some("Connection") {
+            optional.push("[CONNECTION]".into());
+            shared.push(line);
+        } else if ["config", "set", "yes"].contains(&long) || line.ends_with(": Print JSON.\n") {
+            optional.push(format!("[--{long}]"));
+            shared.push(line);
+        } else {
+            own += &line;
+        }
+    }
+    let usage = required.iter().chain(&optional).unique().join(" ");
+    let about = command.get_long_about().or(command.get_about()).unwrap().to_string();
+    let (title, about) = (name.trim_start_matches("pg_replica "), about.trim_end_matches('.'));
+    format!("\n## {title}\n\n`{usage}`\n\n{about}.\n\n{own}").trim_end().to_owned() + "\n"
+}
+
+fn describe_argument(arg: &Arg) -> String {
+    let variable = arg.get_env().map(|name| format!(", `{}`", name.to_string_lossy()));
+    let default = arg.get_default_values().first().filter(|_| arg.get_action().takes_values());
+    let default = default.map(|value| format!(" [default: {}]", value.to_string_lossy()));
+    let (variable, default) = (variable.unwrap_or_default(), default.unwrap_or_default());
+    format!("- `{arg}`{variable}: {}{default}.\n", arg.get_help().unwrap())
 }

@@ -17,8 +17,7 @@ use pg_replica_protocol::control::{
     Order, OrderOutcome, Settings, SettingsChange,
 };
 use pg_replica_protocol::ha::{
-    Action, Ask, Core, Event, HeartbeatReply, OperatorRequest, RaftView, Report, RequestId,
-    Standing,
+    Action, Ask, Core, Event, HeartbeatReply, MemberOrder, RaftView, Report, RequestId, Standing,
 };
 use pg_replica_protocol::ids::{
     CommandId, Epoch, Lsn, Moment, NodeId, StoreId, SystemId, Term, Timeline, UnixTime, WalPosition,
@@ -190,7 +189,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         down_ms: 0,
         details: seen.details.clone(),
         api: None,
-        is_vouched_for: true,
+        has_caught_up: true,
         is_replay_stalled: false,
         unheard_commit: None,
         receive_speed: None,
@@ -334,7 +333,7 @@ pub struct FakeBackend {
     /// What the Raft leader returns; it does not respond if this is empty.
     pub reports: Mutex<Vec<MemberReport>>,
     pub report_requests: Mutex<u32>,
-    pub operator_requests: Mutex<u32>,
+    pub member_orders: Mutex<u32>,
     pub lacks_event_log: Mutex<bool>,
 }
 
@@ -403,12 +402,8 @@ impl Backend for FakeBackend {
         async move { response }.boxed()
     }
 
-    fn operator_request(
-        &self,
-        node: NodeId,
-        request: OperatorRequest,
-    ) -> BoxFuture<'_, OrderOutcome> {
-        *self.operator_requests.lock().unwrap() += 1;
+    fn member_order(&self, node: NodeId, request: MemberOrder) -> BoxFuture<'_, OrderOutcome> {
+        *self.member_orders.lock().unwrap() += 1;
         let end = match node {
             NodeId(9) => OrderOutcome::Refused("n9 is not a member".into()),
             NodeId(8) => OrderOutcome::Unknown("n8 did not answer".into()),
@@ -502,4 +497,19 @@ pub async fn serve_here(router: Router) -> String {
 pub fn certificates_of(name: &str, authority: &str) -> Certificates {
     let secret = SharedSecret::new("q7Lw0cXe5RmB2hTz9VkA4sYd8NfG1uJp").unwrap();
     secret.issue(authority, name, &[]).unwrap()
+}
+
+/// Compares the generated part of a page in `docs/reference` with `expected`. Like a snapshot, the
+/// part is rewritten with `INSTA_UPDATE=always`.
+pub fn assert_reference(page: &str, expected: &str) {
+    let (begin, end) = ("<!-- generated -->\n", "<!-- /generated -->\n");
+    let path = format!("{}/../../docs/reference/{page}", env!("CARGO_MANIFEST_DIR"));
+    let old = std::fs::read_to_string(&path).unwrap();
+    let (before, after) = (old.split_once(begin).unwrap().0, old.split_once(end).unwrap().1);
+    let new = format!("{before}{begin}\n{}\n\n{end}{after}", expected.trim());
+    if old != new {
+        let may_update = std::env::var("INSTA_UPDATE").is_ok_and(|wanted| wanted == "always");
+        assert!(may_update, "{page} is out of date; run this test with INSTA_UPDATE=always");
+        std::fs::write(path, new).unwrap();
+    }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use itertools::Itertools;
+use pg_replica_node::api::fixtures::assert_reference;
 use serde_json::{Value, json};
 
 use super::super::entries::Entries;
@@ -10,8 +11,6 @@ use super::super::format::REQUIRED;
 use super::super::keys::{Key, SECTIONS};
 use super::super::value::ValueKind;
 use super::*;
-
-const DOCUMENT: &str = include_str!("../../../../docs/reference/configuration.md");
 
 /// The fields of the struct, with the values of a file that sets as few keys as possible.
 fn fields() -> Value {
@@ -54,7 +53,7 @@ fn keys_toml_has_the_fields_of_the_struct_and_their_defaults() {
 }
 
 #[test]
-fn docs_configuration_md_has_the_same_table_of_keys() {
+fn the_reference_lists_every_key() {
     let mut expected = String::new();
     for section in &SECTIONS[1..] {
         let title = match section.name {
@@ -62,15 +61,13 @@ fn docs_configuration_md_has_the_same_table_of_keys() {
             name => format!("`[{name}]`"),
         };
         expected.push_str(&format!("\n### {title}\n\n{}\n\n", sentences(section.about)));
-        expected.push_str("| key | required / default | description |\n|---|---|---|\n");
         for key in &section.keys {
-            let without = if is_required(key) { "required" } else { "–" };
-            let default = default_of(key).map_or(without.into(), |value| format!("`{value}`"));
-            let about = sentences(key.about);
-            expected.push_str(&format!("| `{}` | {default} | {about} |\n", key.name));
+            let without = if is_required(key) { " (required)" } else { "" };
+            let default = default_of(key).map_or(without.into(), |value| format!(" (`{value}`)"));
+            expected.push_str(&format!("- `{}`{default}: {}\n", key.name, sentences(key.about)));
         }
     }
-    assert!(DOCUMENT.contains(&expected), "docs/reference/configuration.md must contain:\n{expected}");
+    assert_reference("configuration.md", &expected);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Every request with every kind of caller, against the table of rights in `docs/reference/http.md`.
+//! Every request with every kind of caller, against the roles in `docs/reference/http.md`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,14 +6,15 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::{Request, StatusCode};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use itertools::Itertools;
 use pg_replica_protocol::certificate_names::{member_name, operator_name};
 use pg_replica_protocol::control::AccessRole::{self, Admin, Operator, Viewer};
 use pg_replica_protocol::control::{Command, Grant, Member, MemberKind, Order, SettingsChange};
 use pg_replica_protocol::ha::Event;
 use pg_replica_protocol::ids::{CommandId, NodeId};
 
-use crate::api::fixtures::{TestApi, TestNode, apply};
-use crate::api::{Access, CHECKS, Caller, endpoints, token_hash};
+use crate::api::fixtures::{TestApi, TestNode, apply, assert_reference};
+use crate::api::{Access, CHECKS, Caller, endpoints, routes, token_hash};
 
 const DOCUMENT: &str = include_str!("../../../../docs/reference/http.md");
 
@@ -117,6 +118,33 @@ fn request(endpoint: &str, body: &str, caller: &Caller, headers: &Headers) -> Re
 }
 
 #[test]
+fn the_reference_lists_every_endpoint() {
+    let by_body = [
+        (Operator, r#"POST /failover {"candidate": "n2"}"#),
+        (Operator, r#"PATCH /config {"pause": true}"#),
+        (Admin, r#"POST /failover {"candidate": "n2", "accept_data_loss": true}"#),
+        (Admin, r#"PATCH /config {"mode": "async"}"#),
+    ];
+    let mut rows = by_body.map(|(role, request)| (role, request.to_owned())).to_vec();
+    let prose = DOCUMENT.split_once("<!-- generated").unwrap().0;
+    for route in routes() {
+        let is_check = CHECKS.iter().any(|(path, _)| *path == route.path);
+        let endpoint = format!("{} {}", route.method, route.path);
+        let name = if is_check { route.path } else { &endpoint };
+        assert!(prose.contains(&format!("`{name}`")), "describe `{name}` in http.md");
+        if !is_check && !by_body.iter().any(|(_, request)| request.starts_with(&endpoint)) {
+            rows.push((route.needs, endpoint));
+        }
+    }
+    let mut table = "| role | requests |\n|---|---|\n".to_owned();
+    for role in [AccessRole::None, Viewer, Operator, Admin] {
+        let requests = rows.iter().filter(|row| row.0 == role).map(|row| &row.1).join("`, `");
+        table += &format!("| {role} | `{requests}` |\n");
+    }
+    assert_reference("http.md", &table);
+}
+
+#[test]
 fn every_endpoint_has_a_row() {
     let served = endpoints().into_iter().map(|(method, path)| format!("{method} {path}"));
     let rows: BTreeSet<String> = documented().into_iter().map(|(endpoint, ..)| endpoint).collect();
@@ -130,9 +158,8 @@ async fn every_caller_gets_what_the_table_says_and_no_more() {
         for (caller, headers, own) in callers(&cluster) {
             for (endpoint, body, needed) in documented() {
                 let what = format!("{endpoint}{body} of {caller:?} with {headers:?}");
-                let effects = || {
-                    (api.backend.ordered().len(), *api.backend.operator_requests.lock().unwrap())
-                };
+                let effects =
+                    || (api.backend.ordered().len(), *api.backend.member_orders.lock().unwrap());
                 let before = effects();
                 let (status, answer) = api.send(request(&endpoint, &body, &caller, &headers)).await;
                 let is_refused =
