@@ -127,7 +127,7 @@ hand_over(void)
 		refuse_data_of_member();
 		ereport(WARNING,
 				(errmsg("this server does not join a pg_replica cluster, because pg_ctl has started it"),
-				 errhint("Have your service manager start postgres itself, as docs/reference/sql.md shows.")));
+				 errhint("Have your service manager start postgres itself, as docs/install/plugin-mode.md shows.")));
 		return;
 	}
 	*last_dir_separator(programs) = '\0';

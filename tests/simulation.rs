@@ -1,10 +1,10 @@
-//! The simulator as a test: every scenario, every plan of the corpus, and seeded schedules of
+//! The simulator as a test: every scenario, every plan of the corpus, and random scenarios of
 //! partitions, pauses and crashes. Every run is checked against all invariants. The few scenarios
 //! that need sockets are tests of the crate `sim`.
 //!
 //! ```text
 //! cargo test --features sim partitioned                  the tests with this word in their names
-//! SIM_SEEDS=1..50000 cargo test --features sim schedules other or more seeds
+//! SIM_SEEDS=1..50000 cargo test --features sim random    other or more seeds
 //! SIM_MUTANT=skip-lease-wait cargo test --features sim   break a rule, and see the tests fail
 //! ```
 
@@ -21,14 +21,14 @@ use sim_core::runs::{Seeds, parse_seeds, run_in_thread, world_of};
 use sim_core::scenario::{Document, Plan, files_of, mutant_name, mutant_named, read_file};
 use sim_core::streams::lock;
 
-/// The profile from which each seed draws its schedule.
+/// The profile from which each seed draws its faults.
 const PROFILE: &str = "chaos/profiles/failovers.toml";
 const REPLAY: &str = "cargo test --features sim --test simulation --";
 const DEFAULT_SEEDS: &str = "1..2000";
 /// The seeds are divided among this many tests, which run in parallel and show the progress.
-const SCHEDULE_TESTS: u64 = 40;
-/// With fewer schedules than this, the share of those with a failover is chance.
-const SCHEDULES_FOR_A_SHARE: u64 = 100;
+const RANDOM_TESTS: u64 = 40;
+/// With fewer runs than this, the share of those with a failover is chance.
+const RUNS_FOR_A_SHARE: u64 = 100;
 
 type Outcome = Result<(), Failed>;
 
@@ -44,7 +44,7 @@ struct Simulation {
 #[derive(Default)]
 struct Totals {
     scenarios: u64,
-    schedules: u64,
+    random: u64,
     faults: usize,
     simulated: Duration,
     with_failover: u64,
@@ -67,8 +67,8 @@ fn main() -> ExitCode {
     }
     let totals = lock(&simulation.totals);
     summary::simulated(&totals.line());
-    if totals.schedules >= SCHEDULES_FOR_A_SHARE && totals.with_failover * 2 < totals.schedules {
-        eprintln!("fewer than half of the schedules had a failover: {PROFILE} proves too little");
+    if totals.random >= RUNS_FOR_A_SHARE && totals.with_failover * 2 < totals.random {
+        eprintln!("fewer than half of the runs had a failover: {PROFILE} proves too little");
         return ExitCode::FAILURE;
     }
     conclusion.exit_code()
@@ -93,10 +93,10 @@ fn prepare(shows_traces: bool) -> Result<(Arc<Simulation>, Vec<Trial>), String> 
         tests.push(Trial::test(name.clone(), move || simulation.run_scenario(&name, &plan?)));
     }
     let profile = read_file(PROFILE).map_err(|bad| bad.to_string())?;
-    for seeds in seeds.blocks(seeds.count().div_ceil(SCHEDULE_TESTS)) {
+    for seeds in seeds.blocks(seeds.count().div_ceil(RANDOM_TESTS)) {
         let (simulation, profile) = (Arc::clone(&simulation), profile.clone());
-        let name = format!("schedules/{seeds}");
-        tests.push(Trial::test(name, move || simulation.run_schedules(&profile, seeds)));
+        let name = format!("random/{seeds}");
+        tests.push(Trial::test(name, move || simulation.run_random(&profile, seeds)));
     }
     Ok((simulation, tests))
 }
@@ -116,14 +116,14 @@ impl Simulation {
     }
 
     /// Stops at the first seed that fails.
-    fn run_schedules(&self, profile: &Document, seeds: Seeds) -> Outcome {
+    fn run_random(&self, profile: &Document, seeds: Seeds) -> Outcome {
         seeds.iter().try_for_each(|seed| {
             let plan = profile.plan(seed);
             let report = self.run(&plan, TraceDetail::None);
-            lock(&self.totals).add_schedule(&plan, &report);
-            self.judge(&plan, &report, &format!("SIM_SEEDS={seed} "), "schedules")?;
+            lock(&self.totals).add_random(&plan, &report);
+            self.judge(&plan, &report, &format!("SIM_SEEDS={seed} "), "random")?;
             if had_two_primaries(&report) {
-                // A plan may tolerate that, where the promise has a limit. These schedules do not.
+                // A plan may tolerate that, where the promise has a limit. These runs do not.
                 return Err(format!("seed {seed} had two primaries: {report}").into());
             }
             Ok(())
@@ -158,8 +158,8 @@ fn had_two_primaries(report: &RunReport) -> bool {
 }
 
 impl Totals {
-    fn add_schedule(&mut self, plan: &Plan, report: &RunReport) {
-        self.schedules += 1;
+    fn add_random(&mut self, plan: &Plan, report: &RunReport) {
+        self.random += 1;
         self.faults += plan.events.len();
         self.simulated += report.virtual_time;
         self.with_failover += u64::from(report.failovers > 0);
@@ -167,15 +167,15 @@ impl Totals {
     }
 
     fn line(&self) -> String {
-        let Self { scenarios, schedules, faults, with_failover, with_two_primaries, .. } = self;
-        let runs = format!("{scenarios} scenarios and {schedules} seeded schedules");
+        let Self { scenarios, random, faults, with_failover, with_two_primaries, .. } = self;
+        let runs = format!("{scenarios} scenarios and {random} random scenarios");
         let runs = format!("{runs}, {} failed.", self.failed);
-        if *schedules == 0 {
+        if *random == 0 {
             return runs;
         }
         let hours = self.simulated.as_secs_f64() / 3_600.0;
         format!(
-            "{runs} The schedules: {faults} faults in {hours:.1} simulated hours, {with_failover} \
+            "{runs} These had {faults} faults in {hours:.1} simulated hours, {with_failover} \
              with a failover, {with_two_primaries} with two primaries."
         )
     }

@@ -7,8 +7,8 @@
 //! - A [`Projection`] is a pure function that derives tables from the events.
 //!
 //! Everything goes on through a failover: an [`EventLog`] connects to the next primary and tries
-//! again, and nothing is appended twice. `docs/reference/events.md` explains how to build on it, and
-//! `examples/control_plane.rs` is a complete program.
+//! again, and nothing is appended twice. `docs/reference/events.md` explains how to build on it,
+//! and `examples/control_plane.rs` is a complete program.
 #![allow(clippy::disallowed_methods, reason = "it waits for a real database")]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test fails by a panic"))]
 

@@ -48,7 +48,7 @@ async fn send(text: &str) {
     let Some(of_stranger) = request(text, None) else { return };
     api.send(of_stranger).await;
     assert!(api.backend.ordered().is_empty());
-    assert_eq!(api.backend.operator_requests.lock().ok().as_deref(), Some(&0));
+    assert_eq!(api.backend.member_orders.lock().ok().as_deref(), Some(&0));
 
     let Some(of_admin) = request(text, Some(&format!("Bearer {token}"))) else { return };
     api.send(of_admin).await;

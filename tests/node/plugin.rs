@@ -1,5 +1,5 @@
-//! A cluster that is configured in `postgresql.conf` alone, as in `docs/reference/sql.md`, and the SQL
-//! functions of the extension.
+//! A cluster that is configured in `postgresql.conf` alone, as in `docs/install/plugin-mode.md`,
+//! and the SQL functions of the extension.
 
 use std::fs;
 use std::net::SocketAddr;

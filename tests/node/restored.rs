@@ -45,9 +45,9 @@ fn a_copy_of_a_host_is_refused_and_a_restored_host_catches_up() {
         &format!("members.3.peers={}", cluster.hosts[4].peers),
     ];
     cluster.spawn(4, &mut cluster.node("run", 3, &on_host_4));
-    cluster.await_log(4, "this host is a copy of n3");
-    await_status(&cluster, 4, "this host is a copy of n3");
-    await_status(&cluster, 1, "n3: a copy of n3 was seen at 127.0.0.1");
+    cluster.await_log(4, "this host is a clone of n3");
+    await_status(&cluster, 4, "this host is a clone of n3");
+    await_status(&cluster, 1, "n3: a clone of n3 was seen at 127.0.0.1");
     cluster.stop(&[4, 3]);
 
     copy_store(&snapshot, &original);

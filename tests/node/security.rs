@@ -266,7 +266,7 @@ fn values_of_parameters_are_for_administrators(cluster: &Cluster) {
     within(LIMIT, "pages need a role", || cluster.run("printer", "status").is_err());
 }
 
-/// The three steps of docs/on-call/symptoms.md. Each waits until the nodes have noticed it.
+/// The three steps of docs/tasks/certificates.md. Each waits until the nodes have noticed it.
 fn replace_the_ca(cluster: &Cluster) {
     cluster.create_authority("new");
     let read = |name: &str| fs::read(cluster.folder.path(name)).expect("it exists");

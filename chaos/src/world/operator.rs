@@ -6,7 +6,7 @@ use std::time::Duration;
 use pg_replica_host::{OsClock, OsEntropy};
 use pg_replica_node::env::{Clock, Entropy};
 use pg_replica_protocol::control::OrderOutcome;
-use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ha::MemberOrder;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use sim::invariants::OrderAnswer;
 use sim::nemesis::FaultInjector;
@@ -59,8 +59,7 @@ impl OrderChannel for World {
             let (answered_at, answer) = (self.now(), end.clone());
             evidence.orders.push(SentOrder { id, sent_at, answered_at, answer });
         }
-        if let Order::Request { target: Target::Node(node), request: OperatorRequest::Purge } =
-            order
+        if let Order::Request { target: Target::Node(node), request: MemberOrder::Purge } = order
             && !matches!(end, OrderAnswer::Known(OrderOutcome::Refused(_)))
         {
             evidence.purged.insert(*node);

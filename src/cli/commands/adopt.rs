@@ -37,7 +37,8 @@ pub(super) struct AdoptArgs {
 const PREPARATION: &str = "\
 Shut down PostgreSQL first: the primary, and then its standbys. Then run this command on each host
 whose data you want to keep. In the configuration file, postgres.data_dir must be its data
-directory. The other members will copy the database. docs/install/hosts.md describes all steps,
+directory. The other members will copy the database.
+docs/install/existing-database.md has all steps,
 and docs/install/move-from-patroni.md those for a cluster with standbys.";
 
 impl AdoptArgs {

@@ -35,7 +35,7 @@ pub(super) struct RestoreArgs {
 
 const PREPARATION: &str = "\
 Set up the hosts of a new cluster, and start no node yet. Run this command on the first member's
-host, and then start all nodes. docs/tasks/backup.md has examples.";
+host, and then start all nodes. docs/tasks/restore.md has examples.";
 
 impl RestoreArgs {
     pub(super) fn run(self) -> Result<(), CliError> {

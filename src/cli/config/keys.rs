@@ -183,6 +183,7 @@ fn unknown_variable(rest: &str) -> String {
         Some((0..=2, known)) => {
             format!("there is no key with this name; did you mean {PREFIX}{known}?")
         }
-        _ => "there is no key with this name; unset it, or see docs/reference/configuration.md".into(),
+        _ => "there is no key with this name; unset it, or see docs/reference/configuration.md"
+            .into(),
     }
 }

@@ -214,7 +214,7 @@ pub(super) fn refuse_member_of_cluster(server: &LocalServer) -> Result<(), CliEr
     }
     Err(CliError::usage(format!(
         "the database in {} belongs to a cluster, but CLUSTER_MEMBERS is missing: set it again. To \
-         use the database without its cluster, see \"Leave the cluster\" in docs/install/docker.md",
+         use the database without its cluster, see docs/install/uninstall.md",
         server.data.display()
     )))
 }

@@ -36,7 +36,7 @@ use super::{CliError, LocalServer, database, failed, say};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(500);
-const IF_CLUSTER_IS_GONE: &str = "see \"If most volumes are lost\" in docs/install/docker.md";
+const IF_CLUSTER_IS_GONE: &str = "see docs/on-call/majority-lost.md";
 
 /// How a container becomes a member.
 #[derive(Debug, PartialEq, Eq)]

@@ -188,7 +188,7 @@ fn member_notes(member: &MemberStatus) -> Vec<String> {
             member.tags.delay_seconds
         ));
     }
-    lines.extend(member.relay.iter().map(|relay| format!("{node}: streams from {relay}")));
+    lines.extend(member.streams_from.iter().map(|via| format!("{node}: streams from {via}")));
     if member.details.cancelled_waits > 0 {
         lines.push(format!(
             "{node}: since the node started, clients have cancelled {} commits that were waiting \

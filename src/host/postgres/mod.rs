@@ -116,9 +116,9 @@ impl Postgres for OsPostgres {
     async fn maintain(
         &self,
         members: &BTreeSet<NodeId>,
-        relayed: &BTreeMap<NodeId, Lsn>,
+        cascaded: &BTreeMap<NodeId, Lsn>,
     ) -> Result<(), PostgresError> {
-        self.do_maintenance(members, relayed).await
+        self.do_maintenance(members, cascaded).await
     }
 
     async fn checkpoint(&self) -> Result<(), PostgresError> {

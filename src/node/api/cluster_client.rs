@@ -14,7 +14,7 @@ use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::control::{
     Applied, Author, Command, ControlState, Order, OrderOutcome, Refusal, Settings, SettingsChange,
 };
-use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ha::MemberOrder;
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId, UnixTime};
 use serde_json::Value;
 use strum::IntoStaticStr;
@@ -108,11 +108,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Asks the Raft leader for the members' last reports. An error says why it did not respond.
     fn reports(&self) -> BoxFuture<'_, Result<LeaderReports, String>>;
     /// Asks a member to restart, reload or reinitialize its PostgreSQL.
-    fn operator_request(
-        &self,
-        node: NodeId,
-        request: OperatorRequest,
-    ) -> BoxFuture<'_, OrderOutcome>;
+    fn member_order(&self, node: NodeId, request: MemberOrder) -> BoxFuture<'_, OrderOutcome>;
     /// Asks the remaining members to go on without a lost majority.
     fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderOutcome>;
     /// Whether this host accepts the new settings. An error says why not.
@@ -385,16 +381,12 @@ where
         })
     }
 
-    fn operator_request(
-        &self,
-        node: NodeId,
-        request: OperatorRequest,
-    ) -> BoxFuture<'_, OrderOutcome> {
+    fn member_order(&self, node: NodeId, request: MemberOrder) -> BoxFuture<'_, OrderOutcome> {
         Box::pin(async move {
             let Some(peer) = self.member(node) else {
                 return OrderOutcome::Refused(Refusal::NotAMember(node));
             };
-            self.ask_member(&peer, Request::OperatorRequest(request), REQUEST_DEADLINE).await
+            self.ask_member(&peer, Request::MemberOrder(request), REQUEST_DEADLINE).await
         })
     }
 

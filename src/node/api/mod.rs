@@ -1,8 +1,8 @@
 //! The HTTP interface of a node: health checks for load balancers, status pages, and the orders of
 //! operators.
 //!
-//! It follows Patroni's conventions, so that tools written for Patroni keep working; `docs/reference/http.md`
-//! lists the endpoints and the differences.
+//! It follows Patroni's conventions, so that tools written for Patroni keep working;
+//! `docs/reference/http.md` lists the endpoints and the differences.
 //!
 //! * The [`StatusBoard`] watches the node's main loop and keeps its latest state.
 //! * The `pages` are pure functions of that state and the current time.
@@ -49,7 +49,7 @@ pub use pages::status::{
     ZoneStatus, bytes_text, duration_text,
 };
 
-use pg_replica_protocol::control::{AccessRole, ControlState, OperatorRequest};
+use pg_replica_protocol::control::{AccessRole, ControlState, MemberOrder};
 
 use crate::refusal_log::RefusalLog;
 
@@ -136,7 +136,7 @@ pub fn endpoints() -> Vec<(Method, &'static str)> {
 
 fn routes() -> Vec<EndpointRow> {
     use AccessRole::{Admin, Operator, Viewer};
-    use OperatorRequest::{Backup, FullBackup, Purge, Reinitialise, Reload, Restart};
+    use MemberOrder::{Backup, FullBackup, Purge, Reinitialise, Reload, Restart};
     let mut routes = vec![
         route(Method::GET, "/whoami", AccessRole::None, rights::whoami),
         route(Method::GET, "/route", AccessRole::None, pages::route::page),
@@ -166,7 +166,7 @@ fn routes() -> Vec<EndpointRow> {
         route(Method::DELETE, "/rights/{name}", Admin, rights::revoke),
     ];
     routes.extend([Restart, Reload, Reinitialise, Purge, Backup, FullBackup].map(|request| {
-        let handler = move |received: Received| orders::operator_request(request, received);
+        let handler = move |received: Received| orders::member_order(request, received);
         route(Method::POST, requests::path_of(request), request.needs(), handler)
     }));
     routes.extend(CHECKS.into_iter().flat_map(health_routes));

@@ -5,7 +5,7 @@
 
 use axum::http::{Method, StatusCode};
 use pg_replica_protocol::control::{AccessRole, Member, MemberChange, MemberKind, MemberTags};
-use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ha::MemberOrder;
 use pg_replica_protocol::ids::{CommandId, StoreId};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value, json};
@@ -192,7 +192,7 @@ pub struct MemberRequest {
     /// The member's name.
     pub node: String,
     /// What it is to do.
-    pub request: OperatorRequest,
+    pub request: MemberOrder,
 }
 
 impl From<Switchover> for ApiRequest {
@@ -324,13 +324,13 @@ pub fn order_end(status: u16, body: &[u8]) -> OrderEnd {
 }
 
 /// The path of a [`MemberRequest`].
-pub(super) fn path_of(request: OperatorRequest) -> &'static str {
+pub(super) fn path_of(request: MemberOrder) -> &'static str {
     match request {
-        OperatorRequest::Restart => "/restart",
-        OperatorRequest::Reload => "/reload",
-        OperatorRequest::Reinitialise => "/reinitialize",
-        OperatorRequest::Purge => "/purge",
-        OperatorRequest::Backup => "/backups",
-        OperatorRequest::FullBackup => "/backups/full",
+        MemberOrder::Restart => "/restart",
+        MemberOrder::Reload => "/reload",
+        MemberOrder::Reinitialise => "/reinitialize",
+        MemberOrder::Purge => "/purge",
+        MemberOrder::Backup => "/backups",
+        MemberOrder::FullBackup => "/backups/full",
     }
 }

@@ -209,7 +209,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// - It keeps the WAL that `members` would need to stream from this server, or to be rewound to
     ///   it, if it became the primary. WAL that was kept for others is released. A standby keeps
     ///   what its upstream keeps at that moment. There is a limit to how much WAL is kept.
-    ///   The `relayed` members stream from a standby, and have WAL up to these LSNs.
+    ///   The `cascaded` members stream from a standby, and have WAL up to these LSNs.
     /// - It restores settings that only the node may change, if a user has changed them.
     ///
     /// **If it fails or is cancelled**, some of this may not be done. **A second call is
@@ -217,7 +217,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     fn maintain(
         &self,
         members: &BTreeSet<NodeId>,
-        relayed: &BTreeMap<NodeId, Lsn>,
+        cascaded: &BTreeMap<NodeId, Lsn>,
     ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
     /// Begins a checkpoint and returns. A shutdown has less to write after it, and clients can

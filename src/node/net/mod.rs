@@ -173,7 +173,7 @@ impl ConnectionKind {
             | Request::Recover(_)
             | Request::Survey { .. }
             | Request::LastRecovery { .. }
-            | Request::OperatorRequest(_) => Self::Other,
+            | Request::MemberOrder(_) => Self::Other,
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::select;
 use openraft_rt::AsyncRuntime;
 use parking_lot::Mutex;
-use pg_replica_protocol::ha::{Ask, Event, OperatorRequest, Report};
+use pg_replica_protocol::ha::{Ask, Event, MemberOrder, Report};
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -33,7 +33,7 @@ pub(crate) enum NodeInput<E: NodeEnv> {
     /// A request for the latest reports of all members.
     Reports { reply: ReplyTo<Response<E::Rt>> },
     /// An operator's request for this member's PostgreSQL.
-    OperatorRequest { operator_request: OperatorRequest, reply: ReplyTo<Response<E::Rt>> },
+    MemberOrder { member_order: MemberOrder, reply: ReplyTo<Response<E::Rt>> },
     /// A question about this member's database, before a recovery.
     DatabaseCopy { reply: oneshot::Sender<DatabaseCopy> },
     /// An error after which the node has to stop.

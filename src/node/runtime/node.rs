@@ -201,9 +201,9 @@ impl<E: NodeEnv> NodeLoop<E> {
                 let request = self.await_answer(reply);
                 self.step(Event::Heartbeat { request, report, ask });
             }
-            NodeInput::OperatorRequest { operator_request, reply } => {
+            NodeInput::MemberOrder { member_order, reply } => {
                 let request = self.await_answer(reply);
-                self.step(Event::OperatorRequest { request, operator_request });
+                self.step(Event::MemberOrder { request, member_order });
             }
             NodeInput::Reports { reply } => {
                 reply.send(reports_of(&self.core, self.context.env.clock().now()));

@@ -163,7 +163,7 @@ fn check(
         return Err("the cluster has never had a primary, so there is nothing to recover".into());
     }
     if newest.data_members().all(|node| lost.contains(&node) || newest.joining.contains(&node)) {
-        return Err("no remaining member has the data; restore a backup (docs/tasks/backup.md)".into());
+        return Err("no remaining member has the data; see docs/tasks/restore.md".into());
     }
     let has_majority = |survey: &Survey| {
         let left = survey.voters.iter().filter(|voter| surveys.contains_key(voter)).count();

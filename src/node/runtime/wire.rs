@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_replica_protocol::control::{Applied, Command, ControlState};
-use pg_replica_protocol::ha::{Ask, HeartbeatReply, OperatorRequest, Report};
+use pg_replica_protocol::ha::{Ask, HeartbeatReply, MemberOrder, Report};
 use pg_replica_protocol::ids::{ClusterId, NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 
@@ -49,7 +49,7 @@ pub enum RequestWith<Raft> {
     /// The latest reports of all members. Only the Raft leader has them.
     Reports,
     /// An operator's request for the PostgreSQL of the member that receives it.
-    OperatorRequest(OperatorRequest),
+    MemberOrder(MemberOrder),
     /// An operator's request to go on without a lost majority.
     Recover(RecoverRequest),
     /// How is this member, and does one of these answer it? Asked before a recovery.
@@ -140,7 +140,7 @@ pub enum ResponseWith<Raft> {
         /// The cluster of which the answering node takes itself for a member.
         member_of: Option<ClusterId>,
     },
-    /// To `OperatorRequest` and `Recover`: what will be done.
+    /// To `MemberOrder` and `Recover`: what will be done.
     Accepted(String),
     /// The request was not carried out, for this reason.
     Refused(String),

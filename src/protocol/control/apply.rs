@@ -112,7 +112,7 @@ impl ControlState {
                 self.member_moved(*node, from, address, postgres)
             }
             Command::NoteZone { node, zone } => self.note_zone(*node, zone.as_deref()),
-            Command::SetRelays { epoch, relays } => self.set_relays(*epoch, relays),
+            Command::SetCascades { epoch, cascades } => self.set_cascades(*epoch, cascades),
             Command::NotePrimaryPosition { epoch, position } => {
                 self.note_primary_position(*epoch, *position)
             }
@@ -195,7 +195,7 @@ impl ControlState {
             }
         };
         self.elected.primary = None;
-        self.relays.clear();
+        self.cascades.clear();
         self.elected.end_reason = Some(why.clone());
         if matches!(why, EndReason::PostgresStopped | EndReason::PostgresFailed(_)) {
             self.last_crashed_epoch = epoch;

@@ -18,7 +18,7 @@ use super::rights::{Author, Grant};
 use super::settings::{Settings, SettingsChange};
 use super::state::{Member, OrderOutcome, to_member, with_data_loss};
 use super::upgrade::{UpgradePlan, UpgradeStep};
-use super::zones::{relays_sentence, zone_sentence};
+use super::zones::{cascades_sentence, zone_sentence};
 
 /// Why an epoch ended. The name of the variant is a label of a metric.
 #[derive(Clone, Debug, PartialEq, Eq, Display, IntoStaticStr, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ pub enum FencingProof {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[display(rename_all = "lowercase")]
-pub enum OperatorRequest {
+pub enum MemberOrder {
     /// Restart it.
     Restart,
     /// Reload its configuration.
@@ -186,11 +186,11 @@ pub enum Order {
     CancelUpgrade,
     /// Record a request that went to one member directly, because it must work without Raft.
     #[display("{request} {node}")]
-    RecordRequest {
+    RecordMemberOrder {
         /// The member.
         node: NodeId,
         /// What it was asked to do.
-        request: OperatorRequest,
+        request: MemberOrder,
         /// Its answer.
         outcome: OrderOutcome,
     },
@@ -365,12 +365,12 @@ pub enum Command {
         zone: Option<String>,
     },
     /// Says which members stream from a standby instead of the primary.
-    #[display("{}", relays_sentence(relays))]
-    SetRelays {
+    #[display("{}", cascades_sentence(cascades))]
+    SetCascades {
         /// The epoch of the primary.
         epoch: Epoch,
         /// Each such member, and that standby.
-        relays: BTreeMap<NodeId, NodeId>,
+        cascades: BTreeMap<NodeId, NodeId>,
     },
     /// Records a recent WAL position of the primary.
     #[display("the primary of epoch {} has flushed WAL to {}", epoch.0, position.flush_lsn)]

@@ -28,7 +28,7 @@ impl ControlState {
             assert!(target.epoch == epoch && !target.standbys.contains(&primary));
         } else {
             assert_eq!(end_reason.is_some(), epoch > Epoch::default());
-            assert!(self.relays.is_empty() && self.writes != Writes::Possible);
+            assert!(self.cascades.is_empty() && self.writes != Writes::Possible);
         }
 
         let newest = self.last_timeline().map(|record| record.origin);

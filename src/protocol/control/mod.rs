@@ -36,9 +36,7 @@ mod zones;
 
 pub use apply::Applied;
 pub use backups::{BackupPlan, is_backup_secret, is_own_archive_command};
-pub use command::{
-    Command, EndReason, FencingProof, LogEntry, MemberChange, OperatorRequest, Order,
-};
+pub use command::{Command, EndReason, FencingProof, LogEntry, MemberChange, MemberOrder, Order};
 pub use evidence::{MissingEvidence, Positions, holds_without, missing_evidence};
 pub use history::{ClusterEvent, HistoryEntry};
 pub use lost_majority::Recovery;

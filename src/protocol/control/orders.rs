@@ -97,7 +97,7 @@ impl ControlState {
             Order::Revoke { name } => self.revoke(name),
             Order::Upgrade(plan) => self.begin_upgrade(id, plan),
             Order::CancelUpgrade => self.cancel_upgrade(),
-            Order::RecordRequest { outcome, .. } => Ok(outcome.clone()),
+            Order::RecordMemberOrder { outcome, .. } => Ok(outcome.clone()),
         }
     }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::certificate_names::{operator_name, parse_member_name};
 
-use super::command::{OperatorRequest, Order};
+use super::command::{MemberOrder, Order};
 use super::refusal::{Refusal, refuse};
 use super::state::{ControlState, OrderOutcome};
 
@@ -106,7 +106,7 @@ impl fmt::Display for Author {
     }
 }
 
-impl OperatorRequest {
+impl MemberOrder {
     /// The role that may request this.
     #[must_use]
     pub fn needs(self) -> AccessRole {
@@ -139,7 +139,7 @@ impl Order {
             | Self::Grant { .. }
             | Self::Revoke { .. } => AccessRole::Admin,
             // It has happened, also if the role was revoked since.
-            Self::RecordRequest { .. } => AccessRole::None,
+            Self::RecordMemberOrder { .. } => AccessRole::None,
         }
     }
 }

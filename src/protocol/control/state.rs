@@ -349,7 +349,7 @@ pub struct ControlState {
     /// The synchronous standbys.
     pub sync: SyncConfigs,
     /// The members that stream from a standby of their zone in this epoch, each with that standby.
-    pub relays: BTreeMap<NodeId, NodeId>,
+    pub cascades: BTreeMap<NodeId, NodeId>,
     /// A recent WAL position of the primary, so that a new Raft leader that never heard from this
     /// primary can limit the loss of a failover (I4). Recorded each time the primary has written a
     /// certain part of `max_lag_bytes`.

@@ -155,8 +155,8 @@ impl ControlState {
             }
         }
         plan.settings_change().map(|change| self.settings.after(&change)).transpose()?;
-        // A relay may stop before it has passed the last WAL on.
-        self.relays.clear();
+        // A cascading standby may stop before it has passed the last WAL on.
+        self.cascades.clear();
         self.upgrade = Some(Upgrade { id, plan: plan.clone(), step: UpgradeStep::Checking });
         Ok(OrderOutcome::Pending)
     }
@@ -176,7 +176,7 @@ impl ControlState {
         use UpgradeStep::{Checking, Converting, Relinking, Stopping};
         let upgrade = self.upgrade_of(id)?;
         match (upgrade.step, step) {
-            (Checking, Stopping) if upgrade.plan.check_only => {
+            (Checking, _) if upgrade.plan.check_only => {
                 let what = format!("every member is ready for PostgreSQL {}", upgrade.plan.to);
                 self.end_upgrade(OrderOutcome::Done(what));
                 return Ok(());

@@ -52,9 +52,9 @@ impl ControlState {
     /// The standby from which this member streams; `None` if it streams from the primary. A member
     /// that has got a vote since does so at once, because commits may wait for it.
     #[must_use]
-    pub fn relay_of(&self, node: NodeId) -> Option<NodeId> {
-        let relay = self.relays.get(&node).copied();
-        relay.filter(|relay| self.has_no_vote(node) && self.keeps_data(*relay))
+    pub fn cascade_source(&self, node: NodeId) -> Option<NodeId> {
+        let via = self.cascades.get(&node).copied();
+        via.filter(|via| self.has_no_vote(node) && self.keeps_data(*via))
     }
 
     pub(super) fn note_zone(&mut self, node: NodeId, zone: Option<&str>) -> Result<(), Refusal> {
@@ -66,17 +66,17 @@ impl ControlState {
         Ok(())
     }
 
-    /// A relay streams from the primary itself, so there is no cycle.
-    pub(super) fn set_relays(
+    /// A cascading standby streams from the primary itself, so there is no cycle.
+    pub(super) fn set_cascades(
         &mut self,
         epoch: Epoch,
-        relays: &BTreeMap<NodeId, NodeId>,
+        cascades: &BTreeMap<NodeId, NodeId>,
     ) -> Result<(), Refusal> {
         self.require_current_epoch(epoch)?;
-        if let Some(relay) = relays.values().find(|relay| relays.contains_key(relay)) {
-            return refuse(format!("{relay} cannot be a relay and have one"));
+        if let Some(via) = cascades.values().find(|via| cascades.contains_key(via)) {
+            return refuse(format!("{via} cannot both cascade and follow a standby"));
         }
-        self.relays.clone_from(relays);
+        self.cascades.clone_from(cascades);
         Ok(())
     }
 }
@@ -85,8 +85,8 @@ pub(super) fn zone_sentence(node: NodeId, zone: Option<&str>) -> String {
     zone.map_or_else(|| format!("{node} is in no zone"), |it| format!("{node} is in zone {it}"))
 }
 
-pub(super) fn relays_sentence(relays: &BTreeMap<NodeId, NodeId>) -> String {
-    let all = relays.iter().map(|(node, relay)| format!("{node} streams from {relay}"));
+pub(super) fn cascades_sentence(cascades: &BTreeMap<NodeId, NodeId>) -> String {
+    let all = cascades.iter().map(|(node, via)| format!("{node} streams from {via}"));
     all.reduce(|all, next| format!("{all}, {next}"))
         .unwrap_or_else(|| "all standbys stream from the primary".into())
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::control::OperatorRequest;
+pub use crate::control::MemberOrder;
 use crate::control::{Applied, ControlState};
 use crate::ha::GuardDeadline;
 use crate::ids::{ActionId, Epoch, Moment, NodeId, Term};
@@ -167,11 +167,11 @@ pub enum Event {
         term: Option<Term>,
     },
     /// An operator requests something for this member's PostgreSQL.
-    OperatorRequest {
+    MemberOrder {
         /// The request to answer.
         request: RequestId,
         /// What is requested.
-        operator_request: OperatorRequest,
+        member_order: MemberOrder,
     },
     /// A proposal to Raft has ended.
     Proposed {
@@ -304,8 +304,8 @@ impl fmt::Display for Event {
             Self::ReadConfirmed { term: None, .. } => {
                 f.write_str("raft: no quorum confirms this leader")
             }
-            Self::OperatorRequest { operator_request, .. } => {
-                write!(f, "operator requests: {operator_request}")
+            Self::MemberOrder { member_order, .. } => {
+                write!(f, "operator orders: {member_order}")
             }
             Self::Proposed { id, applied: Some(applied) } => write!(f, "{id} {applied}"),
             Self::Proposed { id, applied: None } => write!(f, "{id} outcome unknown"),

@@ -59,9 +59,9 @@
 //! nothing destroyed · **I8** Raft's own guarantees · **I9** liveness · **I10** every order of an
 //! operator is carried out once, refused, or reported as unknown.
 //!
-//! `docs/internals/proof.md` has the proof, with its lemmas L1 to L6. For each invariant it names the check
-//! in the simulator, the scenarios that need it, and the mutants that it catches: builds in which
-//! one of the [`crate::rules`] is broken on purpose.
+//! `docs/internals/proof.md` has the proof, with its lemmas L1 to L6. For each invariant it names
+//! the check in the simulator, the scenarios that need it, and the mutants that it catches: builds
+//! in which one of the [`crate::rules`] is broken on purpose.
 //!
 //! # Limits
 //!
@@ -91,7 +91,7 @@ pub use agent::{FenceReason, Overdue, StopReason};
 pub use coordinator::{Forecast, Forecaster, Obstacle, ZoneLoss};
 pub use core::Core;
 pub use event::{
-    Ask, Event, HeartbeatReply, NEAR_ENTRIES_MAX, OperationResult, OperatorRequest, RaftView,
+    Ask, Event, HeartbeatReply, MemberOrder, NEAR_ENTRIES_MAX, OperationResult, RaftView,
     RequestId, Standing,
 };
 pub use lease::{DecisiveEntry, GuardDeadline, Lease, LeasePromise, PromisedLeases};

@@ -87,7 +87,7 @@ pub struct Report {
     pub position: Option<WalPosition>,
     /// L6: whether its node has seen that it has all WAL that it ever wrote or confirmed. After a
     /// start of the node, that is so once it has caught up with a primary.
-    pub is_vouched_for: bool,
+    pub has_caught_up: bool,
     /// How far it has replayed its WAL.
     pub replay_lsn: Option<WalPosition>,
     /// Why it does not replay; `None` if nothing holds the replay up.

@@ -7,9 +7,9 @@
 //! random number. It uses only what the product has already made visible, never the product's own
 //! conclusions.
 //!
-//! Some faults are outside of the guarantee (`docs/internals/proof.md`), for example a host that is frozen
-//! together with its clock in `async` mode. For these, the effect is measured instead of counted as
-//! a violation: see [`Promise`] and [`Exemption`].
+//! Some faults are outside of the guarantee (`docs/internals/proof.md`), for example a host that is
+//! frozen together with its clock in `async` mode. For these, the effect is measured instead of
+//! counted as a violation: see [`Promise`] and [`Exemption`].
 
 mod i01_single_writer;
 mod i02_one_primary;
@@ -42,7 +42,7 @@ const VIOLATIONS_MAX: usize = 32;
 
 /// The number of an invariant. The file of each begins with its claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[allow(missing_docs, reason = "docs/internals/proof.md names each, and each has a file of its own")]
+#[allow(missing_docs, reason = "docs/internals/proof.md names each, and each has its own file")]
 pub enum Invariant {
     I1,
     I2,

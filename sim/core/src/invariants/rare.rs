@@ -1,6 +1,6 @@
 //! Counts rare states that can be recognised from the facts that the oracle receives.
 //!
-//! Other rare states, such as a relayed lease renewal or an installed snapshot, are counted by the
+//! Other rare states, such as a cascaded lease renewal or an installed snapshot, are counted by the
 //! simulated world itself.
 
 use std::collections::BTreeMap;

@@ -63,7 +63,7 @@ pub trait FaultInjector {
     fn restore(&self, _event: usize, _node: NodeId, _whole_host: bool) -> bool {
         false
     }
-    /// Boots a copy of a host under another address. Returns the number of the new host.
+    /// Boots a clone of a host under another address. Returns the number of the new host.
     fn copy_host(&self, _node: NodeId) -> Option<NodeId> {
         None
     }

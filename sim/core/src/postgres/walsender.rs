@@ -1,5 +1,5 @@
-//! The sending side of replication, on a primary or a relay: it accepts standbys, sends them the
-//! flushed WAL and receives their confirmations.
+//! The sending side of replication, on a primary or a cascading standby: it accepts standbys, sends
+//! them the flushed WAL and receives their confirmations.
 //!
 //! Each standby has one replication slot. While a walsender serves an old connection, the slot is
 //! active, and a new connection is refused until the primary has noticed that the old one is dead.

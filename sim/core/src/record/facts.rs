@@ -161,7 +161,7 @@ pub enum Fact {
     Attached {
         /// The standby.
         standby: NodeId,
-        /// Whether a copy of its host has connected under its name.
+        /// Whether a clone of its host has connected under its name.
         is_copy: bool,
         /// The primary.
         primary: NodeId,

@@ -582,7 +582,7 @@ impl Fault {
             Self::Freeze { process, with_clock: false, .. } => format!("{process} freeze"),
             Self::Freeze { process, .. } => format!("{process} freeze with its clock"),
             Self::PowerLoss { .. } => "power loss".into(),
-            Self::HostCopy { .. } => "a copy of the host runs".into(),
+            Self::HostCopy { .. } => "a clone of the host runs".into(),
             Self::Older { by, whole_host, .. } => {
                 let what = if *whole_host { "host" } else { "data directory" };
                 format!("{what} older by {}", write_duration(*by))

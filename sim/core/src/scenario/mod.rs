@@ -3,7 +3,8 @@
 //! A *scenario* is a file with timed events and the claim that it proves. A *profile* is a file
 //! with a `[swarm]`, from which random plans are generated. Both become a [`Plan`], in which only
 //! the choices that follow from the seed are open. A plan can be written as a scenario again; the
-//! corpus, `replay` and `shrink` use such files. `docs/internals/scenarios.md` is the reference for users.
+//! corpus, `replay` and `shrink` use such files. `docs/internals/scenarios.md` is the reference for
+//! users.
 //!
 //! Reading is strict: unknown, unused or impossible input is an error with a line and a column. A
 //! fault that silently had no effect would prove nothing.

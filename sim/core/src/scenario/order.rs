@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use pg_replica_protocol::control::{Mode, OrderOutcome, Refusal};
-use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ha::MemberOrder;
 use pg_replica_protocol::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -136,7 +136,7 @@ pub enum Order {
         target: Target,
         /// What it is to do.
         #[serde(rename = "order", with = "values::RequestName")]
-        request: OperatorRequest,
+        request: MemberOrder,
     },
 }
 

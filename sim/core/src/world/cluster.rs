@@ -460,7 +460,7 @@ impl World {
 
     /// Whether a server streams from the primary, or from a relay that does.
     fn gets_wal_of(&self, server: &Server, primary: NodeId) -> bool {
-        let relay = self.oracle.newest().relay_of(server.node());
+        let relay = self.oracle.newest().cascade_source(server.node());
         let relay = relay.filter(|it| server.streams_from(*it)).and_then(|it| self.member(it));
         relay.as_ref().map_or(server, |relay| &relay.server).streams_from(primary)
     }

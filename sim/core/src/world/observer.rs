@@ -170,7 +170,7 @@ impl MemberObserver {
             | Event::Heartbeat { .. }
             | Event::HeartbeatAnswered { .. }
             | Event::ReadConfirmed { .. }
-            | Event::OperatorRequest { .. }
+            | Event::MemberOrder { .. }
             | Event::Proposed { .. } => {}
         }
     }
@@ -285,7 +285,7 @@ fn event_has_line(event: &Event) -> bool {
         | Event::LeadershipReady { .. }
         | Event::OperationDone { .. }
         | Event::GuardArmed { ok: false, .. }
-        | Event::OperatorRequest { .. }
+        | Event::MemberOrder { .. }
         | Event::Proposed { .. } => true,
         Event::Wake
         | Event::Observed { .. }

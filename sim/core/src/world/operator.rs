@@ -264,7 +264,7 @@ impl World {
                 return Some(Delivery::Direct(decider, Request::Recover(request)));
             }
             Order::Request { request, .. } => {
-                return Some(Delivery::Direct(to?, Request::OperatorRequest(*request)));
+                return Some(Delivery::Direct(to?, Request::MemberOrder(*request)));
             }
         }))
     }

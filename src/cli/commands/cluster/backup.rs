@@ -8,7 +8,7 @@ use pg_replica_host::postgres::Backup;
 use pg_replica_node::api::requests::MemberRequest;
 use pg_replica_node::api::{Status, bytes_text};
 use pg_replica_node::env::Clock;
-use pg_replica_protocol::control::OperatorRequest;
+use pg_replica_protocol::control::MemberOrder;
 
 use crate::client::{ApiClient, ClientError};
 use crate::screen::headed_table;
@@ -45,7 +45,7 @@ async fn back_up(full: bool, client: &ApiClient) -> Result<(), ClientError> {
     let node = before.primary.clone().ok_or_else(no_primary)?;
     let state = |status: &Status| status.member(&node)?.details.backup.clone();
     let earlier = state(&before).unwrap_or_default().requests;
-    let request = if full { OperatorRequest::FullBackup } else { OperatorRequest::Backup };
+    let request = if full { MemberOrder::FullBackup } else { MemberOrder::Backup };
     client.send_order(MemberRequest { node: node.clone(), request }).await?;
     let mut has_begun = false;
     loop {

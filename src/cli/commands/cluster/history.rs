@@ -12,12 +12,12 @@ use crate::screen::{cell, headed_table, time};
 /// The arguments of `pg_replica history`.
 #[derive(Debug, Args)]
 pub(crate) struct HistoryArgs {
-    #[command(flatten)]
-    pub(super) api: ApiArgs,
     /// Show the newest NUMBER events, outages and orders.
     #[arg(long, value_name = "NUMBER", default_value_t = 20)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(super) limit: u32,
+    #[command(flatten)]
+    pub(super) api: ApiArgs,
 }
 
 pub(super) async fn run(args: &HistoryArgs, client: &ApiClient) -> Result<(), ClientError> {

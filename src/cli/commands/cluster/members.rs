@@ -270,7 +270,7 @@ fn tags(member: &MemberStatus) -> String {
     let set: Vec<String> = set
         .chain(delay.map(|seconds| format!("delay {seconds} s")))
         .chain(member.zone.iter().map(|zone| format!("zone {zone}")))
-        .chain(member.relay.iter().map(|relay| format!("streams from {relay}")))
+        .chain(member.streams_from.iter().map(|via| format!("streams from {via}")))
         .collect();
     if set.is_empty() { "-".into() } else { set.join(", ") }
 }

@@ -10,8 +10,8 @@ mod confirm;
 mod explain;
 mod failover;
 mod history;
+mod member_order;
 mod members;
-mod operator_request;
 mod recover;
 mod replace;
 mod restart;
@@ -71,11 +71,11 @@ pub(crate) enum ClusterCommand {
     /// Restart PostgreSQL on a member, for example to apply changed parameters.
     Restart(restart::RestartArgs),
     /// Reload the configuration of PostgreSQL on a member.
-    Reload(operator_request::MemberArgs),
+    Reload(member_order::MemberArgs),
     /// Replace the data of a standby with a new base backup.
-    Reinit(operator_request::MemberArgs),
+    Reinit(member_order::MemberArgs),
     /// Delete the data directories and WAL that a base backup or a rewind has moved aside.
-    Purge(operator_request::MemberArgs),
+    Purge(member_order::MemberArgs),
     /// Show or change the settings that all members share.
     Config(WithSubcommand<config::ConfigCommand>),
     /// Show, add, replace, tag or remove members.
@@ -115,9 +115,9 @@ pub(super) async fn run(subcommand: ClusterCommand) -> Result<(), ClientError> {
         ClusterCommand::CanStop(args) => can_stop::run(&args, &client(&args.api)).await,
         ClusterCommand::Backup(args) => backup::run(args.command, &client(&args.api)).await,
         ClusterCommand::Restart(args) => restart::run(&args, &client(&args.api)).await,
-        ClusterCommand::Reload(args) => operator_request::reload(args).await,
-        ClusterCommand::Reinit(args) => operator_request::reinitialise(args).await,
-        ClusterCommand::Purge(args) => operator_request::purge(args).await,
+        ClusterCommand::Reload(args) => member_order::reload(args).await,
+        ClusterCommand::Reinit(args) => member_order::reinitialise(args).await,
+        ClusterCommand::Purge(args) => member_order::purge(args).await,
         ClusterCommand::Config(args) => config::run(args.command, &client(&args.api)).await,
         ClusterCommand::Members(args) => members::run(args.command, &client(&args.api)).await,
         ClusterCommand::Rights(args) => rights::run(args.command, &client(&args.api)).await,

@@ -10,7 +10,7 @@ use pg_replica_node::api::requests::{MemberRequest, Switchover};
 use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_node::env::Clock;
 use pg_replica_protocol::control::Mode;
-use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ha::MemberOrder;
 
 use super::{can_stop, confirm};
 use crate::client::{ApiArgs, ApiClient, ClientError};
@@ -75,7 +75,7 @@ async fn wait_until_spare(client: &ApiClient, node: &str) -> Result<Status, Clie
 }
 
 async fn restart(client: &ApiClient, node: &str) -> Result<(), ClientError> {
-    client.order(MemberRequest { node: node.into(), request: OperatorRequest::Restart }).await?;
+    client.order(MemberRequest { node: node.into(), request: MemberOrder::Restart }).await?;
     wait_until_running(client, node).await
 }
 

@@ -61,7 +61,7 @@ impl OsPostgres {
              (select name from pg_ls_waldir() where name ~ '^[0-9A-F]{24}$' \
                  order by substr(name, 9) limit 1), \
              pg_size_bytes(current_setting('wal_segment_size'))::text";
-        // The first eight digits of a WAL file's name. The upstream may be a relay.
+        // The first eight digits of a WAL file's name. The upstream may be a cascading standby.
         const TIMELINE: &str = "select case when pg_is_in_recovery() \
              then (select upper(lpad(to_hex(received_tli), 8, '0')) \
                  from pg_stat_get_wal_receiver()) \

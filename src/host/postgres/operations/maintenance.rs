@@ -22,7 +22,7 @@ impl OsPostgres {
     pub(in crate::postgres) async fn do_maintenance(
         &self,
         members: &BTreeSet<NodeId>,
-        relayed: &BTreeMap<NodeId, Lsn>,
+        cascaded: &BTreeMap<NodeId, Lsn>,
     ) -> Result<(), PostgresError> {
         // None of these steps may prevent the others.
         let state = self.0.clone();
@@ -47,7 +47,7 @@ impl OsPostgres {
         let restored = self.restore_settings(&client).await;
         let replay = self.restart_if_parameters_too_low(&client).await;
         let archive = self.maintain_archive(&client).await;
-        let slots = self.update_slots(&client, members, relayed).await;
+        let slots = self.update_slots(&client, members, cascaded).await;
         let user_slots = self.maintain_user_slots().await;
         access.and(slots).and(restored).and(replay).and(archive).and(user_slots).and(read)
     }
@@ -111,7 +111,7 @@ impl OsPostgres {
         &self,
         client: &Session,
         members: &BTreeSet<NodeId>,
-        relayed: &BTreeMap<NodeId, Lsn>,
+        cascaded: &BTreeMap<NodeId, Lsn>,
     ) -> Result<(), PostgresError> {
         const IN_RECOVERY: &str = "select pg_is_in_recovery()";
         let present = slots::read(client).await?;
@@ -135,7 +135,7 @@ impl OsPostgres {
             slots::changes_on_standby(&present, members, &needed, restart_point)
         } else {
             let mut changes = slots::changes_on_primary(&present, members);
-            changes.extend(slots::advances_of_relayed(&present, relayed));
+            changes.extend(slots::advances_of_cascaded(&present, cascaded));
             changes
         };
         let mut failed = None;

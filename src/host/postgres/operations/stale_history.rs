@@ -3,8 +3,8 @@
 //! Before a WAL receiver streams anything, it fetches the history files of all newer timelines.
 //! PostgreSQL follows the newest history that it has, while it runs and after every start, and
 //! never fetches a history file again if it has one with that number. If the upstream is lost
-//! before any WAL of the new timeline arrived, the history causes two problems (docs/internals/postgres.md,
-//! "Timelines and rewinding"):
+//! before any WAL of the new timeline arrived, the history causes two problems
+//! (docs/internals/postgres.md, "Timelines and rewinding"):
 //!
 //! - The next primary creates another timeline. The standby does not change to it, and waits
 //!   forever for WAL of the lost one.
@@ -118,8 +118,8 @@ fn check_upstream_history(
     )))
 }
 
-/// I3: checks an upstream that is itself a standby. That is a relay, or a member that is about to
-/// be promoted. `wal_end` is the end of its WAL.
+/// I3: checks an upstream that is itself a standby. That is a cascading standby, or a member that
+/// is about to be promoted. `wal_end` is the end of its WAL.
 fn check_upstream_in_recovery(
     seen: &Observation,
     wal_end: Option<Lsn>,

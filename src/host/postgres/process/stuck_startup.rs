@@ -3,8 +3,8 @@
 //! Before a standby accepts sessions, it has to know which transactions were running on the
 //! primary. If one with more than 64 subtransactions was open at the checkpoint where recovery
 //! began, only a later WAL record of the primary tells that. Without a primary this record never
-//! comes (docs/internals/postgres.md). Such a server cannot be queried, but it can be told to follow an
-//! upstream, and it can be promoted.
+//! comes (docs/internals/postgres.md). Such a server cannot be queried, but it can be told to
+//! follow an upstream, and it can be promoted.
 //!
 //! The node reads the end of its WAL from the files, which do not change while the server has no
 //! upstream, and stores it for the current run.

@@ -111,11 +111,11 @@ pub(crate) fn changes_on_primary(present: &Slots, members: &BTreeSet<NodeId>) ->
 }
 
 /// On a primary: the slots of members that stream from a standby advance by what they report.
-pub(crate) fn advances_of_relayed(
+pub(crate) fn advances_of_cascaded(
     present: &Slots,
-    relayed: &BTreeMap<NodeId, Lsn>,
+    cascaded: &BTreeMap<NodeId, Lsn>,
 ) -> impl Iterator<Item = SlotChange> {
-    relayed.iter().filter_map(|(node, has)| {
+    cascaded.iter().filter_map(|(node, has)| {
         let slot = present.get(node).filter(|slot| !slot.active)?;
         // The member's own queries no longer renew that, so it would stay for good.
         if slot.holds_back_vacuum {
@@ -223,10 +223,10 @@ mod tests {
     }
 
     #[test]
-    fn the_slot_of_a_member_with_a_relay_follows_its_reports() {
+    fn the_slot_of_a_member_that_follows_a_standby_follows_its_reports() {
         let present = slots(&[(2, true, Some(10)), (3, false, Some(10)), (4, false, Some(70))]);
-        let relayed = [2, 3, 4].map(|node| (NodeId(node), Lsn(50))).into();
-        let changes: Vec<_> = advances_of_relayed(&present, &relayed).collect();
+        let cascaded = [2, 3, 4].map(|node| (NodeId(node), Lsn(50))).into();
+        let changes: Vec<_> = advances_of_cascaded(&present, &cascaded).collect();
         assert_eq!(changes, [SlotChange::Advance(NodeId(3), Lsn(50))]);
     }
 

@@ -182,7 +182,7 @@ fn check_disks(old: &PostgresInstance, copies: bool) -> io::Result<()> {
         || exchange(probe()?.path(), probe()?.path()).is_err()
     {
         return refuse(format!(
-            "cannot exchange {data} with another folder; it has to be a plain folder on a local disk"
+            "cannot exchange {data} with another folder; it must be a plain, local folder"
         ));
     }
     if is_mount_point(&wal) && !wal.is_symlink() || wal.is_symlink() && old.wal_parent.is_none() {

@@ -74,7 +74,7 @@ impl Counters {
             | Event::Wake
             | Event::Raft(_)
             | Event::LeadershipReady { .. }
-            | Event::OperatorRequest { .. }
+            | Event::MemberOrder { .. }
             | Event::Observed { .. }
             | Event::Heartbeat { .. }
             | Event::ReadConfirmed { .. }
@@ -110,7 +110,7 @@ impl Counters {
             | Command::Join { .. }
             | Command::MemberMoved { .. }
             | Command::NoteZone { .. }
-            | Command::SetRelays { .. }
+            | Command::SetCascades { .. }
             | Command::NotePrimaryPosition { .. }
             | Command::NoteKnownWal { .. }
             | Command::WritesStopped { .. }

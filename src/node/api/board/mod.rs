@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use pg_replica_protocol::control::OperatorRequest::{Backup, FullBackup};
+use pg_replica_protocol::control::MemberOrder::{Backup, FullBackup};
 use pg_replica_protocol::control::{Applied, Command, ControlState};
 use pg_replica_protocol::ha::{Action, Core, Event, Lease, Operation, RaftView, Report, Role};
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, UnixTime};
@@ -339,9 +339,7 @@ impl Snapshot {
             Event::HeartbeatAnswered { answer: Some(answer), .. } if answer.heard => {
                 next.leader_answered_at = Some(now);
             }
-            Event::OperatorRequest {
-                operator_request: request @ (Backup | FullBackup), ..
-            } => {
+            Event::MemberOrder { member_order: request @ (Backup | FullBackup), .. } => {
                 next.requested_backups.0 += 1;
                 next.requested_backups.1 += u64::from(*request == FullBackup);
             }
@@ -354,7 +352,7 @@ impl Snapshot {
             | Event::PostgresEnded
             | Event::GuardArmed { .. }
             | Event::ReadConfirmed { .. }
-            | Event::OperatorRequest { .. }
+            | Event::MemberOrder { .. }
             | Event::Proposed { .. } => {}
         }
         for action in actions {

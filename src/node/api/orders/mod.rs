@@ -13,7 +13,7 @@ use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::{
     Author, ControlState, MemberChange, Order, OrderOutcome, Refusal, UpgradePlan, default_name,
 };
-use pg_replica_protocol::ha::{Forecaster, OperatorRequest, Report};
+use pg_replica_protocol::ha::{Forecaster, MemberOrder, Report};
 use pg_replica_protocol::ids::{NodeId, StoreId, UnixTime};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -210,22 +210,18 @@ struct RequestedMember {
 
 /// `POST /restart`, `/reload` and the like. They do not go through Raft, so an ID
 /// has no effect. Patroni's `force` is ignored, too.
-pub(super) async fn operator_request(
-    request: OperatorRequest,
-    mut received: Received,
-) -> ApiResult {
+pub(super) async fn member_order(request: MemberOrder, mut received: Received) -> ApiResult {
     take::<bool>(&mut received.fields, "force")?;
-    let conditions =
-        (request == OperatorRequest::Restart).then(|| restart_conditions(&mut received));
+    let conditions = (request == MemberOrder::Restart).then(|| restart_conditions(&mut received));
     let RequestedMember { node } = received.decode()?;
     let api = &received.api;
     let node = received.optional_node(node.as_deref())?.unwrap_or(api.board.snapshot().node);
     if let Some((role, only_if_pending)) = conditions.transpose()? {
         check_restart(api, node, role.as_deref(), only_if_pending).await?;
     }
-    tracing::info!("{} requests: {request} {node}", received.by);
-    let outcome = api.backend.operator_request(node, request).await;
-    record_request(api, received.by, node, request, outcome.clone()).await;
+    tracing::info!("{} orders: {request} {node}", received.by);
+    let outcome = api.backend.member_order(node, request).await;
+    record_member_order(api, received.by, node, request, outcome.clone()).await;
     answer_of_member(outcome)
 }
 
@@ -290,17 +286,17 @@ fn answer_of_member(outcome: OrderOutcome) -> ApiResult {
 
 /// Adds a request to the history. Without a Raft leader, only the node's log records it: an
 /// operator must be able to repair a cluster in that state.
-async fn record_request(
+async fn record_member_order(
     api: &ApiState,
     by: Author,
     node: NodeId,
-    request: OperatorRequest,
+    request: MemberOrder,
     outcome: OrderOutcome,
 ) {
     const LEADER_SILENCE_MAX: Duration = Duration::from_secs(2);
     let (backend, answered_at) = (&api.backend, api.board.snapshot().leader_answered_at);
     if answered_at.is_some_and(|at| backend.now().since(at) < LEADER_SILENCE_MAX) {
-        let order = Order::RecordRequest { node, request, outcome };
+        let order = Order::RecordMemberOrder { node, request, outcome };
         backend.send_order(backend.new_order_id(), order, Some(by), WaitUntil::Accepted).await;
     } else {
         tracing::warn!("the history lacks `{request} {node}` of {by}: no Raft leader answers");

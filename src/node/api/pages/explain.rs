@@ -109,7 +109,7 @@ impl MemberFacts<'_> {
     }
 
     fn stream_waits_for(&self, report: &Report) -> Option<String> {
-        let upstream = self.control.relay_of(self.node).or(self.control.elected.primary)?;
+        let upstream = self.control.cascade_source(self.node).or(self.control.elected.primary)?;
         Some(match (report.receiver, report.replay_hold) {
             (Some(receiver), _) if receiver.upstream == upstream => return None,
             (Some(receiver), _) => {

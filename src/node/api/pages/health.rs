@@ -314,7 +314,7 @@ fn ready(
     replica(snapshot, reports, &HealthFilter { lag_max, streaming: true, ..*filter }, now)?;
     has_contact_with_leader(snapshot, reports, now)?;
     let own = reports.latest.get(node).map(|(report, _)| report);
-    if !own.is_some_and(|own| own.is_vouched_for) || control.joining.contains(node) {
+    if !own.is_some_and(|own| own.has_caught_up) || control.joining.contains(node) {
         return Err(format!("{node} has not caught up with the primary yet"));
     }
     let failed = reports.forecaster(control, now).failed_logins_to(*node).pop();

@@ -157,7 +157,7 @@ pub struct MemberStatus {
     pub waiting_for: Vec<String>,
     /// Why it cannot do what the cluster state requires.
     pub problem: Option<String>,
-    /// What else an operator should know: a copy of its host was seen, its host went back, or its
+    /// What else an operator should know: a clone of its host was seen, its host went back, or its
     /// certificate expires soon.
     pub notices: Vec<String>,
     /// What its node does to PostgreSQL, and how far it is, such as
@@ -187,7 +187,7 @@ pub struct MemberStatus {
     /// Its zone.
     pub zone: Option<String>,
     /// The standby from which it streams; `None` if it streams from the primary.
-    pub relay: Option<String>,
+    pub streams_from: Option<String>,
 }
 
 /// A member's role, as the other members see it.
@@ -477,7 +477,7 @@ fn member(
         no_failover: known.no_failover,
         tags: known.tags,
         zone: known.zone.clone(),
-        relay: control.relay_of(node).map(|relay| relay.to_string()),
+        streams_from: control.cascade_source(node).map(|via| via.to_string()),
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod board;
 mod cluster_client;
+mod metrics;
 mod orders;
 mod pages;
 mod requests;

@@ -174,7 +174,7 @@ async fn a_restart_is_for_the_named_member_or_else_for_the_member_that_gets_the_
     }
     // The history gets each request, also those that have failed.
     let recorded = api.backend.ordered().into_iter().map(|order| {
-        let Order::RecordRequest { node, .. } = order else { panic!("{order:?}") };
+        let Order::RecordMemberOrder { node, .. } = order else { panic!("{order:?}") };
         node.0
     });
     assert_eq!(recorded.collect::<Vec<_>>(), [1, 2, 3, 9, 8]);

@@ -370,7 +370,7 @@ async fn a_standby_is_ready_only_with_contact_in_both_directions_and_after_catch
     assert_eq!(why_not(true, |_| {}).await, "");
     assert_eq!(why_not(false, |_| {}).await, "no Raft leader answers n2");
     assert!(why_not(true, |all| all[2].version = u64::MAX).await.contains("have not reached n2"));
-    assert!(why_not(true, |all| all[1].is_vouched_for = false).await.contains("not caught up"));
+    assert!(why_not(true, |all| all[1].has_caught_up = false).await.contains("not caught up"));
     let has_old_address = |all: &mut [Report; 3]| {
         let check = Check::Login(NodeId(2), "10.0.0.2:5432".into());
         let failure = CheckFailure::Dead("no answer".into());

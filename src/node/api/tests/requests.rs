@@ -1,7 +1,7 @@
 //! The node understands the requests that clients build, and they understand its responses.
 
 use pg_replica_protocol::control::{MemberChange, Mode, Order, SettingsChange};
-use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ha::MemberOrder;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use serde_json::json;
 
@@ -65,7 +65,7 @@ async fn every_request_becomes_its_order() {
 
 #[tokio::test]
 async fn a_request_to_one_member_reaches_it_and_must_not_be_repeated() {
-    use OperatorRequest::{Purge, Reinitialise, Reload, Restart};
+    use MemberOrder::{Purge, Reinitialise, Reload, Restart};
     let api = TestApi::new(&TestNode::primary(), 1_001);
     for request in [Restart, Reload, Reinitialise, Purge] {
         let sent = ApiRequest::from(MemberRequest { node: "n2".into(), request });

@@ -105,9 +105,9 @@ pub(super) async fn maintain_postgres<E: NodeEnv>(context: Arc<NodeContext<E>>) 
             continue;
         }
         let others = control.data_members().filter(|node| *node != own).collect();
-        let relayed = control.relays.keys();
-        let relayed = relayed.filter_map(|it| Some((*it, control.known_wal.get(it)?.flush_lsn)));
-        let why = match postgres.maintain(&others, &relayed.collect()).await {
+        let cascaded = control.cascades.keys();
+        let cascaded = cascaded.filter_map(|it| Some((*it, control.known_wal.get(it)?.flush_lsn)));
+        let why = match postgres.maintain(&others, &cascaded.collect()).await {
             Ok(()) => String::new(),
             Err(why) => why.to_string(),
         };

@@ -33,7 +33,7 @@ pub enum BootstrapError {
     /// The Raft store of this member was replaced by an empty one.
     #[error(
         "{node} has an empty Raft store, but cluster {cluster} knows it with another one (was its \
-         disk replaced?); see \"Replace a member\" in docs/on-call/symptoms.md"
+         disk replaced?); see docs/tasks/replace-member.md"
     )]
     StoreLost {
         /// The cluster.

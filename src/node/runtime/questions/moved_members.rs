@@ -4,7 +4,7 @@
 //! moved, no leader can be elected. So if a member does not answer at its recorded address, a node
 //! tries the address in its own configuration file. If that works, it has the record corrected.
 //!
-//! A member never corrects its own record, unless it is the only one: a copy of its host would say
+//! A member never corrects its own record, unless it is the only one: a clone of its host would say
 //! the same about itself.
 
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@
 //! it. A lost member learns in the same way that it is no member any more.
 //!
 //! No node accepts such a state unasked. So it comes only from a member with data, at its recorded
-//! address: a removed host keeps its certificate, and a copy of a host has one, too.
+//! address: a removed host keeps its certificate, and a clone of a host has one, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;

@@ -89,7 +89,7 @@ impl PeerKind {
             Request::Heartbeat { .. } | Request::Reports => Ok(()),
             Request::Propose(command) if matches!(**command, Command::MemberMoved { .. }) => Ok(()),
             Request::Propose(_)
-            | Request::OperatorRequest(_)
+            | Request::MemberOrder(_)
             | Request::Recover(_)
             | Request::Survey { .. } => {
                 (self == Self::Trusted).then_some(()).ok_or("it is no member with data")
@@ -103,7 +103,7 @@ mod tests {
     use openraft::Vote;
     use openraft::raft::VoteRequest;
     use openraft_rt_tokio::TokioRuntime;
-    use pg_replica_protocol::control::{OperatorRequest, Order};
+    use pg_replica_protocol::control::{MemberOrder, Order};
     use pg_replica_protocol::ids::CommandId;
 
     use super::PeerKind::{Outsider, PossibleLeader, RaftOnly, Trusted};
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn each_sender_may_ask_only_what_it_needs() {
         let order = Command::Operate { id: CommandId(1), order: Order::Pause, by: None };
-        let purge = Request::OperatorRequest(OperatorRequest::Purge);
+        let purge = Request::MemberOrder(MemberOrder::Purge);
         assert_eq!(admitted(&Request::Hello), [true; 4]);
         assert_eq!(admitted(&vote(8, 2)), [true, true, true, false]);
         assert_eq!(admitted(&Request::Reports), [true, true, false, false]);

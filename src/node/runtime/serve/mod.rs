@@ -3,7 +3,7 @@
 //! promise a lease.
 //!
 //! Before that, `admission` decides what the sender may ask, and `senders` tells a member from a
-//! copy of its host.
+//! clone of its host.
 
 mod admission;
 pub(super) mod senders;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pg_replica_protocol::control::Command;
-use pg_replica_protocol::ha::{Ask, HeartbeatReply, OperatorRequest, Report};
+use pg_replica_protocol::ha::{Ask, HeartbeatReply, MemberOrder, Report};
 use pg_replica_protocol::ids::NodeId;
 
 use crate::env::{Clock, Incoming, Network, Postgres, ReplyTo};
@@ -87,14 +87,14 @@ async fn answer<E: NodeEnv>(
             reply.send(Response::Addresses(own.cloned().unwrap_or_default()));
         }
         Request::Reports => context.send(NodeInput::Reports { reply }).await,
-        Request::OperatorRequest(operator_request) => {
-            if operator_request == OperatorRequest::Reload
+        Request::MemberOrder(member_order) => {
+            if member_order == MemberOrder::Reload
                 && let Some(postgres) = context.env.postgres()
                 && let Some(why) = postgres.broken_file().await
             {
                 return reply.send(Response::Refused(why));
             }
-            context.send(NodeInput::OperatorRequest { operator_request, reply }).await;
+            context.send(NodeInput::MemberOrder { member_order, reply }).await;
         }
         Request::Recover(request) => {
             let decided = recover::recover(&context, request).await;

@@ -1,9 +1,9 @@
 //! Is the sender of a request the member that it claims to be?
 //!
-//! A copy of a host has the member's certificate, store and number. What it lacks is the member's
+//! A clone of a host has the member's certificate, store and number. What it lacks is the member's
 //! address. So a request carries a [`Stamp`], and the receiver dials the member and asks whether it
 //! has sent that request. After a yes, it believes this process for as long as its requests come
-//! from the same IP address: a copy that was made with the host's memory has the same number.
+//! from the same IP address: a clone that was made with the host's memory has the same number.
 //!
 //! [`OwnProcess`] is the sender's side, and [`Senders`] the receiver's. Responses need no check:
 //! they come from the address that was dialled.
@@ -153,14 +153,14 @@ impl OwnProcess {
         let node = self.node;
         let why = match doubt {
             Doubt::Copy => format!(
-                "this host is a copy of {node}: {by} knows another process as {node}, at \
+                "this host is a clone of {node}: {by} knows another process as {node}, at \
                  {address}; this one gets no lease, no WAL and no vote, so stop it"
             ),
             Doubt::NoAnswerYet => format!("{by} has not reached {node} at {address} yet"),
             Doubt::NoAnswer => format!(
                 "{by} cannot reach this process at {address}, the address of {node}, so it gets no \
                  lease, no WAL and no vote; open that port, or run `pg_replica members move` if \
-                 {node} has moved here, or stop this host if it is a copy"
+                 {node} has moved here, or stop this host if it is a clone"
             ),
         };
         let mut standing = self.standing.lock();
@@ -292,13 +292,13 @@ impl Suspect {
         let address = &self.address;
         match self.doubt {
             Doubt::Copy => format!(
-                "a copy of {node} was seen at {source}, and {node} itself is at {address}; the \
-                 cluster ignores the copy, so stop it"
+                "a clone of {node} was seen at {source}, and {node} itself is at {address}; the \
+                 cluster ignores the clone, so stop it"
             ),
             Doubt::NoAnswerYet | Doubt::NoAnswer => format!(
                 "a process at {source} claims to be {node}, but {node} does not answer at \
                  {address}; the cluster ignores that process, so open the port, or run `pg_replica \
-                 members move` if {node} has moved, or stop the process if it is a copy"
+                 members move` if {node} has moved, or stop the process if it is a clone"
             ),
         }
     }
@@ -315,7 +315,7 @@ pub(crate) fn speaks_for_member<Rt: AsyncRuntime + Send + Sync>(request: &Reques
         Request::Hello
         | Request::Addresses
         | Request::Reports
-        | Request::OperatorRequest(_)
+        | Request::MemberOrder(_)
         | Request::Recover(_)
         | Request::Survey { .. }
         | Request::LastRecovery { .. }
@@ -326,7 +326,7 @@ pub(crate) fn speaks_for_member<Rt: AsyncRuntime + Send + Sync>(request: &Reques
 /// Checks a claim. Dials the member unless this process was confirmed before.
 ///
 /// The entries of a Raft leader also pass if nothing answers: they may be what tells this member
-/// the leader's new address. A copy cannot have been elected, because it gets no votes.
+/// the leader's new address. A clone cannot have been elected, because it gets no votes.
 pub(crate) async fn check<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     claim: Claim,
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_with_the_memory_of_the_process_is_not_taken_for_it() {
+    fn a_clone_with_the_memory_of_the_process_is_not_taken_for_it() {
         let entropy = Counting::default();
         let real = OwnProcess::new(N1, entropy.clone());
         let twin = OwnProcess { number: real.number, ..OwnProcess::new(N1, entropy) };
@@ -442,15 +442,15 @@ mod tests {
 
     #[test]
     fn only_a_process_that_keeps_being_refused_is_reported() {
-        let (mut senders, copy) = (Senders::default(), claim(6, "10.0.0.9"));
-        assert_eq!(senders.refuse(&copy, Doubt::Copy, at(1)), None);
+        let (mut senders, clone) = (Senders::default(), claim(6, "10.0.0.9"));
+        assert_eq!(senders.refuse(&clone, Doubt::Copy, at(1)), None);
         assert_eq!(senders.notices(at(5)), []);
-        let news = senders.refuse(&copy, Doubt::Copy, at(5));
-        assert!(news.is_some_and(|it| it.starts_with("a copy of n1 was seen at 10.0.0.9")));
-        assert_eq!(senders.refuse(&copy, Doubt::Copy, at(6)), None, "logged once");
+        let news = senders.refuse(&clone, Doubt::Copy, at(5));
+        assert!(news.is_some_and(|it| it.starts_with("a clone of n1 was seen at 10.0.0.9")));
+        assert_eq!(senders.refuse(&clone, Doubt::Copy, at(6)), None, "logged once");
         assert_eq!(senders.notices(at(65)).len(), 1);
         assert_eq!(senders.notices(at(66)), []);
-        assert_eq!(senders.version_of(N1), 0, "a copy says nothing about the member");
+        assert_eq!(senders.version_of(N1), 0, "a clone says nothing about the member");
     }
 
     #[test]

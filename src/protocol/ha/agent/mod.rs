@@ -11,8 +11,8 @@ mod decide;
 mod heartbeat;
 mod knowledge;
 mod leader_contact;
+mod member_orders;
 mod operations;
-mod operator_requests;
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ use crate::postgres::Observation;
 
 use super::action::Operation;
 use super::context::Context;
-use super::event::{OperatorRequest, Standing};
+use super::event::{MemberOrder, Standing};
 use super::lease::Lease;
 use super::role::Role;
 
@@ -59,7 +59,7 @@ pub(crate) struct Agent {
     pub(super) running: Option<RunningOperation>,
     retry: Retry,
     /// What an operator asked of this member's PostgreSQL, and was not done yet.
-    pub(super) operator_requests: BTreeSet<OperatorRequest>,
+    pub(super) member_orders: BTreeSet<MemberOrder>,
     /// The parameters that PostgreSQL refused, and why.
     rejected_parameters: Option<(BTreeMap<String, String>, String)>,
     /// Why this member cannot do what the control state requires.
@@ -124,7 +124,7 @@ impl Agent {
     pub(super) fn on_control(&mut self, before: &ControlState, cx: &mut Context) {
         let is_promoted = cx.control.timelines.keys().last() != before.timelines.keys().last();
         let is_other_primary = cx.control.elected != before.elected;
-        if cx.control.relay_of(cx.me) != before.relay_of(cx.me) {
+        if cx.control.cascade_source(cx.me) != before.cascade_source(cx.me) {
             self.directory.forget_refusal();
         }
         if cx.control.upgrade != before.upgrade {
@@ -154,7 +154,7 @@ impl Agent {
         self.postgres.outdated_before = cx.now;
         if cx.is_elected() {
             // The other members copy this data directory, so it must not be replaced.
-            self.operator_requests.remove(&OperatorRequest::Reinitialise);
+            self.member_orders.remove(&MemberOrder::Reinitialise);
             self.send_heartbeat(cx);
         }
         if !cx.rules.report_after_detaching() {

@@ -13,7 +13,7 @@ use super::knowledge::continuity::Continuity;
 use crate::ha::action::{Action, Operation};
 use crate::ha::context::Context;
 use crate::ha::core::{PROPOSAL_LIMIT, RETRY_MIN};
-use crate::ha::event::{OperationResult, OperatorRequest};
+use crate::ha::event::{MemberOrder, OperationResult};
 
 /// After how many crashes within [`CRASH_WINDOW`] no election waits for this member's PostgreSQL.
 const CRASHES_MAX: usize = 3;
@@ -110,7 +110,7 @@ impl Agent {
             Operation::BaseBackup(_) => {
                 self.directory.needs_base_backup = false;
                 self.waits.note_copy();
-                self.operator_requests.remove(&OperatorRequest::Reinitialise);
+                self.member_orders.remove(&MemberOrder::Reinitialise);
             }
             Operation::Start(how) => {
                 self.directory.shutdown_interrupted = false;
@@ -121,12 +121,12 @@ impl Agent {
             Operation::Promote(sync) => self.rearm_guard(sync.epoch, cx),
             Operation::Stop(_) => self.note_stopped(cx.now),
             Operation::Purge => {
-                self.operator_requests.remove(&OperatorRequest::Purge);
+                self.member_orders.remove(&MemberOrder::Purge);
             }
             Operation::Checkpoint => self.primary.checkpoint_since = Some(ended.since),
             Operation::SetParameters(_) => {
                 self.rejected_parameters = None;
-                self.operator_requests.remove(&OperatorRequest::Reload);
+                self.member_orders.remove(&MemberOrder::Reload);
             }
             Operation::Initdb(_)
             | Operation::Rewind(_)
@@ -155,7 +155,7 @@ impl Agent {
             self.primary.down_since = Some(now);
         }
         self.postgres.note_stopped();
-        self.operator_requests.remove(&OperatorRequest::Restart);
+        self.member_orders.remove(&MemberOrder::Restart);
         self.checks.forget();
         self.primary.checkpoint_since = None;
     }
@@ -184,7 +184,7 @@ impl Agent {
                  `pg_replica reload {}`",
                 cx.me
             );
-            self.operator_requests.remove(&OperatorRequest::Reload);
+            self.member_orders.remove(&MemberOrder::Reload);
             self.rejected_parameters = Some((parameters.clone(), why));
         }
         if is_permanent && matches!(operation, Operation::Promote(sync) if sync.epoch == cx.epoch())

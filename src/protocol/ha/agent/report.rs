@@ -49,7 +49,7 @@ impl Agent {
             side: seen.map_or(Side::Standby, |seen| seen.side),
             origin: seen.and_then(|seen| seen.history.last().copied()),
             position: detached.map_or(position, |detached| detached.position),
-            is_vouched_for: self.continuity.is_vouched_for(),
+            has_caught_up: self.continuity.has_caught_up(),
             replay_lsn: counted.and_then(Observation::replay_position),
             replay_hold: seen.and_then(|seen| seen.replay_hold),
             is_replay_stalled: self.postgres.is_replay_stalled(now),

@@ -216,7 +216,7 @@ impl<'a> Forecaster<'a> {
             return Some(format!("{why}; start or add another member"));
         }
         let obstacle = self.election().err().filter(|it| *it != Obstacle::Paused)?;
-        let restarted = self.alive.reporting_standbys().find(|report| !report.is_vouched_for);
+        let restarted = self.alive.reporting_standbys().find(|report| !report.has_caught_up);
         Some(match (obstacle, restarted) {
             (Obstacle::Evidence(missing), _) => missing.to_string(),
             (Obstacle::Gathering(_), Some(Report { node, .. })) => format!(
@@ -308,7 +308,7 @@ impl<'a> Forecaster<'a> {
             let sync = control.sync.target().filter(|sync| sync.confirmations > 0);
             let is_dropped = control.is_sync_candidate(standby)
                 && sync.is_some_and(|sync| !sync.standbys.contains(&standby));
-            let streams = |it: &&Report| it.receiver.is_some() && it.is_vouched_for && !is_dropped;
+            let streams = |it: &&Report| it.receiver.is_some() && it.has_caught_up && !is_dropped;
             rest.alive
                 .get(standby)
                 .filter(streams)

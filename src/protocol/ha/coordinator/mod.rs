@@ -11,13 +11,13 @@
 
 mod alive;
 mod cannot_serve;
+mod cascades;
 mod election;
 mod failure_detection;
 mod forecast;
 mod orders;
 mod outage;
 mod raft_members;
-mod relays;
 mod reports;
 mod sync_standbys;
 mod upgrade;
@@ -30,8 +30,8 @@ use crate::control::{Command, ControlState};
 use crate::ids::{ActionId, CommandId, Epoch, Moment, NodeId, Term, WalPosition};
 use crate::rules::Rules;
 
+use self::cascades::Cascades;
 use self::outage::OutageMeter;
-use self::relays::Relays;
 use self::reports::LastReport;
 use super::action::Action;
 use super::core::{PROPOSAL_LIMIT, RETRY_MIN};
@@ -119,8 +119,8 @@ struct CurrentEpoch {
     sync: SyncProgress,
     /// The order to remove a member that was pending last, and since when.
     removal_since: Option<(CommandId, Moment)>,
-    /// What is known about streaming through relays.
-    relays: Relays,
+    /// What is known about streaming through cascading standbys.
+    cascades: Cascades,
     /// When this coordinator last proposed to record the WAL that the members have.
     noted_wal_at: Moment,
 }
@@ -203,7 +203,7 @@ impl Coordinator {
             // The next election has to know how much WAL there was (`election::known_wal`).
             .or_else(|| self.note_primary_position())
             .or_else(|| self.note_known_wal(now, primary))
-            // A member has moved to another zone, or needs another relay (`relays`).
+            // A member has moved to another zone, or needs another cascading standby (`cascades`).
             .or_else(|| self.next_zone_change(now, primary))
             .map(Decision::from)
     }

@@ -12,7 +12,7 @@ use crate::ha::report::{Report, report_limit};
 
 /// How long the check and the primary's checkpoint may take. Clients write meanwhile.
 const PREPARATION_LIMIT: Duration = Duration::from_mins(30);
-/// How long a standby may take to change from its relay to the primary.
+/// How long a standby may take to change from its cascading standby to the primary.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 
 impl Coordinator {
@@ -34,7 +34,10 @@ impl Coordinator {
                 let has_passed =
                     |it| report_of(it).is_some_and(|it| it.checked_upgrade == Some(id));
                 let is_ready = control.data_members().all(has_passed) && self.absent(now).is_none();
-                is_ready.then(|| to(UpgradeStep::Stopping))
+                // A check ends here, and the log must not announce a shutdown.
+                let next =
+                    if upgrade.plan.check_only { upgrade.step } else { UpgradeStep::Stopping };
+                is_ready.then(|| to(next))
             }
             // The primary itself says when it has stopped.
             UpgradeStep::Stopping => None,

@@ -422,7 +422,7 @@ fn of_two_standbys_with_the_same_wal_the_one_with_all_slots_is_elected() {
 
 #[test]
 fn a_member_that_had_wal_and_is_empty_now_is_awaited() {
-    let restarted = |node| Report { is_vouched_for: false, ..detached(node, 100) };
+    let restarted = |node| Report { has_caught_up: false, ..detached(node, 100) };
     let empty = Report { system_id: None, position: None, ..restarted(3) };
     let reports = vec![restarted(1), restarted(2), empty];
     let mut given = Given::after_a_failure(3, Mode::QuorumSync, reports);
@@ -435,7 +435,7 @@ fn a_member_that_had_wal_and_is_empty_now_is_awaited() {
 
 #[test]
 fn a_wait_for_a_member_with_no_failover_names_the_tag() {
-    let restarted = |node, end| Report { is_vouched_for: false, ..detached(node, end) };
+    let restarted = |node, end| Report { has_caught_up: false, ..detached(node, end) };
     let reports = vec![restarted(1, 100), restarted(2, 120), restarted(3, 90)];
     let mut given = Given::after_a_failure(3, Mode::QuorumSync, reports);
     given.control.members.get_mut(&NodeId(2)).unwrap().no_failover = true;

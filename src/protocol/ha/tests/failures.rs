@@ -10,8 +10,8 @@ use super::agent::{
 use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, Mode, Order, OrderOutcome};
 use crate::ha::{
-    Action, Ask, Divergence, Event, HeartbeatReply, LeasePromise, Operation, OperationResult,
-    OperatorRequest, RaftView, RequestId, Role,
+    Action, Ask, Divergence, Event, HeartbeatReply, LeasePromise, MemberOrder, Operation,
+    OperationResult, RaftView, RequestId, Role,
 };
 use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Term};
 use crate::postgres::{Observation, Outcome, PostgresError, Process, Side, StartMode, StopMode};
@@ -561,13 +561,10 @@ fn a_new_primary_forgets_a_request_to_reinitialise() {
     let mut bench = Bench::new(2, first);
     bench.sees(10, standby(100));
     let request = RequestId(1);
-    bench.step(
-        20,
-        Event::OperatorRequest { request, operator_request: OperatorRequest::Reinitialise },
-    );
-    assert!(bench.core.agent.operator_requests.contains(&OperatorRequest::Reinitialise));
+    bench.step(20, Event::MemberOrder { request, member_order: MemberOrder::Reinitialise });
+    assert!(bench.core.agent.member_orders.contains(&MemberOrder::Reinitialise));
     bench.step(30, Event::Control(Arc::new(second_elected())));
-    assert!(!bench.core.agent.operator_requests.contains(&OperatorRequest::Reinitialise));
+    assert!(!bench.core.agent.member_orders.contains(&MemberOrder::Reinitialise));
 }
 
 #[test]

@@ -191,7 +191,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         down_ms: 0,
         details: Default::default(),
         api: None,
-        is_vouched_for: true,
+        has_caught_up: true,
         is_replay_stalled: false,
         unheard_commit: None,
         receive_speed: None,

@@ -313,14 +313,14 @@ fn the_forecast_limits_the_lag_until_a_change_to_quorum_sync_is_settled() {
 
 #[test]
 fn the_forecast_knows_what_the_election_would_wait_for() {
-    let why = obstacles(3, Mode::QuorumSync, |all| all[2].is_vouched_for = false);
+    let why = obstacles(3, Mode::QuorumSync, |all| all[2].has_caught_up = false);
     assert!(why.starts_with("n3 has restarted and not caught up yet"), "{why}");
     let (mut control, mut reports) = (with_primary(5, Mode::Async), healthy(3));
     for far in control.members.values_mut().skip(3) {
         (far.zone, far.tags.no_vote) = (Some("far".into()), true);
     }
     assert!(goes_on(&control, position(1, 100), &reports));
-    reports.iter_mut().for_each(|report| report.is_vouched_for = false);
+    reports.iter_mut().for_each(|report| report.has_caught_up = false);
     assert!(!goes_on(&control, position(1, 100), &reports), "the far zone may have gone on");
 }
 

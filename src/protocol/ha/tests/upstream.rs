@@ -30,7 +30,7 @@ fn a_restarted_node_detaches_its_standby_although_nothing_streams() {
     assert!(bench.reports().iter().any(|report| report.detached == Some(Epoch(1))));
 }
 
-/// I3: the process may be a copy of the host, or the member itself after a restart of its node.
+/// I3: the process may be a clone of the host, or the member itself after a restart of its node.
 #[test]
 fn a_standby_gets_its_upstream_once_the_process_counts_as_the_member() {
     let mut bench = Bench::new(2, with_primary(3, Mode::QuorumSync));

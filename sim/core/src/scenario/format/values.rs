@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
-use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ha::MemberOrder;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use strum::VariantNames;
@@ -87,7 +87,7 @@ pub(in crate::scenario) fn split_range(text: &str) -> Option<(&str, &str)> {
 
 /// The requests to one member, by the names of their commands.
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "OperatorRequest", rename_all = "kebab-case")]
+#[serde(remote = "MemberOrder", rename_all = "kebab-case")]
 pub(in crate::scenario) enum RequestName {
     Restart,
     Reload,

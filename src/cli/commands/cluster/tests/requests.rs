@@ -12,7 +12,7 @@ use pg_replica_node::api::{Access, OrderEnd, Status, router};
 use pg_replica_node::env::Clock as _;
 use pg_replica_node::runtime::wire::MemberReport;
 use pg_replica_protocol::control::Order;
-use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ha::MemberOrder;
 use serde_json::{Value, json};
 
 use crate::client::{ApiArgs, ApiClient, ClientError};
@@ -179,10 +179,10 @@ async fn a_restart_that_may_have_happened_is_not_requested_again() {
     let ((one, first), (two, second)) =
         (node(Access::ForDatabase).await, node(Access::ForDatabase).await);
     let client = client(&[&one, &two], None);
-    let restart = MemberRequest { node: "n8".into(), request: OperatorRequest::Restart };
+    let restart = MemberRequest { node: "n8".into(), request: MemberOrder::Restart };
     let end = client.send_order(restart).await.unwrap_err();
     assert_eq!((end.exit_code(), end.to_string().as_str()), (3, "n8 did not answer"));
-    let requests = |backend: &FakeBackend| *backend.operator_requests.lock().unwrap();
+    let requests = |backend: &FakeBackend| *backend.member_orders.lock().unwrap();
     assert_eq!((requests(&first), requests(&second)), (1, 0));
 }
 

@@ -162,7 +162,7 @@ impl Situation<'_> {
         self.cx.is_elected()
             && self.cx.control.elected.wal_end.is_some()
             && self.seen.promoting.is_none()
-            && !self.agent.continuity.is_vouched_for()
+            && !self.agent.continuity.has_caught_up()
             && self.cx.rules.promote_only_reported_wal()
     }
 

@@ -16,7 +16,7 @@ use crate::ha::action::Operation;
 use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
 use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
-use crate::ha::event::OperatorRequest;
+use crate::ha::event::MemberOrder;
 
 /// Wait while clients or an operator wait, too.
 pub(super) const OBSERVE_SOON: NextStep = NextStep::Observe(Duration::from_millis(20));
@@ -71,7 +71,7 @@ impl Agent {
             Some(_) => self.step_without_observation(cx)?,
             None => Situation { agent: self, cx, seen: self.postgres.current()? }.next_step(),
         };
-        if self.receives_as_copy(cx) {
+        if self.receives_as_clone(cx) {
             return Some(NextStep::Run(Operation::Detach));
         }
         let NextStep::Run(operation) = &step else { return Some(step) };
@@ -104,7 +104,7 @@ impl Agent {
 
     /// An operator's requests work in every state. A remedy stops the server for them.
     fn step_without_observation(&self, cx: &Context) -> Option<NextStep> {
-        if self.is_requested(OperatorRequest::Purge) {
+        if self.is_requested(MemberOrder::Purge) {
             return Some(NextStep::Run(Operation::Purge));
         }
         let primary = primary_as_upstream(cx).filter(|_| self.is_reinitialise_due(cx))?;
@@ -126,7 +126,7 @@ impl Agent {
 
 impl Situation<'_> {
     fn next_step(&self) -> NextStep {
-        if self.agent.is_requested(OperatorRequest::Purge) {
+        if self.agent.is_requested(MemberOrder::Purge) {
             // It only begins here, and the next base backup may need the space.
             return NextStep::Run(Operation::Purge);
         }
@@ -263,7 +263,7 @@ impl Situation<'_> {
         }
         match self.seen.process {
             Process::Up | Process::Down { .. } => {}
-            Process::Starting if self.agent.is_requested(OperatorRequest::Restart) => {
+            Process::Starting if self.agent.is_requested(MemberOrder::Restart) => {
                 return Some(NextStep::ShutDown(StopReason::Restart));
             }
             Process::Starting | Process::Stopping | Process::Hung => return None,
@@ -275,11 +275,11 @@ impl Situation<'_> {
         let rejected = self.agent.rejected_parameters.as_ref();
         let rejected = rejected.is_some_and(|(rejected, _)| rejected == wanted);
         let changed = self.seen.parameters != *wanted && !rejected;
-        if changed || self.agent.is_requested(OperatorRequest::Reload) {
+        if changed || self.agent.is_requested(MemberOrder::Reload) {
             return Some(NextStep::Run(Operation::SetParameters(wanted.clone())));
         }
         let restart =
-            self.agent.is_requested(OperatorRequest::Restart) && self.seen.process == Process::Up;
+            self.agent.is_requested(MemberOrder::Restart) && self.seen.process == Process::Up;
         restart.then(|| self.shut_down_after_checkpoint(StopReason::Restart))
     }
 }

@@ -72,7 +72,8 @@ pub(super) fn compare(
 
 /// Where the timeline before these ends: at the lowest start LSN among them. That is not always the
 /// next one: a standby may be promoted before it has reached the newest timeline that it knows of.
-/// The new timeline then names that one as its parent, and starts before it (docs/internals/postgres.md).
+/// The new timeline then names that one as its parent, and starts before it
+/// (docs/internals/postgres.md).
 fn end_of_common(later: &[TimelineOrigin]) -> Option<Lsn> {
     later.iter().map(|origin| origin.start_lsn).min()
 }

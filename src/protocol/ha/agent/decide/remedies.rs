@@ -2,7 +2,8 @@
 //!
 //! The remedies are always the same, and each costs more than the last: connect again, restart
 //! PostgreSQL, take a base backup or step down, and tell the operator. [`super::symptoms`] says
-//! since when each symptom has lasted. `docs/on-call/symptoms.md` describes the same for operators.
+//! since when each symptom has lasted. `docs/reference/failure-detection.md` describes the same for
+//! operators.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
 use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
 use crate::ha::context::Context;
-use crate::ha::event::OperatorRequest;
+use crate::ha::event::MemberOrder;
 
 /// The limit of a symptom that does not go away by itself.
 const AT_ONCE: Duration = Duration::ZERO;
@@ -80,11 +81,11 @@ impl Agent {
         let may_run = operation.is_none() && !down;
         let blocks_failover = !promoted && self.retry.failures > 0;
         // A requested purge goes first, because the next base backup may need the space.
-        let has_turn = free && !self.is_requested(OperatorRequest::Purge);
+        let has_turn = free && !self.is_requested(MemberOrder::Purge);
         let may_stop = has_turn && !self.postgres.is_stopped;
         let reinit = self.is_reinitialise_due(cx);
         let reinit_waits = may_stop && reinit && self.leader.is_current(cx);
-        let restart_waits = may_stop && !reinit && self.is_requested(OperatorRequest::Restart);
+        let restart_waits = may_stop && !reinit && self.is_requested(MemberOrder::Restart);
         let may_restart = may_stop && !reinit && self.may_restart_unobserved(cx);
         let confirms_nothing = may_restart && !self.may_confirm_commits(cx);
         let managed = has_turn && self.manages_server(cx);
@@ -109,7 +110,7 @@ impl Agent {
             (NoLogin,         elected,                  unresponsive * 2, Kill),
             (NoLogin,         !elected,                 unresponsive,     Kill),
             (Unobservable,    elected && free,          ANSWER_LIMIT,     StepDown),
-            (CopyHasUpstream, free,                     AT_ONCE,          Kill),
+            (CloneHasUpstream, free,                     AT_ONCE,          Kill),
             // Once the server is stopped, its files are observed: they show damage, or allow a
             // start. A standby that may still confirm commits gets more time.
             (Unobservable,    reinit_waits,             ANSWER_LIMIT,     Kill),

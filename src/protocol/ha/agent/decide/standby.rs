@@ -10,7 +10,7 @@ use super::stop::StopReason;
 use crate::ha::action::Operation;
 use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
 use crate::ha::context::Context;
-use crate::ha::event::OperatorRequest;
+use crate::ha::event::MemberOrder;
 
 impl Situation<'_> {
     pub(super) fn as_standby(&self) -> NextStep {
@@ -34,7 +34,7 @@ impl Situation<'_> {
         let needs_base_backup = agent.has_other_system_id(cx)
             || seen.damage().is_some()
             || agent.directory.needs_base_backup
-            || agent.is_requested(OperatorRequest::Reinitialise)
+            || agent.is_requested(MemberOrder::Reinitialise)
             || agent.is_unmanaged();
         // The last planned stop took too long and was interrupted. A start would tell where the WAL
         // ends, but a rewind then needs another clean stop, which may hang, too. `pg_rewind` itself
@@ -117,7 +117,7 @@ impl Situation<'_> {
     fn replace_directory(&self, repair: Repair, primary: Upstream) -> NextStep {
         let is_futile = repair == Repair::BaseBackup
             && self.agent.waits.has_copied_enough()
-            && !self.agent.is_requested(OperatorRequest::Reinitialise);
+            && !self.agent.is_requested(MemberOrder::Reinitialise);
         if is_futile {
             let why = self.seen.damage().or(self.agent.directory.refusal.as_deref());
             return NextStep::NeedsOperator(format!(
@@ -149,7 +149,7 @@ pub(super) fn primary_as_upstream(cx: &Context) -> Option<Upstream> {
 /// The primary, or the standby from which this member streams instead; `None` without a primary.
 pub(super) fn upstream_to_follow(cx: &Context) -> Option<Upstream> {
     let primary = primary_as_upstream(cx)?;
-    cx.control.relay_of(cx.me).and_then(|relay| upstream(relay, cx)).or(Some(primary))
+    cx.control.cascade_source(cx.me).and_then(|via| upstream(via, cx)).or(Some(primary))
 }
 
 /// A base backup of one of the other standbys, or of the primary. A copy is large, so the own zone

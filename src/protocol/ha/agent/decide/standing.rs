@@ -1,4 +1,4 @@
-//! I3: only the member itself may connect to a primary. A copy of its host would take its
+//! I3: only the member itself may connect to a primary. A clone of its host would take its
 //! replication slot, and confirm commits that no election ever asks it for.
 //!
 //! I2: a host that was restored may find itself elected and not yet promoted, although it has been
@@ -31,7 +31,7 @@ impl Agent {
 
     /// Whether this is known to be a copy, and its standby may receive WAL. In any other standing,
     /// a server that streams already goes on: the node may only have restarted.
-    pub(super) fn receives_as_copy(&self, cx: &Context) -> bool {
+    pub(super) fn receives_as_clone(&self, cx: &Context) -> bool {
         let Some(seen) = self.postgres.current() else { return false };
         matches!(self.standing, Standing::Copy(_))
             && seen.side == Side::Standby

@@ -25,7 +25,7 @@ pub enum StopReason {
     #[display("a major upgrade exchanges its data directory")]
     Upgrade,
     /// `pg_replica restart`.
-    #[display("an operator has requested a restart")]
+    #[display("an operator has ordered a restart")]
     Restart,
     /// Neither `pg_rewind` nor a base backup works beside a running server.
     #[display("its data directory has to be rewound or replaced")]

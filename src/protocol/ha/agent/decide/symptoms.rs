@@ -13,7 +13,7 @@ use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
 use crate::ha::agent::knowledge::instructions::ConfiguredUpstream;
 use crate::ha::context::Context;
-use crate::ha::event::{OperatorRequest, Standing};
+use crate::ha::event::{MemberOrder, Standing};
 
 /// A WAL receiver counts once it has run for this long. One that is refused runs for a moment, too.
 const STEADY_AFTER: Duration = Duration::from_secs(1);
@@ -42,8 +42,8 @@ pub(crate) enum Symptom {
     Unobservable,
     #[display("it has taken no new sessions")]
     NoLogin,
-    #[display("this host is a copy of the member's host, and must receive no WAL")]
-    CopyHasUpstream,
+    #[display("this host is a clone of the member's host, and must receive no WAL")]
+    CloneHasUpstream,
     #[display("it has not answered")]
     Hung,
     #[display("its shutdown has made no progress")]
@@ -132,8 +132,8 @@ impl Agent {
                 (postgres.is(Process::Up) && !is_stopping).then_some(since)
             }
             // One that is up can be detached instead.
-            Symptom::CopyHasUpstream => {
-                now_if(self.receives_as_copy(cx) && !postgres.is(Process::Up))
+            Symptom::CloneHasUpstream => {
+                now_if(self.receives_as_clone(cx) && !postgres.is(Process::Up))
             }
             Symptom::Hung => postgres.since(Process::Hung),
             Symptom::StuckShutdown => postgres.since(Process::Stopping).map(or_last_progress),
@@ -162,7 +162,7 @@ impl Agent {
         let is_pointless = starts_standby || matches!(operation, Operation::Rewind(_));
         let begins_again = starts_standby || matches!(operation, Operation::BaseBackup(_));
         (is_pointless && self.is_reinitialise_due(cx))
-            || (begins_again && self.is_requested(OperatorRequest::Restart))
+            || (begins_again && self.is_requested(MemberOrder::Restart))
     }
 
     /// The start in progress waits for WAL from an upstream that is no longer primary, or refuses.
@@ -197,7 +197,7 @@ impl Agent {
         self.note_stall(cx);
         let is_stop_planned = super::primary::switchover(cx).is_some()
             || cx.control.upgrade.is_some()
-            || self.is_requested(OperatorRequest::Restart);
+            || self.is_requested(MemberOrder::Restart);
         if self.is_free(cx) && !is_stop_planned {
             self.primary.checkpoint_since = None;
         }

@@ -16,7 +16,7 @@ use super::stop::StopReason;
 use crate::ha::action::Operation;
 use crate::ha::agent::Agent;
 use crate::ha::context::Context;
-use crate::ha::event::OperatorRequest;
+use crate::ha::event::MemberOrder;
 
 fn run(work: UpgradeWork) -> NextStep {
     NextStep::Run(Operation::Upgrade(work))
@@ -93,7 +93,7 @@ impl Situation<'_> {
         let wants_copy = old.keep == Some(cx.me)
             || agent.directory.cannot_relink == Some(new)
             || agent.directory.needs_base_backup
-            || agent.is_requested(OperatorRequest::Reinitialise);
+            || agent.is_requested(MemberOrder::Reinitialise);
         let is_sound = seen.system_id == Some(old.system_id) && seen.is_usable() && seen.complete;
         if wants_copy || !is_sound {
             return None;

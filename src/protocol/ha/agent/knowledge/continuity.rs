@@ -1,7 +1,7 @@
-//! L6: whether this node can vouch that its data directory has not gone back in time.
+//! L6: whether this node knows that its data directory is not older than it was.
 //!
 //! While PostgreSQL is down, its disk may lose writes or be restored from a snapshot, and nothing
-//! on that disk can show it. So the node vouches only for what it has watched itself, and forgets
+//! on that disk can show it. So the node trusts only what it has watched itself, and forgets
 //! it when it restarts.
 
 use std::time::Duration;
@@ -72,7 +72,7 @@ impl Continuity {
     }
 
     /// Whether the directory certainly has all WAL that this member ever wrote or confirmed.
-    pub(crate) fn is_vouched_for(&self) -> bool {
+    pub(crate) fn has_caught_up(&self) -> bool {
         matches!(self.proof, Proof::Complete(_))
     }
 
@@ -140,10 +140,10 @@ mod tests {
     }
 
     #[test]
-    fn a_standby_is_vouched_for_once_it_has_what_its_upstream_had_after_the_start() {
-        assert!(!after(&[(0, standby(100))]).is_vouched_for());
-        assert!(!after(&[(0, streaming(100, 200))]).is_vouched_for());
-        assert!(after(&[(0, streaming(100, 200)), (100, streaming(200, 300))]).is_vouched_for());
+    fn a_standby_has_caught_up_once_it_has_what_its_upstream_had_after_the_start() {
+        assert!(!after(&[(0, standby(100))]).has_caught_up());
+        assert!(!after(&[(0, streaming(100, 200))]).has_caught_up());
+        assert!(after(&[(0, streaming(100, 200)), (100, streaming(200, 300))]).has_caught_up());
     }
 
     #[test]
@@ -152,9 +152,9 @@ mod tests {
             let down = Observation { process: CRASHED, flush_lsn: None, ..standby(0) };
             after(&[(0, streaming(200, 200)), (100, down), (ms, standby(flush))])
         };
-        assert!(restart(400, 200).is_vouched_for());
-        assert!(!restart(400, 199).is_vouched_for());
-        assert!(!restart(1_200, 200).is_vouched_for());
+        assert!(restart(400, 200).has_caught_up());
+        assert!(!restart(400, 199).has_caught_up());
+        assert!(!restart(1_200, 200).has_caught_up());
     }
 
     #[test]

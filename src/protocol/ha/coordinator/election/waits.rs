@@ -52,11 +52,11 @@ impl Election<'_> {
         let with_data: Vec<NodeId> =
             control.data_members().filter(|it| voters.contains(it)).collect();
         let reports = || with_data.iter().filter_map(|node| self.alive.get(*node));
-        let restarted = reports().filter(|report| !report.is_vouched_for).count();
+        let restarted = reports().filter(|report| !report.has_caught_up).count();
         let is_restart = restarted * 2 > with_data.len() || restarted == reports().count();
         // A switchover may have been ordered before the power failed.
         let is_ordered = match self.leaving() {
-            Some(former) => self.alive.get(former).is_some_and(|report| report.is_vouched_for),
+            Some(former) => self.alive.get(former).is_some_and(|report| report.has_caught_up),
             None => control.handover.is_some(),
         };
         if !is_restart || is_ordered || !self.rules.await_far_zone_after_restart() {
@@ -127,7 +127,7 @@ impl Election<'_> {
     /// still come. Returns those that did not come within `gather_ms`.
     pub(super) fn gather(&self, primary: NodeId) -> Result<BTreeSet<NodeId>, Obstacle> {
         let is_sound = |node: NodeId| {
-            self.alive.get(node).is_some_and(|report| report.is_vouched_for)
+            self.alive.get(node).is_some_and(|report| report.has_caught_up)
                 || holds_without(node, self.control, primary, &self.positions, self.rules)
         };
         let is_certain = self.positions.keys().copied().all(is_sound);

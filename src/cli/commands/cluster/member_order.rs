@@ -2,7 +2,7 @@
 
 use clap::Args;
 use pg_replica_node::api::requests::MemberRequest;
-use pg_replica_protocol::ha::OperatorRequest;
+use pg_replica_protocol::ha::MemberOrder;
 
 use super::confirm;
 use crate::client::{ApiArgs, ApiClient, ClientError};
@@ -20,7 +20,7 @@ pub(crate) struct MemberArgs {
 }
 
 pub(super) async fn reload(args: MemberArgs) -> Result<(), ClientError> {
-    request(args, OperatorRequest::Reload).await
+    request(args, MemberOrder::Reload).await
 }
 
 pub(super) async fn purge(args: MemberArgs) -> Result<(), ClientError> {
@@ -31,7 +31,7 @@ pub(super) async fn purge(args: MemberArgs) -> Result<(), ClientError> {
         args.node
     );
     confirm(&question, args.yes)?;
-    request(args, OperatorRequest::Purge).await
+    request(args, MemberOrder::Purge).await
 }
 
 pub(super) async fn reinitialise(args: MemberArgs) -> Result<(), ClientError> {
@@ -41,9 +41,9 @@ pub(super) async fn reinitialise(args: MemberArgs) -> Result<(), ClientError> {
          and {node} cannot take over until the backup is complete."
     );
     confirm(&question, args.yes)?;
-    request(args, OperatorRequest::Reinitialise).await
+    request(args, MemberOrder::Reinitialise).await
 }
 
-async fn request(args: MemberArgs, request: OperatorRequest) -> Result<(), ClientError> {
+async fn request(args: MemberArgs, request: MemberOrder) -> Result<(), ClientError> {
     ApiClient::new(&args.api).order(MemberRequest { node: args.node, request }).await
 }

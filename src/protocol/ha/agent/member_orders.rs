@@ -8,40 +8,40 @@ use super::decide::remedies::Stance;
 use super::decide::symptoms::Symptom;
 use crate::ha::action::Operation;
 use crate::ha::context::Context;
-use crate::ha::event::OperatorRequest;
+use crate::ha::event::MemberOrder;
 
 impl Agent {
     /// Returns what will be done, or why the request is refused.
     pub(crate) fn accept_request(
         &mut self,
-        request: OperatorRequest,
+        request: MemberOrder,
         cx: &Context,
     ) -> Result<String, String> {
         let answer = self.check_request(request, cx)?;
-        if matches!(request, OperatorRequest::Backup | OperatorRequest::FullBackup) {
+        if matches!(request, MemberOrder::Backup | MemberOrder::FullBackup) {
             // The host makes backups beside the protocol, so that no failover waits for one.
             return Ok(answer);
         }
         self.retry.at = cx.now;
         // A server that is down is started in any case, and must not be stopped again afterwards.
-        if request != OperatorRequest::Restart || !self.has_nothing_to_restart(cx) {
-            self.operator_requests.insert(request);
+        if request != MemberOrder::Restart || !self.has_nothing_to_restart(cx) {
+            self.member_orders.insert(request);
         }
         // A base backup that hangs begins again. One that makes progress is what was asked for.
         let hangs = self.symptom_for(Stance::TellOperator, cx) == Some(Symptom::NoProgress);
-        if request == OperatorRequest::Reinitialise && hangs {
-            self.operator_requests.insert(OperatorRequest::Restart);
+        if request == MemberOrder::Reinitialise && hangs {
+            self.member_orders.insert(MemberOrder::Restart);
         }
         Ok(answer)
     }
 
-    pub(super) fn is_requested(&self, request: OperatorRequest) -> bool {
-        self.operator_requests.contains(&request)
+    pub(super) fn is_requested(&self, request: MemberOrder) -> bool {
+        self.member_orders.contains(&request)
     }
 
     /// Whether an operator has requested a base backup, and there is a primary to take it from.
     pub(super) fn is_reinitialise_due(&self, cx: &Context) -> bool {
-        self.is_requested(OperatorRequest::Reinitialise) && cx.should_stream()
+        self.is_requested(MemberOrder::Reinitialise) && cx.should_stream()
     }
 
     fn has_nothing_to_restart(&self, cx: &Context) -> bool {
@@ -50,7 +50,7 @@ impl Agent {
         is_down && !matches!(self.operation(), Some(Operation::Start(_)))
     }
 
-    fn check_request(&self, request: OperatorRequest, cx: &Context) -> Result<String, String> {
+    fn check_request(&self, request: MemberOrder, cx: &Context) -> Result<String, String> {
         let me = cx.me;
         if !cx.control.keeps_data(me) {
             return Err(format!("{me} is a witness and has no PostgreSQL"));
@@ -59,40 +59,38 @@ impl Agent {
         let aside = self.postgres.last().map_or(0, |seen| seen.details.moved_aside_bytes);
         let repair_fails = self.retry.failures > 0 && self.is_down(cx) && cx.should_stream();
         match request {
-            OperatorRequest::Purge if aside == 0 && repair_fails => {
+            MemberOrder::Purge if aside == 0 && repair_fails => {
                 Ok(format!("{me} deletes its data directory if a base backup waits for that room"))
             }
-            OperatorRequest::Purge if aside == 0 => {
+            MemberOrder::Purge if aside == 0 => {
                 Err(format!("{me} has no data directory or WAL that was moved aside"))
             }
-            OperatorRequest::Purge => {
+            MemberOrder::Purge => {
                 Ok(format!("{me} deletes what was moved aside ({} MB)", aside.div_ceil(1 << 20)))
             }
             _ if self.is_of_other_cluster(cx) => Err(format!(
                 "the data directory of {me} belongs to another cluster, so the node does not touch \
                  it; move it away"
             )),
-            OperatorRequest::Restart if self.has_nothing_to_restart(cx) => {
+            MemberOrder::Restart if self.has_nothing_to_restart(cx) => {
                 Ok(format!("PostgreSQL on {me} is not running; {me} starts it as soon as it can"))
             }
-            OperatorRequest::Backup | OperatorRequest::FullBackup => {
-                match &cx.control.backup_stanza {
-                    None => Err("backups are off; set backup.repository".into()),
-                    Some(_) if primary != Some(me) => Err(format!("{me} is not the primary")),
-                    Some(_) => Ok(format!("{me} makes a backup")),
-                }
-            }
-            OperatorRequest::Restart => Ok(format!("{me} restarts its PostgreSQL")),
-            OperatorRequest::Reload => Ok(format!("{me} reloads PostgreSQL's configuration")),
-            OperatorRequest::Reinitialise if primary == Some(me) => {
+            MemberOrder::Backup | MemberOrder::FullBackup => match &cx.control.backup_stanza {
+                None => Err("backups are off; set backup.repository".into()),
+                Some(_) if primary != Some(me) => Err(format!("{me} is not the primary")),
+                Some(_) => Ok(format!("{me} makes a backup")),
+            },
+            MemberOrder::Restart => Ok(format!("{me} restarts its PostgreSQL")),
+            MemberOrder::Reload => Ok(format!("{me} reloads PostgreSQL's configuration")),
+            MemberOrder::Reinitialise if primary == Some(me) => {
                 Err(format!("{me} is the primary; only a standby can be replaced by a base backup"))
             }
-            OperatorRequest::Reinitialise if primary.is_none() => {
+            MemberOrder::Reinitialise if primary.is_none() => {
                 Err("the cluster has no primary to take a base backup from; try again after the \
                  election"
                     .into())
             }
-            OperatorRequest::Reinitialise => Ok(format!(
+            MemberOrder::Reinitialise => Ok(format!(
                 "{me} replaces its data directory by a base backup; the old one is moved aside"
             )),
         }

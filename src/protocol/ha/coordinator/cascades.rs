@@ -1,4 +1,4 @@
-//! Relays: in a zone without the primary, the members that do not vote stream from one standby of
+//! Cascades: in a zone without the primary, the members that do not vote stream from one standby of
 //! that zone. So WAL crosses the long link once.
 //!
 //! Members that may become primary always stream from the primary, so L3 and L5 do not change. In
@@ -13,26 +13,26 @@ use crate::ids::{Moment, NodeId};
 use super::Coordinator;
 use crate::ha::report::{Report, report_limit};
 
-/// How long a member may get nothing through its relay before it returns to the primary. Shorter
-/// than the time after which an upstream's refusal causes a base backup.
+/// How long a member may get nothing through its cascading standby before it returns to the
+/// primary. Shorter than the time after which an upstream's refusal causes a base backup.
 const RETURN_AFTER: Duration = Duration::from_secs(3);
 /// How long it then stays with the primary.
 const STAY_FOR: Duration = Duration::from_mins(1);
-/// A member gets a relay only if neither of them is further ahead. Then the relay has all WAL that
-/// the member needs, or will have it in a moment.
+/// A member gets a cascading standby only if neither of them is further ahead. Then the cascading
+/// standby has all WAL that the member needs, or will have it in a moment.
 const NEAR_BYTES: u64 = 16 << 20;
 
 /// What the coordinator remembers in one epoch.
 #[derive(Debug, Default)]
-pub(super) struct Relays {
-    /// When each member that has a relay last got WAL through it, or was given that relay.
+pub(super) struct Cascades {
+    /// When each member last got WAL through its cascading standby, or was told to follow it.
     served_at: BTreeMap<NodeId, Moment>,
-    /// When a relay has last failed each member.
+    /// When a cascading standby has last failed each member.
     failed_at: BTreeMap<NodeId, Moment>,
 }
 
 impl Coordinator {
-    /// The next change of a member's zone or of the relays, if one is due.
+    /// The next change of a member's zone or of the cascading standbys, if one is due.
     pub(super) fn next_zone_change(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
         let control = &self.control;
         let limit = report_limit(&control.settings.timing);
@@ -45,16 +45,16 @@ impl Coordinator {
         if let Some(report) = moved {
             return Some(Command::NoteZone { node: report.node, zone: report.zone.clone() });
         }
-        let relays = match control.upgrade {
+        let cascades = match control.upgrade {
             Some(_) => BTreeMap::new(),
-            None => self.current.relays.choose(now, control, primary, &alive),
+            None => self.current.cascades.choose(now, control, primary, &alive),
         };
         let epoch = control.elected.epoch;
-        (relays != control.relays).then_some(Command::SetRelays { epoch, relays })
+        (cascades != control.cascades).then_some(Command::SetCascades { epoch, cascades })
     }
 }
 
-impl Relays {
+impl Cascades {
     fn choose(
         &mut self,
         now: Moment,
@@ -68,42 +68,43 @@ impl Relays {
             report.receiver_from(from, epoch)?;
             report.position.filter(|position| position.epoch == epoch).map(|it| it.flush_lsn)
         };
-        let mut relays = BTreeMap::new();
-        self.served_at.retain(|node, _| control.relays.contains_key(node));
+        let mut cascades = BTreeMap::new();
+        self.served_at.retain(|node, _| control.cascades.contains_key(node));
         for members in control.zones().values().filter(|members| !members.contains(&primary)) {
-            let mut relayed = Vec::new();
-            for (node, relay) in members.iter().filter_map(|it| Some((*it, control.relay_of(*it)?)))
+            let mut cascaded = Vec::new();
+            for (node, via) in
+                members.iter().filter_map(|it| Some((*it, control.cascade_source(*it)?)))
             {
                 let served_at = self.served_at.entry(node).or_insert(now);
-                if streams(node, relay).and(streams(relay, primary)).is_some() {
+                if streams(node, via).and(streams(via, primary)).is_some() {
                     *served_at = now;
                 }
                 if now.since(*served_at) > RETURN_AFTER {
                     self.failed_at.insert(node, now);
-                } else if members.contains(&relay) {
-                    relayed.push((node, relay));
+                } else if members.contains(&via) {
+                    cascaded.push((node, via));
                 }
             }
             // A delayed standby receives nothing for a while whenever its stream has ended.
             let is_prompt = |node: &NodeId| control.members[node].tags.delay_seconds == 0;
             let is_fit = |node: &NodeId| is_prompt(node) && streams(*node, primary).is_some();
-            let in_use = relayed.first().map(|(_, relay)| *relay);
-            let Some(relay) = in_use.or_else(|| members.iter().copied().find(is_fit)) else {
+            let in_use = cascaded.first().map(|(_, via)| *via);
+            let Some(via) = in_use.or_else(|| members.iter().copied().find(is_fit)) else {
                 continue;
             };
             let may_join = |node: &NodeId| {
-                let ends = streams(*node, primary).zip(streams(relay, primary));
-                *node != relay
+                let ends = streams(*node, primary).zip(streams(via, primary));
+                *node != via
                     && control.has_no_vote(*node)
                     && is_prompt(node)
-                    && !control.relays.contains_key(node)
+                    && !control.cascades.contains_key(node)
                     && !control.joining.contains(node)
                     && self.failed_at.get(node).is_none_or(|at| now.since(*at) > STAY_FOR)
                     && ends.is_some_and(|(own, other)| own.0.abs_diff(other.0) <= NEAR_BYTES)
             };
-            relays.extend(members.iter().copied().filter(may_join).map(|node| (node, relay)));
-            relays.extend(relayed);
+            cascades.extend(members.iter().copied().filter(may_join).map(|node| (node, via)));
+            cascades.extend(cascaded);
         }
-        relays
+        cascades
     }
 }
