@@ -53,6 +53,7 @@ impl OsPostgres {
                         Err(failure)
                     }
                     Ok(session) => {
+                        check_room_for_slots(&session).await?;
                         check_locales(&session).await.and(self.check_writable_after_promotion())
                     }
                     Err(error) => Err(failure_of_login(error)),
@@ -104,6 +105,17 @@ impl DiskCheck {
         *running = None;
         ended.unwrap_or_else(|error| Err(CheckFailure::Refused(error.to_string())))
     }
+}
+
+/// Users may take all slots of a new standby before its node has created those of the members.
+async fn check_room_for_slots(session: &Session) -> Result<(), CheckFailure> {
+    const IS_FULL: &str = "select pg_is_in_recovery() and not bool_or(slot_name ~ '^pg_replica_n') \
+         and count(*) >= current_setting('max_replication_slots')::int \
+         from pg_get_replication_slots()";
+    let why = "no standby could follow it, because all its replication slots are in use; drop \
+         some, or raise max_replication_slots";
+    let is_full = session.row(IS_FULL, LOCAL_TIMEOUT).await.is_ok_and(|row| row.is_true(0));
+    if is_full { Err(CheckFailure::Unfit(why.into())) } else { Ok(()) }
 }
 
 /// A standby replays a database whose locale its host lacks, but refuses every login to it. The
