@@ -261,11 +261,12 @@ impl OsPostgres {
     }
 
     /// Runs an operation when no other one is running. A stop cancels it.
-    pub(super) async fn run<T>(
+    pub(super) fn run<T>(
         &self,
         operation: impl Future<Output = Result<T, PostgresError>>,
-    ) -> Result<T, PostgresError> {
-        self.0.operations.run(operation).await
+    ) -> impl Future<Output = Result<T, PostgresError>> {
+        // An operation is a large future, and each caller would keep copies of it on the stack.
+        self.0.operations.run(Box::pin(operation))
     }
 
     /// Cancels the operation that is running, if any, and waits until nothing of it is left.
