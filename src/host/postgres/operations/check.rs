@@ -109,13 +109,15 @@ impl DiskCheck {
 
 /// Users may take all slots of a new standby before its node has created those of the members.
 async fn check_room_for_slots(session: &Session) -> Result<(), CheckFailure> {
-    const IS_FULL: &str = "select pg_is_in_recovery() and not bool_or(slot_name ~ '^pg_replica_n') \
-         and count(*) >= current_setting('max_replication_slots')::int \
-         from pg_get_replication_slots()";
-    let why = "no standby could follow it, because all its replication slots are in use; drop \
-         some, or raise max_replication_slots";
-    let is_full = session.row(IS_FULL, LOCAL_TIMEOUT).await.is_ok_and(|row| row.is_true(0));
-    if is_full { Err(CheckFailure::Unfit(why.into())) } else { Ok(()) }
+    const IF_FULL: &str = "select 2 * count(*) from pg_get_replication_slots() \
+         having pg_is_in_recovery() and not bool_or(slot_name ~ '^pg_replica_n') \
+         and count(*) >= current_setting('max_replication_slots')::int";
+    let rows = session.rows(IF_FULL, LOCAL_TIMEOUT).await.unwrap_or_default();
+    let Some(enough) = rows.first().and_then(|row| row.text(0)) else { return Ok(()) };
+    Err(CheckFailure::Unfit(format!(
+        "no standby could follow it, because all its replication slots are in use; drop some, or \
+         run `pg_replica config set parameters.max_replication_slots={enough} --restart`"
+    )))
 }
 
 /// A standby replays a database whose locale its host lacks, but refuses every login to it. The
