@@ -164,7 +164,8 @@ impl ControlState {
         self.members = members.clone();
         self.join_order = members.keys().copied().collect();
         self.settings = settings.clone();
-        if adopts.is_some() && !waits_for_first_copy && self.settings.mode == Mode::QuorumSync {
+        let starts_alone = members.len() == 1 || (adopts.is_some() && !waits_for_first_copy);
+        if starts_alone && self.settings.mode == Mode::QuorumSync {
             self.settings.mode = Mode::Async;
             self.quorum_sync_after_copy = true;
         }

@@ -175,7 +175,7 @@ impl ControlState {
         Ok(())
     }
 
-    /// A cluster that has taken over an existing database changes to quorum-sync, if that was
+    /// A cluster that has begun with one copy of its database changes to quorum-sync, if that was
     /// configured, once a standby that may become primary has a copy.
     fn begin_quorum_sync_after_copy(&mut self) {
         if self.quorum_sync_after_copy && self.joined_candidates().count() >= 2 {
@@ -373,7 +373,7 @@ pub(super) fn check_bootstrap(
     let candidates = members.values().filter(|member| member.is_candidate());
     match (candidates.count(), settings.mode) {
         (0, _) => return refuse("no member may become primary"),
-        (1, Mode::QuorumSync) => return Err(Refusal::TooFewForQuorumSync),
+        (1, Mode::QuorumSync) if members.len() > 1 => return Err(Refusal::TooFewForQuorumSync),
         (_, Mode::Async | Mode::QuorumSync) => {}
     }
     check_identities(members)

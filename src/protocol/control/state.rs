@@ -299,7 +299,7 @@ pub struct ControlState {
     pub join_order: Vec<NodeId>,
     /// Data members that were added to a running cluster and do not have its data yet.
     pub joining: BTreeSet<NodeId>,
-    /// The cluster took over an existing database, and is to change to quorum-sync as soon as one
+    /// Only one member has the database. The cluster is to change to quorum-sync as soon as one
     /// standby has a copy. Until then commits cannot wait for standbys.
     pub quorum_sync_after_copy: bool,
     /// The numbers of removed members. They are never used again (I6).

@@ -51,7 +51,7 @@ pub struct Status {
     pub raft_voters: Vec<String>,
     /// Whether commits wait for standbys.
     pub mode: Mode,
-    /// The mode changes to quorum-sync as soon as one standby has a copy of the adopted database.
+    /// The mode changes to quorum-sync as soon as one standby has a copy of the database.
     pub quorum_sync_after_copy: bool,
     /// The standbys that a commit waits for, such as `ANY 1 (n2, n3)`, or `none`.
     pub synchronous_standbys: String,

@@ -106,6 +106,13 @@ fn a_new_member_that_becomes_primary_has_the_data() {
 }
 
 #[test]
+fn a_cluster_of_one_member_is_async_until_it_has_a_standby() {
+    let mut control = ControlState::default();
+    assert_done(&mut control, &bootstrap(&[(1, member(1))], Mode::QuorumSync));
+    assert_eq!((control.settings.mode, control.quorum_sync_after_copy), (Mode::Async, true));
+}
+
+#[test]
 fn a_cluster_with_one_data_member_cannot_be_bootstrapped_in_quorum_sync() {
     let members = [(1, member(1)), (2, witness(2)), (3, witness(3))];
     assert_refused(
