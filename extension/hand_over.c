@@ -18,10 +18,13 @@ static char *node_program;
 static int	node_id;
 static char *peers;
 static char *secret_file;
-static bool synchronous;
+static int	mode;
 static int	raft_port;
 static int	failover_timeout_ms;
 static bool bootstrap;
+
+/* Each value is the index of its entry. The first is the default. */
+static const struct config_enum_entry modes[] = {{"quorum-sync", 0, false}, {"async", 1, false}, {NULL, 0, false}};
 
 static void
 define_text(const char *name, const char *description, char **value)
@@ -50,8 +53,8 @@ define_member_settings(void)
 	define_number("pg_replica.node_id", "Number of this member.", &node_id, 1, 999999);
 	define_text("pg_replica.peers", "Hosts of the first members, in the order of their numbers.", &peers);
 	define_text("pg_replica.secret_file", "File with the secret that all members share.", &secret_file);
-	define_flag("pg_replica.synchronous", "Commits wait for standbys, so that no failover loses them.",
-				&synchronous);
+	DefineCustomEnumVariable("pg_replica.mode", "Whether commits wait for standbys.", NULL, &mode, 0, modes,
+							 PGC_POSTMASTER, 0, NULL, NULL, NULL);
 	define_number("pg_replica.raft_port", "Port for the connections between the nodes.", &raft_port, 7400,
 				  65535);
 	define_number("pg_replica.failover_timeout_ms",
@@ -109,7 +112,7 @@ hand_over(void)
 		"--secret-file", secret_file,
 		"--raft-port", psprintf("%d", raft_port),
 		"--failover-timeout-ms", psprintf("%d", failover_timeout_ms),
-		"--mode", synchronous ? "quorum-sync" : "async",
+		"--mode", pstrdup(modes[mode].name),
 		bootstrap ? "--bootstrap" : NULL,
 		NULL
 	};

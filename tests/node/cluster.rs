@@ -92,6 +92,7 @@ impl Cluster {
     pub(crate) fn node(&self, subcommand: &str, number: usize, changes: &[&str]) -> Command {
         let mut settings = vec![
             "cluster=c".to_owned(),
+            "settings.mode=async".to_owned(),
             format!("node={number}"),
             format!("join={}", number > self.initial),
             format!("state_dir={}", self.path(number, "state")),

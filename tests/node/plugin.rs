@@ -33,7 +33,7 @@ fn create_databases(cluster: &mut Cluster) {
         let bootstrap = if number == 1 { "on" } else { "off" };
         let settings = format!(
             "port = {port}\nlisten_addresses = '{address}'\n\
-             shared_preload_libraries = 'pg_replica'\n\
+             shared_preload_libraries = 'pg_replica'\npg_replica.mode = async\n\
              pg_replica.node = '{program}'\npg_replica.node_id = {number}\n\
              pg_replica.peers = '{peers}'\npg_replica.secret_file = '{secret}'\n\
              pg_replica.raft_port = {raft_port}\npg_replica.bootstrap = {bootstrap}\n"

@@ -40,7 +40,7 @@ pub(super) struct InitArgs {
     /// Networks from which clients may connect, such as 10.0.0.0/24. They need TLS and a password.
     #[arg(long, value_delimiter = ',', value_name = "NETWORK,...", requires = "hosts")]
     clients: Vec<String>,
-    /// Whether commits wait for standbys: quorum-sync or async.
+    /// Whether commits wait for standbys: quorum-sync (the default) or async.
     #[arg(long)]
     mode: Option<Mode>,
     /// File to write. An existing file is never overwritten.

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use itertools::Itertools;
-use pg_replica_protocol::control::{MemberKind, check_parameter, check_zone, is_own_parameter};
+use pg_replica_protocol::control::{
+    MemberKind, Mode, check_parameter, check_zone, is_own_parameter,
+};
 
 use super::Address;
 use super::error::ConfigError;
@@ -82,7 +84,8 @@ pub(super) fn all(config: &Config) -> Checked {
     hba(config)?;
     initdb_options(config)?;
     superuser(config)?;
-    parameters(config)
+    parameters(config)?;
+    mode(config)
 }
 
 fn all_files_or_none(config: &Config, prefix: &str) -> Checked {
@@ -118,15 +121,23 @@ fn voters(config: &Config) -> Checked {
             ),
         ));
     }
-    let is_candidate = |member: &MemberConfig| {
-        member.kind == MemberKind::Data && !member.no_failover && !member.no_vote
-    };
-    if !config.members.values().any(is_candidate) {
+    if config.candidates() == 0 {
         return Err(config.error(
             "members",
             "no member may become primary; at least one needs `kind = \"data\"` and no \
              `no_failover`",
         ));
+    }
+    Ok(())
+}
+
+/// The bootstrap would be refused. A cluster of one member is async until it has a standby.
+fn mode(config: &Config) -> Checked {
+    let lacks_standby = !config.join && config.members.len() > 1 && config.candidates() == 1;
+    if lacks_standby && config.settings.mode == Mode::QuorumSync {
+        let why = "quorum-sync mode needs two members that may become primary; add one, or set \
+                   `mode = \"async\"` in `[settings]`";
+        return Err(config.error("members", why));
     }
     Ok(())
 }
@@ -398,6 +409,19 @@ impl Config {
                 "a cluster of one member tolerates no failure; three members tolerate one".into(),
             );
         }
+        if self.candidates() == 2 && !self.join && !self.entries.has("settings.mode") {
+            warnings.push(
+                "only two members may become primary, so in the default mode quorum-sync, the loss \
+                 of one can stop writes; choose `mode` in [settings]"
+                    .into(),
+            );
+        }
         warnings
+    }
+
+    /// How many members in the file may become primary.
+    pub(crate) fn candidates(&self) -> usize {
+        let members = self.members.values();
+        members.filter(|it| it.kind == MemberKind::Data && !it.no_failover && !it.no_vote).count()
     }
 }

@@ -12,7 +12,7 @@ use pg_replica_host::postgres::sibling;
 use pg_replica_host::priority;
 use pg_replica_node::certificate_authority::SharedSecret;
 use pg_replica_node::net::Pem;
-use pg_replica_protocol::control::Timing;
+use pg_replica_protocol::control::{Mode, Timing};
 
 use crate::config::{API_PORT, ConfigFile, PEERS_PORT, POSTGRES_PORT};
 use crate::container::become_member::{BecomeMemberArgs, InContainer};
@@ -64,7 +64,7 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
         secret_file: String::new(),
         raft_port: PEERS_PORT,
         failover_timeout_ms: lease_ms,
-        mode: environment.text_or("CLUSTER_MODE", "quorum-sync")?,
+        mode: environment.text_or("CLUSTER_MODE", Mode::default().name())?,
         bootstrap: is_first_primary,
         in_container: Some(in_container),
     };

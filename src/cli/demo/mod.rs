@@ -52,8 +52,7 @@ pub(crate) struct DemoArgs {
     #[arg(long, value_name = "N")]
     seconds: Option<u64>,
     /// Replication mode: with `quorum-sync` a commit waits for a standby, with `async` it does not.
-    /// Your own cluster uses `async`, unless you change that.
-    #[arg(long, value_name = "MODE", default_value_t = Mode::QuorumSync)]
+    #[arg(long, value_name = "MODE", default_value_t = Mode::default())]
     mode: Mode,
     /// Number of clients that write all the time.
     #[arg(long, value_name = "N", default_value_t = WRITERS)]
@@ -66,7 +65,7 @@ pub(crate) struct DemoArgs {
 
 impl Default for DemoArgs {
     fn default() -> Self {
-        Self { seconds: None, mode: Mode::QuorumSync, writers: WRITERS, json: false }
+        Self { seconds: None, mode: Mode::default(), writers: WRITERS, json: false }
     }
 }
 

@@ -9,7 +9,7 @@ use pg_replica_host::postgres::{Fetch, PostgresInstance, Purpose, SavedCluster, 
 use pg_replica_node::api::read_settings;
 use pg_replica_node::runtime::NodeConfig;
 use pg_replica_protocol::certificate_names::DOMAIN;
-use pg_replica_protocol::control::{MemberKind, Mode, Settings};
+use pg_replica_protocol::control::{Mode, Settings};
 
 use crate::config::{Config, read_settings_file};
 use crate::screen::print_line;
@@ -54,11 +54,7 @@ impl BackupChoice {
         settings.parameters.retain(|name, _| !Settings::ARCHIVING.contains(&name.as_str()));
         settings.backup.extend(backup);
         settings.backup.retain(|_, _| !self.no_backups);
-        let candidates = config
-            .members
-            .values()
-            .filter(|it| it.kind == MemberKind::Data && !it.no_vote && !it.no_failover);
-        if candidates.count() < 2 {
+        if config.candidates() < 2 {
             settings.mode = Mode::Async;
         }
         let [old, new] = [&*cluster, &config.cluster].map(|name| format!(".{name}{DOMAIN}"));

@@ -22,9 +22,9 @@ use super::parameters::{change_parameters, check_parameter, check_value};
 #[display("{}", self.name())]
 pub enum Mode {
     /// When the primary has flushed it. A failover may lose the last commits (I4).
-    #[default]
     Async,
     /// When so many standbys have flushed it that no failover can lose it (I3).
+    #[default]
     QuorumSync,
 }
 

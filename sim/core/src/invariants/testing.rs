@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use pg_replica_protocol::control::{ControlState, Member, MemberKind, MemberTags};
+use pg_replica_protocol::control::{ControlState, Member, MemberKind, MemberTags, Mode};
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, StoreId, Timeline, WalPosition};
 use pg_replica_protocol::postgres::{Side, SyncStandbys, TimelineOrigin};
 
@@ -84,6 +84,7 @@ pub(super) fn state(version: u64, epoch: u64, primary: Option<u64>) -> ControlSt
         zone: None,
     };
     let mut state = ControlState { version, cluster: "test".into(), ..ControlState::default() };
+    state.settings.mode = Mode::Async;
     state.members = (1..=3).map(|n| (NodeId(n), member(n))).collect::<BTreeMap<_, _>>();
     state.join_order = state.members.keys().copied().collect();
     state.elected.epoch = Epoch(epoch);

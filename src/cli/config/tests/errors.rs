@@ -97,7 +97,7 @@ fn a_value_of_the_wrong_kind_is_refused_with_the_right_kind() {
         .replace("hba = [\"host all all 10.0.0.0/8 scram-sha-256\"]", "hba = [1]")
         .replace("cluster = \"main\"", "cluster = 2026-01-01")
         .replace("max_connections = 200", "max_connections = [1]")
-        .replace("quorum-sync", "sync")
+        .replace("async", "sync")
         .replace("witness", "arbiter")
         .replace("/var/lib/pg_replica", "state")
         .replace("/var/lib/pg_replica", "/var/../x")

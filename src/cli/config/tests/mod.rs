@@ -43,7 +43,7 @@ TimeZone = "UTC"
 pg_stat_statements.max = 5000
 
 [settings]
-mode = "quorum-sync"
+mode = "async"
 lease_ms = 3000
 "#;
 
@@ -100,7 +100,7 @@ fn every_value_of_a_file_is_read() {
         ]
     );
     let settings = config.node_config().settings;
-    assert_eq!((settings.mode, &settings.parameters), (Mode::QuorumSync, &postgres.parameters));
+    assert_eq!((settings.mode, &settings.parameters), (Mode::Async, &postgres.parameters));
     assert_eq!((settings.timing.lease_ms, settings.longest_lease_ms), (3000, 3000));
 }
 
@@ -120,7 +120,8 @@ fn a_written_file_has_sections_and_no_defaults_and_means_the_same() {
 #[test]
 fn a_key_that_is_not_set_has_its_default() {
     let text = VALID.split("[postgres.parameters]").next().unwrap();
-    assert_eq!(read_text(text).unwrap().node_config().settings, Settings::default());
+    let text = text.replace("no_failover = true", "");
+    assert_eq!(read_text(&text).unwrap().node_config().settings, Settings::default());
     let config = valid();
     assert_eq!(config.peers_listen().to_string(), "127.0.0.1:7401");
     assert_eq!(config.api_listen().to_string(), "127.0.0.1:8008");
@@ -128,6 +129,15 @@ fn a_key_that_is_not_set_has_its_default() {
     assert_eq!((config.log.format, config.log.level), (LogFormat::Text, LogLevel::Info));
     assert_eq!((config.hooks.time_limit_ms, config.guard.watchdog.clone()), (10_000, None));
     assert!(config.warnings().is_empty() && config.overridden().is_empty());
+}
+
+#[test]
+fn the_default_mode_is_refused_with_one_possible_primary_and_causes_a_warning_with_two() {
+    let one = VALID.replace("mode = \"async\"", "");
+    assert!(read_text(&one).unwrap_err().what.contains("quorum-sync mode needs two"));
+    let two = one.replace("no_failover = true", "");
+    assert!(read_text(&two).unwrap().warnings()[0].contains("can stop writes"));
+    assert!(read_text(&format!("{two}mode = 'quorum-sync'")).unwrap().warnings().is_empty());
 }
 
 #[test]
@@ -154,7 +164,8 @@ fn a_witness_has_no_postgresql_and_no_guard() {
     assert_eq!((&config.postgres, config.guard_plan()), (&PostgresConfig::default(), None));
     assert!(config.warnings()[0].contains("is a witness"));
     let bare = text.split("[postgres]").next().unwrap();
-    assert!(read_text(bare).unwrap().warnings().is_empty());
+    let bare = format!("{bare}[settings]\nmode = 'async'");
+    assert!(read_text(&bare).unwrap().warnings().is_empty());
 }
 
 #[test]
@@ -209,7 +220,7 @@ fn every_kind_of_key_can_be_overridden() {
             ("PG_REPLICA_POSTGRES_HBA", r#"["local all all peer", "host all all all md5"]"#),
             ("PG_REPLICA_POSTGRES_PARAMETERS_WORK_MEM", "8MB"),
             ("PG_REPLICA_POSTGRES_PARAMETERS_PG_STAT_STATEMENTS__MAX", "7"),
-            ("PG_REPLICA_SETTINGS_MODE", "async"),
+            ("PG_REPLICA_SETTINGS_MODE", "quorum-sync"),
             ("PG_REPLICA_LOG_LEVEL", "debug"),
         ],
         &["postgres.parameters.auto_explain.log_timing=off", "settings.lease_ms=4000"],
@@ -223,7 +234,7 @@ fn every_kind_of_key_can_be_overridden() {
     assert_eq!(postgres.parameters["work_mem"], "8MB");
     assert_eq!(postgres.parameters["pg_stat_statements.max"], "7");
     assert_eq!(postgres.parameters["auto_explain.log_timing"], "off");
-    assert_eq!((config.settings.mode, config.settings.timing.lease_ms), (Mode::Async, 4000));
+    assert_eq!((config.settings.mode, config.settings.timing.lease_ms), (Mode::QuorumSync, 4000));
     assert_eq!(config.log.level, LogLevel::Debug);
 }
 

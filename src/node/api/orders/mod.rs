@@ -327,7 +327,7 @@ pub(super) async fn configure(received: Received) -> ApiResult {
 pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
     let is_dry_run: bool = take(&mut received.fields, "dry_run")?.unwrap_or_default();
     if !received.fields.contains_key("mode") {
-        // A default could switch quorum-sync off.
+        // A forgotten line must not change the mode: that could stop writes.
         return Err(ApiError::bad_request("mode is missing; write \"quorum-sync\" or \"async\""));
     }
     let wanted = settings::read_settings(&received.fields).map_err(ApiError::bad_request)?;
