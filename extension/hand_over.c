@@ -20,7 +20,7 @@ static char *peers;
 static char *secret_file;
 static int	mode;
 static int	raft_port;
-static int	failover_timeout_ms;
+static int	lease_ms;
 static bool bootstrap;
 
 /* Each value is the index of its entry. The first is the default. */
@@ -48,7 +48,7 @@ define_flag(const char *name, const char *description, bool *value)
 void
 define_member_settings(void)
 {
-	define_text("pg_replica.node", "The program pg_replica, which makes this server a member of a cluster.",
+	define_text("pg_replica.program", "The program pg_replica, which makes this server a member of a cluster.",
 				&node_program);
 	define_number("pg_replica.node_id", "Number of this member.", &node_id, 1, 999999);
 	define_text("pg_replica.peers", "Hosts of the first members, in the order of their numbers.", &peers);
@@ -57,9 +57,9 @@ define_member_settings(void)
 							 PGC_POSTMASTER, 0, NULL, NULL, NULL);
 	define_number("pg_replica.raft_port", "Port for the connections between the nodes.", &raft_port, 7400,
 				  65535);
-	define_number("pg_replica.failover_timeout_ms",
-				  "How long the primary may be cut off before another member replaces it.",
-				  &failover_timeout_ms, 1000, 3600000);
+	define_number("pg_replica.lease_ms",
+				  "How long a primary that is cut off may accept writes.",
+				  &lease_ms, 1000, 3600000);
 	define_flag("pg_replica.bootstrap", "The cluster begins with the database of this member.", &bootstrap);
 }
 
@@ -111,7 +111,7 @@ hand_over(void)
 		"--peers", peers,
 		"--secret-file", secret_file,
 		"--raft-port", psprintf("%d", raft_port),
-		"--failover-timeout-ms", psprintf("%d", failover_timeout_ms),
+		"--lease-ms", psprintf("%d", lease_ms),
 		"--mode", pstrdup(modes[mode].name),
 		bootstrap ? "--bootstrap" : NULL,
 		NULL
@@ -148,6 +148,6 @@ hand_over(void)
 	if (chdir("/") == 0)
 		execv(node_program, arguments);
 	ereport(FATAL, (errcode_for_file_access(),
-					errmsg("could not run \"%s\", the program that pg_replica.node names: %m",
+					errmsg("could not run \"%s\", the program that pg_replica.program names: %m",
 						   node_program)));
 }

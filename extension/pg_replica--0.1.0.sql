@@ -21,7 +21,7 @@ CREATE FUNCTION request(method text, path text, body text DEFAULT '') RETURNS te
     AS 'MODULE_PATHNAME', 'replica_request' LANGUAGE c STRICT VOLATILE PARALLEL RESTRICTED;
 COMMENT ON FUNCTION request IS 'sends an HTTP request to the node of this server';
 
-CREATE FUNCTION lease(OUT valid boolean, OUT epoch bigint, OUT milliseconds_left double precision)
+CREATE FUNCTION lease(OUT valid boolean, OUT epoch bigint, OUT left_ms double precision)
     AS 'MODULE_PATHNAME', 'replica_lease' LANGUAGE c VOLATILE PARALLEL SAFE;
 COMMENT ON FUNCTION lease IS
     'whether this server may commit now, and for how long; NULL if it has no commit fence';

@@ -34,7 +34,7 @@ fn create_databases(cluster: &mut Cluster) {
         let settings = format!(
             "port = {port}\nlisten_addresses = '{address}'\n\
              shared_preload_libraries = 'pg_replica'\npg_replica.mode = async\n\
-             pg_replica.node = '{program}'\npg_replica.node_id = {number}\n\
+             pg_replica.program = '{program}'\npg_replica.node_id = {number}\n\
              pg_replica.peers = '{peers}'\npg_replica.secret_file = '{secret}'\n\
              pg_replica.raft_port = {raft_port}\npg_replica.bootstrap = {bootstrap}\n"
         );
@@ -107,7 +107,7 @@ fn servers_that_a_service_manager_starts_form_a_cluster_with_sql_functions() {
     assert_contains(&by_hand, "belongs to a member of a pg_replica cluster");
     // A power failure can leave such a file. The options of the service are enough then.
     fs::write(cluster.path(2, "data/postgresql.conf"), "").expect("it can be written");
-    let node = format!("pg_replica.node={}", cluster.folder.path("pg_replica"));
+    let node = format!("pg_replica.program={}", cluster.folder.path("pg_replica"));
     start_server(&mut cluster, 2, &["-c", "shared_preload_libraries=pg_replica", "-c", &node]);
     cluster.await_psql(2, "select count(*), pg_is_in_recovery() from kept", "3|t");
 }

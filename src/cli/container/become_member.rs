@@ -66,9 +66,9 @@ pub(crate) struct BecomeMemberArgs {
     /// Port for the connections between the nodes, the same on all members.
     #[arg(long, value_name = "PORT")]
     pub(super) raft_port: u16,
-    /// How long the primary may be cut off before another member replaces it.
+    /// How long a primary that is cut off may accept writes.
     #[arg(long, value_name = "MS")]
-    pub(super) failover_timeout_ms: u64,
+    pub(super) lease_ms: u64,
     /// Whether commits wait for standbys: async or quorum-sync.
     #[arg(long)]
     pub(super) mode: String,
@@ -200,7 +200,7 @@ impl BecomeMemberArgs {
         // The next image may have another version.
         config.postgres.bin_dir = self.in_container.is_none().then(|| self.bin_dir.clone());
         config.settings.mode = self.mode.parse().map_err(|why: String| format!("{mode}: {why}"))?;
-        config.settings.timing.lease_ms = self.failover_timeout_ms;
+        config.settings.timing.lease_ms = self.lease_ms;
         Ok(format!(
             "# Created from {}, which no longer count.\n\
              # `pg_replica init` writes a file with all keys and their descriptions.\n{}",
@@ -288,7 +288,7 @@ mod tests {
             peers: ["db1", "db2", "fd00::3"].map(str::to_owned).into(),
             secret_file: "/secret".into(),
             raft_port: 7401,
-            failover_timeout_ms: 3000,
+            lease_ms: 3000,
             mode: "quorum-sync".into(),
             bootstrap: false,
             in_container,

@@ -63,7 +63,7 @@ pub(super) fn start(server: &LocalServer, environment: &Environment) -> Result<(
         peers: members,
         secret_file: String::new(),
         raft_port: PEERS_PORT,
-        failover_timeout_ms: lease_ms,
+        lease_ms,
         mode: environment.text_or("CLUSTER_MODE", Mode::default().name())?,
         bootstrap: is_first_primary,
         in_container: Some(in_container),
