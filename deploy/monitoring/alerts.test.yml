@@ -21,7 +21,7 @@ tests:
         values: "0x80"
       - series: pg_replica_raft_leader_known{scope="main",name="n1"}
         values: "1x80"
-      - series: pg_replica_lag_bytes{scope="main",name="n3"}
+      - series: pg_replica_replay_lag_bytes{scope="main",name="n3"}
         values: "1000x80"
     alert_rule_test:
       - {eval_time: 10m, alertname: NoPrimary}

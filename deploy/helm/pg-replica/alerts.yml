@@ -73,7 +73,7 @@ groups:
           summary: If the primary of {{ $labels.scope }} failed now, writes might not go on.
           description: Run `pg_replica status` on any member. It names the cause.
       - alert: StandbyBehind
-        expr: pg_replica_lag_bytes > 100e6
+        expr: pg_replica_replay_lag_bytes > 100e6
         for: 5m
         labels:
           severity: warning

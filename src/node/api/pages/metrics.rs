@@ -257,12 +257,12 @@ impl MetricsPage<'_> {
 
     fn lag(&self, out: &mut MetricsWriter) {
         let help = "How many bytes of WAL this standby has yet to replay.";
-        out.optional("pg_replica_lag_bytes", help, own_lag(self.snapshot, self.reports));
+        out.optional("pg_replica_replay_lag_bytes", help, own_lag(self.snapshot, self.reports));
         let Some((observed, _)) = &self.snapshot.observed else { return };
         let Some(flush_lsn) = observed.flush_lsn.filter(|_| observed.side == Side::Primary) else {
             return;
         };
-        let name = "pg_replica_standby_lag_bytes";
+        let name = "pg_replica_standby_flush_lag_bytes";
         out.header(name, "gauge", "How many bytes of WAL a standby has yet to confirm.");
         for attached in &observed.attached_standbys {
             let standby = attached.node.to_string();
