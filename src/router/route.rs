@@ -113,7 +113,7 @@ impl KnownMembers {
             epoch: page.epoch,
             last_lossy_epoch: page.last_lossy_epoch,
             last_crashed_epoch: page.last_crashed_epoch,
-            pause: Duration::from_secs(page.pause_s),
+            pause: Duration::from_secs(page.pause_seconds),
             primary: page.primary.and_then(server),
             ..*route
         };

@@ -58,7 +58,7 @@ pub struct MajorUpgrade {
     /// Only check it.
     pub check: bool,
     /// After so many seconds without a primary, the old version serves again. `None`: 25.
-    pub max_pause_s: Option<u64>,
+    pub max_pause_seconds: Option<u64>,
     /// The standby that keeps its old data directory.
     pub keep: Option<String>,
     /// Upgrade even if that loses replication slots.
@@ -89,7 +89,7 @@ pub struct Recover {
     /// The members that are gone for good.
     pub lost: Vec<String>,
     /// Change nothing, and say what would be kept.
-    pub preview: bool,
+    pub dry_run: bool,
 }
 
 /// Switches automatic failover off (`true`) or on again.

@@ -34,7 +34,7 @@ pub struct UpgradePlan {
     /// Whether the order ends after the check.
     pub check_only: bool,
     /// After so many seconds without a primary, the old version serves again.
-    pub max_pause_s: u64,
+    pub max_pause_seconds: u64,
     /// The member that keeps its old data directory, and takes a base backup.
     pub keep: Option<NodeId>,
     /// Whether replication slots may be lost that `pg_upgrade` cannot carry over.
@@ -92,7 +92,7 @@ pub struct FormerVersion {
 }
 
 impl UpgradePlan {
-    /// The usual `max_pause_s`. It is below the time for which a router usually waits.
+    /// The usual `max_pause_seconds`. It is below the time for which a router usually waits.
     pub const DEFAULT_PAUSE_S: u64 = 25;
 
     fn settings_change(&self) -> Option<SettingsChange> {
@@ -135,7 +135,7 @@ impl ControlState {
         if plan.to < OLDEST_TARGET {
             return refuse(format!("the target must be PostgreSQL {OLDEST_TARGET} or newer"));
         }
-        if !(1..=PAUSE_MAX_S).contains(&plan.max_pause_s) {
+        if !(1..=PAUSE_MAX_S).contains(&plan.max_pause_seconds) {
             return refuse(format!("the longest pause must be from 1 to {PAUSE_MAX_S} seconds"));
         }
         if !self.primary_is_promoted() || self.orders.iter().any(|it| !it.has_ended()) {

@@ -34,9 +34,14 @@ impl Order {
                 Failover { candidate: node, accept_data_loss: *accept_data_loss }.into()
             }
             Self::Upgrade { max_pause, .. } => {
-                let max_pause_s = max_pause.map(|it| it.as_secs());
-                MajorUpgrade { version: 18, max_pause_s, keep: member, ..MajorUpgrade::default() }
-                    .into()
+                let max_pause_seconds = max_pause.map(|it| it.as_secs());
+                MajorUpgrade {
+                    version: 18,
+                    max_pause_seconds,
+                    keep: member,
+                    ..MajorUpgrade::default()
+                }
+                .into()
             }
             Self::CancelUpgrade => CancelUpgrade.into(),
             Self::Pause => Pause(true).into(),
@@ -78,7 +83,7 @@ impl Order {
                 ChangeMember { node, change, force: false }.into()
             }
             Self::Recover { lost } => {
-                Recover { lost: lost.iter().map(ToString::to_string).collect(), preview: false }
+                Recover { lost: lost.iter().map(ToString::to_string).collect(), dry_run: false }
                     .into()
             }
             Self::Request { request, .. } => MemberRequest { node, request: *request }.into(),

@@ -300,6 +300,6 @@ fn new_host(node: NodeId) -> AddMember {
 }
 
 fn upgrade(keep: Option<NodeId>, max_pause: Option<Duration>) -> ControlOrder {
-    let max_pause_s = max_pause.map_or(UpgradePlan::DEFAULT_PAUSE_S, |it| it.as_secs());
-    ControlOrder::Upgrade(UpgradePlan { to: 18, max_pause_s, keep, ..UpgradePlan::default() })
+    let max_pause_seconds = max_pause.map_or(UpgradePlan::DEFAULT_PAUSE_S, |it| it.as_secs());
+    ControlOrder::Upgrade(UpgradePlan { to: 18, max_pause_seconds, keep, ..UpgradePlan::default() })
 }

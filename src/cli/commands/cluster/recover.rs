@@ -31,7 +31,7 @@ pub(crate) struct RecoverArgs {
 
 pub(super) async fn run(args: &RecoverArgs, client: &ApiClient) -> Result<(), ClientError> {
     let lost = args.lost.join(", ");
-    let send = |preview| client.send_order(Recover { lost: args.lost.clone(), preview });
+    let send = |dry_run| client.send_order(Recover { lost: args.lost.clone(), dry_run });
     let epoch_before = client.status().await.map_or(u64::MAX, |status| status.epoch);
     let kept = send(!args.yes).await?;
     print_error(kept["message"].as_str().unwrap_or_default());

@@ -70,7 +70,7 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
     let order = client.send_order(MajorUpgrade {
         version,
         check: args.check,
-        max_pause_s: Some(args.max_pause),
+        max_pause_seconds: Some(args.max_pause),
         keep: args.keep.clone(),
         lose_slots: args.lose_slots,
         archive_command: args.archive_command.clone(),

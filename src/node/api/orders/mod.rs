@@ -186,7 +186,7 @@ pub(super) async fn upgrade(received: Received) -> ApiResult {
     let plan = UpgradePlan {
         to: request.version,
         check_only: request.check,
-        max_pause_s: request.max_pause_s.unwrap_or(UpgradePlan::DEFAULT_PAUSE_S),
+        max_pause_seconds: request.max_pause_seconds.unwrap_or(UpgradePlan::DEFAULT_PAUSE_S),
         keep: received.optional_node(request.keep.as_deref())?,
         lose_slots: request.lose_slots,
         archive_command: request.archive_command,
@@ -260,7 +260,7 @@ async fn check_restart(
 
 /// `POST /recover`. It does not go through Raft, and may be repeated without an ID.
 pub(super) async fn recover(received: Received) -> ApiResult {
-    let Recover { lost, preview: is_preview } = received.decode()?;
+    let Recover { lost, dry_run: is_preview } = received.decode()?;
     if lost.is_empty() {
         let why = "lost must be a list of members, such as [\"db1\", \"db2\"]";
         return Err(ApiError::bad_request(why));

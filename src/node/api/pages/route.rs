@@ -38,7 +38,7 @@ pub struct RoutePage {
     /// The last epoch that ended because PostgreSQL crashed.
     pub last_crashed_epoch: Epoch,
     /// For how many seconds the upgrade in progress may pause the cluster; otherwise zero.
-    pub pause_s: u64,
+    pub pause_seconds: u64,
     /// The address of the PostgreSQL of each member with data.
     pub postgres: BTreeMap<NodeId, String>,
     /// Whether the answering member takes clients: as the primary, or else as a standby.
@@ -66,7 +66,10 @@ impl RoutePage {
             primary: control.elected.primary,
             last_lossy_epoch: control.last_lossy_epoch,
             last_crashed_epoch: control.last_crashed_epoch,
-            pause_s: control.upgrade.as_ref().map_or(0, |upgrade| upgrade.plan.max_pause_s),
+            pause_seconds: control
+                .upgrade
+                .as_ref()
+                .map_or(0, |upgrade| upgrade.plan.max_pause_seconds),
             postgres: with_data.map(|(node, member)| (*node, member.postgres.clone())).collect(),
             ..Self::default()
         }

@@ -78,7 +78,7 @@ impl Coordinator {
         if now.since(self.last_heard(former)) > report_limit(&self.control.settings.timing) * 2 {
             return Some(format!("{former} stopped responding"));
         }
-        let limit = upgrade.plan.max_pause_s;
+        let limit = upgrade.plan.max_pause_seconds;
         let problem = |it: &Report| Some(format!("{}: {}", it.node, it.problem.as_ref()?));
         (now.since(paused_at) > Duration::from_secs(limit)).then(|| {
             let next = self.recent_reports(now).find_map(problem);

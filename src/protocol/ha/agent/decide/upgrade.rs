@@ -174,8 +174,9 @@ impl Agent {
         let shuts_down =
             self.operation() == Some(&Operation::Stop(StopMode::Fast)) && cx.is_elected();
         let upgrade = cx.control.upgrade.as_ref().filter(|it| it.step == UpgradeStep::Stopping);
-        let pause_s = upgrade.filter(|_| shuts_down).map_or(0, |it| it.plan.max_pause_s);
-        limit.max(Duration::from_secs(pause_s))
+        let pause_seconds =
+            upgrade.filter(|_| shuts_down).map_or(0, |it| it.plan.max_pause_seconds);
+        limit.max(Duration::from_secs(pause_seconds))
     }
 
     /// Whether the operation in progress makes a database that the cluster will never use.
