@@ -177,7 +177,7 @@ fn the_certificates_of_certs_are_accepted_by_check() {
     replace_in(&file, "/etc/pg_replica/tls", &certs);
     assert_contains(&run(2, &["check", "--config", &file]), "pg_replica certs --cluster main");
     let make = |code, words: &str| {
-        let mut command = program(["certs", "--cluster", "main", "--out", &certs]);
+        let mut command = program(["certs", "--cluster", "main", "--dir", &certs]);
         exits_with(code, command.args(words.split(' ')))
     };
     make(0, "--nodes 1,2 --hosts 1=db1.example.org,10.0.0.9");

@@ -61,7 +61,7 @@ impl Cluster {
     fn create_authority(&self, name: &str) {
         let out = self.folder.path(name);
         let certs = ["certs", "--cluster", "c", "--nodes", "1,2,3,4,5", "--users", "alice,printer"];
-        exits_with(0, program(certs).args(["--out", &out]));
+        exits_with(0, program(certs).args(["--dir", &out]));
         give_to_nodes(out.as_ref());
     }
 

@@ -26,7 +26,7 @@ pub(super) struct CertsArgs {
     nodes: Vec<u64>,
     /// Directory to write the files to.
     #[arg(long, value_name = "DIR")]
-    out: PathBuf,
+    dir: PathBuf,
     /// More host names or addresses to write into the certificates, for HTTP clients that check
     /// them, such as curl: `2=db2.example.org` for one member, `db.example.org` for all.
     /// `pg_replica` itself does not need them.
@@ -53,7 +53,7 @@ impl CertsArgs {
             cluster: self.cluster,
             nodes: self.nodes.into_iter().map(NodeId).collect(),
             hosts,
-            folder: self.out,
+            folder: self.dir,
             users: self.users,
         };
         let secret =

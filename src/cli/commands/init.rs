@@ -85,7 +85,7 @@ impl InitArgs {
             None => {
                 let (cluster, nodes) =
                     (&config.cluster, config.members.keys().map(|node| node.0).join(","));
-                format!("pg_replica certs --cluster {cluster} --nodes {nodes} --out DIR")
+                format!("pg_replica certs --cluster {cluster} --nodes {nodes} --dir DIR")
             }
         };
         print(&format!(

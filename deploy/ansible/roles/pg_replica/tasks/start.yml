@@ -43,7 +43,7 @@
       ansible.builtin.shell: |
         set -e
         out=$(mktemp -d) && trap 'rm -r $out' EXIT
-        pg_replica certs --cluster {{ pg_replica_cluster | quote }} --nodes {{ pg_replica_number }} --out $out \
+        pg_replica certs --cluster {{ pg_replica_cluster | quote }} --nodes {{ pg_replica_number }} --dir $out \
           --hosts {{ pg_replica_member.host | quote }} --secret-file /etc/pg_replica/tls/secret >/dev/null
         tar --create --directory $out ca.crt n{{ pg_replica_number }}.crt n{{ pg_replica_number }}.key | base64
       delegate_to: "{{ pg_replica_servers | first }}"
