@@ -3,7 +3,7 @@ pg_replica_cluster: ""
 # The folder with the Debian packages, on the computer that runs Ansible. Empty: the role installs nothing.
 pg_replica_packages: ""
 # The major version of PostgreSQL, such as 15. Required if the role installs packages.
-pg_replica_postgres: ""
+pg_replica_postgres_version: ""
 # Whether the role may upgrade the database to that version, and further options of `pg_replica upgrade`.
 pg_replica_upgrade: false
 pg_replica_upgrade_options: ""
@@ -45,7 +45,7 @@ pg_replica_witness: false
 pg_replica_read_replica: false
 
 # These apply only when the cluster is created. To restore it from a backup, set `latest`, or a time such as "2026-12-24 03:00+01".
-pg_replica_restore: ""
+pg_replica_restore_time: ""
 # The stanza to restore, if the repository has backups of several clusters.
 pg_replica_restore_stanza: ""
 # The settings of the repository with that backup.

@@ -19,7 +19,7 @@
     pattern: "{{ pg_replica_packages }}/{{ item }}_*_{{ pg_replica_architecture.stdout }}.deb"
     matches: "{{ query('fileglob', pattern) }}"
     found: "{{ matches if matches | length == 1 else undef('expected one file ' ~ pattern ~ '; correct pg_replica_packages') }}"
-  loop: [pg-replica, "postgresql-{{ pg_replica_postgres }}-pg-replica"]
+  loop: [pg-replica, "postgresql-{{ pg_replica_postgres_version }}-pg-replica"]
 
 # pg-replica comes first: it keeps Debian from creating a database of its own.
 - name: Install pg_replica
@@ -33,12 +33,12 @@
 
 - name: Install PostgreSQL and pgBackRest
   ansible.builtin.apt:
-    name: "{{ ['postgresql-' ~ pg_replica_postgres, 'pgbackrest'] + pg_replica_extra_packages }}"
+    name: "{{ ['postgresql-' ~ pg_replica_postgres_version, 'pgbackrest'] + pg_replica_extra_packages }}"
     state: "{{ pg_replica_postgres_state }}"
     install_recommends: false
   when: not pg_replica_member.witness
 
 - name: Install the extension
   ansible.builtin.apt:
-    deb: /var/cache/pg_replica-packages/postgresql-{{ pg_replica_postgres }}-pg-replica.deb
+    deb: /var/cache/pg_replica-packages/postgresql-{{ pg_replica_postgres_version }}-pg-replica.deb
   when: not pg_replica_member.witness

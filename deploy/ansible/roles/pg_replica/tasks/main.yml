@@ -24,7 +24,7 @@
       witness: "{{ pg_replica_witness | bool }}"
       read_replica: "{{ pg_replica_read_replica | bool }}"
       started: "{{ 'started' in pg_replica_found.stdout_lines }}"
-    pg_replica_has_other_version: "{{ pg_replica_found.stdout_lines | select('match', 'postgres=') | reject('eq', 'postgres=' ~ pg_replica_postgres) | list != [] }}"
+    pg_replica_has_other_version: "{{ pg_replica_found.stdout_lines | select('match', 'postgres=') | reject('eq', 'postgres=' ~ pg_replica_postgres_version) | list != [] }}"
     pg_replica_secret_text: "{{ pg_replica_secret }}\n"
   no_log: true
 
@@ -55,11 +55,11 @@
       holds: "{{ pg_replica_found.stdout_lines | select('match', 'cluster=') | reject('eq', 'cluster=' ~ pg_replica_cluster) | list == [] }}"
       otherwise: This host belongs to another cluster than pg_replica_cluster; a cluster cannot be renamed.
     - about: version
-      holds: "{{ not pg_replica_packages or pg_replica_postgres | int > 0 }}"
-      otherwise: pg_replica_postgres is missing; set it to a major version of PostgreSQL, such as 15.
+      holds: "{{ not pg_replica_packages or pg_replica_postgres_version | int > 0 }}"
+      otherwise: pg_replica_postgres_version is missing; set it to a major version of PostgreSQL, such as 15.
     - about: database
       holds: "{{ not pg_replica_packages or pg_replica_upgrade | bool or not pg_replica_has_other_version }}"
-      otherwise: The database has another major version than pg_replica_postgres; correct the variable, or see docs/tasks/major-upgrade.md.
+      otherwise: The database has another major version than pg_replica_postgres_version; correct the variable, or see docs/tasks/major-upgrade.md.
     - about: secret
       holds: "{{ pg_replica_found.stdout_lines | select('match', 'secret=') | reject('eq', 'secret=' ~ (pg_replica_secret_text | hash('sha256'))[:16]) | list == [] }}"
       otherwise: This host has another secret than pg_replica_secret; use the content of its file /etc/pg_replica/tls/secret.
@@ -81,7 +81,7 @@
   ansible.builtin.import_tasks: settings.yml
 
 - name: Upgrade to the new major version
-  ansible.builtin.command: pg_replica upgrade --to {{ pg_replica_postgres }} --yes {{ pg_replica_upgrade_options }}
+  ansible.builtin.command: pg_replica upgrade --to {{ pg_replica_postgres_version }} --yes {{ pg_replica_upgrade_options }}
   delegate_to: "{{ pg_replica_servers | first }}"
   run_once: true
   when: pg_replica_upgrade | bool and pg_replica_servers | map('extract', hostvars, 'pg_replica_has_other_version') is all

@@ -76,7 +76,7 @@
     validate: *check
 
 - name: Restore the backup
-  when: pg_replica_restore | string | length > 0 and not pg_replica_started and inventory_hostname == pg_replica_voters | first
+  when: pg_replica_restore_time | string | length > 0 and not pg_replica_started and inventory_hostname == pg_replica_voters | first
   block:
     - name: Write the settings of the repository
       ansible.builtin.copy:
@@ -91,7 +91,7 @@
       ansible.builtin.command:
         cmd: >-
           pg_replica restore --yes --from /etc/pg_replica/restore.json
-          {{ '' if pg_replica_restore == 'latest' else '--target-time ' ~ pg_replica_restore | string | quote }}
+          {{ '' if pg_replica_restore_time == 'latest' else '--target-time ' ~ pg_replica_restore_time | string | quote }}
           {{ '--stanza ' ~ pg_replica_restore_stanza | quote if pg_replica_restore_stanza else '' }}
           {{ '' if pg_replica_restore_from == pg_replica_backup else '--no-backups' }}
         creates: "{{ pg_replica_data_dir }}/pg_replica.timelines"
