@@ -2,22 +2,18 @@
 //! goes on to the control state or to the core of a Raft leader. Raft itself is not run.
 #![no_main]
 
-use openraft_rt_tokio::TokioRuntime;
 use pg_replica_node::api::fixtures::{TestNode, cluster, report, standby};
 use pg_replica_node::net::messages_in;
 use pg_replica_node::runtime::PeerKind;
-use pg_replica_node::runtime::raft::RaftRequest;
 use pg_replica_node::runtime::wire::Request;
-use pg_replica_protocol::control::{Command, Order, SettingsChange, decode};
+use pg_replica_protocol::control::{Command, Order, SettingsChange};
 use pg_replica_protocol::ha::{Ask, Event};
 use pg_replica_protocol::ids::{CommandId, NodeId, Term, UnixTime};
 use pg_replica_protocol::rules::Rules;
 
-type Message = Request<TokioRuntime>;
-
 const OF_RAFT: [&str; 2] = [
-    r#"{"Raft":{"Vote":{"vote":VOTE,"last_log_id":null}}}"#,
-    r#"{"Raft":{"Append":{"vote":VOTE,"prev_log_id":null,"entries":[],"leader_commit":null}}}"#,
+    r#"{"Raft":{"from":VOTE,"call":{"Vote":{"last":null}}}}"#,
+    r#"{"Raft":{"from":VOTE,"call":{"Append":{"previous":null,"entries":[],"committed":null}}}}"#,
 ];
 
 fn examples() -> impl Iterator<Item = String> {
@@ -32,9 +28,9 @@ fn examples() -> impl Iterator<Item = String> {
     let commands = orders.map(|order| Command::Operate { id: CommandId(1), order, by: None });
     let report = Box::new(report(2, &standby(900)));
     let heartbeat =
-        Message::Heartbeat { report, ask: Ask::Nothing, relayed: false, promise: false };
-    let messages = commands.map(|command| Message::Propose(command.into())).into_iter();
-    let vote = r#"{"leader_id":{"term":5,"voted_for":2},"committed":false}"#;
+        Request::Heartbeat { report, ask: Ask::Nothing, relayed: false, promise: false };
+    let messages = commands.map(|command| Request::Propose(command.into())).into_iter();
+    let vote = r#"{"term":5,"node":2,"leads":false}"#;
     (messages.chain([heartbeat]).filter_map(|message| serde_json::to_string(&message).ok()))
         .chain(OF_RAFT.map(|message| message.replace("VOTE", vote)))
         .map(|message| format!(r#"{{"id":1,"body":{message}}}"#))
@@ -42,7 +38,7 @@ fn examples() -> impl Iterator<Item = String> {
 
 fn receive(bytes: &[u8]) {
     let (mut node, mut control) = (None, None);
-    for message in messages_in::<Message>(bytes) {
+    for message in messages_in::<Request>(bytes) {
         if PeerKind::Trusted.admits(NodeId(2), &message, || Term(5)).is_err() {
             continue;
         }
@@ -56,7 +52,6 @@ fn receive(bytes: &[u8]) {
                 node.leads(1_001, vec![*report]);
                 node.step(9_000, Event::Wake);
             }
-            Request::Raft(RaftRequest::Snapshot { data, .. }) => drop(decode(&data)),
             _ => {}
         }
     }

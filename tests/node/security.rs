@@ -10,17 +10,14 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use openraft::Vote;
-use openraft::raft::VoteRequest;
-use openraft_rt_tokio::TokioRuntime as Rt;
 use pg_replica_cli::demo::processes_in;
 use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_node::env::{Network, NetworkError, Peer};
 use pg_replica_node::net::{Certificates, Identity, OsNetwork};
-use pg_replica_node::runtime::raft::RaftRequest;
+use pg_replica_node::runtime::raft::{Ballot, RaftCall, RaftRequest};
 use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::control::{Command, Order};
-use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
+use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, Term};
 use rustix::process::geteuid;
 use tokio::runtime::{Builder, Runtime};
 
@@ -205,12 +202,7 @@ fn strangers_get_nowhere(cluster: &Cluster) {
 
 impl Cluster {
     /// Sends a request to the members' port, with the certificate of a node.
-    fn call(
-        &self,
-        from: u64,
-        to: usize,
-        request: Request<Rt>,
-    ) -> Result<Response<Rt>, NetworkError> {
+    fn call(&self, from: u64, to: usize, request: Request) -> Result<Response, NetworkError> {
         let [ca, cert, key] = ["ca.crt".into(), format!("n{from}.crt"), format!("n{from}.key")]
             .map(|name| self.folder.root().join("tls").join(name));
         let certificates = Certificates::read(&ca, &cert, &key).expect("they exist");
@@ -224,8 +216,9 @@ impl Cluster {
     }
 }
 
-fn vote(term: u64, node: u64) -> Request<Rt> {
-    Request::Raft(RaftRequest::Vote(VoteRequest::new(Vote::new(term, node), None)))
+fn vote(term: u64, node: u64) -> Request {
+    let from = Ballot { term: Term(term), node: NodeId(node), leads: false };
+    Request::Raft(RaftRequest { from, call: RaftCall::Vote { last: None, asked_by: None } })
 }
 
 fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &Cluster) {

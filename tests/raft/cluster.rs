@@ -13,7 +13,8 @@ use pg_replica_host::guard::OsGuard;
 use pg_replica_host::postgres::OsPostgres;
 use pg_replica_node::env::{Clock, Entropy, Env, Incoming, Network, NetworkError, Peer, ReplyTo};
 use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode};
-use pg_replica_node::runtime::{NoObserver, NodeConfig, wire};
+use pg_replica_node::runtime::wire::{Request, Response};
+use pg_replica_node::runtime::{NoObserver, NodeConfig};
 use pg_replica_protocol::control::{Applied, Command, EndReason, FencingProof};
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, StoreId};
 use pg_replica_protocol::postgres::SyncStandbys;
@@ -22,8 +23,6 @@ use super::bootstrap_command;
 use super::disk::MemoryDisk;
 use super::runtime::OrderedRuntime;
 
-type Request = wire::Request<OrderedRuntime>;
-type Response = wire::Response<OrderedRuntime>;
 type Handle = RaftHandle<TestEnv>;
 
 /// A clock that stands still.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
-use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, VoteOf};
+use openraft::type_config::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::{EntryPayload, StorageError};
 use openraft_rt::WatchReceiver;
 use openraft_rt_tokio::TokioRuntime;
@@ -186,17 +186,6 @@ fn rewrite(file: &MemoryFile, key: &str, old: &str, new: &str) {
     let writing = database.begin_write().unwrap();
     writing.open_table(META).unwrap().insert(key, text.as_bytes()).unwrap();
     writing.commit().unwrap();
-}
-
-#[tokio::test]
-async fn a_newer_snapshot_is_refused() {
-    let (store, stored) = open(&MemoryDisk::default()).await;
-    let (mut machine, _) = StateMachine::new(store, stored, Arc::new(NoObserver));
-    let meta =
-        SnapshotMetaOf::<C> { last_log_id: Some(log_id(5)), last_membership: Default::default() };
-    let data = br#"{"format":9,"state":{}}"#.to_vec();
-    let refusal = RaftStateMachine::<C>::install_snapshot(&mut machine, &meta, data).await;
-    assert!(refusal.unwrap_err().to_string().contains("format 9"));
 }
 
 #[tokio::test]

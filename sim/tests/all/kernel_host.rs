@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pg_replica_node::env::{Clock, Guard, GuardError, Network, NetworkError, Peer};
+use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::ha::GuardDeadline;
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, StoreId};
 use pg_replica_protocol::rules::{Mutant, Rules};
@@ -15,7 +16,7 @@ use sim::env::endpoint::Endpoint;
 use sim::env::fabric::{Fabric, LinkFault};
 use sim::env::guard::SimGuard;
 use sim::env::host::{Host, ProcessKind};
-use sim::env::transport::{Exchange, Request, Response, SimNetwork};
+use sim::env::transport::{Exchange, SimNetwork};
 use sim::streams::{Concern, Streams};
 
 const ONE: NodeId = NodeId(1);

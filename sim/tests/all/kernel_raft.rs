@@ -8,6 +8,7 @@ use futures_util::future::Either;
 use madsim::runtime::Runtime;
 use pg_replica_node::env::Network;
 use pg_replica_node::runtime::raft::{Proposal, RaftHandle, RaftNode};
+use pg_replica_node::runtime::wire::Request;
 use pg_replica_node::runtime::{NoObserver, NodeConfig};
 use pg_replica_protocol::control::{Command, Order};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
@@ -18,7 +19,7 @@ use sim::env::fabric::Fabric;
 use sim::env::guard::SimGuard;
 use sim::env::host::{Host, ProcessKind, SimEnv};
 use sim::env::rt;
-use sim::env::transport::{Exchange, Request};
+use sim::env::transport::Exchange;
 use sim::postgres::SimPostgres;
 use sim::streams::{Concern, Streams};
 

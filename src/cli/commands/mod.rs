@@ -24,7 +24,6 @@ use std::process::ExitCode;
 
 use clap::{FromArgMatches, Parser, Subcommand};
 use pg_replica_node::net::PROTOCOL;
-use pg_replica_protocol::control::FORMAT;
 use tokio::runtime::Builder;
 
 use crate::container::{BecomeMemberArgs, ContainerArgs};
@@ -127,7 +126,6 @@ impl CliCommand {
                 let version = env!("CARGO_PKG_VERSION");
                 print(&format!(
                     "pg_replica {version}\n\
-                     control state version {FORMAT}\n\
                      peer protocol version {PROTOCOL}\n"
                 ));
                 Ok(())

@@ -4,13 +4,11 @@
 //! control state executes an ID only once. So if a response is lost, the order is sent again under
 //! the same ID until its outcome is known. Requests go through the same [`Network`] as Raft.
 
-use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
 use derive_more::Display;
 use futures_util::future::BoxFuture;
-use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::control::{
     Applied, Author, Command, ControlState, Order, OrderOutcome, Refusal, Settings, SettingsChange,
 };
@@ -123,13 +121,12 @@ pub trait Backend: Send + Sync + 'static {
 }
 
 /// The backend of a running node.
-pub struct ClusterClient<Rt, N, C, R> {
+pub struct ClusterClient<N, C, R> {
     board: Arc<StatusBoard>,
     network: N,
     clock: C,
     entropy: R,
     host: Option<Arc<dyn DatabaseHost>>,
-    runtime: PhantomData<fn() -> Rt>,
 }
 
 /// What only a host with PostgreSQL can answer.
@@ -171,17 +168,16 @@ enum Attempt {
     Failed(Reached, String),
 }
 
-impl<Rt, N, C, R> ClusterClient<Rt, N, C, R>
+impl<N, C, R> ClusterClient<N, C, R>
 where
-    Rt: AsyncRuntime + Send + Sync,
-    N: Network<Request = Request<Rt>, Response = Response<Rt>>,
+    N: Network<Request = Request, Response = Response>,
     C: Clock,
     R: Entropy,
 {
     /// A client that reads this member's `board` and sends requests through its `network`.
     #[must_use]
     pub fn new(board: Arc<StatusBoard>, network: N, clock: C, entropy: R) -> Self {
-        Self { board, network, clock, entropy, host: None, runtime: PhantomData }
+        Self { board, network, clock, entropy, host: None }
     }
 
     /// The same client for a host with PostgreSQL. `None` for a witness.
@@ -277,7 +273,7 @@ where
     }
 
     /// Sends a request that does not go through Raft.
-    async fn ask_member(&self, peer: &Peer, request: Request<Rt>, limit: Duration) -> OrderOutcome {
+    async fn ask_member(&self, peer: &Peer, request: Request, limit: Duration) -> OrderOutcome {
         let node = peer.node;
         match self.network.call(peer, request, limit).await {
             Ok(Response::Accepted(what)) => OrderOutcome::Done(what),
@@ -321,10 +317,9 @@ fn settled(outcome: OrderOutcome) -> Option<OrderEnd> {
     }
 }
 
-impl<Rt, N, C, R> Backend for ClusterClient<Rt, N, C, R>
+impl<N, C, R> Backend for ClusterClient<N, C, R>
 where
-    Rt: AsyncRuntime + Send + Sync,
-    N: Network<Request = Request<Rt>, Response = Response<Rt>>,
+    N: Network<Request = Request, Response = Response>,
     C: Clock,
     R: Entropy,
 {

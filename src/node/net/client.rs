@@ -33,24 +33,24 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// An unused connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-type CallResult<Rt> = Result<Response<Rt>, NetworkError>;
+type CallResult = Result<Response, NetworkError>;
 type InstantOf<S> = <<S as Sockets>::Rt as AsyncRuntime>::Instant;
 
 /// A request that waits for its response.
-struct Call<Rt: AsyncRuntime + Send + Sync> {
+struct Call {
     id: u64,
     frame: Bytes,
-    answer: oneshot::Sender<CallResult<Rt>>,
+    answer: oneshot::Sender<CallResult>,
 }
 
 /// A connection of one kind to one peer. It connects when there is something to send.
-pub(super) struct PeerConnection<Rt: AsyncRuntime + Send + Sync> {
-    calls: mpsc::Sender<Call<Rt>>,
+pub(super) struct PeerConnection {
+    calls: mpsc::Sender<Call>,
     numbers: AtomicU64,
 }
 
-impl<Rt: AsyncRuntime + Send + Sync> PeerConnection<Rt> {
-    pub(super) fn open<S: Sockets<Rt = Rt>>(
+impl PeerConnection {
+    pub(super) fn open<S: Sockets>(
         sockets: S,
         identity: Identity,
         tls: Certificates,
@@ -59,7 +59,7 @@ impl<Rt: AsyncRuntime + Send + Sync> PeerConnection<Rt> {
         let (calls, waiting) = mpsc::channel(QUEUED_CALLS_MAX);
         let warnings = PeerWarnings::default();
         let caller = ConnectionTask { sockets, identity, tls, peer, waiting, warnings };
-        drop(Rt::spawn(caller.run()));
+        drop(S::Rt::spawn(caller.run()));
         Self { calls, numbers: AtomicU64::new(0) }
     }
 
@@ -68,12 +68,12 @@ impl<Rt: AsyncRuntime + Send + Sync> PeerConnection<Rt> {
         self.calls.is_closed()
     }
 
-    pub(super) async fn call(
+    pub(super) async fn call<Rt: AsyncRuntime>(
         &self,
         to: NodeId,
-        request: &Request<Rt>,
+        request: &Request,
         deadline: Duration,
-    ) -> CallResult<Rt> {
+    ) -> CallResult {
         let id = self.numbers.fetch_add(1, Ordering::Relaxed);
         let Ok(frame) = encode(&Envelope { id, body: request }) else {
             return Err(NetworkError::Unreachable(to));
@@ -96,7 +96,7 @@ struct ConnectionTask<S: Sockets> {
     identity: Identity,
     tls: Certificates,
     peer: Peer,
-    waiting: mpsc::Receiver<Call<S::Rt>>,
+    waiting: mpsc::Receiver<Call>,
     warnings: PeerWarnings<InstantOf<S>>,
 }
 
@@ -118,7 +118,7 @@ impl<S: Sockets> ConnectionTask<S> {
     }
 
     /// Returns `error` to this call and to all that wait for the same connection. Nothing was sent.
-    fn fail_waiting_calls(&mut self, call: Call<S::Rt>, error: NetworkError) {
+    fn fail_waiting_calls(&mut self, call: Call, error: NetworkError) {
         let _ = call.answer.send(Err(error.clone()));
         while let Ok(call) = self.waiting.try_recv() {
             let _ = call.answer.send(Err(error.clone()));
@@ -176,9 +176,9 @@ impl<S: Sockets> ConnectionTask<S> {
         &mut self,
         mut stream: FramedTls<S::Stream>,
         opened_with: &Arc<Loaded>,
-        first: Call<S::Rt>,
-    ) -> Option<Call<S::Rt>> {
-        let mut pending: BTreeMap<u64, oneshot::Sender<CallResult<S::Rt>>> = BTreeMap::new();
+        first: Call,
+    ) -> Option<Call> {
+        let mut pending: BTreeMap<u64, oneshot::Sender<CallResult>> = BTreeMap::new();
         let mut next = Some(first);
         let mut heard = InstantOf::<S>::now();
         loop {

@@ -55,7 +55,6 @@ pub fn messages_in<T: DeserializeOwned>(bytes: &[u8]) -> impl Iterator<Item = T>
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;
-    use openraft_rt_tokio::TokioRuntime;
     use tokio_util::codec::{Decoder, Encoder};
 
     use crate::runtime::wire::Request;
@@ -102,7 +101,7 @@ mod tests {
             let mut buffer = BytesMut::from(&bytes[..]);
             if let Ok(Some(frame)) = frames().decode(&mut buffer) {
                 let _ = decode::<super::super::HandshakeReply>(&frame);
-                let _ = decode::<super::super::Envelope<Request<TokioRuntime>>>(&frame);
+                let _ = decode::<super::super::Envelope<Request>>(&frame);
             }
         }
     }

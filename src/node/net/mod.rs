@@ -30,7 +30,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
 use crate::env::{Incoming, IsKnown, Network, NetworkError, Peer};
-use crate::runtime::raft::RaftRequest;
+use crate::runtime::raft::{RaftCall, RaftRequest};
 use crate::runtime::wire::{Request, Response};
 use crate::sockets::{Sockets, Tcp};
 
@@ -158,10 +158,10 @@ enum ConnectionKind {
 }
 
 impl ConnectionKind {
-    fn of<Rt: AsyncRuntime + Send + Sync>(request: &Request<Rt>) -> Self {
+    fn of(request: &Request) -> Self {
         match request {
             Request::Stamped(_, request) => Self::of(request),
-            Request::Raft(RaftRequest::Snapshot { .. }) => Self::Snapshot,
+            Request::Raft(RaftRequest { call: RaftCall::Snapshot { .. }, .. }) => Self::Snapshot,
             Request::Raft(_) => Self::Raft,
             Request::Heartbeat { .. } => Self::Heartbeat,
             Request::Propose(_)
@@ -179,15 +179,15 @@ impl ConnectionKind {
 }
 
 /// The open connections, by member, address, expected store ID and kind.
-type PeerConnections<Rt> = BTreeMap<(String, ConnectionKind), Arc<PeerConnection<Rt>>>;
-type IncomingRequest<Rt> = Incoming<Request<Rt>, Response<Rt>>;
+type PeerConnections = BTreeMap<(String, ConnectionKind), Arc<PeerConnection>>;
+type IncomingRequest = Incoming<Request, Response>;
 
 struct NetworkState<S: Sockets> {
     sockets: S,
     identity: Identity,
     tls: Certificates,
-    connections: Mutex<PeerConnections<S::Rt>>,
-    arrivals: tokio::sync::Mutex<mpsc::Receiver<IncomingRequest<S::Rt>>>,
+    connections: Mutex<PeerConnections>,
+    arrivals: tokio::sync::Mutex<mpsc::Receiver<IncomingRequest>>,
     store_id: OnceLock<StoreId>,
     is_known: Mutex<IsKnown>,
     warnings: PeerWarnings<<S::Rt as AsyncRuntime>::Instant>,
@@ -233,7 +233,7 @@ impl<S: Sockets> OsNetwork<S> {
         network
     }
 
-    fn connection(&self, peer: &Peer, kind: ConnectionKind) -> Arc<PeerConnection<S::Rt>> {
+    fn connection(&self, peer: &Peer, kind: ConnectionKind) -> Arc<PeerConnection> {
         let mut connections = self.0.connections.lock();
         // Number and store ID are part of the key, because the handshake checks them only once.
         let key = (format!("{} {} {}", peer.node, peer.address, peer.store_id), kind);
@@ -246,24 +246,24 @@ impl<S: Sockets> OsNetwork<S> {
 }
 
 impl<S: Sockets> Network for OsNetwork<S> {
-    type Request = Request<S::Rt>;
-    type Response = Response<S::Rt>;
+    type Request = Request;
+    type Response = Response;
 
     async fn call(
         &self,
         peer: &Peer,
-        request: Request<S::Rt>,
+        request: Request,
         deadline: Duration,
-    ) -> Result<Response<S::Rt>, NetworkError> {
+    ) -> Result<Response, NetworkError> {
         let kind = ConnectionKind::of(&request);
-        self.connection(peer, kind).call(peer.node, &request, deadline).await
+        self.connection(peer, kind).call::<S::Rt>(peer.node, &request, deadline).await
     }
 
     fn set_known(&self, is_known: IsKnown) {
         *self.0.is_known.lock() = is_known;
     }
 
-    async fn accept(&self, store_id: StoreId) -> Option<IncomingRequest<S::Rt>> {
+    async fn accept(&self, store_id: StoreId) -> Option<IncomingRequest> {
         // Setting it again has no effect: the store ID stays the same while the process runs.
         let _ = self.0.store_id.set(store_id);
         self.0.arrivals.lock().await.recv().await

@@ -31,7 +31,7 @@ const PENDING_REQUESTS_MAX: usize = 64;
 /// A silent connection is closed after this time. Clients close unused connections earlier.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
-type Inbox<Rt> = mpsc::Sender<IncomingRequest<Rt>>;
+type Inbox = mpsc::Sender<IncomingRequest>;
 
 /// The client of a connection.
 struct AcceptedClient {
@@ -56,7 +56,7 @@ impl AcceptedClient {
 pub(super) async fn listen<S: Sockets>(
     listener: S::Listener,
     network: Weak<NetworkState<S>>,
-    inbox: Inbox<S::Rt>,
+    inbox: Inbox,
 ) {
     let serve = |stream, _, slot| serve_connection(stream, network.clone(), inbox.clone(), slot);
     tokio::select! {
@@ -69,7 +69,7 @@ pub(super) async fn listen<S: Sockets>(
 async fn serve_connection<S: Sockets>(
     stream: S::Stream,
     network: Weak<NetworkState<S>>,
-    inbox: Inbox<S::Rt>,
+    inbox: Inbox,
     slot: ConnectionSlot,
 ) -> io::Result<()> {
     let accepted =
@@ -80,7 +80,7 @@ async fn serve_connection<S: Sockets>(
     if is_known() {
         slot.mark_as_member(from);
     }
-    serve_requests(stream, client, is_known, inbox).await
+    serve_requests::<S::Rt>(stream, client, is_known, inbox).await
 }
 
 /// Performs the handshake. Returns `None` if the client was refused.
@@ -153,7 +153,7 @@ async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
     mut stream: FramedTls<impl Socket>,
     mut client: AcceptedClient,
     is_known: impl Fn() -> bool,
-    inbox: Inbox<Rt>,
+    inbox: Inbox,
 ) -> io::Result<()> {
     let (answers, mut ready) = mpsc::channel::<Bytes>(PENDING_REQUESTS_MAX);
     let room = Arc::new(Semaphore::new(PENDING_REQUESTS_MAX));
@@ -175,10 +175,10 @@ async fn serve_requests<Rt: AsyncRuntime + Send + Sync>(
                 let Some(frame) = frame?.filter(|_| client.is_still_trusted()) else {
                     return Ok(());
                 };
-                let Envelope { id, body } = decode::<Envelope<Request<Rt>>>(&frame?)?;
+                let Envelope { id, body } = decode::<Envelope<Request>>(&frame?)?;
                 let permit = room.clone().try_acquire_owned().map_err(io::Error::other)?;
                 let answers = answers.clone();
-                let reply = ReplyTo::new(move |body: Response<Rt>| {
+                let reply = ReplyTo::new(move |body: Response| {
                     if let Ok(frame) = encode(&Envelope { id, body }) {
                         // There is always room: the limit on requests also limits the responses.
                         let _ = answers.try_send(frame);

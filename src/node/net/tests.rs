@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use openraft_rt_tokio::TokioRuntime;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -46,8 +45,8 @@ fn serve(network: OsNetwork, store_id: u64) {
     }));
 }
 
-async fn hello(caller: &OsNetwork, peer: &Peer) -> Result<Response<TokioRuntime>, NetworkError> {
-    caller.call(peer, Request::<TokioRuntime>::Hello, SECOND).await
+async fn hello(caller: &OsNetwork, peer: &Peer) -> Result<Response, NetworkError> {
+    caller.call(peer, Request::Hello, SECOND).await
 }
 
 #[tokio::test]

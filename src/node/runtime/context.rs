@@ -25,15 +25,15 @@ use super::wire::{Request, Response};
 use super::{NodeConfig, NodeEnv, Observer, RunError};
 
 /// What the loop receives.
-pub(crate) enum NodeInput<E: NodeEnv> {
+pub(crate) enum NodeInput {
     /// An event for the core.
     Event(Box<Event>),
     /// A heartbeat of another member.
-    Heartbeat { report: Box<Report>, ask: Ask, reply: ReplyTo<Response<E::Rt>> },
+    Heartbeat { report: Box<Report>, ask: Ask, reply: ReplyTo<Response> },
     /// A request for the latest reports of all members.
-    Reports { reply: ReplyTo<Response<E::Rt>> },
+    Reports { reply: ReplyTo<Response> },
     /// An operator's request for this member's PostgreSQL.
-    MemberOrder { member_order: MemberOrder, reply: ReplyTo<Response<E::Rt>> },
+    MemberOrder { member_order: MemberOrder, reply: ReplyTo<Response> },
     /// A question about this member's database, before a recovery.
     DatabaseCopy { reply: oneshot::Sender<DatabaseCopy> },
     /// An error after which the node has to stop.
@@ -45,7 +45,7 @@ pub(crate) struct NodeContext<E: NodeEnv> {
     pub(super) env: E,
     pub(super) config: Arc<NodeConfig>,
     pub(super) raft: RaftHandle<E>,
-    pub(super) inbox: mpsc::Sender<NodeInput<E>>,
+    pub(super) inbox: mpsc::Sender<NodeInput>,
     pub(super) observer: Arc<dyn Observer>,
     pub(super) written_history: WrittenHistory,
     pub(super) refusals: RefusalLog,
@@ -61,7 +61,7 @@ pub(crate) struct NodeContext<E: NodeEnv> {
 
 impl<E: NodeEnv> NodeContext<E> {
     /// Sends an input to the loop. Does nothing if the loop has ended: a request then times out.
-    pub(super) async fn send(&self, input: NodeInput<E>) {
+    pub(super) async fn send(&self, input: NodeInput) {
         let _ = self.inbox.send(input).await;
     }
 
@@ -80,9 +80,9 @@ impl<E: NodeEnv> NodeContext<E> {
     pub(super) async fn call(
         &self,
         peer: &Peer,
-        request: Request<E::Rt>,
+        request: Request,
         deadline: Duration,
-    ) -> Result<Response<E::Rt>, NetworkError> {
+    ) -> Result<Response, NetworkError> {
         let version = self.raft.control().version;
         self.raft.process().call(self.env.network(), (peer, version), request, deadline).await
     }

@@ -103,7 +103,7 @@ impl<E: NodeEnv> NodeLoop<E> {
             return;
         }
         context.note_written_history(&report);
-        let request = self.await_answer(ReplyTo::new(move |response: Response<E::Rt>| {
+        let request = self.await_answer(ReplyTo::new(move |response: Response| {
             if let Response::Heartbeat(answer) = response {
                 context.post_event(Event::HeartbeatAnswered { to, sent, answer: Some(answer) });
             }
@@ -149,7 +149,7 @@ async fn exchange_heartbeat<E: NodeEnv>(
     context: Arc<NodeContext<E>>,
     to: NodeId,
     sent: Moment,
-    request: Request<E::Rt>,
+    request: Request,
 ) {
     let asks_for_promise = matches!(request, Request::Heartbeat { promise: true, .. });
     // By then the primary has asked again. Long election timeouts are for slow links.

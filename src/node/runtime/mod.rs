@@ -33,21 +33,11 @@ pub use serve::senders::{Doubt, Stamp};
 /// An environment whose network carries the messages of [`wire`]. Every such [`Env`] is a
 /// `NodeEnv`.
 pub trait NodeEnv:
-    Env<
-    Network: Network<
-        Request = wire::Request<<Self as Env>::Rt>,
-        Response = wire::Response<<Self as Env>::Rt>,
-    >,
->
+    Env<Network: Network<Request = wire::Request, Response = wire::Response>>
 {
 }
 
 impl<E> NodeEnv for E where
-    E: Env<
-        Network: Network<
-            Request = wire::Request<<E as Env>::Rt>,
-            Response = wire::Response<<E as Env>::Rt>,
-        >,
-    >
+    E: Env<Network: Network<Request = wire::Request, Response = wire::Response>>
 {
 }

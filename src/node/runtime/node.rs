@@ -73,7 +73,7 @@ pub(super) struct NodeLoop<E: NodeEnv> {
     pub(super) context: Arc<NodeContext<E>>,
     core: Core,
     /// Where to send the core's answer to each request.
-    pending_replies: BTreeMap<RequestId, ReplyTo<Response<E::Rt>>>,
+    pending_replies: BTreeMap<RequestId, ReplyTo<Response>>,
     last_request: RequestId,
     pub(super) guard_commands: mpsc::Sender<GuardCommand>,
     pub(super) queued_operations: mpsc::Sender<QueuedOperation>,
@@ -146,7 +146,7 @@ fn start_tasks<E: NodeEnv>(context: &Arc<NodeContext<E>>) -> NodeLoop<E> {
 /// Starts all tasks and runs the loop, until an error ends it.
 async fn run_loop<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
-    mut inputs: mpsc::Receiver<NodeInput<E>>,
+    mut inputs: mpsc::Receiver<NodeInput>,
 ) -> Result<Infallible, RunError> {
     let mut node = start_tasks(context);
     // The core first gets what the node knew before a restart: the control state and the guard's
@@ -170,9 +170,9 @@ async fn run_loop<E: NodeEnv>(
 /// The next input; `None` if the core's timer `wake` is due before it.
 async fn next_input<E: NodeEnv>(
     context: &NodeContext<E>,
-    inputs: &mut mpsc::Receiver<NodeInput<E>>,
+    inputs: &mut mpsc::Receiver<NodeInput>,
     wake: Option<Moment>,
-) -> Option<NodeInput<E>> {
+) -> Option<NodeInput> {
     let Some(wake) = wake else { return inputs.recv().await };
     if let Ok(input) = inputs.try_recv() {
         return Some(input);
@@ -184,7 +184,7 @@ async fn next_input<E: NodeEnv>(
 }
 
 impl<E: NodeEnv> NodeLoop<E> {
-    fn take(&mut self, input: NodeInput<E>) -> Result<(), RunError> {
+    fn take(&mut self, input: NodeInput) -> Result<(), RunError> {
         match input {
             NodeInput::Event(event) => {
                 if let Event::Control(control) = &*event {
@@ -236,14 +236,14 @@ impl<E: NodeEnv> NodeLoop<E> {
     }
 
     /// Stores where to send the core's answer to a request, and returns the request's number.
-    pub(super) fn await_answer(&mut self, reply: ReplyTo<Response<E::Rt>>) -> RequestId {
+    pub(super) fn await_answer(&mut self, reply: ReplyTo<Response>) -> RequestId {
         self.last_request.0 += 1;
         self.pending_replies.insert(self.last_request, reply);
         self.last_request
     }
 
     /// Sends the core's answer to a request.
-    pub(super) fn answer(&mut self, request: RequestId, response: Response<E::Rt>) {
+    pub(super) fn answer(&mut self, request: RequestId, response: Response) {
         #[cfg(feature = "sim")]
         assert!(self.pending_replies.contains_key(&request), "an answer without a request");
         if let Some(reply) = self.pending_replies.remove(&request) {
@@ -261,7 +261,7 @@ fn database_copy(core: &Core) -> DatabaseCopy {
     }
 }
 
-fn reports_of<Rt: AsyncRuntime + Send + Sync>(core: &Core, now: Moment) -> Response<Rt> {
+fn reports_of(core: &Core, now: Moment) -> Response {
     let Some(reports) = core.reports(now) else {
         return Response::Refused("this member is not the Raft leader".into());
     };

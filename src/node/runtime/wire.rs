@@ -8,18 +8,13 @@ use pg_replica_protocol::ids::{ClusterId, NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 
 use super::config::Addresses;
-use super::raft::{RaftProgress, RaftRequest, RaftResponse, TypeConfig};
+use super::raft::{RaftProgress, RaftRequest, RaftResponse};
 use super::recover::{RecoverRequest, Survey};
 use super::serve::senders::{Doubt, Stamp};
 
-/// A request between nodes with the async runtime `Rt`, on which the types of Raft depend.
-pub type Request<Rt> = RequestWith<RaftRequest<TypeConfig<Rt>>>;
-/// The response to such a request.
-pub type Response<Rt> = ResponseWith<RaftResponse<TypeConfig<Rt>>>;
-
-/// A [`Request`], with this type for the messages of Raft.
+/// A request between nodes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum RequestWith<Raft> {
+pub enum Request {
     /// A request in which a member speaks for itself, and which process has sent it.
     Stamped(Stamp, Box<Self>),
     /// Has this process sent the request with this stamp?
@@ -27,7 +22,7 @@ pub enum RequestWith<Raft> {
     /// How far is this member? Asked by one that has started, and may have forgotten something.
     Recall,
     /// A message of Raft.
-    Raft(Raft),
+    Raft(RaftRequest),
     /// A member's report, and what it asks for. A member that is not the Raft leader relays it
     /// once.
     Heartbeat {
@@ -64,7 +59,7 @@ pub enum RequestWith<Raft> {
     },
 }
 
-impl<Raft> RequestWith<Raft> {
+impl Request {
     /// The stamp, if the request has one, and the request without it.
     pub fn split_stamp(self) -> (Option<Stamp>, Self) {
         if let Self::Stamped(stamp, request) = self {
@@ -84,9 +79,9 @@ pub struct MemberReport {
     pub age_ms: u64,
 }
 
-/// A [`Response`], with this type for the messages of Raft.
+/// The response to a [`Request`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum ResponseWith<Raft> {
+pub enum Response {
     /// To `Stamped`: the sender is not taken for the member that it claims to be.
     Doubted {
         /// Why not.
@@ -104,7 +99,7 @@ pub enum ResponseWith<Raft> {
         version_seen: u64,
     },
     /// To `Raft`.
-    Raft(Raft),
+    Raft(RaftResponse),
     /// To `Heartbeat`.
     Heartbeat(HeartbeatReply),
     /// To `Propose`.

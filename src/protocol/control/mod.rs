@@ -27,7 +27,6 @@ mod refusal;
 mod removal;
 mod rights;
 mod settings;
-mod snapshot;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -48,7 +47,6 @@ pub use parameters::{
 pub use refusal::Refusal;
 pub use rights::{ANYBODY, AccessRole, Author, Credential, Grant};
 pub use settings::{Mode, Settings, SettingsChange, Timing, TimingError};
-pub use snapshot::{FORMAT, SnapshotError, decode, encode};
 pub use state::{
     ControlState, ElectedPrimary, Handover, HandoverKind, Member, MemberKind, MemberTags,
     OrderOutcome, OrderRecord, ScheduledSwitchover, SyncConfigs, TimelineRecord,

@@ -170,6 +170,14 @@ impl Instant for HostInstant {
     fn now() -> Self {
         Self(host_context(|host_context| host_context.clock.now()))
     }
+
+    fn checked_add(&self, span: Duration) -> Option<Self> {
+        Some(*self + span).filter(|later| *later - *self == span)
+    }
+
+    fn checked_sub(&self, span: Duration) -> Option<Self> {
+        Some(*self - span).filter(|earlier| *self - *earlier == span)
+    }
 }
 
 impl Add<Duration> for HostInstant {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use pg_replica_node::env::{Incoming, Network, NetworkError, Peer, ReplyTo};
-use pg_replica_node::runtime::wire;
+use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use pg_replica_protocol::rules::Rules;
 use tokio::sync::{Mutex as TurnLock, mpsc, oneshot};
@@ -21,13 +21,7 @@ use tokio::sync::{Mutex as TurnLock, mpsc, oneshot};
 use crate::env::clock::{HostClock, sleep};
 use crate::env::endpoint::Endpoint;
 use crate::env::fabric::{Fabric, Port};
-use crate::env::rt::SimRt;
 use crate::streams::lock;
-
-/// A request between members.
-pub type Request = wire::Request<SimRt>;
-/// The response to a request.
-pub type Response = wire::Response<SimRt>;
 
 /// How many unread requests a member queues, like the backlog of a listening socket. Further
 /// requests are dropped, and their callers time out.

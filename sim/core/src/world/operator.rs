@@ -17,7 +17,6 @@ use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 use crate::env::clock::{WALL_START, sleep, true_now};
 use crate::env::endpoint::Endpoint;
 use crate::env::engine;
-use crate::env::rt::SimRt;
 use crate::invariants::OrderAnswer;
 use crate::nemesis::FaultInjector;
 use crate::nemesis::operator::{ASK_INTERVAL, OrderChannel, Orders};
@@ -45,7 +44,7 @@ enum Delivery {
     /// As a message to any member, which proposes it to Raft.
     Proposal(ControlOrder),
     /// As a message to the member that is to do it.
-    Direct(NodeId, Request<SimRt>),
+    Direct(NodeId, Request),
 }
 
 impl OrderChannel for World {
@@ -143,7 +142,7 @@ impl World {
 
     /// Sends a request once. A node accepts it only from a member, so it comes from the node's own
     /// host, as if the operator had used the HTTP interface there.
-    async fn ask_member(&self, node: NodeId, request: Request<SimRt>) -> OrderAnswer {
+    async fn ask_member(&self, node: NodeId, request: Request) -> OrderAnswer {
         // Before a recovery, the member waits for all others.
         let limit =
             if matches!(request, Request::Recover(_)) { RECOVER_DEADLINE } else { ASK_DEADLINE };
@@ -185,7 +184,7 @@ impl World {
     }
 
     /// Sends a request to one of the members.
-    async fn ask(&self, request: Request<SimRt>) -> Option<Response<SimRt>> {
+    async fn ask(&self, request: Request) -> Option<Response> {
         let to = self.next_host()?;
         self.exchange.operator_call(Endpoint::Operator, to, request, ASK_DEADLINE).await.ok()
     }

@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use openraft_rt_tokio::TokioRuntime;
 use pg_replica_protocol::control::{Applied, Order, OrderOutcome, OrderRecord};
 use pg_replica_protocol::ha::{Event, RaftView};
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId};
@@ -12,12 +11,10 @@ use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId};
 use crate::api::WaitUntil::{Accepted, Ended};
 use crate::api::{Backend, ClusterClient, OrderEnd, StatusBoard};
 use crate::env::{Clock, Entropy, Incoming, Network, NetworkError, Peer};
-use crate::runtime::wire;
+use crate::runtime::wire::{Request, Response};
 
 use crate::api::fixtures::{TestNode, cluster};
 
-type Request = wire::Request<TokioRuntime>;
-type Response = wire::Response<TokioRuntime>;
 type Answer = Result<Response, NetworkError>;
 
 const SWITCH: Order = Order::Switchover { to: None };
@@ -87,7 +84,7 @@ impl Network for ScriptedNetwork {
 struct Setup {
     node: TestNode,
     network: ScriptedNetwork,
-    client: ClusterClient<TokioRuntime, ScriptedNetwork, JumpingClock, FixedEntropy>,
+    client: ClusterClient<ScriptedNetwork, JumpingClock, FixedEntropy>,
 }
 
 fn setup(script: impl Fn(usize, &Peer, &Request) -> Answer + Send + Sync + 'static) -> Setup {
@@ -108,7 +105,7 @@ fn apply_outcome(node: &mut TestNode, outcome: OrderOutcome) {
 }
 
 fn proposed(applied: Applied) -> Answer {
-    Ok(wire::Response::Proposed(applied))
+    Ok(Response::Proposed(applied))
 }
 
 fn repeated(outcome: OrderOutcome) -> Answer {
@@ -119,7 +116,7 @@ fn repeated(outcome: OrderOutcome) -> Answer {
 async fn an_order_goes_to_the_raft_leader_and_its_outcome_is_read_from_the_own_control_state() {
     let mut setup = setup(|_, peer, request| {
         assert_eq!((peer.node, peer.store_id), (NodeId(3), StoreId(3)));
-        assert!(matches!(request, wire::Request::Propose(_)));
+        assert!(matches!(request, Request::Propose(_)));
         proposed(Applied::Done)
     });
     apply_outcome(&mut setup.node, OrderOutcome::Done("n2 is primary of e2".into()));
@@ -199,7 +196,7 @@ async fn an_order_that_no_leader_accepted_is_refused_and_not_unknown() {
 
 #[tokio::test]
 async fn a_client_can_leave_as_soon_as_the_cluster_has_accepted_the_order() {
-    let setup = setup(|_, _, _| Ok(wire::Response::Proposed(Applied::Done)));
+    let setup = setup(|_, _, _| Ok(Response::Proposed(Applied::Done)));
     assert_eq!(setup.client.send_order(ID, SWITCH, None, Accepted).await, OrderEnd::InProgress);
 }
 
@@ -208,7 +205,7 @@ async fn an_order_follows_a_new_raft_leader() {
     let setup = setup(|turn, peer, _| match turn {
         1 => Err(NetworkError::Unreachable(peer.node)),
         _ if peer.node == NodeId(2) => repeated(OrderOutcome::Done(String::new())),
-        _ => Ok(wire::Response::Refused("this member is not the Raft leader".into())),
+        _ => Ok(Response::Refused("this member is not the Raft leader".into())),
     });
     let board = setup.node.board.clone();
     let mut node = setup.node;
@@ -228,11 +225,11 @@ async fn an_order_follows_a_new_raft_leader() {
 #[tokio::test]
 async fn requests_for_reports_and_store_ids_return_a_result_or_a_reason() {
     let setup = setup(|turn, peer, request| match (turn, request) {
-        (1, wire::Request::Reports) => {
-            Ok(wire::Response::Reports { heard: Vec::new(), obstacle: Some("paused".into()) })
+        (1, Request::Reports) => {
+            Ok(Response::Reports { heard: Vec::new(), obstacle: Some("paused".into()) })
         }
-        (_, wire::Request::Hello) => Err(NetworkError::Unreachable(peer.node)),
-        _ => Ok(wire::Response::Refused("this member is not the Raft leader".into())),
+        (_, Request::Hello) => Err(NetworkError::Unreachable(peer.node)),
+        _ => Ok(Response::Refused("this member is not the Raft leader".into())),
     });
     assert_eq!(setup.client.reports().await.unwrap().election_obstacle.as_deref(), Some("paused"));
     assert_eq!(setup.client.reports().await.unwrap_err(), "n3: this member is not the Raft leader");

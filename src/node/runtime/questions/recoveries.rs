@@ -174,7 +174,7 @@ pub(crate) fn last_recovery<E: NodeEnv>(
     context: &NodeContext<E>,
     from: NodeId,
     known: Option<u64>,
-) -> Response<E::Rt> {
+) -> Response {
     let control = context.raft.control();
     let is_member = control.members.contains_key(&context.config.node);
     let is_other = known != control.recovery.as_ref().map(|recovery| recovery.id);
@@ -225,9 +225,9 @@ pub(crate) async fn save<E: NodeEnv>(
 pub(crate) async fn call<E: NodeEnv>(
     context: &NodeContext<E>,
     (node, address): (NodeId, String),
-    request: Request<E::Rt>,
+    request: Request,
     timeouts: u32,
-) -> Result<Response<E::Rt>, NetworkError> {
+) -> Result<Response, NetworkError> {
     let peer = Peer { node, address, store_id: StoreId::default() };
     let limit = context.config.election_timeout() * timeouts;
     context.env.network().call(&peer, request, limit).await

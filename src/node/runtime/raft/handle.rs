@@ -21,12 +21,13 @@ use pg_replica_protocol::ids::{Epoch, NodeId, StoreId, Term, UnixTime, WalPositi
 use crate::env::{Clock, Entropy, Env};
 use crate::runtime::{NodeConfig, NodeEnv, Observer, OwnProcess};
 
+use super::formats::RaftNode;
 use super::network::PeerConnector;
 use super::recall::Recall;
 use super::state_machine::StateMachine;
 use super::store::{OpenError, Store, StoreOwner};
 use super::ticks::{DiskContact, LastLeaderMessage, drive_ticks};
-use super::types::{LogId, RaftNode, TypeConfig, TypesOf};
+use super::types::{LogId, TypeConfig, TypesOf};
 use super::watch::{self, OrderedReceiver, OrderedSender};
 
 /// After a snapshot, the last fifth of the entries since the previous one is kept in the Raft log.
@@ -58,6 +59,7 @@ fn library_config(config: &NodeConfig) -> Result<openraft::Config, OpenError> {
         cluster_name: config.cluster.clone(),
         // Only the time limit for an answer. When heartbeats are sent is decided in `ticks`.
         heartbeat_interval: shortest_ms - 1,
+        enable_tick: false,
         election_timeout_min: shortest_ms,
         election_timeout_max: no_election_ms,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
@@ -366,7 +368,7 @@ fn view<Rt: AsyncRuntime + Send + Sync>(
         leader: metrics.current_leader.filter(|_| is_durable).map(NodeId),
         leads,
         voters: membership.get_joint_config().iter().flatten().copied().map(NodeId).collect(),
-        learners: membership.learner_ids().map(NodeId).collect(),
+        learners: membership.non_write_voter_ids().map(NodeId).collect(),
         behind: others.map(|(id, held)| (NodeId(*id), lag(held))).collect(),
         changing: membership.get_joint_config().len() > 1,
         refusing: if leads { refusing.clone() } else { BTreeSet::new() },

@@ -12,8 +12,9 @@ use pg_replica_protocol::ids::NodeId;
 
 use crate::runtime::NodeEnv;
 
+use super::formats::RaftNode;
 use super::handle::RaftHandle;
-use super::types::{Membership, Payload, RaftNode, TypesOf};
+use super::types::{Membership, Payload, TypesOf};
 
 impl<E: NodeEnv> RaftHandle<E> {
     /// Makes `voters` the Raft voters and the other `members` learners. Nodes that are not in

@@ -10,7 +10,7 @@ use std::time::Duration;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -23,8 +23,8 @@ use crate::env::{Env, NetworkError, Peer};
 use crate::runtime::wire::{Request, Response};
 use crate::runtime::{NodeConfig, NodeEnv, OwnProcess};
 
-use super::messages::{RaftRequest, RaftResponse};
-use super::types::{RaftNode, Snapshot, TypesOf, Vote};
+use super::formats::{RaftCall, RaftNode, RaftRequest, RaftResponse, convert};
+use super::types::{Snapshot, TypesOf, Vote};
 use super::watch::{OrderedReceiver, OrderedSender};
 
 /// The pause before the next attempt to reach a member. It is reached again within twice this time
@@ -63,22 +63,31 @@ impl<E: NodeEnv> RaftNetworkFactory<TypesOf<E>> for PeerConnector<E> {
 }
 
 impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
-    type SnapshotData = Vec<u8>;
+    type SnapshotData = Arc<ControlState>;
 
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypesOf<E>>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypesOf<E>>, RpcFailure<E>> {
+    ) -> Result<AppendResult<TypesOf<E>>, RpcFailure<E>> {
         // Entries also need a sync on the other member's disk.
         let for_entries = self.connector.config.election_timeout();
         let deadline = if request.entries.is_empty() { option.hard_ttl() } else { for_entries };
-        let request = RaftRequest::Append(request);
-        let response = self.call(request, deadline, RPCTypes::AppendEntries).await?;
-        let RaftResponse::Append(response) = response else {
-            return Err(self.unexpected_response());
+        let call = RaftCall::Append {
+            previous: convert(request.prev_log_id),
+            entries: request.entries.into_iter().map(Into::into).collect(),
+            committed: convert(request.leader_commit),
         };
-        Ok(response)
+        match self.call(request.vote, call, deadline).await? {
+            RaftResponse::Appended(matched) => Ok(Ok(convert(matched))),
+            RaftResponse::Conflict(id) => {
+                Ok(Err(AppendError::Conflict { log_id: id.into(), hint: None }))
+            }
+            RaftResponse::HigherVote(ballot) => Ok(Err(AppendError::HigherVote(ballot.into()))),
+            RaftResponse::Vote { .. } | RaftResponse::Snapshot(_) | RaftResponse::Transferring => {
+                Err(self.unexpected_response())
+            }
+        }
     }
 
     async fn vote(
@@ -86,12 +95,9 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
         request: VoteRequest<TypesOf<E>>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypesOf<E>>, RpcFailure<E>> {
-        let response =
-            self.call(RaftRequest::Vote(request), option.hard_ttl(), RPCTypes::Vote).await?;
-        let RaftResponse::Vote(response) = response else {
-            return Err(self.unexpected_response());
-        };
-        Ok(response)
+        let asked_by = convert(request.leadership_transfer_from);
+        let call = RaftCall::Vote { last: convert(request.last_log_id), asked_by };
+        self.vote_in(self.call(request.vote, call, option.hard_ttl()).await?)
     }
 
     async fn pre_vote(
@@ -99,12 +105,8 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
         request: VoteRequest<TypesOf<E>>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypesOf<E>>, RpcFailure<E>> {
-        let response =
-            self.call(RaftRequest::PreVote(request), option.hard_ttl(), RPCTypes::Vote).await?;
-        let RaftResponse::Vote(response) = response else {
-            return Err(self.unexpected_response());
-        };
-        Ok(response)
+        let call = RaftCall::PreVote { last: convert(request.last_log_id) };
+        self.vote_in(self.call(request.vote, call, option.hard_ttl()).await?)
     }
 
     async fn full_snapshot(
@@ -114,11 +116,11 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypesOf<E>>, StreamingError<TypesOf<E>>> {
-        let request = RaftRequest::Snapshot { vote, meta: snapshot.meta, data: snapshot.snapshot };
-        let sent = self.call(request, option.hard_ttl(), RPCTypes::InstallSnapshot);
+        let (progress, control) = ((&snapshot.meta).into(), snapshot.snapshot);
+        let sent = self.call(vote, RaftCall::Snapshot { progress, control }, option.hard_ttl());
         match E::Rt::select2(cancel, sent).await {
             Select2::First(closed) => Err(closed.into()),
-            Select2::Second(Ok(RaftResponse::Snapshot(response))) => Ok(response),
+            Select2::Second(Ok(RaftResponse::Snapshot(it))) => Ok(SnapshotResponse::new(it.into())),
             Select2::Second(Ok(_)) => Err(self.unexpected_response().into()),
             Select2::Second(Err(error)) => Err(error.into()),
         }
@@ -129,12 +131,9 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
         request: TransferLeaderRequest<TypesOf<E>>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypesOf<E>>, RpcFailure<E>> {
-        let request = RaftRequest::TransferLeader(request);
-        let response = self.call(request, option.hard_ttl(), RPCTypes::TransferLeader).await?;
-        let RaftResponse::Transferred(response) = response else {
-            return Err(self.unexpected_response());
-        };
-        Ok(response)
+        let (to, last) = (NodeId(*request.to_node_id()), convert(request.last_log_id().copied()));
+        let call = RaftCall::TransferLeader { to, last };
+        self.call(*request.from_leader(), call, option.hard_ttl()).await.map(|_| Ok(()))
     }
 
     fn backoff(&self) -> Option<Backoff> {
@@ -145,10 +144,16 @@ impl<E: NodeEnv> RaftNetworkV2<TypesOf<E>> for RaftConnection<E> {
 impl<E: NodeEnv> RaftConnection<E> {
     async fn call(
         &self,
-        request: RaftRequest<TypesOf<E>>,
+        vote: Vote,
+        call: RaftCall,
         deadline: Duration,
-        action: RPCTypes,
-    ) -> Result<RaftResponse<TypesOf<E>>, RpcFailure<E>> {
+    ) -> Result<RaftResponse, RpcFailure<E>> {
+        let action = match call {
+            RaftCall::Append { .. } => RPCTypes::AppendEntries,
+            RaftCall::Vote { .. } | RaftCall::PreVote { .. } => RPCTypes::Vote,
+            RaftCall::Snapshot { .. } => RPCTypes::InstallSnapshot,
+            RaftCall::TransferLeader { .. } => RPCTypes::TransferLeader,
+        };
         let PeerConnector { network, config, process, control, refusing } = &self.connector;
         let (control, mut peer) = (control.borrow_watched().clone(), self.peer.clone());
         if let Some(member) = control.members.get(&peer.node)
@@ -156,7 +161,7 @@ impl<E: NodeEnv> RaftConnection<E> {
         {
             peer.address = process.new_addresses.address_of(peer.node, &member.address);
         }
-        let request = Request::Raft(request);
+        let request = Request::Raft(RaftRequest { from: vote.into(), call });
         let outcome = process.call(network, (&peer, control.version), request, deadline).await;
         refusing.send_if_modified(|members| match &outcome {
             Ok(_) => members.remove(&peer.node),
@@ -180,6 +185,13 @@ impl<E: NodeEnv> RaftConnection<E> {
             })),
             Err(error) => Err(self.unreachable(&error)),
         }
+    }
+
+    fn vote_in(&self, response: RaftResponse) -> Result<VoteResponse<TypesOf<E>>, RpcFailure<E>> {
+        let RaftResponse::Vote { ballot, granted, last } = response else {
+            return Err(self.unexpected_response());
+        };
+        Ok(VoteResponse::new(Vote::from(ballot), convert(last), granted))
     }
 
     fn unexpected_response(&self) -> RpcFailure<E> {

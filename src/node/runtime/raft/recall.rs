@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::env::Clock;
 use crate::runtime::NodeEnv;
 
+use super::formats::{EntryId, RaftCall, convert};
 use super::handle::RaftHandle;
-use super::messages::RaftRequest;
-use super::types::{LogId, TypesOf, Vote};
+use super::types::Vote;
 
 /// How long a Raft message waits while this member asks the others. They usually answer sooner.
 const HOLD_LIMIT: Duration = Duration::from_millis(100);
@@ -29,9 +29,9 @@ const NOBODY: u64 = 0;
 pub struct RaftProgress {
     term: u64,
     /// The last entry of the Raft log.
-    last: Option<LogId>,
+    last: Option<EntryId>,
     /// The last entry that is known to be committed.
-    committed: Option<LogId>,
+    committed: Option<EntryId>,
     /// The epoch of the control state, whether it has ended, and whether its primary was promoted.
     epoch: (Epoch, bool, bool),
 }
@@ -91,7 +91,7 @@ impl Recall {
     }
 
     /// Whether a log that ends here has everything that this member may have acknowledged.
-    fn is_enough(&self, last: Option<LogId>, now: Moment) -> bool {
+    fn is_enough(&self, last: Option<EntryId>, now: Moment) -> bool {
         let needed =
             if now < self.patient_until { self.others.last } else { self.others.committed };
         !self.is_asking && last >= needed
@@ -108,8 +108,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         let elected = &control.elected;
         RaftProgress {
             term: vote.map_or(0, |vote| vote.leader_id.term),
-            last: last.max(committed),
-            committed,
+            last: convert(last.max(committed)),
+            committed: convert(committed),
             epoch: (elected.epoch, elected.primary.is_none(), control.primary_is_promoted()),
         }
     }
@@ -125,7 +125,10 @@ impl<E: NodeEnv> RaftHandle<E> {
         if others.term > own.term {
             // It may have voted in that term. And from now on it refuses every earlier leader.
             let vote = Vote::new(others.term, NOBODY);
-            let request = VoteRequest { vote, last_log_id: own.last, leadership_transfer: true };
+            // Only a transfer makes the library give up a leader that it has heard lately.
+            let (leadership_transfer_from, _) = self.0.store.vote_and_last_entry();
+            let last_log_id = convert(own.last);
+            let request = VoteRequest { vote, last_log_id, leadership_transfer_from };
             // It fails only if Raft has failed, which `changed` reports.
             let _ = self.0.raft.vote(request).await;
         }
@@ -194,7 +197,7 @@ impl<E: NodeEnv> RaftHandle<E> {
     }
 
     /// The Raft leader has counted on an entry that this member lacks.
-    pub(super) fn note_forgotten(&self, last: Option<LogId>, committed: Option<LogId>) {
+    pub(super) fn note_forgotten(&self, last: Option<EntryId>, committed: Option<EntryId>) {
         if self.0.config.rules.recall_before_voting() {
             let known =
                 RaftProgress { last: last.max(committed), committed, ..RaftProgress::default() };
@@ -208,10 +211,7 @@ impl<E: NodeEnv> RaftHandle<E> {
     }
 
     /// Whether this member may answer a Raft message. The error says why not.
-    pub(super) async fn admit(
-        &self,
-        request: &RaftRequest<TypesOf<E>>,
-    ) -> Result<(), &'static str> {
+    pub(super) async fn admit(&self, call: &RaftCall) -> Result<(), &'static str> {
         if self.recall().is_asking {
             self.change_recall(|recall| recall.was_called = true);
             let mut recall = self.0.recall.subscribe();
@@ -221,10 +221,10 @@ impl<E: NodeEnv> RaftHandle<E> {
             let asked = E::Rt::timeout(HOLD_LIMIT, asked).await;
             asked.map_err(|_| "it has started, and waits for the answers of the other voters")?;
         }
-        let (RaftRequest::Vote(candidate) | RaftRequest::PreVote(candidate)) = request else {
+        let (RaftCall::Vote { last, .. } | RaftCall::PreVote { last }) = call else {
             return Ok(());
         };
-        let is_enough = self.recall().is_enough(candidate.last_log_id, self.0.clock.now());
+        let is_enough = self.recall().is_enough(*last, self.0.clock.now());
         // With a complete log, the library's own rule is enough, and its answer says more.
         (is_enough || self.has_recalled_log())
             .then_some(())

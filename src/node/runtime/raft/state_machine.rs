@@ -11,12 +11,13 @@ use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use openraft_rt::{AsyncRuntime, WatchSender};
-use pg_replica_protocol::control::{self, Applied, ControlState};
+use pg_replica_protocol::control::{Applied, ControlState};
 
 use crate::env::Disk;
 use crate::runtime::Observer;
 
-use super::store::{AppliedProgress, Store, StoredState};
+use super::formats::AppliedProgress;
+use super::store::{Store, StoredState};
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use super::watch::{self, OrderedReceiver, OrderedSender};
 
@@ -59,7 +60,7 @@ impl<D: Disk> StateMachine<D> {
 
     #[cfg(feature = "sim")]
     fn assert_follows(&self, progress: &AppliedProgress, control: &ControlState) {
-        assert!(*progress.membership.log_id() <= progress.last_applied, "an unapplied membership");
+        assert!(progress.group_since <= progress.last_applied, "an unapplied membership");
         // I8: one version names one state. The loop drops a state whose version it has seen.
         let before = self.control();
         assert!(
@@ -75,11 +76,10 @@ impl<D: Disk> StateMachine<D> {
     ) -> io::Result<()> {
         let changed = control != *self.control();
         if self.store.rules().persist_applied_state() {
-            let bytes = if changed { Some(encode(&control)?) } else { None };
             // Entries without an effect may be applied again after a restart. So the first entry of
             // a new leader, which every lease waits for, needs no sync here.
-            let has_effect = changed || progress.membership != self.progress.membership;
-            self.store.save_applied(&progress, bytes, has_effect).await?;
+            let has_effect = changed || progress.group_since != self.progress.group_since;
+            self.store.save_applied(&progress, changed.then_some(&control), has_effect).await?;
         }
         self.progress = progress;
         if changed {
@@ -93,11 +93,12 @@ impl<D: Disk> StateMachine<D> {
 }
 
 impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftStateMachine<TypeConfig<Rt>> for StateMachine<D> {
-    type SnapshotData = Vec<u8>;
+    type SnapshotData = Arc<ControlState>;
     type SnapshotBuilder = SnapshotSource;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        Ok((self.progress.last_applied, self.progress.membership.clone()))
+        let meta = SnapshotMeta::from(self.progress.clone());
+        Ok((meta.last_log_id, meta.last_membership))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
@@ -109,9 +110,10 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftStateMachine<TypeConfig<Rt>> f
         let mut answers = Vec::new();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
+            let id = Some(entry.log_id.into());
             #[cfg(feature = "sim")]
-            assert!(progress.last_applied < Some(entry.log_id), "entries are applied out of order");
-            progress.last_applied = Some(entry.log_id);
+            assert!(progress.last_applied < id, "entries are applied out of order");
+            progress.last_applied = id;
             let applied = match entry.payload {
                 EntryPayload::Blank => Applied::Done,
                 EntryPayload::Normal(normal) => {
@@ -120,7 +122,7 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftStateMachine<TypeConfig<Rt>> f
                     applied
                 }
                 EntryPayload::Membership(membership) => {
-                    progress.membership = StoredMembership::new(Some(entry.log_id), membership);
+                    (progress.group, progress.group_since) = ((&membership).into(), id);
                     Applied::Done
                 }
             };
@@ -139,44 +141,32 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftStateMachine<TypeConfig<Rt>> f
         self.snapshot_source()
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Vec<u8>) -> io::Result<()> {
-        let control = control::decode(&data).map_err(io::Error::other)?;
-        let progress = AppliedProgress {
-            last_applied: meta.last_log_id,
-            membership: meta.last_membership.clone(),
-        };
-        self.advance(progress, control).await?;
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        control: Arc<ControlState>,
+    ) -> io::Result<()> {
+        self.advance(meta.into(), Arc::unwrap_or_clone(control)).await?;
         self.observer.installed(meta.last_log_id.map_or(0, |last| last.index));
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         // The applied state is durable, so a snapshot can be made at any time and is not stored.
-        match self.progress.last_applied {
-            Some(_) => self.snapshot_source().snapshot().map(Some),
-            None => Ok(None),
-        }
+        Ok(self.progress.last_applied.map(|_| self.snapshot_source().snapshot()))
     }
 }
 
 impl<Rt: AsyncRuntime + Send + Sync> RaftSnapshotBuilder<TypeConfig<Rt>> for SnapshotSource {
-    type SnapshotData = Vec<u8>;
+    type SnapshotData = Arc<ControlState>;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        self.snapshot()
+        Ok(self.snapshot())
     }
 }
 
 impl SnapshotSource {
-    fn snapshot(&self) -> io::Result<Snapshot> {
-        let meta = SnapshotMeta {
-            last_log_id: self.progress.last_applied,
-            last_membership: self.progress.membership.clone(),
-        };
-        Ok(Snapshot { meta, snapshot: encode(&self.control)? })
+    fn snapshot(&self) -> Snapshot {
+        Snapshot { meta: self.progress.clone().into(), snapshot: self.control.clone() }
     }
-}
-
-fn encode(control: &ControlState) -> io::Result<Vec<u8>> {
-    control::encode(control).map_err(io::Error::other)
 }

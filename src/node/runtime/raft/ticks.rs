@@ -1,10 +1,5 @@
-//! Saves CPU time by pausing the timers of the Raft library.
-//!
-//! The library checks its timers dozens of times a second, on every member. Most of that is not
-//! needed. A follower that has just heard from the leader has no timer that could expire, so the
-//! checks are paused while the library could not start an election anyway. A leader only
-//! needs its heartbeats, which this module triggers. It skips those that are not needed, because
-//! each renewal of the lease sends a round of heartbeats, too.
+//! Sends the heartbeats of the Raft leader, in the place of the library's timer. It skips those
+//! that are not needed, because each renewal of the lease sends a round of heartbeats, too.
 //!
 //! A leader whose disk does not answer cannot apply anything, so it could neither renew a lease nor
 //! elect a primary. It sends nothing more, because every message would count as a sign of life, and
@@ -50,15 +45,6 @@ impl<I: Instant> DiskContact<I> {
     }
 }
 
-/// What to do until the next check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct TickPlan {
-    library_ticks: bool,
-    /// Whether to send a heartbeat now.
-    send_heartbeat: bool,
-    check_after: Duration,
-}
-
 impl<I: Instant> LastLeaderMessage<I> {
     /// No contact yet.
     pub(super) fn none() -> Self {
@@ -76,110 +62,22 @@ impl<I: Instant> LastLeaderMessage<I> {
     }
 }
 
-/// Pauses and resumes the library's timers until Raft has ended.
+/// Sends heartbeats whenever this member leads, until Raft has ended.
 pub(super) async fn drive_ticks<E: NodeEnv>(member: Weak<RaftInstance<E>>) {
     while let Some(instance) = member.upgrade() {
-        let Some(plan) = instance.plan_ticks() else { return };
-        if plan.send_heartbeat {
+        let leads = instance.raft.metrics().borrow_watched().state == ServerState::Leader;
+        let heartbeat = Duration::from_millis(instance.config.raft_heartbeat_ms);
+        let no_election = Duration::from_millis(no_election_ms(&instance.config));
+        let quiet = if leads { heartbeat } else { no_election };
+        let silence = instance.leader_contact.silence().filter(|silence| *silence < quiet);
+        instance.disk_contact.note(instance.store.unfinished_write());
+        if leads && silence.is_none() && instance.disk_contact.answers() {
             instance.leader_contact.record_now();
             if instance.raft.trigger().heartbeat().await.is_err() {
                 return;
             }
         }
         drop(instance);
-        E::Rt::sleep(plan.check_after).await;
-    }
-}
-
-impl<E: NodeEnv> RaftInstance<E> {
-    /// Applies the current plan and returns it; `None` if Raft has ended.
-    fn plan_ticks(&self) -> Option<TickPlan> {
-        let (alive, leads) = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            (metrics.running_state.is_ok(), metrics.state == ServerState::Leader)
-        };
-        let no_election = Duration::from_millis(no_election_ms(&self.config));
-        let heartbeat = Duration::from_millis(self.config.raft_heartbeat_ms);
-        self.disk_contact.note(self.store.unfinished_write());
-        let (disk_answers, silence) = (self.disk_contact.answers(), self.leader_contact.silence());
-        let plan = tick_plan(leads, disk_answers, silence, no_election, heartbeat);
-        self.raft.runtime_config().tick(plan.library_ticks);
-        alive.then_some(plan)
-    }
-}
-
-/// Returns the plan for a member that `leads` or not, whose disk answers or not, and whose last
-/// [`LastLeaderMessage`] is `silence` ago. After `no_election`, the member may start an election.
-fn tick_plan(
-    leads: bool,
-    disk_answers: bool,
-    silence: Option<Duration>,
-    no_election: Duration,
-    heartbeat: Duration,
-) -> TickPlan {
-    match silence {
-        Some(silence) if leads && silence < heartbeat => TickPlan {
-            library_ticks: false,
-            send_heartbeat: false,
-            check_after: heartbeat - silence,
-        },
-        _ if leads => {
-            TickPlan { library_ticks: false, send_heartbeat: disk_answers, check_after: heartbeat }
-        }
-        Some(silence) if silence < no_election => TickPlan {
-            library_ticks: false,
-            send_heartbeat: false,
-            check_after: no_election - silence,
-        },
-        Some(_) | None => {
-            TickPlan { library_ticks: true, send_heartbeat: false, check_after: heartbeat }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NO_ELECTION: Duration = Duration::from_millis(250);
-    const HEARTBEAT: Duration = Duration::from_millis(100);
-
-    fn after(leads: bool, silence_ms: Option<u64>) -> TickPlan {
-        tick_plan(leads, true, silence_ms.map(Duration::from_millis), NO_ELECTION, HEARTBEAT)
-    }
-
-    #[test]
-    fn a_follower_pauses_its_ticks_until_an_election_timeout_could_expire() {
-        let paused = TickPlan {
-            library_ticks: false,
-            send_heartbeat: false,
-            check_after: Duration::from_millis(190),
-        };
-        assert_eq!(after(false, Some(60)), paused);
-    }
-
-    #[test]
-    fn a_follower_without_a_leader_ticks() {
-        let ticking =
-            TickPlan { library_ticks: true, send_heartbeat: false, check_after: HEARTBEAT };
-        assert_eq!(after(false, Some(250)), ticking);
-        assert_eq!(after(false, None), ticking);
-    }
-
-    #[test]
-    fn a_leader_sends_heartbeats_and_does_not_tick() {
-        let leading =
-            TickPlan { library_ticks: false, send_heartbeat: true, check_after: HEARTBEAT };
-        assert_eq!(after(true, Some(100)), leading);
-        assert_eq!(after(true, None), leading);
-        let skipping = TickPlan {
-            library_ticks: false,
-            send_heartbeat: false,
-            check_after: Duration::from_millis(40),
-        };
-        assert_eq!(after(true, Some(60)), skipping, "a renewal has sent heartbeats");
-        let stalled = tick_plan(true, false, None, NO_ELECTION, HEARTBEAT);
-        assert!(!stalled.send_heartbeat, "its disk does not answer");
+        E::Rt::sleep(silence.map_or(heartbeat, |silence| quiet - silence)).await;
     }
 }

@@ -1,14 +1,15 @@
 //! The types that the Raft library is configured with.
 
 use std::marker::PhantomData;
+use std::sync::Arc;
 
 use openraft::RaftTypeConfig;
 use openraft_rt::AsyncRuntime;
-use pg_replica_protocol::control::{Applied, LogEntry};
-use pg_replica_protocol::ids::StoreId;
-use serde::{Deserialize, Serialize};
+use pg_replica_protocol::control::{Applied, ControlState, LogEntry};
 
 use crate::env::Env;
+
+use super::formats::RaftNode;
 
 /// The term of the leader that wrote a log entry.
 type CommittedLeaderId = <LeaderId as openraft::vote::RaftLeaderId>::Committed;
@@ -19,17 +20,17 @@ pub(super) type Vote = openraft::impls::Vote<LeaderId>;
 /// The position of an entry in the Raft log.
 pub(super) type LogId = openraft::LogId<CommittedLeaderId>;
 /// The content of a log entry.
-pub(super) type Payload = openraft::EntryPayload<LogEntry, u64, RaftNode>;
+pub(super) type Payload = openraft::EntryPayload<LogEntry, Membership>;
 /// An entry of the Raft log.
 pub(super) type Entry = openraft::impls::Entry<CommittedLeaderId, Payload>;
 /// The Raft voters and learners.
 pub(super) type Membership = openraft::Membership<u64, RaftNode>;
 /// The Raft voters and learners, and the log entry that set them.
-pub(super) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, RaftNode>;
+pub(super) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
 /// The last log entry that a snapshot covers, and the membership at that entry.
-pub(super) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, RaftNode>;
-/// A snapshot, with the encoded control state.
-pub(super) type Snapshot = openraft::Snapshot<CommittedLeaderId, u64, RaftNode, Vec<u8>>;
+pub(super) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
+/// A snapshot, with the control state.
+pub(super) type Snapshot = openraft::Snapshot<CommittedLeaderId, Membership, Arc<ControlState>>;
 /// The type configuration in the environment `E`.
 pub(super) type TypesOf<E> = TypeConfig<<E as Env>::Rt>;
 
@@ -41,15 +42,6 @@ pub type TypeConfig<Rt> = RaftTypes<PhantomData<fn() -> Rt>>;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RaftTypes<Marker>(Marker);
 
-/// A node in the Raft membership.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RaftNode {
-    /// The address of the node.
-    pub address: String,
-    /// Its store ID when it joined.
-    pub store_id: StoreId,
-}
-
 impl<Rt: AsyncRuntime + Send + Sync> RaftTypeConfig for TypeConfig<Rt> {
     type D = LogEntry;
     type R = Applied;
@@ -58,6 +50,8 @@ impl<Rt: AsyncRuntime + Send + Sync> RaftTypeConfig for TypeConfig<Rt> {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::impls::ChangeMembers<u64, RaftNode>;
     type Payload = Payload;
     type Entry = Entry;
     type AsyncRuntime = Rt;

@@ -3,7 +3,6 @@
 //! TLS has proven the sender's number. That does not make it a member: a removed host keeps its
 //! certificate.
 
-use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::control::Command;
 use pg_replica_protocol::ids::{NodeId, Term};
 
@@ -56,10 +55,10 @@ impl PeerKind {
     }
 
     /// Whether `from` may send this request to a node whose Raft has this `term`.
-    pub fn admits<Rt: AsyncRuntime + Send + Sync>(
+    pub fn admits(
         self,
         from: NodeId,
-        request: &Request<Rt>,
+        request: &Request,
         term: impl FnOnce() -> Term,
     ) -> Result<(), &'static str> {
         match request {
@@ -75,7 +74,7 @@ impl PeerKind {
             ),
             Request::Recall => Ok(()),
             Request::Raft(request) => {
-                let (sender, its_term) = request.sender();
+                let (sender, its_term) = (request.from.node, request.from.term);
                 if sender != from {
                     return Err("the Raft message is in the name of another member");
                 }
@@ -100,24 +99,22 @@ impl PeerKind {
 
 #[cfg(test)]
 mod tests {
-    use openraft::Vote;
-    use openraft::raft::VoteRequest;
-    use openraft_rt_tokio::TokioRuntime;
     use pg_replica_protocol::control::{MemberOrder, Order};
     use pg_replica_protocol::ids::CommandId;
 
     use super::PeerKind::{Outsider, PossibleLeader, RaftOnly, Trusted};
     use super::*;
-    use crate::runtime::raft::RaftRequest;
+    use crate::runtime::raft::{Ballot, RaftCall, RaftRequest};
 
     /// Which of these senders, all n2, may send the request.
-    fn admitted(request: &Request<TokioRuntime>) -> [bool; 4] {
+    fn admitted(request: &Request) -> [bool; 4] {
         let senders = [Trusted, RaftOnly, PossibleLeader, Outsider];
         senders.map(|sender| sender.admits(NodeId(2), request, || Term(7)).is_ok())
     }
 
-    fn vote(term: u64, node: u64) -> Request<TokioRuntime> {
-        Request::Raft(RaftRequest::Vote(VoteRequest::new(Vote::new(term, node), None)))
+    fn vote(term: u64, node: u64) -> Request {
+        let from = Ballot { term: Term(term), node: NodeId(node), leads: false };
+        Request::Raft(RaftRequest { from, call: RaftCall::Vote { last: None, asked_by: None } })
     }
 
     #[test]

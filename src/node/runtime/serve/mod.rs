@@ -19,7 +19,7 @@ use crate::env::{Clock, Incoming, Network, Postgres, ReplyTo};
 use crate::runtime::context::{NodeContext, NodeInput};
 use crate::runtime::execute::{promise_lease, submit_command};
 use crate::runtime::questions::recoveries;
-use crate::runtime::raft::{Proposal, RaftRequest};
+use crate::runtime::raft::{Proposal, RaftCall, RaftRequest};
 use crate::runtime::wire::{Request, Response};
 use crate::runtime::{NodeEnv, recover};
 
@@ -41,10 +41,7 @@ pub(crate) async fn serve<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     }
 }
 
-async fn answer<E: NodeEnv>(
-    context: Arc<NodeContext<E>>,
-    incoming: Incoming<Request<E::Rt>, Response<E::Rt>>,
-) {
+async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Request, Response>) {
     let Incoming { from, source, request, reply } = incoming;
     let term = || context.raft.term();
     if let Err(why) = PeerKind::of(&context, from).admits(from, &request, term) {
@@ -117,14 +114,19 @@ async fn open<E: NodeEnv>(
     context: &Arc<NodeContext<E>>,
     from: NodeId,
     source: String,
-    request: Request<E::Rt>,
-) -> Result<Request<E::Rt>, Box<Response<E::Rt>>> {
+    request: Request,
+) -> Result<Request, Box<Response>> {
     let (stamp, request) = request.split_stamp();
     let is_checked = senders::speaks_for_member(&request) && context.config.rules.confirm_sender();
     let Some(member) = context.peer(from).filter(|_| is_checked) else { return Ok(request) };
     let stamp = stamp.ok_or_else(|| Response::Refused("the request has no stamp".into()))?;
-    let is_from_leader =
-        matches!(request, Request::Raft(RaftRequest::Append(_) | RaftRequest::Snapshot { .. }));
+    let is_from_leader = matches!(
+        &request,
+        Request::Raft(RaftRequest {
+            call: RaftCall::Append { .. } | RaftCall::Snapshot { .. },
+            ..
+        })
+    );
     let address = member.address.clone();
     match senders::check(context, Claim { member, source, stamp }, is_from_leader).await {
         Ok(()) => Ok(request),
@@ -137,7 +139,7 @@ async fn heartbeat<E: NodeEnv>(
     report: Box<Report>,
     ask: Ask,
     relayed: bool,
-    reply: ReplyTo<Response<E::Rt>>,
+    reply: ReplyTo<Response>,
 ) {
     let leader = context.raft.view().leader;
     let pass_on = leader.filter(|leader| !relayed && *leader != context.config.node);
@@ -154,11 +156,7 @@ async fn heartbeat<E: NodeEnv>(
 
 /// Handles a proposed command. Other members know the leader and ask it directly. An order from
 /// this node's own host is passed on to the leader.
-async fn propose<E: NodeEnv>(
-    context: &NodeContext<E>,
-    from: NodeId,
-    command: Command,
-) -> Response<E::Rt> {
+async fn propose<E: NodeEnv>(context: &NodeContext<E>, from: NodeId, command: Command) -> Response {
     let is_own_order = from == context.config.node && matches!(command, Command::Operate { .. });
     if !is_own_order {
         return match context.raft.propose(command).await {
@@ -177,7 +175,7 @@ async fn propose<E: NodeEnv>(
     Response::Refused("the outcome is unknown; send the order again with the same ID".into())
 }
 
-async fn hello<E: NodeEnv>(context: &NodeContext<E>) -> Response<E::Rt> {
+async fn hello<E: NodeEnv>(context: &NodeContext<E>) -> Response {
     let control = context.raft.control();
     Response::Hello {
         store_id: context.raft.store_id(),

@@ -97,13 +97,13 @@ impl OwnProcess {
     }
 
     /// Sends a request with a stamp. `version` is that of this member's control state.
-    pub(crate) async fn call<Rt: AsyncRuntime + Send + Sync>(
+    pub(crate) async fn call(
         &self,
-        network: &impl Network<Request = Request<Rt>, Response = Response<Rt>>,
+        network: &impl Network<Request = Request, Response = Response>,
         (peer, version): (&Peer, u64),
-        request: Request<Rt>,
+        request: Request,
         deadline: Duration,
-    ) -> Result<Response<Rt>, NetworkError> {
+    ) -> Result<Response, NetworkError> {
         let request = Request::Stamped(self.stamp(version), Box::new(request));
         let response = network.call(peer, request, deadline).await;
         if let Err(NetworkError::WrongStoreId(node)) = response {
@@ -306,7 +306,7 @@ impl Suspect {
 
 /// Whether only the member itself may send this request. The others change nothing, or come from an
 /// operator, who may use any host.
-pub(crate) fn speaks_for_member<Rt: AsyncRuntime + Send + Sync>(request: &Request<Rt>) -> bool {
+pub(crate) fn speaks_for_member(request: &Request) -> bool {
     match request {
         Request::Raft(_) | Request::Heartbeat { .. } | Request::Recall | Request::Stamped(..) => {
             true

@@ -1,15 +1,14 @@
 //! After a recovery, the Raft store begins again: as if its member had just installed a snapshot
 //! with the first control state of the new Raft group. All remaining members install the same one.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use openraft::vote::leader_id_std::CommittedLeaderId;
-use pg_replica_protocol::control::{self, ControlState, Recovery};
+use pg_replica_protocol::control::{ControlState, Recovery};
+use pg_replica_protocol::ids::NodeId;
 use redb::{ReadableTable, TableDefinition, WriteTransaction};
 use serde::Serialize;
 
-use crate::runtime::raft::types::{LogId, Membership, RaftNode, StoredMembership, Vote};
+use crate::runtime::raft::formats::{Ballot, EntryId, RaftGroup, RaftNode};
 
 use super::{
     APPLIED, AppliedProgress, CONTROL, IDENTITY, LOG, META, PRIMARY_POSITION, PURGED, VOTE,
@@ -33,26 +32,25 @@ pub(super) fn begin_again(
     while let Some((index, entry)) = log.pop_first()? {
         aside.insert((first.recoveries(), &*index.value().to_string()), entry.value())?;
     }
-    let term = first.recovery.as_ref().map(Recovery::first_term).unwrap_or_default().0;
-    let last = LogId::new(CommittedLeaderId::new(term), first.version);
-    let membership = StoredMembership::new(Some(last), membership(first)?);
-    let applied = AppliedProgress { last_applied: Some(last), membership };
+    let term = first.recovery.as_ref().map(Recovery::first_term).unwrap_or_default();
+    let last = EntryId { term, index: first.version };
+    let applied =
+        AppliedProgress { last_applied: Some(last), group: group(first), group_since: Some(last) };
     meta.insert(IDENTITY, identity)?;
-    meta.insert(VOTE, &*json(&Vote::new(term, 0))?)?;
+    meta.insert(VOTE, &*json(&Ballot { term, node: NodeId(0), leads: false })?)?;
     meta.insert(PURGED, &*json(&last)?)?;
     meta.insert(APPLIED, &*json(&applied)?)?;
-    meta.insert(CONTROL, &*control::encode(first).map_err(io::Error::other)?)?;
+    meta.insert(CONTROL, &*json(first)?)?;
     meta.remove(PRIMARY_POSITION)?;
     Ok(())
 }
 
-fn membership(first: &ControlState) -> io::Result<Membership> {
-    let voters: BTreeSet<u64> = first.voters().into_iter().map(|node| node.0).collect();
+fn group(first: &ControlState) -> RaftGroup {
+    let voters = first.voters().into_iter().map(|node| node.0).collect();
     let nodes = first.members.iter().map(|(node, member)| {
         (node.0, RaftNode { address: member.address.clone(), store_id: member.store_id })
     });
-    let nodes: BTreeMap<u64, RaftNode> = nodes.collect();
-    Membership::new(vec![voters], nodes).map_err(|why| io::Error::other(why.to_string()))
+    RaftGroup { voters: vec![voters], nodes: nodes.collect() }
 }
 
 fn json(value: &impl Serialize) -> io::Result<Vec<u8>> {

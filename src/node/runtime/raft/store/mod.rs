@@ -30,11 +30,11 @@ use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::{NodeId, StoreId, WalPosition};
 use pg_replica_protocol::rules::Rules;
 use redb::{Database, Durability, TableDefinition, WriteTransaction};
-use serde::{Deserialize, Serialize};
 
 use crate::env::Disk;
 
-use super::types::{Entry, LogId, Membership, Payload, StoredMembership, TypeConfig, Vote};
+use super::formats::{AppliedProgress, Ballot, EntryId, RaftEntry};
+use super::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote};
 
 pub use error::OpenError;
 use file::WriteGate;
@@ -65,13 +65,6 @@ pub struct StoreOwner {
     pub cluster: String,
     /// The store ID for a new store. An existing store keeps its own.
     pub new_store_id: StoreId,
-}
-
-/// The last applied log entry, and the membership at that entry.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct AppliedProgress {
-    pub(super) last_applied: Option<LogId>,
-    pub(super) membership: StoredMembership,
 }
 
 /// The applied state in the store, from which the state machine continues.
@@ -233,10 +226,11 @@ impl<D: Disk> Store<D> {
     pub(super) async fn save_applied(
         &self,
         progress: &AppliedProgress,
-        control: Option<Vec<u8>>,
+        control: Option<&ControlState>,
         sync: bool,
     ) -> io::Result<()> {
         let progress = serde_json::to_vec(progress)?;
+        let control = control.map(serde_json::to_vec).transpose()?;
         let durability = if sync { Durability::Immediate } else { Durability::None };
         self.transact(durability, move |transaction| {
             let mut meta = transaction.open_table(META)?;
@@ -326,7 +320,7 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
         #[cfg(feature = "sim")]
         assert!(self.cache().vote.is_none_or(|before| before <= vote), "the vote goes back");
         if self.store.rules.persist_vote() {
-            self.save(VOTE, serde_json::to_vec(&vote)?).await?;
+            self.save(VOTE, serde_json::to_vec(&Ballot::from(vote))?).await?;
         }
         self.cache().vote = Some(vote);
         Ok(())
@@ -340,7 +334,7 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
         let entries: Vec<Entry> = entries.into_iter().collect();
         let mut rows = Vec::with_capacity(entries.len());
         for entry in &entries {
-            rows.push((entry.log_id.index, serde_json::to_vec(entry)?));
+            rows.push((entry.log_id.index, serde_json::to_vec(&RaftEntry::from(entry.clone()))?));
         }
         let sync = self.store.rules.sync_raft_log_before_reply();
         let durability = if sync { Durability::Immediate } else { Durability::None };
@@ -378,7 +372,7 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        let purged = serde_json::to_vec(&log_id)?;
+        let purged = serde_json::to_vec(&EntryId::from(log_id))?;
         let first_kept = log_id.index + 1;
         self.transact(Durability::Immediate, move |transaction| {
             transaction.open_table(META)?.insert(PURGED, purged.as_slice())?;

@@ -5,13 +5,14 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use pg_replica_protocol::control::{self, ControlState};
+use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use pg_replica_protocol::rules::Rules;
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::runtime::raft::formats::{Ballot, EntryId, RaftEntry, convert};
 use crate::runtime::raft::types::Entry;
 
 use super::begin_again::begin_again;
@@ -154,21 +155,15 @@ fn read(database: &Database) -> Result<Option<Contents>, OpenError> {
     let mut entries = BTreeMap::new();
     for row in transaction.open_table(LOG).map_err(damaged)?.iter().map_err(damaged)? {
         let (index, bytes) = row.map_err(damaged)?;
-        entries.insert(index.value(), parse("log entry", bytes.value())?);
+        entries.insert(index.value(), parse::<RaftEntry>("log entry", bytes.value())?.into());
     }
-    let control = match meta.get(CONTROL).map_err(damaged)? {
-        Some(bytes) => control::decode(bytes.value()).map_err(|error| match error {
-            control::SnapshotError::Newer { .. } => OpenError::Newer(error.to_string()),
-            control::SnapshotError::Damaged(_) => damaged(error),
-        })?,
-        None => ControlState::default(),
-    };
+    let control = value(&meta, CONTROL)?.unwrap_or_default();
     let stored = StoredState { progress: value(&meta, APPLIED)?.unwrap_or_default(), control };
     let cache = RaftLogCache {
         synced: entries.last_key_value().map(|(_, entry): (_, &Entry)| entry.log_id),
         entries,
-        vote: value(&meta, VOTE)?,
-        purged: value(&meta, PURGED)?,
+        vote: convert(value::<Ballot>(&meta, VOTE)?),
+        purged: convert(value::<EntryId>(&meta, PURGED)?),
         primary_position: value(&meta, PRIMARY_POSITION)?,
         boot_mark: value(&meta, BOOT_MARK)?,
         first_after_recovery: value(&meta, RECOVERY)?.map(Arc::new),
