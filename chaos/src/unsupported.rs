@@ -44,6 +44,9 @@ fn in_fault(fault: &Fault) -> Option<&'static str> {
     match fault {
         Fault::PowerLoss { .. } => Some("all hosts share one kernel, which keeps unsynced writes"),
         Fault::HostCopy { .. } => Some("`chaos explore` has the copies of hosts"),
+        Fault::Install { .. } | Fault::Order { order: Order::UseNextLevel, .. } => {
+            Some("`ci/tests/update` has the updates")
+        }
         Fault::Older { .. } => Some("`chaos explore` has the disks that go back"),
         Fault::ClockRate { .. } | Fault::ClockJump { .. } => Some("all hosts share one clock"),
         Fault::Freeze { with_clock: true, .. } => Some("all hosts share one clock"),

@@ -254,6 +254,10 @@ rules! {
     discount_former_version: ElectOldVersion,
     /// I7: a member that uses the new version has deleted the old directory with the same files.
     use_one_linked_directory: ReviveLinkedDirectory,
+    /// I8: the Raft log gets nothing of the next level until the update is finished.
+    use_level_only_after_finish: UseLevelBeforeFinish,
+    /// I8: a member accepts no Raft log of a level that its program does not read.
+    refuse_later_level: AcceptLaterLevel,
     /// I12: a router asks what a request has committed before it sends the request again.
     ask_what_was_committed: RepeatWithoutAsking,
     /// I12: it asks only after a restart or a failover, when the old session has ended.

@@ -7,7 +7,9 @@ mod runtime;
 mod storage;
 mod watch;
 
-use pg_replica_protocol::control::{Command, Member, MemberKind, MemberTags, Settings};
+use pg_replica_protocol::control::{
+    Command, Member, MemberKind, MemberTags, Mode, Release, Settings,
+};
 use pg_replica_protocol::ids::{NodeId, StoreId};
 
 /// The first command of a cluster with three members.
@@ -26,9 +28,10 @@ fn bootstrap_command() -> Command {
     Command::Bootstrap {
         cluster: "blue".into(),
         members: (1..=3).map(|id| (NodeId(id), member(id))).collect(),
-        settings: Settings::default(),
+        settings: Settings { mode: Mode::Async, ..Settings::default() },
         adopts: None,
         waits_for_first_copy: false,
         grants: None,
+        release: Release::THIS,
     }
 }

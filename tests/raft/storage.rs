@@ -6,27 +6,24 @@ use std::sync::Arc;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
-use openraft::type_config::alias::{EntryOf, LogIdOf, VoteOf};
+use openraft::type_config::alias::{EntryOf, LogIdOf, SnapshotMetaOf, VoteOf};
 use openraft::{EntryPayload, StorageError};
 use openraft_rt::WatchReceiver;
 use openraft_rt_tokio::TokioRuntime;
-use redb::{ReadableDatabase, TableDefinition};
 
 use pg_replica_node::runtime::NoObserver;
 use pg_replica_node::runtime::raft::{
-    OpenError, StateMachine, Store, StoreOwner, StoredState, TypeConfig,
+    AppliedProgress, OpenError, StateMachine, Store, StoreOwner, StoredState, TypeConfig,
 };
-use pg_replica_protocol::control::{ControlState, LogEntry};
-use pg_replica_protocol::ids::{NodeId, StoreId, UnixTime};
+use pg_replica_protocol::control::{Command, ControlState, LogEntry, Release};
+use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 use pg_replica_protocol::rules::{Mutant, Rules};
 
-use super::disk::{Change, MemoryDisk, MemoryFile};
+use super::disk::{Change, MemoryDisk};
 
 type C = TypeConfig<TokioRuntime>;
 type MemoryStore = Store<MemoryDisk>;
 type MemoryMachine = StateMachine<MemoryDisk>;
-
-const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 
 struct Builder;
 
@@ -39,7 +36,12 @@ impl StoreBuilder<C, MemoryStore, MemoryMachine> for Builder {
 }
 
 fn owner(new_store_id: u64) -> StoreOwner {
-    StoreOwner { node: NodeId(1), cluster: "blue".into(), new_store_id: StoreId(new_store_id) }
+    StoreOwner {
+        node: NodeId(1),
+        cluster: "blue".into(),
+        release: Release::THIS,
+        new_store_id: StoreId(new_store_id),
+    }
 }
 
 async fn try_open(
@@ -71,8 +73,11 @@ fn log_id(index: u64) -> LogIdOf<C> {
 }
 
 fn bootstrap_entry(index: u64) -> EntryOf<C> {
-    let command =
-        LogEntry { command: super::bootstrap_command(), at: UnixTime(1), written_history: 0 };
+    entry(index, super::bootstrap_command())
+}
+
+fn entry(index: u64, command: Command) -> EntryOf<C> {
+    let command = LogEntry { command, at: UnixTime(1), written_history: 0 };
     EntryOf::<C> { log_id: log_id(index), payload: EntryPayload::Normal(command) }
 }
 
@@ -164,28 +169,28 @@ async fn the_store_of_another_cluster_or_member_is_refused_and_not_changed() {
 }
 
 #[tokio::test]
-async fn newer_formats_are_refused_and_not_changed() {
-    for key in ["identity", "control"] {
-        let file = MemoryFile::holding(used_store().await);
-        rewrite(&file, key, "\"format\":1", "\"format\":9");
-        let bytes = file.bytes();
-        let refusal = try_open(&MemoryDisk(file.clone()), owner(1)).await.unwrap_err();
-        assert!(matches!(refusal, OpenError::Newer(_)), "{key}: {refusal}");
-        assert!(file.bytes() == bytes, "a refused file was written to");
+async fn an_older_program_refuses_the_store_from_the_first_write_of_the_next_level() {
+    for by_snapshot in [false, true] {
+        let disk = MemoryDisk::holding(used_store().await);
+        let next = StoreOwner { release: Release::NEXT, ..owner(1) };
+        let (mut store, stored) = try_open(&disk, next.clone()).await.unwrap();
+        append(&mut store, vec![bootstrap_entry(2)]).await.unwrap();
+        open(&after_power_loss(&disk)).await;
+        if by_snapshot {
+            let (mut machine, _) = StateMachine::new(store, stored, Arc::new(NoObserver));
+            let control = ControlState { needs: Release::NEXT, ..ControlState::default() }.into();
+            let meta = SnapshotMetaOf::<C>::from(AppliedProgress::default());
+            RaftStateMachine::<C>::install_snapshot(&mut machine, &meta, control).await.unwrap();
+        } else {
+            let command = Command::EndUpdate { id: CommandId(1), release: Ok(Release::NEXT) };
+            append(&mut store, vec![entry(3, command)]).await.unwrap();
+        }
+        let left = after_power_loss(&disk);
+        let refusal = try_open(&left, owner(1)).await.unwrap_err().to_string();
+        assert!([Release::THIS, Release::NEXT].iter().all(|it| refusal.contains(&it.to_string())));
+        assert!(left.0.bytes() == disk.0.synced(), "a refused file was written to");
+        try_open(&left, next).await.unwrap();
     }
-}
-
-fn rewrite(file: &MemoryFile, key: &str, old: &str, new: &str) {
-    let database = redb::Builder::new().create_with_backend(file.clone()).unwrap();
-    let reading = database.begin_read().unwrap();
-    let bytes = reading.open_table(META).unwrap().get(key).unwrap().unwrap().value().to_vec();
-    drop(reading);
-    let text = String::from_utf8(bytes).unwrap();
-    assert!(text.contains(old), "{text}");
-    let text = text.replacen(old, new, 1);
-    let writing = database.begin_write().unwrap();
-    writing.open_table(META).unwrap().insert(key, text.as_bytes()).unwrap();
-    writing.commit().unwrap();
 }
 
 #[tokio::test]

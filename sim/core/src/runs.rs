@@ -160,6 +160,7 @@ fn unsupported_by_turmoil(fault: &Fault) -> Option<&'static str> {
         | Fault::Older { .. }
         | Fault::ReplaceHost { .. }
         | Fault::ClockJump { .. }
+        | Fault::Install { .. }
         | Fault::Disk { .. }
         | Fault::Postgres { .. }
         | Fault::Order { .. } => None,

@@ -8,6 +8,7 @@ use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::{EntryOf, LogIdOf};
 use pg_replica_node::env::Disk;
 use pg_replica_node::runtime::raft::{OpenError, Store, StoreOwner, TypeConfig};
+use pg_replica_protocol::control::Release;
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use pg_replica_protocol::rules::Rules;
 use redb::{ReadableDatabase, StorageBackend};
@@ -225,7 +226,8 @@ fn a_raft_store_does_not_rely_on_data_whose_sync_failed() {
     type C = TypeConfig<SimRt>;
     async fn open(disk: &SimDisk) -> Result<Store<SimDisk>, OpenError> {
         let (node, new_store_id) = (NodeId(1), StoreId(1));
-        let owner = StoreOwner { node, cluster: "blue".into(), new_store_id };
+        let owner =
+            StoreOwner { node, cluster: "blue".into(), release: Release::THIS, new_store_id };
         Ok(Store::open(disk, owner, Rules::ALL_KEPT).await?.0)
     }
     /// Appends the next `count` entries and returns the new length of the Raft log.

@@ -23,7 +23,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{FromArgMatches, Parser, Subcommand};
-use pg_replica_node::net::PROTOCOL;
+use pg_replica_protocol::control::Release;
 use tokio::runtime::Builder;
 
 use crate::container::{BecomeMemberArgs, ContainerArgs};
@@ -123,11 +123,8 @@ impl CliCommand {
                 Ok(())
             }
             Self::Version => {
-                let version = env!("CARGO_PKG_VERSION");
-                print(&format!(
-                    "pg_replica {version}\n\
-                     peer protocol version {PROTOCOL}\n"
-                ));
+                let Release { version, level } = Release::THIS;
+                print(&format!("pg_replica {version}\nlevel {level}\n"));
                 Ok(())
             }
         }

@@ -4,10 +4,9 @@ use std::path::PathBuf;
 
 use pg_replica_host::guard::GuardPlan;
 use pg_replica_node::net::Identity;
-use pg_replica_node::runtime::{Addresses, NodeConfig, SNAPSHOT_EVERY};
+use pg_replica_node::runtime::{Addresses, NodeConfig};
 use pg_replica_protocol::control::{Member, MemberNames, MemberTags, Settings};
 use pg_replica_protocol::ids::StoreId;
-use pg_replica_protocol::rules::Rules;
 
 use super::{Config, SettingsConfig};
 
@@ -35,19 +34,15 @@ impl Config {
             (*node, Addresses { node: member.peers.to_string(), postgres })
         });
         NodeConfig {
-            node: self.node,
-            cluster: self.cluster.clone(),
             initial_members: initial_members.collect(),
             zone: self.zone.clone(),
             addresses: addresses.collect(),
             settings: self.initial_settings(),
             adopts: self.adopt,
             waits_for_first_copy: self.wait_for_first_copy,
-            grants: None,
             raft_heartbeat_ms: self.raft.heartbeat_ms,
             raft_election_ms: (self.raft.election_min_ms, self.raft.election_max_ms),
-            raft_snapshot_every: SNAPSHOT_EVERY,
-            rules: Rules::ALL_KEPT,
+            ..NodeConfig::joining(self.node, &self.cluster)
         }
     }
 

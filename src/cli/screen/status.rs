@@ -110,6 +110,7 @@ pub(crate) fn status_notes(status: &Status) -> Vec<String> {
             "scheduled: a switchover {scheduled}; `pg_replica switchover --cancel` cancels it"
         ));
     }
+    lines.extend(status.update.clone());
     if status.paused {
         lines.push("paused: automatic failover is off until `pg_replica resume`".into());
     }
@@ -143,13 +144,14 @@ fn fence_notes(status: &Status) -> Vec<String> {
     let sentence = status.members.iter().find_map(|member| member.no_commit_fence.as_ref());
     let mut lines = Vec::from_iter(sentence.map(|sentence| format!("{nodes}: {sentence}")));
     for member in &status.members {
-        if let Some(version) = member.details.extension.as_ref().filter(|it| **it != status.version)
+        if let (Some(version), Some(release)) = (&member.details.extension, &member.release)
+            && *version != release.version
         {
             lines.push(format!(
-                "{}: PostgreSQL uses version {version} of the extension pg_replica, but the node \
-                 on {} has version {}: install the same version everywhere, then run `pg_replica \
-                 restart {}`",
-                member.node, status.node, status.version, member.node
+                "{0}: PostgreSQL uses version {version} of the extension pg_replica, but its node \
+                 has version {1}: install the same version of both, then run `pg_replica restart \
+                 {0}`",
+                member.node, release.version
             ));
         }
     }

@@ -93,12 +93,12 @@ impl LogCommand for Allocate {
 }
 
 /// Takes all cores of a tenant on a machine back.
-struct Release {
+struct Deallocate {
     tenant: String,
     machine: String,
 }
 
-impl LogCommand for Release {
+impl LogCommand for Deallocate {
     fn subjects(&self) -> Vec<String> {
         vec![self.machine.clone()]
     }
@@ -186,7 +186,7 @@ async fn work(database: Config, number: u64, until: Instant) -> Result<Work, Err
             let cores = 1 + (random >> 24) % 8;
             log.execute(id, &actor, &Allocate(Allocation { tenant, machine, cores })).await
         } else {
-            log.execute(id, &actor, &Release { tenant, machine }).await
+            log.execute(id, &actor, &Deallocate { tenant, machine }).await
         };
         match ended {
             Ok(_) => done.carried_out.push(id),

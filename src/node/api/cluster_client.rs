@@ -14,6 +14,7 @@ use pg_replica_protocol::control::{
 };
 use pg_replica_protocol::ha::MemberOrder;
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId, UnixTime};
+use pg_replica_protocol::rules::Rules;
 use serde_json::Value;
 use strum::IntoStaticStr;
 
@@ -347,12 +348,16 @@ where
         Box::pin(async move {
             let of = by.as_ref().map(|by| format!(" of {by}")).unwrap_or_default();
             let command = Command::Operate { id, order: order.clone(), by };
-            let end = if self.board.snapshot().control.cluster.is_empty() {
+            let control = self.board.snapshot().control.clone();
+            let end = if control.cluster.is_empty() {
                 OrderEnd::NotAccepted(format!(
                     "{NO_LEADER_ACCEPTED}: {} is not a member of a running cluster yet; send the \
                      order to a member, or wait for the bootstrap",
                     self.board.snapshot().node
                 ))
+            } else if let Err(why) = control.check_before_proposal(&command, Rules::ALL_KEPT) {
+                // The Raft leader may run an older release, which would not see what is new.
+                OrderEnd::Refused(why)
             } else {
                 self.send_until_settled(id, &command, until).await
             };
@@ -434,7 +439,10 @@ where
                         peer.address
                     ))
                 }
-                Ok(Response::Hello { store_id, .. }) => Ok(store_id),
+                Ok(Response::Hello { store_id, release, .. }) => {
+                    let fits = release.satisfies(&self.board.snapshot().control.needs);
+                    fits.map(|()| store_id).map_err(|why| why.to_string())
+                }
                 Ok(Response::Refused(why)) => Err(format!("{node} at {}: {why}", peer.address)),
                 Ok(_) => Err(format!("{} at {}", unexpected_response(node), peer.address)),
                 Err(NetworkError::Unreachable(_)) => Err(format!(

@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use pg_replica_protocol::control::{
     Applied, Author, Command, ControlState, FencingProof, Member, MemberKind, MemberTags, Mode,
-    Order, OrderOutcome, Settings, SettingsChange,
+    Order, OrderOutcome, Release, Settings, SettingsChange,
 };
 use pg_replica_protocol::ha::{
     Action, Ask, Core, Event, HeartbeatReply, MemberOrder, RaftView, Report, RequestId, Standing,
@@ -105,6 +105,7 @@ pub fn cluster() -> ControlState {
             adopts: None,
             waits_for_first_copy: false,
             grants: None,
+            release: Release::THIS,
         },
     );
     elect(&mut control, 1, BTreeMap::new());
@@ -181,6 +182,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         problem: None,
         leaving: false,
         started_at: UnixTime::default(),
+        release: Release::THIS,
         activity: None,
         replay_hold: None,
         waits_for_wal_disk: false,

@@ -156,6 +156,7 @@ fn routes() -> Vec<EndpointRow> {
         route(Method::DELETE, "/switchover", Operator, orders::cancel_switchover),
         route(Method::POST, "/upgrade", Admin, orders::upgrade),
         route(Method::DELETE, "/upgrade", Operator, orders::cancel_upgrade),
+        route(Method::POST, "/update/finish", Admin, orders::finish_update),
         route(Method::POST, "/failover", Operator, orders::failover),
         route(Method::POST, "/recover", Admin, orders::recover),
         route(Method::POST, "/members", Admin, orders::add_member),

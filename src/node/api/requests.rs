@@ -71,6 +71,10 @@ pub struct MajorUpgrade {
 #[derive(Clone, Copy, Debug)]
 pub struct CancelUpgrade;
 
+/// Finishes an update of pg_replica.
+#[derive(Clone, Copy, Debug)]
+pub struct FinishUpdate;
+
 /// Replaces the primary, although it may be alive.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -216,6 +220,12 @@ impl From<MajorUpgrade> for ApiRequest {
 impl From<CancelUpgrade> for ApiRequest {
     fn from(_: CancelUpgrade) -> Self {
         Self::new(Method::DELETE, "/upgrade", Value::Null)
+    }
+}
+
+impl From<FinishUpdate> for ApiRequest {
+    fn from(_: FinishUpdate) -> Self {
+        Self::new(Method::POST, "/update/finish", Value::Null)
     }
 }
 

@@ -1,8 +1,7 @@
 //! The network between members: JSON messages over TCP, with mutual TLS.
 //!
-//! A connection starts with a handshake. Both sides send their range of protocol versions, cluster,
-//! member number and store ID. If something does not match, the server sends the reason and closes
-//! the connection.
+//! A connection starts with a handshake. Both sides send their release, cluster, member number and
+//! store ID. If something does not match, the server sends the reason and closes the connection.
 //!
 //! After that the client sends numbered requests. The responses carry the same numbers and may come
 //! in any order. There is one connection per peer and `ConnectionKind`, so that a large snapshot
@@ -24,6 +23,7 @@ use std::{fmt, io};
 
 use openraft_rt::{AsyncRuntime, Instant};
 use parking_lot::Mutex;
+use pg_replica_protocol::control::Release;
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
@@ -39,15 +39,6 @@ use client::PeerConnection;
 pub use frame::messages_in;
 pub use tls::{Certificates, Pem, TlsError, client_config, client_config_for_any_member};
 pub(crate) use tls::{names_in, verify_chain};
-
-/// The newest version of the protocol between members that this program speaks.
-///
-/// Until the first release, messages may change freely. After it, a change needs a new version, and
-/// no member may send what is new in it before all members speak it.
-pub const PROTOCOL: u32 = 2;
-/// The oldest one. A release has to speak the version of the release before it, too, so that
-/// members can be updated one after the other.
-const OLDEST_PROTOCOL: u32 = 2;
 
 /// How many received requests may wait for the node. Further ones are dropped, and their callers
 /// get no response.
@@ -69,20 +60,11 @@ pub struct Identity {
     pub cluster: String,
 }
 
-/// The part of the handshake that every version of the protocol has.
-#[derive(Deserialize)]
-struct ProtocolVersions {
-    oldest_protocol: u32,
-    newest_protocol: u32,
-}
-
 /// The first message in each direction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Handshake {
-    /// The oldest version of the protocol that the sender speaks.
-    oldest_protocol: u32,
-    /// The newest one.
-    newest_protocol: u32,
+    /// The sender's program. All releases can talk to each other, so this is only for errors.
+    release: Release,
     cluster: String,
     /// The sender.
     from: NodeId,
@@ -94,8 +76,7 @@ struct Handshake {
 impl Identity {
     fn handshake(&self, store_id: StoreId) -> Handshake {
         Handshake {
-            oldest_protocol: OLDEST_PROTOCOL,
-            newest_protocol: PROTOCOL,
+            release: Release::THIS,
             cluster: self.cluster.clone(),
             from: self.node,
             store_id,

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
 use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::certificate_names::member_name;
+use pg_replica_protocol::control::Release;
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::codec::Framed;
@@ -21,7 +22,6 @@ use super::frame::{FRAME_MAX, FramedTls, STRANGERS_FRAME_MAX, decode, encode, fr
 use super::tls::{Certificates, Chain, Loaded, names_in};
 use super::{
     Envelope, HANDSHAKE_TIMEOUT, Handshake, HandshakeReply, IncomingRequest, NetworkState,
-    OLDEST_PROTOCOL, PROTOCOL, ProtocolVersions,
 };
 
 /// The limit on open connections. A cluster of 15 members needs 60.
@@ -36,6 +36,7 @@ type Inbox = mpsc::Sender<IncomingRequest>;
 /// The client of a connection.
 struct AcceptedClient {
     node: NodeId,
+    release: Release,
     /// Its IP address.
     source: String,
     certificate: Chain,
@@ -80,7 +81,15 @@ async fn serve_connection<S: Sockets>(
     if is_known() {
         slot.mark_as_member(from);
     }
-    serve_requests::<S::Rt>(stream, client, is_known, inbox).await
+    let release = client.release.clone();
+    let served = serve_requests::<S::Rt>(stream, client, is_known, inbox).await;
+    if served.as_ref().is_err_and(|why| why.kind() == io::ErrorKind::InvalidData)
+        && let Err(why) = Release::THIS.satisfies(&release)
+        && let Some(network) = network.upgrade().filter(|_| is_known())
+    {
+        network.warnings.warn(&format!("cannot read a message of {from}"), &why.to_string());
+    }
+    served
 }
 
 /// Performs the handshake. Returns `None` if the client was refused.
@@ -98,37 +107,25 @@ async fn handshake<S: Sockets>(
     let mut stream = Framed::new(stream, frames());
     stream.codec_mut().set_max_frame_length(STRANGERS_FRAME_MAX);
     let Some(frame) = stream.next().await else { return Ok(None) };
-    let (from, reply) = check_handshake(&frame?, &network, &names_in(&certificate))?;
+    let handshake = decode(&frame?)?;
+    let reply = check_handshake(&handshake, &network, &names_in(&certificate));
     let accepted = matches!(reply, HandshakeReply::Accepted(_));
     if let HandshakeReply::Refused(why) = &reply {
         network.warnings.warn(&source, &format!("{own} refused its connection: {why}"));
     }
     stream.send(encode(&reply)?).await?;
-    let client =
-        |node| AcceptedClient { node, source, certificate, tls: network.tls.clone(), checked_with };
-    Ok(from.filter(|_| accepted).map(|from| (stream, client(from))))
+    let (Handshake { from: node, release, .. }, tls) = (handshake, network.tls.clone());
+    let client = AcceptedClient { node, release, source, certificate, tls, checked_with };
+    Ok(accepted.then_some((stream, client)))
 }
 
-/// Checks a client's handshake. Returns the client's member number, if the versions match, and the
-/// reply.
 fn check_handshake<S: Sockets>(
-    frame: &[u8],
+    handshake: &Handshake,
     network: &NetworkState<S>,
     certified_names: &[String],
-) -> io::Result<(Option<NodeId>, HandshakeReply)> {
+) -> HandshakeReply {
     let identity = &network.identity;
-    let ProtocolVersions { oldest_protocol, newest_protocol } = decode(frame)?;
-    if oldest_protocol > PROTOCOL || newest_protocol < OLDEST_PROTOCOL {
-        let why = format!(
-            "the node speaks versions {oldest_protocol} to {newest_protocol} of the protocol, and \
-             {} speaks versions {OLDEST_PROTOCOL} to {PROTOCOL}: update the older one, one release \
-             at a time",
-            identity.node
-        );
-        return Ok((None, HandshakeReply::Refused(why)));
-    }
-    let handshake: Handshake = decode(frame)?;
-    let reply = match network.store_id.get() {
+    match network.store_id.get() {
         _ if handshake.cluster != identity.cluster => HandshakeReply::Refused(format!(
             "{} belongs to the cluster {:.60}, and {} to {}",
             handshake.from,
@@ -144,8 +141,7 @@ fn check_handshake<S: Sockets>(
             HandshakeReply::WrongStoreId(*own)
         }
         Some(own) => HandshakeReply::Accepted(identity.handshake(*own)),
-    };
-    Ok((Some(handshake.from), reply))
+    }
 }
 
 /// Reads requests and writes the responses as they become ready.

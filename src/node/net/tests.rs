@@ -40,6 +40,7 @@ fn serve(network: OsNetwork, store_id: u64) {
                 initialised: true,
                 members,
                 removed: [].into(),
+                release: Release::THIS,
             });
         }
     }));
@@ -126,7 +127,7 @@ async fn the_certificate_of_a_removed_member_cannot_keep_a_member_out() {
     let ((one, _), (two, to_two)) = (member(1).await, member(2).await);
     serve(two, 2);
     sleep(Duration::from_millis(20)).await;
-    let first = serde_json::to_vec(&Handshake { from: NodeId(3), ..handshake(1, u32::MAX) });
+    let first = serde_json::to_vec(&Handshake { from: NodeId(3), ..handshake() });
     let (first, removed, mut clients) = (first.unwrap(), tls(3).now(), Vec::new());
     for _ in 0..server::CONNECTIONS_MAX {
         let stream = TcpStream::connect(&to_two.address).await.unwrap();
@@ -140,10 +141,9 @@ async fn the_certificate_of_a_removed_member_cannot_keep_a_member_out() {
     assert!(hello(&one, &to_two).await.is_ok());
 }
 
-/// The handshake of n1 if it speaks these versions of the protocol.
-fn handshake(oldest_protocol: u32, newest_protocol: u32) -> Handshake {
-    let (cluster, from, store_id) = ("test".into(), NodeId(1), StoreId::default());
-    Handshake { oldest_protocol, newest_protocol, cluster, from, store_id }
+/// The handshake of n1.
+fn handshake() -> Handshake {
+    identity(1).handshake(StoreId::default())
 }
 
 /// What a running member n2 replies to this first message.
@@ -162,24 +162,24 @@ async fn reply_to(first: &impl Serialize) -> HandshakeReply {
 }
 
 #[tokio::test]
-async fn a_client_with_one_protocol_version_in_common_is_accepted() {
-    for first in [handshake(PROTOCOL, PROTOCOL + 1), handshake(0, OLDEST_PROTOCOL)] {
-        let reply = reply_to(&first).await;
-        assert!(matches!(reply, HandshakeReply::Accepted(_)), "{first:?}: {reply:?}");
+async fn clients_of_the_first_and_of_a_later_release_are_accepted() {
+    let first = json!({ "version": "0.1.0", "level": 1 });
+    for release in [first, json!({ "version": "9.0.0", "level": 9, "more": true })] {
+        let sent = json!({ "release": release, "cluster": "test", "from": 1, "store_id": 2 });
+        let own = json!({ "release": Release::THIS, "cluster": "test", "from": 2, "store_id": 2 });
+        assert_eq!(json!(reply_to(&sent).await), json!({ "Accepted": own }));
     }
+    assert_eq!(
+        json!(Envelope { id: 7, body: Request::Hello }),
+        json!({ "id": 7, "body": "Hello" })
+    );
 }
 
 #[tokio::test]
-async fn a_client_of_another_cluster_or_protocol_version_gets_the_reason() {
-    let other_cluster = Handshake { cluster: "other".into(), ..handshake(PROTOCOL, PROTOCOL) };
-    let own = format!("of the protocol, and n2 speaks versions {OLDEST_PROTOCOL} to {PROTOCOL}");
+async fn a_client_of_another_cluster_or_with_another_certificate_gets_the_reason() {
     let cases = [
-        (json!(other_cluster), "belongs to the cluster other"),
-        (json!(Handshake { from: NodeId(3), ..handshake(0, PROTOCOL) }), "not that of n3"),
-        (json!(handshake(PROTOCOL + 1, PROTOCOL + 2)), &own),
-        (json!(handshake(0, OLDEST_PROTOCOL - 1)), &own),
-        // Only the range is common to all versions.
-        (json!({ "oldest_protocol": 99, "newest_protocol": 100, "name": "n1" }), "99 to 100"),
+        (json!(Handshake { cluster: "other".into(), ..handshake() }), "to the cluster other"),
+        (json!(Handshake { from: NodeId(3), ..handshake() }), "not that of n3"),
     ];
     for (first, expected) in cases {
         let HandshakeReply::Refused(why) = reply_to(&first).await else {

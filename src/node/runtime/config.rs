@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pg_replica_protocol::control::{Grant, Member, Settings};
+use pg_replica_protocol::control::{Grant, Member, Release, Settings};
 use pg_replica_protocol::ids::{NodeId, SystemId};
 use pg_replica_protocol::rules::Rules;
 use serde::{Deserialize, Serialize};
@@ -54,6 +54,8 @@ pub struct NodeConfig {
     pub raft_election_ms: (u64, u64),
     /// The number of Raft log entries between two snapshots.
     pub raft_snapshot_every: u64,
+    /// The program: this one, except in a simulation.
+    pub release: Release,
     /// The rules in force: all of them, except in a simulation.
     pub rules: Rules,
 }
@@ -75,6 +77,7 @@ impl NodeConfig {
             raft_heartbeat_ms: RAFT_HEARTBEAT_MS,
             raft_election_ms: RAFT_ELECTION_MS,
             raft_snapshot_every: SNAPSHOT_EVERY,
+            release: Release::THIS,
             rules: Rules::ALL_KEPT,
         }
     }

@@ -89,6 +89,7 @@ impl<E: NodeEnv> NodeLoop<E> {
         let untrusted = recoveries::untrusted_notice(&self.context, sent);
         report.notices.extend(untrusted.map(|it| (report.node, it)));
         report.untrusted = self.context.recoveries.untrusted(sent);
+        report.release.clone_from(&self.context.config.release);
         report.zone.clone_from(&self.context.config.zone);
         self.context.observer.complete(&mut report);
         let context = self.context.clone();

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pg_replica_protocol::control::{Applied, Command, ControlState};
+use pg_replica_protocol::control::{Applied, Command, ControlState, Release};
 use pg_replica_protocol::ha::{Ask, HeartbeatReply, MemberOrder, Report};
 use pg_replica_protocol::ids::{ClusterId, NodeId, StoreId};
 use serde::{Deserialize, Serialize};
@@ -116,6 +116,8 @@ pub enum Response {
         members: BTreeMap<NodeId, StoreId>,
         /// The members that were removed.
         removed: BTreeSet<NodeId>,
+        /// Its program.
+        release: Release,
     },
     /// To `Addresses`.
     Addresses(Addresses),

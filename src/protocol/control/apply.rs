@@ -1,7 +1,8 @@
 //! What each command does to the control state.
 //!
 //! [`ControlState::apply`] is deterministic: the same state and the same command give the same
-//! result on every member. It reads no clock and draws no random number.
+//! result on every member. It reads no clock and draws no random number. It is also a format:
+//! every release has to give the same result, apart from sentences for people (`release`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,9 +83,11 @@ impl ControlState {
                 adopts,
                 waits_for_first_copy,
                 grants,
+                release,
             } => self
                 .bootstrap(cluster, members, settings, *adopts, *waits_for_first_copy)
-                .map(|()| self.grant_first_roles(grants.clone())),
+                .map(|()| self.grant_first_roles(grants.clone()))
+                .map(|()| self.needs = release.clone()),
             Command::EndEpoch { epoch, why, down_ms }
             | Command::StepDown { epoch, why, down_ms } => self.end_epoch(*epoch, why, *down_ms),
             Command::Elect { after, primary, sync, sync_version, reports, proof, not_gathered } => {
@@ -134,16 +137,15 @@ impl ControlState {
                 self.upgrade_of(*id).map(|_| self.abort_upgrade(why))
             }
             Command::EndRemoval { id, is_needed } => self.end_removal(*id, *is_needed, rules),
+            Command::EndUpdate { id, release } => self.end_update(*id, release),
         };
-        match result {
-            Ok(()) => {
-                self.version += 1;
-                let longest = self.settings.longest_lease_ms.max(self.lease_ms());
-                self.settings.longest_lease_ms = longest;
-                Applied::Done
-            }
-            Err(why) => Applied::Refused(why),
-        }
+        result.map_or_else(Applied::Refused, |()| self.next_version())
+    }
+
+    fn next_version(&mut self) -> Applied {
+        self.version += 1;
+        self.settings.longest_lease_ms = self.settings.longest_lease_ms.max(self.lease_ms());
+        Applied::Done
     }
 
     /// Creates the cluster. Only the first such command succeeds, so there is one cluster even if

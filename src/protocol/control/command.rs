@@ -14,6 +14,7 @@ use strum::IntoStaticStr;
 use crate::ids::{CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 
+use super::release::Release;
 use super::rights::{Author, Grant};
 use super::settings::{Settings, SettingsChange};
 use super::state::{Member, OrderOutcome, to_member, with_data_loss};
@@ -184,6 +185,9 @@ pub enum Order {
     /// End the upgrade in progress, and keep the old version.
     #[display("cancel the upgrade")]
     CancelUpgrade,
+    /// Raise the level to that of the release that all members run.
+    #[display("finish the update")]
+    FinishUpdate,
     /// Record a request that went to one member directly, because it must work without Raft.
     #[display("{request} {node}")]
     RecordMemberOrder {
@@ -258,6 +262,8 @@ pub enum Command {
         waits_for_first_copy: bool,
         /// The rights of a restored cluster; `None` for those of a new one.
         grants: Option<BTreeMap<String, Grant>>,
+        /// The oldest release among its members.
+        release: Release,
     },
     /// The Raft leader gives the primary up. From here on, its lease is not renewed (L2).
     #[display("epoch {} ended: {why}", epoch.0)]
@@ -466,6 +472,14 @@ pub enum Command {
         id: CommandId,
         /// Whether commits still need the member. If so, the order is refused.
         is_needed: bool,
+    },
+    /// Ends the order to finish an update.
+    #[display("the update is {}", if release.is_ok() { "finished" } else { "not finished" })]
+    EndUpdate {
+        /// The ID of the order.
+        id: CommandId,
+        /// The release that all members have just reported, or why there is none.
+        release: Result<Release, String>,
     },
 }
 

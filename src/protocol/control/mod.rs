@@ -24,6 +24,7 @@ mod orders;
 mod outage;
 mod parameters;
 mod refusal;
+mod release;
 mod removal;
 mod rights;
 mod settings;
@@ -45,6 +46,7 @@ pub use parameters::{
     HIDDEN_VALUE, OWN_PARAMETERS, check_parameter, hide_values, is_own_parameter, runs_programs,
 };
 pub use refusal::Refusal;
+pub use release::{Release, TooOld};
 pub use rights::{ANYBODY, AccessRole, Author, Credential, Grant};
 pub use settings::{Mode, Settings, SettingsChange, Timing, TimingError};
 pub use state::{

@@ -97,6 +97,7 @@ impl ControlState {
             Order::Revoke { name } => self.revoke(name),
             Order::Upgrade(plan) => self.begin_upgrade(id, plan),
             Order::CancelUpgrade => self.cancel_upgrade(),
+            Order::FinishUpdate => Ok(OrderOutcome::Pending),
             Order::RecordMemberOrder { outcome, .. } => Ok(outcome.clone()),
         }
     }

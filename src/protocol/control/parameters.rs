@@ -1,7 +1,7 @@
 //! Which PostgreSQL parameters the cluster accepts.
 //!
 //! A parameter reaches every member within a second, so a harmful one would stop all of them at
-//! once. What can be judged without a server is judged here, before the control state changes.
+//! once. What can be judged without a server is judged here, before the change is proposed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -173,7 +173,7 @@ pub(super) fn change_parameters(
     for (name, value) in changes {
         parameters.retain(|known, _| !known.eq_ignore_ascii_case(name));
         let Some(value) = value else { continue };
-        check_parameter(name, value)?;
+        check_value(name, value)?;
         parameters.insert(name.to_ascii_lowercase(), value.clone());
         if parameters.len() > PARAMETERS_MAX {
             return Err(format!("the cluster keeps at most {PARAMETERS_MAX} parameters"));

@@ -133,6 +133,7 @@ impl Order {
             Self::Failover { accept_data_loss: true, .. }
             | Self::Configure(_)
             | Self::Upgrade(_)
+            | Self::FinishUpdate
             | Self::AddMember { .. }
             | Self::RemoveMember { .. }
             | Self::ChangeMember { .. }

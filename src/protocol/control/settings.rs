@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::postgres::KEEPALIVE;
 
 use super::backups::BackupPlan;
-use super::parameters::{change_parameters, check_parameter, check_value};
+use super::parameters::{change_parameters, check_value};
 
 /// When a commit is acknowledged.
 #[derive(
@@ -301,7 +301,7 @@ impl Settings {
                 self.longest_lease_ms
             ));
         }
-        self.parameters.iter().try_for_each(|(name, value)| check_parameter(name, value))
+        self.parameters.iter().try_for_each(|(name, value)| check_value(name, value))
     }
 
     /// The settings after this change. An error says what is wrong with the change.

@@ -17,6 +17,7 @@ use super::history::HistoryEntry;
 use super::lost_majority::Recovery;
 use super::outage::Writes;
 use super::refusal::Refusal;
+use super::release::Release;
 use super::rights::Grant;
 use super::upgrade::{FormerVersion, Upgrade};
 
@@ -293,6 +294,8 @@ pub struct ControlState {
     pub cluster: String,
     /// The cluster's identity: the store ID of a member at the bootstrap; zero before that.
     pub id: ClusterId,
+    /// The cluster's level, and the release with which it got there.
+    pub needs: Release,
     /// The members.
     pub members: BTreeMap<NodeId, Member>,
     /// The members in the order in which they were added.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::Timing;
+use crate::control::{Release, Timing};
 use crate::ids::{ClusterId, CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{
     AttachedStandby, Check, CheckFailure, Details, Process, Progress, ReplayHold, Side,
@@ -142,6 +142,8 @@ pub struct Report {
     pub zone: Option<String>,
     /// When its node was started.
     pub started_at: UnixTime,
+    /// The program that its node runs.
+    pub release: Release,
     /// What its node does to PostgreSQL now.
     pub activity: Option<Activity>,
     /// What `status` shows besides.

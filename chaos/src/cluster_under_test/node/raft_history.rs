@@ -14,7 +14,7 @@ use openraft_rt_tokio::TokioRuntime;
 use pg_replica_host::OsDisk;
 use pg_replica_node::api::BY_SNAPSHOT;
 use pg_replica_node::runtime::raft::{FILE, Store, StoreOwner, TypeConfig};
-use pg_replica_protocol::control::{Applied, Command, ControlState};
+use pg_replica_protocol::control::{Applied, Command, ControlState, Release};
 use pg_replica_protocol::ids::{NodeId, StoreId, UnixTime};
 use pg_replica_protocol::rules::Rules;
 use serde_json::Value;
@@ -195,7 +195,12 @@ async fn read_store(
     fs::create_dir_all(&copy)?;
     fs::copy(source, copy.join(FILE))?;
     let disk = OsDisk::new(&copy)?;
-    let owner = StoreOwner { node, cluster: "chaos".into(), new_store_id: StoreId::default() };
+    let owner = StoreOwner {
+        node,
+        cluster: "chaos".into(),
+        release: Release::THIS,
+        new_store_id: StoreId::default(),
+    };
     let (mut store, _) = Store::open(&disk, owner, Rules::ALL_KEPT).await?;
     let entries =
         RaftLogReader::<TypeConfig<TokioRuntime>>::try_get_log_entries(&mut store, ..).await?;

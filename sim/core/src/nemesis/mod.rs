@@ -67,6 +67,11 @@ pub trait FaultInjector {
     fn copy_host(&self, _node: NodeId) -> Option<NodeId> {
         None
     }
+    /// Installs the next release of pg_replica, or the present one, and restarts a running node.
+    /// Returns `false` if the host had it already.
+    fn install(&self, _node: NodeId, _next: bool) -> bool {
+        false
+    }
     /// Switches such a copy off.
     fn end_copy(&self, _copy: NodeId) {}
     /// Starts a killed process, or with `Host` everything that a host starts when it boots. Never
@@ -284,6 +289,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
             | Fault::ReplaceHost { target, .. }
             | Fault::ClockRate { target, .. }
             | Fault::ClockJump { target, .. }
+            | Fault::Install { target, .. }
             | Fault::Disk { target, .. }
             | Fault::Sockets { target, .. }
             | Fault::Postgres { target, .. } => self.apply_to_all(index, fault, *target),
@@ -369,6 +375,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
                 self.machines.set_clock_rate(node, *ppm);
                 (true, Some(Undo::ClockRate(node)))
             }
+            Fault::Install { next, .. } => (self.machines.install(node, *next), None),
             Fault::ClockJump { by_ms, .. } => {
                 self.machines.jump_clock(node, *by_ms);
                 (true, None)

@@ -94,6 +94,13 @@ pub enum Fault {
         #[serde(default)]
         node: NodeId,
     },
+    /// Another release of pg_replica is installed, and a running node restarts.
+    Install {
+        /// The members.
+        target: Target,
+        /// `true`: an invented release of the next level. `false`: the present one again.
+        next: bool,
+    },
     /// The monotonic clock runs fast or slow.
     ClockRate {
         /// The members.
@@ -478,6 +485,7 @@ impl Fault {
             | Self::ReplaceHost { target, .. }
             | Self::ClockRate { target, .. }
             | Self::ClockJump { target, .. }
+            | Self::Install { target, .. }
             | Self::Disk { target, .. }
             | Self::Sockets { target, .. }
             | Self::Postgres { target, .. } => vec![*target],
@@ -500,6 +508,7 @@ impl Fault {
             || matches!(
                 self,
                 Self::ClockJump { .. }
+                    | Self::Install { .. }
                     | Self::Older { whole_host: false, .. }
                     | Self::Sockets { flaw: SocketFlaw::HalfOpen, .. }
                     | Self::Order { .. }
@@ -522,6 +531,7 @@ impl Fault {
             | Self::ReplaceHost { .. }
             | Self::ClockRate { .. }
             | Self::ClockJump { .. }
+            | Self::Install { .. }
             | Self::Disk { .. }
             | Self::Sockets { .. }
             | Self::Order { .. } => false,
@@ -592,6 +602,8 @@ impl Fault {
                 let speed = if *ppm < 0 { "slow" } else { "fast" };
                 format!("clock {} ppm too {speed}", ppm.unsigned_abs())
             }
+            Self::Install { next: true, .. } => "update to the next release".into(),
+            Self::Install { .. } => "back to the present release".into(),
             Self::ClockJump { by_ms, .. } => format!("wall clock jumps by {by_ms:+} ms"),
             Self::Disk { flaw, .. } => flaw.to_string(),
             Self::Postgres { flaw, .. } => flaw.to_string(),

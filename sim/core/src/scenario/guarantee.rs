@@ -123,6 +123,7 @@ fn hits(event: &PlanEvent, which: Process) -> bool {
         | Fault::Freeze { process, .. } => *process == which,
         // A node exits when its disk is full or fails.
         Fault::Disk { .. } => which == Process::Node,
+        Fault::Install { .. } => which == Process::Node,
         Fault::Older { whole_host, .. } => which == Process::Node && !whole_host,
         // The node cannot fence the primary.
         Fault::Postgres { flaw: PostgresFlaw::StopFails, .. } => which == Process::Node,

@@ -47,6 +47,10 @@ pub enum Order {
     },
     /// End the upgrade in progress.
     CancelUpgrade,
+    /// Finish the update of pg_replica.
+    FinishUpdate,
+    /// Change a setting that only the next release has. A refusal does not go through Raft.
+    UseNextLevel,
     /// Pause automatic failover.
     Pause,
     /// Resume automatic failover.
@@ -167,7 +171,7 @@ impl Order {
     /// Whether it goes through Raft, so that it has an ID and I10 covers it.
     #[must_use]
     pub fn is_proposed(&self) -> bool {
-        !matches!(self, Self::Request { .. } | Self::Recover { .. })
+        !matches!(self, Self::Request { .. } | Self::Recover { .. } | Self::UseNextLevel)
     }
 
     /// The target that the order names.
@@ -189,6 +193,8 @@ impl Order {
             | Self::Request { target, .. } => Some(target),
             Self::CancelSwitchover
             | Self::CancelUpgrade
+            | Self::FinishUpdate
+            | Self::UseNextLevel
             | Self::Recover { .. }
             | Self::Pause
             | Self::Resume
@@ -221,6 +227,8 @@ impl fmt::Display for Order {
             Self::Upgrade { keep: None, .. } => f.write_str("upgrade"),
             Self::Upgrade { keep: Some(keep), .. } => write!(f, "upgrade, and keep {keep}"),
             Self::CancelUpgrade => f.write_str("cancel the upgrade"),
+            Self::FinishUpdate => f.write_str("finish the update"),
+            Self::UseNextLevel => f.write_str("change a setting of the next release"),
             Self::Pause => f.write_str("pause automatic failover"),
             Self::Resume => f.write_str("resume automatic failover"),
             Self::Add { node, witness: false } => write!(f, "add {node}"),

@@ -326,6 +326,12 @@ impl Cluster {
 }
 
 impl Plan {
+    /// Whether an operator tries to finish an update to the next release.
+    pub(crate) fn finishes_update(&self) -> bool {
+        let mut faults = self.events.iter().map(|event| &event.fault);
+        faults.any(|fault| matches!(fault, Fault::Order { order: Order::FinishUpdate, .. }))
+    }
+
     /// The servers whose addresses clients know: those of all data members, and of the hosts that
     /// the plan adds later.
     #[must_use]

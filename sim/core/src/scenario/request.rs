@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use pg_replica_node::api::requests::{
     AddMember, ApiRequest, CancelSwitchover, CancelUpgrade, ChangeMember, Configure, Failover,
-    GrantRole, MajorUpgrade, MemberRequest, Pause, Recover, RemoveMember, RevokeRole, Switchover,
+    FinishUpdate, GrantRole, MajorUpgrade, MemberRequest, Pause, Recover, RemoveMember, RevokeRole,
+    Switchover,
 };
-use pg_replica_protocol::control::{AccessRole, MemberChange};
+use pg_replica_protocol::control::{AccessRole, MemberChange, Release};
 use pg_replica_protocol::ids::{NodeId, UnixTime, millis};
 use serde_json::json;
 
@@ -44,6 +45,10 @@ impl Order {
                 .into()
             }
             Self::CancelUpgrade => CancelUpgrade.into(),
+            Self::FinishUpdate => FinishUpdate.into(),
+            Self::UseNextLevel => {
+                Configure(json!({ "parameters": { Release::NEXT_SETTING: "on" } })).into()
+            }
             Self::Pause => Pause(true).into(),
             Self::Resume => Pause(false).into(),
             Self::Add { node, witness } => {
@@ -68,14 +73,11 @@ impl Order {
                 GrantRole { name, role, token_sha256: None }.into()
             }
             Self::Revoke { holder } => RevokeRole(holder.clone()).into(),
-            Self::Tag { priority, no_failover, no_sync, no_load_balance, .. } => {
-                let change = MemberChange {
-                    priority: Some(*priority),
-                    no_failover: Some(*no_failover),
-                    no_sync: *no_sync,
-                    no_load_balance: *no_load_balance,
-                    ..MemberChange::default()
-                };
+            &Self::Tag { priority, no_failover, no_sync, no_load_balance, .. } => {
+                let (priority, no_failover) = (Some(priority), Some(no_failover));
+                let same = MemberChange::default();
+                let change =
+                    MemberChange { priority, no_failover, no_sync, no_load_balance, ..same };
                 ChangeMember { node, change, force: false }.into()
             }
             Self::SetVote { votes, .. } => {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use pg_replica_node::runtime::{
     Addresses, NodeConfig, Observer, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RunError,
 };
-use pg_replica_protocol::control::{Member, MemberKind, MemberTags, Settings};
+use pg_replica_protocol::control::{Member, MemberKind, MemberTags, Release, Settings};
 use pg_replica_protocol::ids::{NodeId, StoreId, SystemId};
 use pg_replica_protocol::postgres::{Process as ServerProcess, Side};
 use pg_replica_protocol::rules::Rules;
@@ -216,6 +216,7 @@ impl World {
         let named = self.hosts_in_order().into_iter().filter(|_| initial_members.is_empty());
         let at = |it: NodeId| (it, Addresses { node: it.to_string(), ..Addresses::default() });
         let addresses = named.map(at).collect();
+        let is_updated = initial_members.is_empty() && self.plan.finishes_update();
         let config = Arc::new(NodeConfig {
             node,
             cluster: CLUSTER.into(),
@@ -229,6 +230,7 @@ impl World {
             raft_heartbeat_ms: RAFT_HEARTBEAT_MS,
             raft_election_ms: RAFT_ELECTION_MS,
             raft_snapshot_every: self.plan.cluster.snapshot_every,
+            release: if is_updated { Release::NEXT } else { Release::THIS },
             rules: self.rules,
         });
         if self.plan.cluster.existing.contains(&node) {

@@ -1,8 +1,10 @@
 //! The faults that a plan can cause in the simulated world.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
+use pg_replica_protocol::control::Release;
 use pg_replica_protocol::ids::NodeId;
 
 use crate::env::clock::{sleep_until_true, true_now};
@@ -102,6 +104,10 @@ impl World {
         host.disk().heal();
         host.clock().set_rate_ppm(0);
         member.server.heal();
+        if self.plan.finishes_update() {
+            // What the error of a program that is too old asks for.
+            self.install(host.node(), true);
+        }
         self.boot(host.node());
     }
 }
@@ -234,6 +240,18 @@ impl FaultInjector for World {
 
     fn copy_host(&self, node: NodeId) -> Option<NodeId> {
         self.boot_copy(node)
+    }
+
+    fn install(&self, node: NodeId, next: bool) -> bool {
+        let release = if next { Release::NEXT } else { Release::THIS };
+        let before = lock(&self.members).get_mut(&node).map(|member| {
+            std::mem::replace(&mut Arc::make_mut(&mut member.config).release, release.clone())
+        });
+        let is_other = before != Some(release);
+        if is_other && self.crash(node, Process::Node) {
+            self.start_node(node);
+        }
+        is_other
     }
 
     fn end_copy(&self, copy: NodeId) {

@@ -128,6 +128,7 @@ fn clocks_are_true(plan: &Plan) -> bool {
         | Fault::Older { .. }
         | Fault::ReplaceHost { .. }
         | Fault::ClockJump { .. }
+        | Fault::Install { .. }
         | Fault::Disk { .. }
         | Fault::Postgres { .. }
         | Fault::Sockets { .. }

@@ -10,7 +10,7 @@ use pg_replica_node::runtime::RecoverRequest;
 use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::control::{
     AccessRole, Applied, Command, Grant, MemberChange, Order as ControlOrder, OrderOutcome,
-    SettingsChange, UpgradePlan,
+    Release, SettingsChange, UpgradePlan,
 };
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 
@@ -219,6 +219,8 @@ impl World {
             }
             Order::Upgrade { max_pause, .. } => upgrade(to, *max_pause),
             Order::CancelUpgrade => ControlOrder::CancelUpgrade,
+            Order::FinishUpdate => ControlOrder::FinishUpdate,
+            Order::UseNextLevel => set_parameter(Release::NEXT_SETTING, "on"),
             Order::Pause => ControlOrder::Pause,
             Order::Resume => ControlOrder::Resume,
             Order::Add { node, witness } => self.add_member_order(*node, *witness).await?,
@@ -236,10 +238,7 @@ impl World {
                 let backup = [("repository".into(), Some(repository.clone()))].into();
                 change(SettingsChange { backup, ..unchanged })
             }
-            Order::SetParameter { parameter: name, value } => {
-                let parameters = [(name.clone(), Some(value.clone()))].into();
-                change(SettingsChange { parameters, ..unchanged })
-            }
+            Order::SetParameter { parameter, value } => set_parameter(parameter, value),
             Order::Grant { holder } => {
                 let grant = Grant { role: AccessRole::Operator, token_hash: None };
                 ControlOrder::Grant { name: holder.clone(), grant }
@@ -296,6 +295,11 @@ impl World {
 fn new_host(node: NodeId) -> AddMember {
     let (address, postgres) = (node.to_string(), Some(format!("{node}-postgres:5432")));
     AddMember { address, postgres, priority: Some(1), ..AddMember::default() }
+}
+
+fn set_parameter(name: &str, value: &str) -> ControlOrder {
+    let parameters = [(name.into(), Some(value.into()))].into();
+    ControlOrder::Configure(SettingsChange { parameters, ..SettingsChange::default() })
 }
 
 fn upgrade(keep: Option<NodeId>, max_pause: Option<Duration>) -> ControlOrder {

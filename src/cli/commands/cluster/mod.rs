@@ -20,6 +20,7 @@ mod status;
 mod switchover;
 #[cfg(test)]
 mod tests;
+mod update;
 mod upgrade;
 
 use clap::{Args, Subcommand};
@@ -83,6 +84,11 @@ pub(crate) enum ClusterCommand {
     /// Show, grant or revoke the roles of people and tools.
     #[command(after_help = rights::ROLES)]
     Rights(WithSubcommand<rights::RightsCommand>),
+    /// Show which release of pg_replica each member runs, or finish an update.
+    ///
+    /// Install a new release on one member after the other, as in docs/tasks/minor-update.md. Until
+    /// you finish the update, each member can go back in the same way.
+    Update(update::UpdateArgs),
     /// Change to a newer major version of PostgreSQL, with a pause of seconds.
     ///
     /// The primary runs `pg_upgrade --link`, and the standbys keep their table files. If any step
@@ -121,6 +127,7 @@ pub(super) async fn run(subcommand: ClusterCommand) -> Result<(), ClientError> {
         ClusterCommand::Config(args) => config::run(args.command, &client(&args.api)).await,
         ClusterCommand::Members(args) => members::run(args.command, &client(&args.api)).await,
         ClusterCommand::Rights(args) => rights::run(args.command, &client(&args.api)).await,
+        ClusterCommand::Update(args) => update::run(&args, &client(&args.api)).await,
         ClusterCommand::Upgrade(args) => upgrade::run(&args, &client(&args.api)).await,
         ClusterCommand::Explain(args) => explain::run(&args, &client(&args.api)).await,
     }

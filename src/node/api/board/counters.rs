@@ -121,6 +121,7 @@ impl Counters {
             | Command::CommitUpgrade { .. }
             | Command::AbortUpgrade { .. }
             | Command::EndHandover { .. }
+            | Command::EndUpdate { .. }
             | Command::EndRemoval { .. } => {}
         }
     }

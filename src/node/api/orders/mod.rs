@@ -200,6 +200,12 @@ pub(super) async fn cancel_upgrade(received: Received) -> ApiResult {
     received.execute(Order::CancelUpgrade).await
 }
 
+/// `POST /update/finish`.
+pub(super) async fn finish_update(received: Received) -> ApiResult {
+    let NoFields {} = received.decode()?;
+    received.execute(Order::FinishUpdate).await
+}
+
 /// The body of a [`MemberRequest`](super::requests::MemberRequest).
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

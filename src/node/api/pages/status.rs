@@ -4,7 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use pg_replica_protocol::control::{ControlState, Member, MemberTags, Mode, Writes};
+use itertools::Itertools;
+use pg_replica_protocol::control::{ControlState, Member, MemberTags, Mode, Release, Writes};
 use pg_replica_protocol::ha::{Activity, Forecast, Report, Role, ZoneLoss};
 pub(super) use pg_replica_protocol::ids::millis;
 use pg_replica_protocol::ids::{Lsn, Moment, NodeId};
@@ -21,6 +22,10 @@ use crate::api::board::Snapshot;
 pub struct Status {
     /// The version of the node that responds.
     pub version: String,
+    /// The cluster's level, and the release with which it got there.
+    pub needs: Release,
+    /// What is left to do of an update of pg_replica, as one sentence.
+    pub update: Option<String>,
     /// The cluster's name.
     pub cluster: String,
     /// The node that responds.
@@ -184,6 +189,8 @@ pub struct MemberStatus {
     /// Its further tags.
     #[serde(flatten)]
     pub tags: MemberTags,
+    /// The program that it has reported last.
+    pub release: Option<Release>,
     /// Its zone.
     pub zone: Option<String>,
     /// The standby from which it streams; `None` if it streams from the primary.
@@ -296,6 +303,8 @@ pub(super) fn status(
     let name = |node: NodeId| node.to_string();
     Status {
         version: env!("CARGO_PKG_VERSION").into(),
+        needs: control.needs.clone(),
+        update: unfinished_update(control, reports),
         cluster: snapshot.cluster.clone(),
         node: snapshot.node.to_string(),
         role: snapshot.role.to_string(),
@@ -376,6 +385,20 @@ fn zones(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> Vec<Zone
         ZoneStatus { zone: zone.to_owned(), members, writes_go_on, summary }
     };
     zones.map(status).collect()
+}
+
+fn unfinished_update(control: &ControlState, reports: &ClusterReports) -> Option<String> {
+    let releases = reports.latest.iter().map(|(node, (report, _))| (node, &report.release));
+    let (node, oldest) = releases.clone().min_by_key(|(_, release)| release.level)?;
+    let left = match oldest.satisfies(&control.needs) {
+        Err(why) => format!("on {node}, {why}"),
+        Ok(()) if releases.clone().any(|(_, release)| release != oldest) => {
+            releases.map(|(node, release)| format!("{node} runs {}", release.version)).join(", ")
+        }
+        Ok(()) if oldest.level == control.needs.level => return None,
+        Ok(()) => format!("to keep {oldest} for good, run `pg_replica update --finish`"),
+    };
+    Some(format!("the update is not finished: {left}"))
 }
 
 fn next_number(control: &ControlState) -> u64 {
@@ -476,6 +499,7 @@ fn member(
         priority: known.priority,
         no_failover: known.no_failover,
         tags: known.tags,
+        release: report.map(|report| report.release.clone()),
         zone: known.zone.clone(),
         streams_from: control.cascade_source(node).map(|via| via.to_string()),
     }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
-use pg_replica_protocol::control::{Command, ControlState, Member};
+use pg_replica_protocol::control::{Command, ControlState, Member, Release};
 use pg_replica_protocol::ids::{NodeId, StoreId};
 
 use crate::env::{Network, Peer};
@@ -117,6 +117,7 @@ struct HelloReply {
     cluster: String,
     initialised: bool,
     members: BTreeMap<NodeId, StoreId>,
+    release: Release,
 }
 
 async fn ask_initial_members<E: NodeEnv>(context: &NodeContext<E>) -> BTreeMap<NodeId, HelloReply> {
@@ -128,8 +129,10 @@ async fn ask_initial_members<E: NodeEnv>(context: &NodeContext<E>) -> BTreeMap<N
         let address = member.address.clone();
         let peer = Peer { node: *node, address, store_id: StoreId::default() };
         let response = context.env.network().call(&peer, Request::Hello, HELLO_TIMEOUT).await;
-        if let Ok(Response::Hello { store_id, cluster, initialised, members, .. }) = response {
-            replies.insert(*node, HelloReply { store_id, cluster, initialised, members });
+        if let Ok(Response::Hello { store_id, cluster, initialised, members, release, .. }) =
+            response
+        {
+            replies.insert(*node, HelloReply { store_id, cluster, initialised, members, release });
         }
     }
     replies
@@ -154,14 +157,18 @@ pub(crate) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> b
     }
     let nodes = context.raft.nodes().into_iter();
     let mut store_ids: BTreeMap<_, _> = nodes.map(|(node, it)| (node, it.store_id)).collect();
-    if store_ids.len() < context.config.initial_members.len() {
-        for (node, reply) in ask_initial_members(context).await {
-            store_ids.entry(node).or_insert(reply.store_id);
-        }
-        if store_ids.len() < context.config.initial_members.len() {
-            return false;
-        }
+    let replies = ask_initial_members(context).await;
+    for (node, reply) in &replies {
+        store_ids.entry(*node).or_insert(reply.store_id);
     }
+    if store_ids.len() < context.config.initial_members.len() {
+        return false;
+    }
+    let releases = store_ids.keys().map(|node| match replies.get(node) {
+        Some(reply) => reply.release.clone(),
+        None if *node == context.config.node => context.config.release.clone(),
+        None => Release::default(),
+    });
     let members = context.config.initial_members.iter().map(|(node, initial)| {
         let store_id = store_ids.get(node).copied().unwrap_or_default();
         (*node, Member { store_id, ..initial.clone() })
@@ -173,6 +180,7 @@ pub(crate) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> b
         adopts: context.config.adopts,
         waits_for_first_copy: context.config.waits_for_first_copy,
         grants: context.config.grants.clone(),
+        release: releases.min_by_key(|it| it.level).unwrap_or_default(),
     };
     // If another leader has already done it, the command is refused, which is fine.
     matches!(context.raft.propose(command).await, Proposal::Applied(_))

@@ -200,6 +200,9 @@ pub(crate) async fn save<E: NodeEnv>(
     first: &ControlState,
 ) -> Result<(), String> {
     let own = context.config.node;
+    if first.members.contains_key(&own) {
+        context.raft.require(&first.needs).map_err(|why| format!("{own}: {why}"))?;
+    }
     if let Err(why) = context.raft.store().save_recovery(first).await {
         context.send(NodeInput::Fatal(RunError::StoreFailed)).await;
         return Err(format!("{own} cannot write to its Raft store: {why}"));

@@ -122,6 +122,17 @@ pub struct AppliedProgress {
     pub(super) group_since: Option<EntryId>,
 }
 
+#[cfg(feature = "sim")]
+impl RaftEntry {
+    /// What this release makes of the entry.
+    pub(super) fn read_by(mut self, release: &pg_replica_protocol::control::Release) -> Self {
+        if let EntryContent::Command(entry) = &mut self.content {
+            entry.command = entry.command.as_read_by(release);
+        }
+        self
+    }
+}
+
 /// Converts a value, if there is one.
 pub(super) fn convert<T, U: From<T>>(value: Option<T>) -> Option<U> {
     value.map(U::from)

@@ -19,6 +19,7 @@ use pg_replica_protocol::ha::{DecisiveEntry, PromisedLeases, RaftView};
 use pg_replica_protocol::ids::{Epoch, NodeId, StoreId, Term, UnixTime, WalPosition};
 
 use crate::env::{Clock, Entropy, Env};
+use crate::net::PeerWarnings;
 use crate::runtime::{NodeConfig, NodeEnv, Observer, OwnProcess};
 
 use super::formats::RaftNode;
@@ -79,7 +80,7 @@ fn library_config(config: &NodeConfig) -> Result<openraft::Config, OpenError> {
 /// The outcome of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Proposal {
-    /// It was committed and applied.
+    /// It was committed and applied, or refused for good before that.
     Applied(Applied),
     /// It was refused, because this member is not the leader. The leader, if this member knows it.
     NotLeader(Option<NodeId>),
@@ -109,6 +110,7 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     pub(super) leader_contact: LastLeaderMessage<Instant<E>>,
     pub(super) store: Store<E::Disk>,
     pub(super) disk_contact: DiskContact<Instant<E>>,
+    pub(super) warnings: PeerWarnings<Instant<E>>,
     last_reported: tokio::sync::Mutex<LastReported<E>>,
 }
 
@@ -132,7 +134,8 @@ impl<E: NodeEnv> RaftHandle<E> {
         let (node, rules) = (config.node, config.rules);
         let process = Arc::new(OwnProcess::new(node, env.entropy().clone()));
         let new_store_id = StoreId(env.entropy().next_u64());
-        let owner = StoreOwner { node, cluster: config.cluster.clone(), new_store_id };
+        let (cluster, release) = (config.cluster.clone(), config.release.clone());
+        let owner = StoreOwner { node, cluster, release, new_store_id };
         let (store, stored) = Store::open(env.disk(), owner, rules).await?;
         let present = stored.control.elected.epoch;
         // Before the first election there was no lease.
@@ -171,6 +174,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             leader_contact: LastLeaderMessage::none(),
             store,
             disk_contact: DiskContact::new(),
+            warnings: PeerWarnings::default(),
             last_reported,
         });
         drop(E::Rt::spawn(drive_ticks(Arc::downgrade(&instance))));
@@ -213,6 +217,9 @@ impl<E: NodeEnv> RaftHandle<E> {
 
     /// Proposes a command. Works only on the leader.
     pub async fn propose(&self, command: Command) -> Proposal {
+        if let Err(why) = self.control().check_before_proposal(&command, self.0.config.rules) {
+            return Proposal::Applied(Applied::Refused(why));
+        }
         if !self.0.disk_contact.answers() {
             return Proposal::NotLeader(None);
         }

@@ -11,13 +11,14 @@ use openraft::raft::{
     VoteResponse,
 };
 use openraft_rt::AsyncRuntime;
+use pg_replica_protocol::control::{Release, TooOld};
 
 use crate::runtime::NodeEnv;
 use crate::runtime::wire::Response;
 
 use super::formats::{RaftCall, RaftRequest, RaftResponse, convert};
 use super::handle::RaftHandle;
-use super::types::{Entry, Snapshot, TypesOf};
+use super::types::{Entry, Snapshot, TypesOf, raised_level};
 
 /// How long a heartbeat waits for the library's answer, which may wait for the disk.
 const HEARTBEAT_PATIENCE: Duration = Duration::from_millis(20);
@@ -27,6 +28,17 @@ impl<E: NodeEnv> RaftHandle<E> {
     pub async fn serve(&self, request: RaftRequest) -> Response {
         let answer = self.answer(request).await;
         answer.map_or_else(|why| Response::Refused(why.to_string()), Response::Raft)
+    }
+
+    /// I8: a program that is too old would drop what it does not know. Its Raft log therefore ends
+    /// before the entry that raises the level.
+    pub(crate) fn require(&self, needs: &Release) -> Result<(), TooOld> {
+        let config = &self.0.config;
+        if !config.rules.refuse_later_level() {
+            return Ok(());
+        }
+        let warn = |why: &TooOld| self.0.warnings.warn(&config.node.to_string(), &why.to_string());
+        config.release.satisfies(needs).inspect_err(warn)
     }
 
     async fn answer(
@@ -43,7 +55,10 @@ impl<E: NodeEnv> RaftHandle<E> {
         Ok(match request.call {
             RaftCall::Append { previous, entries, committed } => {
                 let (prev_log_id, leader_commit) = (convert(previous), convert(committed));
-                let entries = entries.into_iter().map(Entry::from).collect();
+                #[cfg(feature = "sim")]
+                let entries = entries.into_iter().map(|it| it.read_by(&self.0.config.release));
+                let entries: Vec<_> = entries.into_iter().map(Entry::from).collect();
+                raised_level(&entries).map_or(Ok(()), |needs| self.require(needs))?;
                 self.append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
                     .await?
             }
@@ -55,6 +70,7 @@ impl<E: NodeEnv> RaftHandle<E> {
                 voted(raft.pre_vote(VoteRequest::new(vote, convert(last))).await?)
             }
             RaftCall::Snapshot { progress, control } => {
+                self.require(&control.needs)?;
                 let snapshot = Snapshot { meta: progress.into(), snapshot: control };
                 let installed = raft.install_full_snapshot(vote, snapshot).await?;
                 RaftResponse::Snapshot(installed.vote.into())

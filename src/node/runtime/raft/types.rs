@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use openraft::RaftTypeConfig;
 use openraft_rt::AsyncRuntime;
-use pg_replica_protocol::control::{Applied, ControlState, LogEntry};
+use pg_replica_protocol::control::{Applied, ControlState, LogEntry, Release};
 
 use crate::env::Env;
 
@@ -64,4 +64,13 @@ impl<Rt: AsyncRuntime + Send + Sync> RaftTypeConfig for TypeConfig<Rt> {
     where
         T: openraft::OptionalSend + 'static;
     type ErrorSource = openraft::impls::BoxedErrorSource;
+}
+
+/// The release that a member needs after these entries, if one of them raises the level.
+pub(super) fn raised_level(entries: &[Entry]) -> Option<&Release> {
+    let raised = entries.iter().filter_map(|entry| match &entry.payload {
+        Payload::Normal(entry) => entry.command.raises_level(),
+        Payload::Blank | Payload::Membership(_) => None,
+    });
+    raised.max_by_key(|release| release.level)
 }

@@ -183,5 +183,6 @@ async fn hello<E: NodeEnv>(context: &NodeContext<E>) -> Response {
         initialised: context.raft.is_initialised().await,
         members: control.members.iter().map(|(node, m)| (*node, m.store_id)).collect(),
         removed: control.removed_members.clone(),
+        release: context.config.release.clone(),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::control::{
     Applied, Command, ControlState, EndReason, FencingProof, Member, MemberChange, MemberKind,
-    MemberTags, Mode, Order, Settings,
+    MemberTags, Mode, Order, Release, Settings,
 };
 use crate::ids::{CommandId, Lsn, NodeId, StoreId, SystemId, Timeline, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
@@ -38,6 +38,7 @@ pub(super) fn bootstrap(members: &[(u64, Member)], mode: Mode) -> Command {
         adopts: None,
         waits_for_first_copy: false,
         grants: None,
+        release: Release::THIS,
     }
 }
 
@@ -48,7 +49,9 @@ pub(super) fn assert_done(control: &mut ControlState, command: &Command) {
 
 #[track_caller]
 pub(super) fn assert_refused(control: &mut ControlState, command: &Command, part: &str) {
-    match control.apply(command, UnixTime(1), Rules::ALL_KEPT) {
+    let checked = control.check_before_proposal(command, Rules::ALL_KEPT);
+    let apply = |()| control.apply(command, UnixTime(1), Rules::ALL_KEPT);
+    match checked.map_or_else(Applied::Refused, apply) {
         Applied::Refused(why) => assert!(why.to_string().contains(part), "`{why}` lacks {part:?}"),
         other @ (Applied::Done | Applied::Repeated(_)) => panic!("{command}: {other}"),
     }

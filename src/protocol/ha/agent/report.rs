@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::control::MemberKind;
+use crate::control::{MemberKind, Release};
 use crate::ids::{Epoch, Moment, UnixTime, millis};
 use crate::postgres::{Observation, Process, Side};
 
@@ -74,6 +74,7 @@ impl Agent {
             leaving: false,
             zone: None,
             started_at: UnixTime::default(),
+            release: Release::THIS,
             activity: self.activity(now),
             written_history: Default::default(),
             details: seen.map(|seen| seen.details.clone()).unwrap_or_default(),

@@ -170,8 +170,8 @@ impl Coordinator {
             return None;
         }
         // An operator always gets an answer, with or without a primary (`orders`).
-        if let Some(refusal) = self.refuse_overdue_handover(now) {
-            return Some(refusal.into());
+        if let Some(end) = self.refuse_overdue_handover(now).or_else(|| self.end_update(now)) {
+            return Some(end.into());
         }
         // A major upgrade goes on, or is given up (`upgrade`).
         if let Some(step) = self.next_upgrade_step(now) {

@@ -1,4 +1,4 @@
-//! The end of the orders that stay pending: a handover that takes too long, and a removal.
+//! The end of the orders that stay pending: an overdue handover, an update, and a removal.
 //!
 //! A removed member reports to no election and cannot come back. So the removal of a synchronous
 //! standby, or its tag `no_vote`, stays pending until a change of the synchronous standbys has
@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::control::{Command, HandoverKind, OrderOutcome, OrderRecord};
+use crate::control::{Command, HandoverKind, OrderOutcome, OrderRecord, Release};
 use crate::ids::{Moment, NodeId};
 use crate::postgres::Process;
 
@@ -58,6 +58,27 @@ impl Coordinator {
             ),
             _ => format!("{to} was not ready in time"),
         }
+    }
+
+    /// The answer to an order to finish an update.
+    pub(super) fn end_update(&self, now: Moment) -> Option<Command> {
+        let id = self.control.pending_update()?;
+        Some(Command::EndUpdate { id, release: self.common_release(now) })
+    }
+
+    fn common_release(&self, now: Moment) -> Result<Release, String> {
+        let mut first = None;
+        for node in self.control.members.keys() {
+            let silent = || format!("{node} does not report; start its node, or remove the member");
+            let release = &self.recent_report(*node, now).ok_or_else(silent)?.release;
+            let (other, its_release) = *first.get_or_insert((node, release));
+            if release != its_release {
+                return Err(format!(
+                    "{other} runs {its_release}, but {node} runs {release}; update all members"
+                ));
+            }
+        }
+        Ok(first.map_or(&self.control.needs, |(_, release)| release).clone())
     }
 
     /// The end of the pending removal, if it is due.

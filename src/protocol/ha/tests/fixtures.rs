@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::control::{
     Applied, Command, ControlState, EndReason, FencingProof, Member, MemberKind, MemberTags, Mode,
-    Settings, Timing,
+    Release, Settings, Timing,
 };
 use crate::ha::coordinator::Coordinator;
 use crate::ha::{Action, Core, Event, HeartbeatReply, Operation, Report};
@@ -71,6 +71,7 @@ pub(super) fn bootstrapped(nodes: u64, mode: Mode) -> ControlState {
         adopts: None,
         waits_for_first_copy: false,
         grants: None,
+        release: Release::THIS,
     };
     do_it(&mut control, &found);
     control
@@ -183,6 +184,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         problem: None,
         leaving: false,
         started_at: UnixTime::default(),
+        release: Release::THIS,
         activity: None,
         replay_hold: None,
         waits_for_wal_disk: false,

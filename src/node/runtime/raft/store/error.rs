@@ -1,5 +1,6 @@
 //! Why Raft could not start on this member.
 
+use pg_replica_protocol::control::TooOld;
 use pg_replica_protocol::ids::NodeId;
 
 use crate::env::DiskError;
@@ -43,9 +44,9 @@ pub enum OpenError {
         /// The member in the configuration.
         expected: NodeId,
     },
-    /// A newer version of the program wrote the store.
-    #[error("the Raft store was written by a newer version of pg_replica: {0}")]
-    Newer(String),
+    /// The store has a level that this program does not read.
+    #[error(transparent)]
+    Newer(#[from] TooOld),
     /// The store is valid, but the Raft library did not start.
     #[error("cannot start Raft: {0}")]
     Failed(String),

@@ -26,15 +26,15 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::{LogState, OptionalSend};
 use openraft_rt::AsyncRuntime;
 use parking_lot::{Mutex, MutexGuard};
-use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::control::{ControlState, Release};
 use pg_replica_protocol::ids::{NodeId, StoreId, WalPosition};
 use pg_replica_protocol::rules::Rules;
-use redb::{Database, Durability, TableDefinition, WriteTransaction};
+use redb::{Database, Durability, ReadableTable, TableDefinition, WriteTransaction};
 
 use crate::env::Disk;
 
 use super::formats::{AppliedProgress, Ballot, EntryId, RaftEntry};
-use super::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote};
+use super::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote, raised_level};
 
 pub use error::OpenError;
 use file::WriteGate;
@@ -46,6 +46,8 @@ pub const FILE: &str = "raft.redb";
 
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
+/// Each level that the store has had, with a version that reads it. Every release reads this table.
+const LEVELS: TableDefinition<u32, &str> = TableDefinition::new("levels");
 const IDENTITY: &str = "identity";
 const VOTE: &str = "vote";
 const PURGED: &str = "purged";
@@ -63,6 +65,8 @@ pub struct StoreOwner {
     pub node: NodeId,
     /// The cluster's name.
     pub cluster: String,
+    /// Its program.
+    pub release: Release,
     /// The store ID for a new store. An existing store keeps its own.
     pub new_store_id: StoreId,
 }
@@ -206,7 +210,12 @@ impl<D: Disk> Store<D> {
     /// Saves the first control state after a recovery. The store begins again with it when it is
     /// opened the next time.
     pub(crate) async fn save_recovery(&self, first: &ControlState) -> io::Result<()> {
-        self.save(RECOVERY, serde_json::to_vec(first)?).await
+        let (needs, first) = (first.needs.clone(), serde_json::to_vec(first)?);
+        self.transact(Durability::Immediate, move |transaction| {
+            transaction.open_table(META)?.insert(RECOVERY, first.as_slice())?;
+            note_level(transaction, &needs)
+        })
+        .await
     }
 
     /// The control state with which the store began again; `None` if it never did.
@@ -230,6 +239,7 @@ impl<D: Disk> Store<D> {
         sync: bool,
     ) -> io::Result<()> {
         let progress = serde_json::to_vec(progress)?;
+        let needs = control.map(|control| control.needs.clone());
         let control = control.map(serde_json::to_vec).transpose()?;
         let durability = if sync { Durability::Immediate } else { Durability::None };
         self.transact(durability, move |transaction| {
@@ -238,7 +248,7 @@ impl<D: Disk> Store<D> {
             if let Some(control) = control {
                 meta.insert(CONTROL, control.as_slice())?;
             }
-            Ok(())
+            needs.map_or(Ok(()), |needs| note_level(transaction, &needs))
         })
         .await
     }
@@ -338,6 +348,7 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
         }
         let sync = self.store.rules.sync_raft_log_before_reply();
         let durability = if sync { Durability::Immediate } else { Durability::None };
+        let needs = raised_level(&entries).cloned();
         let last = entries.last().map(|entry| entry.log_id);
         self.cache().entries.extend(entries.into_iter().map(|e| (e.log_id.index, e)));
         // The Raft library does nothing else while this function runs, so a slow disk would delay
@@ -349,7 +360,7 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
                 for (index, row) in &rows {
                     log.insert(index, row.as_slice())?;
                 }
-                Ok(())
+                needs.map_or(Ok(()), |needs| note_level(transaction, &needs))
             };
             let written = store.write(turn, durability, insert).await;
             if written.is_ok() {
@@ -385,6 +396,16 @@ impl<D: Disk, Rt: AsyncRuntime + Send + Sync> RaftLogStorage<TypeConfig<Rt>> for
         cache.purged = Some(log_id);
         Ok(())
     }
+}
+
+/// Part of each write that may be the first of a level. An older program then knows that the store
+/// is newer, and does not take it for damaged.
+fn note_level(transaction: &WriteTransaction, needs: &Release) -> Result<(), redb::Error> {
+    let mut levels = transaction.open_table(LEVELS)?;
+    if levels.get(needs.level)?.is_none() {
+        levels.insert(needs.level, &*needs.version)?;
+    }
+    Ok(())
 }
 
 fn commit(

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::control::{ControlState, Release};
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use pg_replica_protocol::rules::Rules;
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableError};
@@ -18,27 +18,17 @@ use crate::runtime::raft::types::Entry;
 use super::begin_again::begin_again;
 use super::file::{self, FileState, MARKER, WriteGate};
 use super::{
-    APPLIED, AppliedProgress, BOOT_MARK, CONTROL, IDENTITY, LOG, META, OpenError, OpenStore,
-    PRIMARY_POSITION, PURGED, RECOVERY, RaftLogCache, StoreOwner, StoredState, VOTE, commit,
+    APPLIED, AppliedProgress, BOOT_MARK, CONTROL, IDENTITY, LEVELS, LOG, META, OpenError,
+    OpenStore, PRIMARY_POSITION, PURGED, RECOVERY, RaftLogCache, StoreOwner, StoredState, VOTE,
+    commit,
 };
-
-/// The version of the file's format, and the newest one that this program can read. From the first
-/// release on, it grows with every change that an older program could not read, including changes
-/// of [`Command`](pg_replica_protocol::control::Command).
-const FORMAT: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
 struct StoreIdentity {
     marker: String,
-    format: u32,
     cluster: String,
     node: NodeId,
     store_id: StoreId,
-}
-
-#[derive(Deserialize)]
-struct StoredFormat {
-    format: u32,
 }
 
 /// The content of a valid store.
@@ -57,7 +47,9 @@ pub(super) fn open_file<F: redb::StorageBackend>(
         FileState::New => (true, None),
         FileState::Damaged(cause) => return Err(OpenError::Damaged(cause)),
         // On a damaged file, redb may panic instead of returning an error.
-        FileState::Sound(copy) => (false, file::catch_panic(|| read(&copy)).map_err(damaged)??),
+        FileState::Sound(copy) => {
+            (false, file::catch_panic(|| read(&copy, owner)).map_err(damaged)??)
+        }
     };
     if let Some(contents) = &known {
         check_owner(&contents.identity, owner)?;
@@ -95,7 +87,7 @@ fn carry_out_recovery(
     let identity = StoreIdentity { store_id, ..contents.identity };
     let identity = serde_json::to_vec(&identity).map_err(io::Error::from)?;
     commit(database, Durability::Immediate, |it| begin_again(it, &first, &identity))?;
-    let contents = read(database).ok().flatten();
+    let contents = read(database, owner).ok().flatten();
     contents.ok_or_else(|| io::Error::other("the recovered store cannot be read").into())
 }
 
@@ -103,7 +95,6 @@ fn carry_out_recovery(
 fn create_store(database: &Database, owner: &StoreOwner) -> Result<Contents, redb::Error> {
     let identity = StoreIdentity {
         marker: MARKER.to_owned(),
-        format: FORMAT,
         cluster: owner.cluster.clone(),
         node: owner.node,
         store_id: owner.new_store_id,
@@ -111,6 +102,7 @@ fn create_store(database: &Database, owner: &StoreOwner) -> Result<Contents, red
     let bytes = serde_json::to_vec(&identity).map_err(io::Error::from)?;
     commit(database, Durability::Immediate, |transaction| {
         transaction.open_table(LOG)?;
+        transaction.open_table(LEVELS)?;
         transaction.open_table(META)?.insert(IDENTITY, bytes.as_slice())?;
         Ok(())
     })?;
@@ -137,21 +129,19 @@ fn damaged(cause: impl ToString) -> OpenError {
 }
 
 /// Reads the whole store. Returns `None` if nothing was ever written to it.
-fn read(database: &Database) -> Result<Option<Contents>, OpenError> {
+fn read(database: &Database, owner: &StoreOwner) -> Result<Option<Contents>, OpenError> {
     let transaction = database.begin_read().map_err(damaged)?;
     let meta = match transaction.open_table(META) {
         Ok(meta) => meta,
         Err(TableError::TableDoesNotExist(_)) => return Ok(None),
         Err(error) => return Err(damaged(error)),
     };
-    let no_identity = || damaged("it has no identity");
-    let StoredFormat { format } = value(&meta, IDENTITY)?.ok_or_else(no_identity)?;
-    if format > FORMAT {
-        return Err(OpenError::Newer(format!(
-            "it has format {format}, and this version reads formats up to {FORMAT}"
-        )));
+    let levels = transaction.open_table(LEVELS).map_err(damaged)?;
+    if let Some((level, version)) = levels.last().map_err(damaged)? {
+        let version = version.value().to_owned().into();
+        owner.release.satisfies(&Release { version, level: level.value() })?;
     }
-    let identity = value(&meta, IDENTITY)?.ok_or_else(no_identity)?;
+    let identity = value(&meta, IDENTITY)?.ok_or_else(|| damaged("it has no identity"))?;
     let mut entries = BTreeMap::new();
     for row in transaction.open_table(LOG).map_err(damaged)?.iter().map_err(damaged)? {
         let (index, bytes) = row.map_err(damaged)?;
