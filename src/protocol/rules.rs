@@ -45,6 +45,8 @@ macro_rules! rules {
 pub struct Rules {
     #[cfg(feature = "sim")]
     broken_by: Option<Mutant>,
+    #[cfg(feature = "sim")]
+    limit_divisor: Option<u16>,
 }
 
 impl Rules {
@@ -52,13 +54,39 @@ impl Rules {
     pub const ALL_KEPT: Self = Self {
         #[cfg(feature = "sim")]
         broken_by: None,
+        #[cfg(feature = "sim")]
+        limit_divisor: None,
     };
 
     /// All rules but the one that this mutant breaks.
     #[cfg(feature = "sim")]
     #[must_use]
     pub const fn broken_by(mutant: Mutant) -> Self {
-        Self { broken_by: Some(mutant) }
+        Self { broken_by: Some(mutant), limit_divisor: None }
+    }
+
+    /// Whether no mutant breaks a rule.
+    #[cfg(feature = "sim")]
+    #[must_use]
+    pub const fn are_all_kept(self) -> bool {
+        self.broken_by.is_none()
+    }
+
+    /// The same rules with limits so many times smaller, so that a short run reaches them.
+    #[cfg(feature = "sim")]
+    #[must_use]
+    pub const fn with_limits_divided_by(self, limit_divisor: Option<u16>) -> Self {
+        Self { limit_divisor, ..self }
+    }
+
+    /// How many orders, timelines or entries of the history the control state keeps.
+    #[must_use]
+    pub fn limit(self, usual: usize) -> usize {
+        #[cfg(feature = "sim")]
+        if let Some(divisor) = self.limit_divisor {
+            return (usual / usize::from(divisor.max(1))).max(2);
+        }
+        usual
     }
 }
 

@@ -68,7 +68,7 @@ impl ControlState {
         self.assert_consistent(rules);
         let last = self.history.back().map_or(0, |last| last.number);
         let applied = self.apply_command(command, at, rules);
-        self.set_time_of_entries_after(last, at);
+        self.complete_entries_after(last, at, rules);
         #[cfg(feature = "sim")]
         self.assert_consistent(rules);
         applied
@@ -104,7 +104,7 @@ impl ControlState {
                 self.elect(&election, rules)
             }
             Command::Promoted { epoch, system_id, history } => {
-                self.promoted(*epoch, *system_id, history)
+                self.promoted(*epoch, *system_id, history, rules.limit(TIMELINES_MAX))
             }
             Command::ProposeSync { epoch, version, target } => {
                 self.propose_sync(*epoch, *version, target, rules)
@@ -365,6 +365,7 @@ impl ControlState {
         epoch: Epoch,
         system_id: SystemId,
         history: &[TimelineOrigin],
+        timelines_max: usize,
     ) -> Result<(), Refusal> {
         let primary = self.require_current_epoch(epoch)?;
         let Some(&origin) = history.last() else {
@@ -403,10 +404,10 @@ impl ControlState {
         let common = self.elected.wal_end.unwrap_or_default();
         self.known_wal.values_mut().for_each(|known| *known = common.min(*known));
         self.system_id = Some(system_id);
-        let old = history.len().saturating_sub(TIMELINES_MAX);
+        let old = history.len().saturating_sub(timelines_max);
         self.timeline_history = history[old..].to_vec();
         self.timelines.insert(epoch, TimelineRecord { primary, origin });
-        while self.timelines.len() > TIMELINES_MAX {
+        while self.timelines.len() > timelines_max {
             self.timelines.pop_first();
         }
         let (timeline, start_lsn) = (origin.timeline.0, origin.start_lsn.to_string());

@@ -12,7 +12,7 @@ impl ControlState {
     /// Panics if the fields contradict each other. A mutant may cause that, and has to be noticed
     /// by the invariant that it violates.
     pub(super) fn assert_consistent(&self, rules: Rules) {
-        if rules != Rules::ALL_KEPT || self.cluster.is_empty() {
+        if !rules.are_all_kept() || self.cluster.is_empty() {
             return;
         }
         let is_member = |node| self.members.contains_key(node);

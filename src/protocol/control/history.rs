@@ -11,7 +11,7 @@ use crate::rules::Rules;
 use super::state::{ControlState, OrderOutcome};
 
 /// How many entries are kept if the event log cannot be written. It then says what is missing.
-pub(super) const HISTORY_MAX: usize = 1_000;
+pub const HISTORY_MAX: usize = 1_000;
 /// How many entries stay after they were written. In async mode a failover can lose the end of the
 /// event log, and the next primary writes it again.
 const WRITTEN_KEPT: usize = 50;
@@ -135,16 +135,14 @@ impl ControlState {
             at: UnixTime::default(),
             event,
         });
-        while self.history.len() > HISTORY_MAX {
-            self.history.pop_front();
-        }
     }
 
-    /// Sets the time of the entries that a command has added.
-    pub(super) fn set_time_of_entries_after(&mut self, last: u64, at: UnixTime) {
+    /// Sets the time of the entries that a command has added, and makes room for them.
+    pub(super) fn complete_entries_after(&mut self, last: u64, at: UnixTime, rules: Rules) {
         for entry in self.history.iter_mut().rev().take_while(|entry| entry.number > last) {
             entry.at = at;
         }
+        self.history.drain(..self.history.len().saturating_sub(rules.limit(HISTORY_MAX)));
     }
 
     /// Drops old entries that the event log has: those up to the number `written_history`.

@@ -99,7 +99,7 @@ impl ControlState {
         }
         let lost = lost.iter().map(ToString::to_string).collect();
         next.note(ClusterEvent::ClusterRecovered { lost, by: by.to_owned() }, what);
-        next.set_time_of_entries_after(self.history.back().map_or(0, |last| last.number), at);
+        next.complete_entries_after(self.history.back().map_or(0, |last| last.number), at, rules);
         next.version += 1;
         next
     }

@@ -38,7 +38,7 @@ pub use apply::Applied;
 pub use backups::{BackupPlan, is_backup_secret, is_own_archive_command};
 pub use command::{Command, EndReason, FencingProof, LogEntry, MemberChange, MemberOrder, Order};
 pub use evidence::{MissingEvidence, Positions, holds_without, missing_evidence};
-pub use history::{ClusterEvent, HistoryEntry};
+pub use history::{ClusterEvent, HISTORY_MAX, HistoryEntry};
 pub use lost_majority::Recovery;
 pub use names::{MemberNames, check_name, default_name};
 pub use outage::Writes;

@@ -62,7 +62,7 @@ impl ControlState {
             OrderRecord { id, order: order.clone(), by: by.map(Author::to_string), outcome };
         self.note_order(&record);
         self.version += 1;
-        self.remember_order(record, at);
+        self.remember_order(record, at, rules);
         result.map_or_else(Applied::Refused, |_| Applied::Done)
     }
 
@@ -351,16 +351,16 @@ impl ControlState {
 
     /// Keeps the last [`ORDERS_MAX`] orders, and every order that is still pending: if it were
     /// dropped, a repetition would start it again (I10).
-    fn remember_order(&mut self, record: OrderRecord, now: UnixTime) {
+    fn remember_order(&mut self, record: OrderRecord, now: UnixTime, rules: Rules) {
         self.orders.retain(|known| known.id != record.id);
         self.orders.push_back(record);
-        while self.orders.len() > ORDERS_MAX
+        while self.orders.len() > rules.limit(ORDERS_MAX)
             && let Some(at) = self.orders.iter().position(OrderRecord::has_ended)
             && let Some(oldest) = self.orders.remove(at)
         {
             self.forgotten_orders.push_back(oldest.id);
         }
-        while self.forgotten_orders.len() > FORGOTTEN_ORDERS_MAX {
+        while self.forgotten_orders.len() > rules.limit(FORGOTTEN_ORDERS_MAX) {
             let expired = self.forgotten_orders.pop_front().filter(|id| id.wall_ms() <= now.0);
             self.newest_expired_order = self.newest_expired_order_at(now).max(expired);
         }

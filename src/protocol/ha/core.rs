@@ -137,7 +137,7 @@ impl Core {
     pub(super) fn assert_consistent(&self, unfinished: Option<crate::ids::ActionId>) {
         self.coordinator.iter().for_each(|it| it.assert_consistent(self.cx.now));
         // A mutant has to be caught by the invariant that it violates, not by an assertion.
-        if self.cx.rules == Rules::ALL_KEPT {
+        if self.cx.rules.are_all_kept() {
             self.agent.assert_consistent(&self.cx);
             self.agent.assert_actions(unfinished, &self.cx);
         }

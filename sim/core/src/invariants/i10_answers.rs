@@ -39,6 +39,8 @@ pub(super) struct Answers {
     healed: Option<Duration>,
     /// The orders that a recovery has forgotten.
     given_up: BTreeSet<CommandId>,
+    /// The orders whose outcomes the control state still has.
+    remembered: BTreeSet<CommandId>,
 }
 
 impl Answers {
@@ -59,6 +61,10 @@ impl Answers {
         findings: &mut Findings,
     ) {
         self.stopped_asking.insert(id, at);
+        let is_forgotten = matches!(answer, OrderAnswer::Known(OrderOutcome::Unknown(_)))
+            && self.recorded.contains_key(&id)
+            && !self.remembered.contains(&id);
+        let answer = if is_forgotten { &OrderAnswer::Unknown } else { answer };
         let before = self.answers.insert(id, answer.clone());
         if let Some(OrderAnswer::Known(before)) = before
             && !may_change_to(&before, answer)
@@ -87,6 +93,7 @@ impl Answers {
 
     /// The newest control state.
     pub(super) fn control(&mut self, at: Duration, state: &ControlState, findings: &mut Findings) {
+        self.remembered = state.orders.iter().map(|order| order.id).collect();
         for OrderRecord { id, outcome, .. } in &state.orders {
             let known = self.recorded.get(id);
             if known == Some(outcome) {

@@ -7,7 +7,8 @@
 //!
 //! **Assumptions.** In `async` mode a failover can lose the end of the log. The new primary then
 //! writes it again, so the check at the end also holds in this mode. A recovery loses the events
-//! that only the lost members knew, unless they are in the log already.
+//! that only the lost members knew, unless they are in the log already. So does a history that is
+//! full, with its oldest events.
 //!
 //! **Counter-tests.** The tests below, and the mutants of I11 in `docs/internals/proof.md`.
 
@@ -33,6 +34,9 @@ pub(super) struct EventLog {
     primaries: BTreeMap<Epoch, NodeId>,
     /// The numbers of the entries that no remaining member knew at a recovery.
     given_up: BTreeSet<u64>,
+    pub(super) history_max: Option<usize>,
+    /// The entries below this number were pushed out of a full history.
+    first_kept: u64,
 }
 
 impl EventLog {
@@ -44,6 +48,9 @@ impl EventLog {
             self.given_up.extend(self.history.range(first.previous + 1..).map(|(it, _)| *it));
         }
         self.history.extend(new.map(|entry| (entry.number, entry.clone())));
+        if Some(state.history.len()) == self.history_max {
+            self.first_kept = state.history[0].number;
+        }
         let promoted = state.timelines.iter().map(|(epoch, record)| (*epoch, record.primary));
         self.primaries.extend(promoted);
     }
@@ -89,7 +96,7 @@ impl EventLog {
     fn missing(&self, rows: &[Row]) -> Option<&HistoryEntry> {
         let logged: BTreeSet<u64> = events(rows).collect();
         let mut kept = self.history.values().filter(|entry| !self.given_up.contains(&entry.number));
-        kept.find(|entry| !logged.contains(&entry.number))
+        kept.find(|entry| entry.number >= self.first_kept && !logged.contains(&entry.number))
     }
 
     /// Derives the tables from the log, with the functions of the product.
@@ -101,6 +108,10 @@ impl EventLog {
             event.happened_at.ok_or("an event has no time")?;
             let event = event.at_position(position);
             tables.apply::<ClusterHistory>(&event).map_err(|why| why.to_string())?;
+        }
+        if self.history.range(..self.first_kept).any(|(it, _)| !events(log).any(|own| own == *it)) {
+            // The log has a gap, and says so.
+            return Ok(());
         }
         let promoted = tables.of(&PRIMARIES).filter(|row| !row["promoted_at"].is_null());
         let derived: BTreeMap<u64, String> = promoted

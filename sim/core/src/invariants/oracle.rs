@@ -311,6 +311,11 @@ impl Oracle {
         self.lock().event_log.is_complete(rows)
     }
 
+    /// The control state keeps so many entries of the history.
+    pub fn limit_history(&self, entries: usize) {
+        self.lock().event_log.history_max = Some(entries);
+    }
+
     /// The results so far.
     #[must_use]
     pub fn findings(&self) -> Findings {

@@ -92,6 +92,8 @@ pub struct Cluster {
     pub size: u32,
     /// Number of Raft log entries after which a snapshot is made.
     pub snapshot_every: u64,
+    /// The control state keeps so many times fewer orders, timelines and entries of the history.
+    pub limit_divisor: Option<u16>,
     /// Priorities that differ from the default.
     #[serde(with = "values::by_member")]
     pub priorities: BTreeMap<NodeId, u32>,
@@ -120,6 +122,7 @@ impl Default for Cluster {
             wait_for_all: false,
             size: 1,
             snapshot_every: SNAPSHOT_EVERY,
+            limit_divisor: None,
             priorities: BTreeMap::new(),
             no_failover: BTreeSet::new(),
             no_vote: BTreeSet::new(),

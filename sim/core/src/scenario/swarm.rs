@@ -41,6 +41,7 @@ pub(super) struct Swarm {
     modes: Vec<Mode>,
     commit_fence: Vec<bool>,
     max_lag: Vec<u64>,
+    limit_divisor: Vec<u16>,
     /// When faults begin. `None`: at any time.
     start: Option<Span>,
     #[serde(rename = "fault")]
@@ -107,6 +108,9 @@ impl Profile {
                 members.extend(added.filter(|node| !members.contains(node)));
                 add_if_guaranteed(&mut plan, event);
             }
+        }
+        if !self.swarm.limit_divisor.is_empty() {
+            plan.cluster.limit_divisor = Some(*draw.pick(&self.swarm.limit_divisor));
         }
         self.finish(&mut plan);
         plan

@@ -8,7 +8,9 @@ use std::time::Duration;
 use pg_replica_node::runtime::{
     Addresses, NodeConfig, Observer, RAFT_ELECTION_MS, RAFT_HEARTBEAT_MS, RunError,
 };
-use pg_replica_protocol::control::{Member, MemberKind, MemberTags, Release, Settings};
+use pg_replica_protocol::control::{
+    HISTORY_MAX, Member, MemberKind, MemberTags, Release, Settings,
+};
 use pg_replica_protocol::ids::{NodeId, StoreId, SystemId};
 use pg_replica_protocol::postgres::{Process as ServerProcess, Side};
 use pg_replica_protocol::rules::Rules;
@@ -127,6 +129,7 @@ impl World {
     ) -> Arc<Self> {
         let mutant = options.mutant.or(plan.mutant);
         let rules = mutant.map_or(Rules::ALL_KEPT, Rules::broken_by);
+        let rules = rules.with_limits_divided_by(plan.cluster.limit_divisor);
         let streams = Streams::new(plan.seed);
         let fabric = Fabric::new(&streams);
         let tcp = || SimTcp::new(fabric.clone(), streams.stream(Concern::Sockets));
@@ -168,6 +171,7 @@ impl World {
             streams,
             shared_self: shared_self.clone(),
         });
+        world.oracle.limit_history(rules.limit(HISTORY_MAX));
         let initial_members = world.initial_members();
         for node in world.plan.cluster.members() {
             world.add_host(node, initial_members.clone());

@@ -39,7 +39,6 @@ use std::time::Duration;
 use futures_util::future::select;
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::NodeId;
-use pg_replica_protocol::rules::Rules;
 
 use crate::env::clock::{sleep, sleep_until_true, true_now};
 use crate::env::endpoint::Endpoint;
@@ -176,7 +175,7 @@ async fn run_phases(world: &Arc<World>, canary: bool) -> Measured {
         world.report_violation("I9", CLUSTER_NOT_READY.to_owned());
     }
     world.counters_begin();
-    if up && world.rules == Rules::ALL_KEPT {
+    if up && world.rules.are_all_kept() {
         // A mutant has to be noticed by the check that its file names.
         *lock(&world.forecast) = ForecastCheck::of(&world.plan, began);
     }

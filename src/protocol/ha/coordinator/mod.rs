@@ -285,7 +285,7 @@ impl Coordinator {
     /// cause that, and has to be noticed by the invariant that it violates.
     #[cfg(feature = "sim")]
     pub(super) fn assert_consistent(&self, now: Moment) {
-        if self.rules != Rules::ALL_KEPT {
+        if !self.rules.are_all_kept() {
             return;
         }
         let (control, current) = (&self.control, &self.current);
