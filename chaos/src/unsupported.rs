@@ -51,8 +51,8 @@ fn in_fault(fault: &Fault) -> Option<&'static str> {
         Fault::ClockRate { .. } | Fault::ClockJump { .. } => Some("all hosts share one clock"),
         Fault::Freeze { with_clock: true, .. } => Some("all hosts share one clock"),
         Fault::Sockets { .. } => Some("the kernel's TCP connections cannot be given faults"),
-        Fault::Disk { flaw: DiskFlaw::Errors { .. }, .. } => {
-            Some("a disk cannot be made to return errors")
+        Fault::Disk { flaw: DiskFlaw::Errors { .. } | DiskFlaw::BitFlips, .. } => {
+            Some("a disk cannot be made to return errors or wrong data")
         }
         Fault::Postgres { flaw, .. } => fault_method(*flaw).err(),
         Fault::Order { order: Order::Failover { to: None, .. }, .. } => {

@@ -76,6 +76,8 @@ struct FileData {
     cached: Vec<u8>,
     durable: Vec<u8>,
     journal: VecDeque<Entry>,
+    /// The contents before and after bits have flipped.
+    flipped: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 enum Entry {
@@ -147,6 +149,32 @@ impl SimDisk {
         state.faults.failing_syncs = syncs;
     }
 
+    /// Flips a few bits of each file, or flips them back if the file was not changed since.
+    /// Returns whether the fault has just begun for a file.
+    pub fn set_flipped(&self, flipped: bool) -> bool {
+        let (stream, mut has_begun) = (&self.0.stream, false);
+        for file in self.state().files.values_mut().filter(|it| it.flipped.is_some() != flipped) {
+            match file.flipped.take() {
+                Some((sound, damaged)) if damaged == file.cached => file.cached = sound,
+                Some(_) => continue,
+                None => {
+                    // Most of a store is empty.
+                    let sound = file.cached.clone();
+                    let used: Vec<usize> = (0..sound.len()).filter(|at| sound[*at] != 0).collect();
+                    for _ in (0..=stream.below(3)).filter(|_| !used.is_empty()) {
+                        let header = &used[..used.len().min(128)];
+                        let at = stream.pick(if stream.chance(0.2) { header } else { &used });
+                        file.cached[*at] ^= 1 << stream.below(8);
+                    }
+                    (file.flipped, has_begun) = (Some((sound, file.cached.clone())), true);
+                }
+            }
+            file.journal.clear();
+            file.durable.clone_from(&file.cached);
+        }
+        has_begun
+    }
+
     /// Ends every fault.
     pub fn heal(&self) {
         self.set_failing(false, false);
@@ -213,7 +241,7 @@ impl SimDisk {
         let file = |bytes: Vec<u8>| FileData {
             cached: bytes.clone(),
             durable: bytes,
-            journal: VecDeque::new(),
+            ..FileData::default()
         };
         self.state().files =
             snapshot.into_iter().map(|(name, bytes)| (name, file(bytes))).collect();

@@ -126,6 +126,8 @@ pub struct DiskFlaws {
     pub stalled: bool,
     /// The disk is full.
     pub full: bool,
+    /// Bits have flipped.
+    pub flipped: bool,
     /// Writes fail.
     pub failing_writes: bool,
     /// Syncs fail.
@@ -510,6 +512,7 @@ impl<'a, M: FaultInjector> Nemesis<'a, M> {
             match flaw {
                 DiskFlaw::Slow { latency } => shown.slow = shown.slow.max(Some(*latency)),
                 DiskFlaw::Stall => shown.stalled = true,
+                DiskFlaw::BitFlips => shown.flipped = true,
                 DiskFlaw::Full => shown.full = true,
                 DiskFlaw::Errors { writes, syncs } => {
                     shown.failing_writes |= writes;

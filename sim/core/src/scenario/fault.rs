@@ -345,6 +345,10 @@ pub enum DiskFlaw {
     /// Writes fail because the disk is full.
     #[serde(rename = "disk-full")]
     Full,
+    /// The node restarts, and finds some bits of its Raft store flipped. If it refuses the store,
+    /// they flip back when the fault ends.
+    #[serde(rename = "disk-bit-flips")]
+    BitFlips,
     /// The disk reports errors.
     #[serde(rename = "disk-error")]
     Errors {
@@ -650,6 +654,7 @@ impl fmt::Display for DiskFlaw {
         match self {
             Self::Slow { latency } => write!(f, "slow disk ({})", write_duration(*latency)),
             Self::Stall => f.write_str("stalled disk"),
+            Self::BitFlips => f.write_str("flipped bits"),
             Self::Full => f.write_str("full disk"),
             Self::Errors { writes: true, syncs: true } => f.write_str("disk errors"),
             Self::Errors { writes: true, .. } => f.write_str("disk errors on writes"),

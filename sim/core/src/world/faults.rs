@@ -354,6 +354,13 @@ impl FaultInjector for World {
             disk.set_full(flaws.full);
             disk.set_failing(flaws.failing_writes, flaws.failing_syncs);
             disk.set_stalled(flaws.stalled);
+            if disk.set_flipped(flaws.flipped) {
+                // A damaged last write looks like one that a crash has cut short.
+                self.oracle.store_went_back(node);
+                if self.crash(node, Process::Node) {
+                    self.start_node(node);
+                }
+            }
         });
     }
 

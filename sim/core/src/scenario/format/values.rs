@@ -20,7 +20,9 @@ pub(super) fn names_of(of: &str, variant: &'static &'static str) -> &'static [&'
     match (of, *variant) {
         ("Fault", "link") => &["loss", "delay", "latency", "duplicate", "reorder"],
         ("Fault", "older") => &whole_host::NAMES,
-        ("Fault", "disk") => &["disk-slow", "disk-stall", "disk-full", "disk-error"],
+        ("Fault", "disk") => {
+            &["disk-slow", "disk-stall", "disk-full", "disk-error", "disk-bit-flips"]
+        }
         ("Fault", "postgres") => PostgresFlaw::VARIANTS,
         ("Fault", "sockets") => SocketFlaw::VARIANTS,
         ("Order", "set-vote") => &votes::NAMES,
