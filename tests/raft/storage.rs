@@ -193,6 +193,28 @@ async fn an_older_program_refuses_the_store_from_the_first_write_of_the_next_lev
     }
 }
 
+/// The sample is the store of a demo after a crash of its primary.
+#[tokio::test]
+async fn the_frozen_store_of_the_first_release_is_read_completely() {
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/0.1.0/raft.redb");
+    let disk = MemoryDisk::holding(std::fs::read(file).unwrap());
+    let demo = StoreOwner { cluster: "demo".into(), ..owner(1) };
+    let (mut store, stored) = try_open(&disk, demo).await.unwrap();
+    assert!(read_vote(&mut store).await.is_some() && store.store_id() != StoreId(1));
+    let state = control(store.clone(), stored);
+    let mut replayed = ControlState::default();
+    for entry in RaftLogReader::<C>::try_get_log_entries(&mut store, ..).await.unwrap() {
+        if let EntryPayload::Normal(entry) = entry.payload
+            && replayed.version < state.version
+        {
+            replayed.apply_entry(&entry, Rules::ALL_KEPT);
+        }
+    }
+    assert!(state.timelines.len() > 1);
+    assert_eq!((&replayed.timelines, &replayed.members), (&state.timelines, &state.members));
+    assert_eq!((&replayed.sync, &replayed.settings), (&state.sync, &state.settings));
+}
+
 #[tokio::test]
 async fn random_data_is_refused_and_not_changed() {
     let garbage: Vec<u8> = (0..100_000_u32).map(|i| (i * 7 + 13) as u8).collect();

@@ -44,6 +44,8 @@ pub struct RunReport {
     pub plan_hash: u64,
     /// Hash of everything that happened. Equal hashes mean equal runs.
     pub trace_hash: u64,
+    /// The requests that were answered, with their responses, if the options ask for them.
+    pub messages: Vec<serde_json::Value>,
     /// Duration of the run in simulated time.
     pub virtual_time: Duration,
     /// Everything that went wrong. A run without violations is clean.
@@ -151,6 +153,8 @@ pub struct RunOptions {
     pub trace: TraceDetail,
     /// Record the run, so that a timeline can be drawn.
     pub record: bool,
+    /// Keep the messages between members. Only the messages world does that.
+    pub messages: bool,
     /// The safety rule to break. `None`: the one that the plan names, if any.
     pub mutant: Option<Mutant>,
     /// Add randomness that no seed controls, to test the check of determinism.

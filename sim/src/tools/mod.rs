@@ -11,6 +11,7 @@ mod coverage;
 mod determinism;
 mod envelope;
 mod failure;
+mod freeze;
 mod mutants;
 mod progress;
 mod runs;
@@ -31,6 +32,7 @@ use crate::runs::{is_run_thread, unsupported_reason};
 use crate::scenario::{BadInput, Document, Plan, files_of, read_file};
 
 pub use crate::runs::{Seeds, parse_seeds, run_in_thread, world_of};
+pub use freeze::effects_of;
 pub use mutants::{Detection, SeedSearch, search_seeds};
 pub use threads::run_parallel;
 
@@ -74,6 +76,8 @@ enum CliCommand {
     Compare(compare::CompareArgs),
     /// Measure how much clock drift and how long a freeze the guarantee of one writer tolerates.
     Envelope(envelope::EnvelopeArgs),
+    /// Save samples of the messages and Raft logs of this release in tests/formats.
+    Freeze(freeze::FreezeArgs),
     /// List the scenarios and what each proves.
     List(runs::ListArgs),
     /// Print the trace hash of one run. `determinism` uses it.
@@ -101,6 +105,7 @@ pub fn main(runner: Runner) -> ExitCode {
         CliCommand::Mutants(args) => mutants::mutants(runner, &args),
         CliCommand::Compare(args) => compare::compare(runner, &args),
         CliCommand::Envelope(args) => envelope::envelope(runner, &args),
+        CliCommand::Freeze(args) => freeze::run(runner, &args),
         CliCommand::List(args) => runs::list(&args),
         CliCommand::TraceHash(args) => determinism::trace_hash(runner, &args),
     };

@@ -5,6 +5,7 @@
 mod bad_input;
 mod client_truth;
 mod determinism;
+mod formats;
 mod house;
 mod kernel_clock;
 mod kernel_disk;

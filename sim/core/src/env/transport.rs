@@ -16,6 +16,7 @@ use pg_replica_node::env::{Incoming, Network, NetworkError, Peer, ReplyTo};
 use pg_replica_node::runtime::wire::{Request, Response};
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use pg_replica_protocol::rules::Rules;
+use serde_json::{Value, json};
 use tokio::sync::{Mutex as TurnLock, mpsc, oneshot};
 
 use crate::env::clock::{HostClock, sleep};
@@ -46,6 +47,8 @@ struct Inner {
     fabric: Fabric,
     rules: Rules,
     listeners: Mutex<BTreeMap<NodeId, Arc<ListeningNode>>>,
+    /// `None` unless the messages are to be kept.
+    kept: Mutex<Option<Vec<Value>>>,
 }
 
 /// A node process that listens for requests.
@@ -76,7 +79,15 @@ impl Exchange {
     /// Creates an exchange over `fabric`. No member listens yet.
     #[must_use]
     pub fn new(fabric: Fabric, rules: Rules) -> Self {
-        Self(Arc::new(Inner { fabric, rules, listeners: Mutex::default() }))
+        Self(Arc::new(Inner { fabric, rules, listeners: Mutex::default(), kept: Mutex::default() }))
+    }
+
+    pub(crate) fn keep_messages(&self) {
+        *lock(&self.0.kept) = Some(Vec::new());
+    }
+
+    pub(crate) fn take_messages(&self) -> Vec<Value> {
+        lock(&self.0.kept).take().unwrap_or_default()
     }
 
     /// The network for a node process that starts now. Requests to the previous process are
@@ -127,6 +138,7 @@ impl Exchange {
     ) -> CallResult {
         let (sender, reply) = oneshot::channel();
         let reply_slot = Arc::new(Mutex::new(Some(sender)));
+        let copy = lock(&self.0.kept).is_some().then(|| request.clone());
         let sent = SentRequest { from, member, to, store_id, request, reply_slot };
         let exchange = self.clone();
         let deliver = move || exchange.deliver_request(sent.clone());
@@ -139,7 +151,11 @@ impl Exchange {
             }
         });
         match select(reply, pin!(deadline)).await {
-            Either::Left((result, _)) => result,
+            Either::Left((result, _)) => result.inspect(|response| {
+                if let Some(kept) = &mut *lock(&self.0.kept) {
+                    kept.push(json!([copy, response]));
+                }
+            }),
             Either::Right(((), _)) => Err(NetworkError::TimedOut(to)),
         }
     }

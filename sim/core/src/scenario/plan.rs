@@ -330,7 +330,8 @@ impl Cluster {
 
 impl Plan {
     /// Whether an operator tries to finish an update to the next release.
-    pub(crate) fn finishes_update(&self) -> bool {
+    #[must_use]
+    pub fn finishes_update(&self) -> bool {
         let mut faults = self.events.iter().map(|event| &event.fault);
         faults.any(|fault| matches!(fault, Fault::Order { order: Order::FinishUpdate, .. }))
     }

@@ -171,6 +171,9 @@ impl World {
             streams,
             shared_self: shared_self.clone(),
         });
+        if options.messages {
+            world.exchange.keep_messages();
+        }
         world.oracle.limit_history(rules.limit(HISTORY_MAX));
         let initial_members = world.initial_members();
         for node in world.plan.cluster.members() {

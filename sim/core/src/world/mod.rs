@@ -430,6 +430,7 @@ fn report(world: &World, measured: &Measured, logged: Vec<Violation>) -> RunRepo
         trace: world.trace_lines(),
         important: lock(&world.event_log).events(began),
         states,
+        messages: world.exchange.take_messages(),
         recording: world.recording(began + measured.ended),
     }
 }
