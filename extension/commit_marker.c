@@ -31,7 +31,7 @@ typedef struct
 	uint8		committed;
 } Marker;
 
-/* Without the padding at the end. */
+/* Without the padding at the end. A later release may append fields, and add outcomes. */
 #define MARKER_BYTES (offsetof(Marker, committed) + 1)
 
 void
@@ -115,9 +115,11 @@ find_commit(uint64 key, uint64 request, XLogRecPtr from)
 			/* A promotion or a restart. The session has written nothing after it. */
 			if (kind == XLOG_END_OF_RECOVERY || kind == XLOG_CHECKPOINT_SHUTDOWN)
 				break;
-			if (kind != XLOG_NOOP || XLogRecGetDataLen(reader) != MARKER_BYTES)
+			if (kind != XLOG_NOOP || XLogRecGetDataLen(reader) < MARKER_BYTES)
 				continue;
 			memcpy(&marker, XLogRecGetData(reader), MARKER_BYTES);
+			if (marker.committed == COMMITTED_NOTHING || marker.committed > COMMITTED_PERHAPS)
+				marker.committed = COMMITTED_PERHAPS;
 			if (marker.key == key && marker.request >= request &&
 				marker.role == GetAuthenticatedUserId() && marker.database == MyDatabaseId &&
 				(marker.committed == COMMITTED_PERHAPS || TransactionIdDidCommit(XLogRecGetXid(reader))))

@@ -35,7 +35,7 @@ extern void translate_process_ids(PlanState *plan);
 
 /* commit_marker.c */
 
-/* What a request has committed. A later value overrides an earlier one. */
+/* What a request has committed. A later value overrides an earlier one. The numbers are in the WAL. */
 typedef enum
 {
 	COMMITTED_NOTHING,

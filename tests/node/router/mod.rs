@@ -1,6 +1,7 @@
 //! What clients of `pg_replica router` see when the primary of a real cluster changes.
 
 mod differential;
+mod formats;
 mod operation;
 
 use std::fs;

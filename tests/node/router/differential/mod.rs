@@ -9,7 +9,7 @@
 //! * `CHANGE_EVERY=50`: try only every 50th message of each session.
 
 mod generate;
-mod wire;
+pub(super) mod wire;
 
 use std::net::SocketAddr;
 

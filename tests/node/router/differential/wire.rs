@@ -9,7 +9,7 @@ use crate::LIMIT;
 
 /// A client's message.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Sent {
+pub(crate) enum Sent {
     Query(Vec<String>),
     Parse(&'static str, String),
     Describe(&'static str),
@@ -25,7 +25,7 @@ pub(super) enum Sent {
 }
 
 impl Sent {
-    fn bytes(&self) -> Vec<u8> {
+    pub(crate) fn bytes(&self) -> Vec<u8> {
         let (kind, body) = match self {
             Self::Query(statements) => (b'Q', format!("{}\0", statements.join(";"))),
             Self::Parse(name, text) => (b'P', format!("{name}\0{text}\0\0\0")),
@@ -99,7 +99,7 @@ pub(super) fn is_error(reply: &str) -> bool {
     reply.starts_with(['E', '!'])
 }
 
-pub(super) trait Peer {
+pub(crate) trait Peer {
     fn send(&mut self, message: &[u8]);
     /// `None` once the connection has ended.
     fn receive(&mut self) -> Option<Vec<u8>>;
@@ -126,11 +126,11 @@ pub(super) trait Peer {
 }
 
 /// A connection to the server.
-pub(super) struct Direct(BufReader<TcpStream>);
+pub(crate) struct Direct(BufReader<TcpStream>);
 
 impl Direct {
     /// Also returns what the server has said. With the key 0, the session is an ordinary one.
-    pub(super) fn log_in(address: SocketAddr, key: u64) -> (Self, Greeting) {
+    pub(crate) fn log_in(address: SocketAddr, key: u64) -> (Self, Greeting) {
         let stream = TcpStream::connect(address).expect("the server listens");
         stream.set_nodelay(true).and(stream.set_read_timeout(Some(LIMIT))).expect("it is open");
         let (mut server, mut said) = (Self(BufReader::new(stream)), Vec::new());
