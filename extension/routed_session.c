@@ -5,8 +5,8 @@
  * tells its router what has changed, in ParameterStatus messages. So the router knows the session's
  * state before a crash:
  *
- *   pg_replica.server       once: the ID of this start of the server, the epoch of its lease, and the
- *                           OIDs of role and database
+ *   pg_replica.server       once: the ID of this start of the server, the epoch of its lease, the
+ *                           OIDs of role and database, and COMMANDS_VERSION
  *   pg_replica.lsn          a position that the WAL has reached
  *   pg_replica.settings     see session_settings.c
  *   pg_replica.pinned       see session_pins.c
@@ -42,6 +42,9 @@
 #include "utils/guc.h"
 #include "utils/memutils.h"
 #include "utils/timeout.h"
+
+/* Raise it with each new command. A router cannot try one out, because an unknown SET succeeds. */
+#define COMMANDS_VERSION 1
 
 /* The LSN is reported each time the WAL has grown by so much. The next primary searches from there. */
 #define LSN_STEP_BYTES (256 * 1024)
@@ -155,9 +158,9 @@ report_changes(bool is_idle)
 	XLogRecPtr	lsn = RecoveryInProgress() ? InvalidXLogRecPtr : GetXLogWriteRecPtr();
 
 	if (request == 0)
-		report("server", psprintf("%llx %llx %x%08x", (unsigned long long) server_start_id(),
+		report("server", psprintf("%llx %llx %x%08x %x", (unsigned long long) server_start_id(),
 								  has_lease() ? (unsigned long long) pg_atomic_read_u64(&lease->epoch) : 0,
-								  GetAuthenticatedUserId(), MyDatabaseId));
+								  GetAuthenticatedUserId(), MyDatabaseId, COMMANDS_VERSION));
 	if (lsn >= reported_lsn + LSN_STEP_BYTES)
 	{
 		reported_lsn = lsn;
