@@ -216,6 +216,7 @@ pub enum MemberRole {
     Witness,
     /// It was elected, and does not report.
     #[default]
+    #[serde(other)]
     Unknown,
 }
 
@@ -235,6 +236,7 @@ pub enum PostgresState {
     #[strum(to_string = "creating replica")]
     CreatingReplica,
     #[default]
+    #[serde(other)]
     Unknown,
 }
 

@@ -3,6 +3,7 @@
 
 mod board;
 mod cluster_client;
+mod formats;
 mod metrics;
 mod orders;
 mod pages;
