@@ -1,7 +1,7 @@
 //! The protocol between a node and its guard: one line of text per request and per reply.
 //!
 //! A guard outlives the node that started it, so after an upgrade the new node talks to the old
-//! guard. Existing words must keep their meaning.
+//! guard. Existing words must keep their meaning. Further words at the end of a line are ignored.
 
 use std::fmt;
 use std::str::FromStr;
@@ -56,12 +56,12 @@ impl FromStr for GuardRequest {
     fn from_str(line: &str) -> Result<Self, ProtocolError> {
         let words: Vec<&str> = line.split(' ').collect();
         let request = match words[..] {
-            ["arm", epoch, deadline, until] => {
+            ["arm", epoch, deadline, until, ..] => {
                 parse_deadline(epoch, deadline, until).map(Self::Arm)
             }
-            ["disarm", epoch] => epoch.parse().ok().map(|epoch| Self::Disarm(Epoch(epoch))),
-            ["ask"] => Some(Self::Query),
-            ["retire"] => Some(Self::Shutdown),
+            ["disarm", epoch, ..] => epoch.parse().ok().map(|epoch| Self::Disarm(Epoch(epoch))),
+            ["ask", ..] => Some(Self::Query),
+            ["retire", ..] => Some(Self::Shutdown),
             _ => None,
         };
         request.ok_or_else(|| ProtocolError(line.to_owned()))
@@ -84,11 +84,11 @@ impl FromStr for GuardReply {
     fn from_str(line: &str) -> Result<Self, ProtocolError> {
         let words: Vec<&str> = line.split(' ').collect();
         let reply = match words[..] {
-            ["heard"] => Some(Self::Done),
-            ["armed", epoch, deadline, until] => {
+            ["heard", ..] => Some(Self::Done),
+            ["armed", epoch, deadline, until, ..] => {
                 parse_deadline(epoch, deadline, until).map(Self::Deadline)
             }
-            ["idle"] => Some(Self::NoDeadline),
+            ["idle", ..] => Some(Self::NoDeadline),
             _ => None,
         };
         reply.ok_or_else(|| ProtocolError(line.to_owned()))
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_request_and_reply_is_read_back_as_it_was_written() {
+    fn every_request_and_reply_is_written_as_frozen_and_read_with_further_words() {
         let deadline = Moment::from_origin(Duration::new(12, 34));
         let until = deadline + Duration::from_millis(50);
         let armed = GuardDeadline { epoch: Epoch(5), deadline, until };
@@ -135,11 +135,20 @@ mod tests {
             GuardRequest::Query,
             GuardRequest::Shutdown,
         ];
+        let mut frozen = include_str!("../../../tests/formats/0.1.0/guard.txt").lines();
+        let mut lines = |written: String| {
+            assert_eq!(frozen.next(), Some(written.as_str()));
+            [format!("{written} later"), written]
+        };
         for request in requests {
-            assert_eq!(request.to_string().parse::<GuardRequest>().unwrap(), request);
+            for line in lines(request.to_string()) {
+                assert_eq!(line.parse::<GuardRequest>().unwrap(), request);
+            }
         }
         for reply in [GuardReply::Done, GuardReply::Deadline(armed), GuardReply::NoDeadline] {
-            assert_eq!(reply.to_string().parse::<GuardReply>().unwrap(), reply);
+            for line in lines(reply.to_string()) {
+                assert_eq!(line.parse::<GuardReply>().unwrap(), reply);
+            }
         }
     }
 
