@@ -360,6 +360,16 @@ mod tests {
     }
 
     #[test]
+    fn a_secret_gives_the_frozen_ca() {
+        let key = derived_key("the-secret-of-the-frozen-samples-of-0.1.0", "main").unwrap();
+        let issuer = Issuer::new(authority_params("main"), key);
+        let chain = [issue(&issuer, "probe", Vec::new()).unwrap().0.der().clone()];
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/0.1.0/ca.crt");
+        let roots = Pem::read(&file).unwrap().certificates().unwrap();
+        assert!(verify_chain(&chain, &roots, webpki::KeyUsage::client_auth()).is_ok());
+    }
+
+    #[test]
     fn a_members_certificate_is_valid_for_that_member_only() {
         let folder = AuthorityFolder::new("authority-members");
         let pairs = provide(&folder.wanted("main", &[1, 2])).unwrap();

@@ -23,6 +23,8 @@ mod operations;
 mod process;
 mod programs;
 mod replication;
+#[cfg(test)]
+mod tests;
 mod upgrade;
 mod wal;
 
