@@ -120,3 +120,12 @@ start_kubernetes() {
     wait_for "pods can be created" kubectl get serviceaccount default
     create_volumes | kubectl create --filename - >/dev/null
 }
+
+# Kills all processes in the container of this pod.
+kill_member() {
+    local node
+    crashes=$((${crashes:-0} + 1))
+    node=$(kubectl get pod "$1" --output 'jsonpath={.status.hostIP}')
+    ssh "root@$node" "ctr -n k8s.io task kill --all --signal KILL $(kubectl get pod "$1" \
+        --output 'jsonpath={.status.containerStatuses[0].containerID}' | cut -d / -f 3)"
+}
