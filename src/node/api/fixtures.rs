@@ -193,6 +193,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         api: None,
         has_caught_up: true,
         is_replay_stalled: false,
+        unrecorded_outage: None,
         unheard_commit: None,
         receive_speed: None,
         replay_speed: None,

@@ -66,7 +66,7 @@ impl ControlState {
     pub fn apply(&mut self, command: &Command, at: UnixTime, rules: Rules) -> Applied {
         #[cfg(feature = "sim")]
         self.assert_consistent(rules);
-        let last = self.history.back().map_or(0, |last| last.number);
+        let last = self.last_event();
         let applied = self.apply_command(command, at, rules);
         self.complete_entries_after(last, at, rules);
         #[cfg(feature = "sim")]

@@ -123,9 +123,15 @@ pub enum ClusterEvent {
 }
 
 impl ControlState {
+    /// The number of the last entry of the history.
+    #[must_use]
+    pub fn last_event(&self) -> u64 {
+        self.history.back().map_or(0, |last| last.number)
+    }
+
     /// Adds an entry to the history.
     pub(super) fn note(&mut self, event: ClusterEvent, what: String) {
-        let last = self.history.back().map_or(0, |last| last.number);
+        let last = self.last_event();
         let first_of_command = (self.version + 1) * ENTRIES_PER_COMMAND;
         self.history.push_back(HistoryEntry {
             epoch: self.elected.epoch,

@@ -99,7 +99,7 @@ impl ControlState {
         }
         let lost = lost.iter().map(ToString::to_string).collect();
         next.note(ClusterEvent::ClusterRecovered { lost, by: by.to_owned() }, what);
-        next.complete_entries_after(self.history.back().map_or(0, |last| last.number), at, rules);
+        next.complete_entries_after(self.last_event(), at, rules);
         next.version += 1;
         next
     }

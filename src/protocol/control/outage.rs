@@ -51,7 +51,7 @@ impl ControlState {
 
     /// The last entry of the history begins an outage.
     pub(super) fn begin_outage(&mut self, down_ms: u64) {
-        let entry = self.history.back().map_or(0, |last| last.number);
+        let entry = self.last_event();
         self.writes = Writes::Stopped { entry, down_ms };
     }
 

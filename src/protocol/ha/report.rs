@@ -122,6 +122,9 @@ pub struct Report {
     /// How long ago this primary was last seen to accept clients, in milliseconds; zero if it never
     /// was in this epoch.
     pub down_ms: u64,
+    /// An outage that a Raft leader has told this primary of, and that the history lacks: how long
+    /// it had lasted, and how long ago that was, in milliseconds.
+    pub unrecorded_outage: Option<(u64, u64)>,
     /// The last epoch in which it committed although its lease was not being renewed, and how many
     /// milliseconds ago. The others may have counted that time as an outage.
     pub unheard_commit: Option<(Epoch, u64)>,

@@ -77,6 +77,7 @@ impl Agent {
         let is_first = reply.heard && self.primary.told_down.is_none();
         if needs_renewal && (reply.down_ms > 0 || is_first) {
             self.primary.told_down = Some((cx.now, Duration::from_millis(reply.down_ms)));
+            self.primary.told_after = cx.control.last_event();
         }
         if reply.heard {
             leader.unheard_since = None;

@@ -105,6 +105,8 @@ pub(super) struct PrimaryMemory {
     last_served: Option<Moment>,
     /// When the Raft leader last said for how long the primary has not served, and what it said.
     told_down: Option<(Moment, Duration)>,
+    /// The number of the last entry of the history at that time.
+    told_after: u64,
     /// When the checkpoint before a planned shutdown was requested; `None` if it was not.
     checkpoint_since: Option<Moment>,
 }

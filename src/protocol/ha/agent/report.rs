@@ -65,6 +65,7 @@ impl Agent {
             sync: sync.cloned().unwrap_or_default(),
             accepts_clients: seen.is_some_and(|seen| seen.accepts_clients),
             down_ms: self.down_ms(now),
+            unrecorded_outage: self.unrecorded_outage(cx),
             unheard_commit: self.unheard_commit.map(|(epoch, at)| (epoch, millis(now.since(at)))),
             leased: self.has_lease(cx),
             problem: self.problem(cx),
@@ -100,6 +101,12 @@ impl Agent {
     pub(super) fn down_ms(&self, now: Moment) -> u64 {
         let told = self.primary.told_down.map_or(Duration::ZERO, |(at, down)| down + now.since(at));
         millis(self.primary.last_served.map_or(told, |last| now.since(last)))
+    }
+
+    fn unrecorded_outage(&self, cx: &Context) -> Option<(u64, u64)> {
+        let (at, down) = self.primary.told_down?;
+        (self.primary.told_after == cx.control.last_event() && !down.is_zero())
+            .then(|| (millis(down), millis(cx.now.since(at))))
     }
 
     /// Why this member cannot do what the control state requires, and what an operator can do.

@@ -46,6 +46,8 @@ pub(super) struct OutageMeter {
     open_since: Option<Moment>,
     /// The outage that lasts, or the last one if the history lacks it.
     outage: Option<Outage>,
+    /// When that outage ended, if only the previous Raft leader has seen it.
+    inherited_end: Option<Moment>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -73,6 +75,8 @@ pub(super) enum OutageCause {
     WaitsForDisk,
     #[display("its node does not answer, and automatic failover is paused")]
     SilentInPause,
+    #[display("commits stopped while the previous Raft leader could not record anything")]
+    Inherited,
 }
 
 impl Coordinator {
@@ -137,11 +141,25 @@ impl OutageMeter {
             let stopped =
                 if runs { now } else { now.before(Duration::from_millis(report.down_ms)) };
             let since = if stalled.is_some() { self.unblocked_at } else { stopped };
-            self.open_since = None;
+            (self.open_since, self.inherited_end) = (None, None);
             self.outage.get_or_insert(Outage { since, why }).why = why;
         } else if self.open_since.is_none() {
             self.open_since = Some(now);
             self.outage.take_if(|outage| now.since(outage.since) < OUTAGE_MIN);
+        }
+        if control.writes == Writes::Possible && report.version >= control.version {
+            self.inherit_outage(report, now);
+        }
+    }
+
+    /// The previous Raft leader has measured an outage, and its disk did not let it record that.
+    fn inherit_outage(&mut self, report: &Report, now: Moment) {
+        let Some((down_ms, ago_ms)) = report.unrecorded_outage else { return };
+        if self.outage.is_none() && down_ms >= millis(STALL_MIN) {
+            let end = now.before(Duration::from_millis(ago_ms));
+            let since = end.before(Duration::from_millis(down_ms));
+            self.outage = Some(Outage { since, why: OutageCause::Inherited });
+            self.inherited_end = Some(end);
         }
     }
 
@@ -154,7 +172,7 @@ impl OutageMeter {
         }
         let open_since = self.open_since.filter(|_| control.primary_is_promoted())?;
         self.outage = None;
-        let up_ms = millis(now.since(open_since));
+        let up_ms = millis(now.since(self.inherited_end.take().unwrap_or(open_since)));
         Some(Command::WritesResumed { epoch: control.elected.epoch, up_ms })
     }
 

@@ -195,6 +195,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         api: None,
         has_caught_up: true,
         is_replay_stalled: false,
+        unrecorded_outage: None,
         unheard_commit: None,
         receive_speed: None,
         replay_speed: None,

@@ -97,6 +97,22 @@ fn the_end_of_a_fault_of_all_members_causes_no_failover() {
 }
 
 #[test]
+fn an_outage_that_only_the_previous_raft_leader_saw_is_recorded() {
+    let control = with_primary(3, Mode::QuorumSync);
+    let mut commands = run(control, |ms, reports| {
+        if ms >= 20_000 {
+            reports[0].version = u64::MAX;
+            reports[0].unrecorded_outage = (ms == 20_000).then_some((9_000, 700));
+        }
+    });
+    commands.retain(|(_, it)| {
+        matches!(it, Command::WritesStopped { .. } | Command::WritesResumed { .. })
+    });
+    assert!(matches!(commands[0].1, Command::WritesStopped { down_ms: 9_700, .. }), "{commands:?}");
+    assert_eq!(commands[1..], [(20_000, Command::WritesResumed { epoch: Epoch(1), up_ms: 700 })]);
+}
+
+#[test]
 fn a_refusal_is_a_sign_of_life() {
     let change = |_, reports: &mut [Report]| {
         reports[0].failed_checks = vec![refused(Check::OwnLogin), refused(Check::Disk)];
