@@ -1,16 +1,26 @@
-# A tag such as v0.1.0 builds the files of docs/install/packages.md for both types of processor, signs them, and publishes them.
+# A tag such as v0.1.0 runs the stages of deploy/release. CONTRIBUTING.md says what it needs.
 name: Release
 on:
   push:
     tags: ["v*"]
 
-permissions: {}
-
-env:
-  POSTGRES: 14 15 16 17 18
+permissions:
+  contents: read
+# Each release rewrites the indexes of apt and dnf.
+concurrency: release
 
 jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
+        with:
+          persist-credentials: false
+      - run: deploy/release check tests
+
   build:
+    needs: test
     permissions:
       contents: read
       packages: write
@@ -23,61 +33,37 @@ jobs:
       - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
         with:
           persist-credentials: false
-      - run: |
-          sudo apt-get update
-          sudo apt-get install --yes postgresql-common rpm
-          sudo /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y
-          for major in $POSTGRES; do sudo apt-get install --yes "postgresql-server-dev-$major"; done
-      - run: deploy/build
-      - uses: docker/login-action@74a5d142397b4f367a81961eba4e8cd7edddf772 # v3.4.0
-        with:
-          registry: ghcr.io
-          username: ${{ github.actor }}
-          password: ${{ secrets.GITHUB_TOKEN }}
-      - run: |
-          for major in $POSTGRES all; do
-            image=ghcr.io/${GITHUB_REPOSITORY,,}:$GITHUB_REF_NAME-postgres$major-$(dpkg --print-architecture)
-            docker tag "pg_replica:$major" "$image"
-            docker push "$image"
-          done
-          rm target/artifacts/SHA256SUMS
+      - run: deploy/release tools packages
+      - run: deploy/release images
+        env:
+          BASE_IMAGE: ${{ vars.BASE_IMAGE }}
+          GH_TOKEN: ${{ github.token }}
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: ${{ matrix.runner }}
-          path: target/artifacts
+          path: target/publish/built
 
   publish:
     needs: build
+    environment: release
     permissions:
-      actions: read
       contents: write
       packages: write
-      # The signatures name this workflow, so there is no key to keep.
+      # The signatures of the images name this workflow.
       id-token: write
     runs-on: ubuntu-24.04
-    env:
-      GH_TOKEN: ${{ github.token }}
     steps:
       - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
         with:
           persist-credentials: false
-      - uses: docker/login-action@74a5d142397b4f367a81961eba4e8cd7edddf772 # v3.4.0
+          # The tags name the earlier releases.
+          fetch-depth: 0
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
         with:
-          registry: ghcr.io
-          username: ${{ github.actor }}
-          password: ${{ secrets.GITHUB_TOKEN }}
-      - run: |
-          "$CONDA/bin/conda" create --yes --prefix ~/tools --override-channels --channel conda-forge syft cosign
-          echo ~/tools/bin >>"$GITHUB_PATH"
-      - run: |
-          for major in $POSTGRES all; do
-            image=ghcr.io/${GITHUB_REPOSITORY,,}:$GITHUB_REF_NAME-postgres$major
-            docker buildx imagetools create --tag "$image" "$image"-{amd64,arm64}
-            cosign sign --yes "$image@$(docker buildx imagetools inspect "$image" --format '{{.Manifest.Digest}}')"
-          done
-      - run: |
-          for runner in ubuntu-22.04 ubuntu-22.04-arm; do gh run download "$GITHUB_RUN_ID" --name "$runner" --dir release; done
-          syft scan file:Cargo.lock --output spdx-json=release/sbom.spdx.json
-          (cd release && sha256sum -- *) >SHA256SUMS
-          cosign sign-blob --yes --bundle SHA256SUMS.sigstore.json SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --notes-file CHANGELOG.md release/* SHA256SUMS SHA256SUMS.sigstore.json
+          path: target/publish/built
+          merge-multiple: true
+      - run: deploy/release tools
+      - run: deploy/release assemble publish
+        env:
+          GH_TOKEN: ${{ github.token }}
+          RELEASE_KEY: ${{ secrets.RELEASE_KEY }}

@@ -3,7 +3,8 @@
 #
 # It does not begin with the official image of PostgreSQL. That declares a volume at another path, which would hide
 # that a container has no volume for its database.
-FROM debian:bookworm-slim
+ARG BASE_IMAGE=debian:bookworm-slim
+FROM $BASE_IMAGE
 # The version of the programs in the PATH, and a pattern for all versions in the image.
 ARG POSTGRES
 ARG VERSIONS=$POSTGRES
