@@ -3,6 +3,8 @@
 # shellcheck disable=SC2154
 
 documents=$PWD/docs
+# In the commands, this address takes the place of the releases on GitHub.
+releases=http://10.0.0.254:8000
 
 # commands DOCUMENT HEADING: prints the commands up to this heading.
 commands() {
@@ -16,12 +18,31 @@ commands_below() {
         echo "fail '$1 has no commands below $2'"
 }
 
-# Goes to the user's own computer: a home, and a folder with the artifacts, which is $downloads.
+# Serves the new folder $served at $releases, and gives gpg a throw-away key.
+start_release_server() {
+    export GNUPGHOME=$work/gnupg
+    served=$work/served
+    mkdir -m 700 "$GNUPGHOME" "$served"
+    gpg --batch --quiet --passphrase '' --quick-generate-key 'pg_replica test' rsa4096 sign never
+    (/usr/bin/python3 -m http.server --directory "$served" "${releases##*:}" &>"$work/served.log" &)
+    wait_for "the web server answers" curl --fail "$releases"
+}
+
+# Makes a repository of the Debian packages in $downloads.
+serve_packages() {
+    [[ -n ${served:-} ]] || start_release_server
+    install -Dm 644 -t "$served/v0" "$downloads"/*.deb
+    "$documents/../deploy/repository" "$served"
+}
+
+# Goes to the user's own computer: a home, and a folder with the artifacts, which is $downloads. They come from
+# target/artifacts, or from the folder in the argument.
+# shellcheck disable=SC2120
 become_user() {
     export HOME=$work/home
     downloads=$HOME/downloads
     mkdir -p "$downloads"
-    cp target/artifacts/* "$downloads"
+    cp "${1:-target/artifacts}"/* "$downloads"
     cd "$downloads" || exit
     # If a command of `run` fails, the trap runs while the standard error is still redirected.
     exec {errors}>&2
@@ -32,7 +53,7 @@ become_user() {
 # run TITLE: runs the commands that it reads. What they print is shown only if something fails.
 run() {
     echo "== $1"
-    cat >"$work/commands"
+    sed "s|https://github.com/[^ ]*/releases/download|$releases|" >"$work/commands"
     # shellcheck source=/dev/null
     . "$work/commands" >>"$work/output" 2>&1 </dev/null
 }

@@ -29,7 +29,9 @@ create_images() {
     echo force-unsafe-io >"$1/debian/etc/dpkg/dpkg.cfg.d/unsafe"
     in_root "$1/debian" "apt-get clean && apt-get update &&
         apt-get install --yes --download-only $packages ca-certificates locales procps '^postgresql-[0-9]+-cron$'"
-    printf '#!/bin/sh\n# There is no network.\n[ "$1" = update ] || exec /usr/bin/apt-get "$@"\n' >"$1/debian/usr/local/bin/apt-get"
+    printf '%s\n' '#!/bin/sh' '# Debian is out of reach, so only the repositories that a test has added are updated.' \
+        '[ "$1" != update ] || set -- "$@" -o Dir::Etc::sourcelist=/dev/null -o APT::Get::List-Cleanup=0' \
+        'exec /usr/bin/apt-get "$@"' >"$1/debian/usr/local/bin/apt-get"
     chmod +x "$1/debian/usr/local/bin/apt-get"
 
     cp -a "$1/debian" "$1/empty"
@@ -202,10 +204,9 @@ repack() {
 # next_version PACKAGE TARGET
 next_version() { repack "$1" "$2" sed -i 's/^Version: .*/Version: 99/' DEBIAN/control; }
 
-# Lets `docker` on this machine use the engine of the host NUMBER, and builds the artifacts with it. There is no
-# registry, so the base of the image is a Debian from debootstrap, as the official one is. Further arguments are a
-# command that changes this base.
-build_with_docker() {
+# Lets `docker` on this machine use the engine of the host NUMBER. Docker Hub is out of reach, so the base of the image
+# is a Debian from debootstrap, as the official one is.
+use_docker() {
     mkdir -p "$work/bin"
     ln -sf "$images/docker/usr/bin/docker" "$work/bin"
     ln -sfn "/proc/${process[10.0.0.$1]}/root/run" "$work/engine"
@@ -213,6 +214,11 @@ build_with_docker() {
     wait_for "Docker runs" docker info
     tar --create --directory "$images/debian" . |
         docker import --change 'ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin' - debian:bookworm-slim >/dev/null
+}
+
+# Builds the artifacts with the engine of the host NUMBER. Further arguments are a command that changes the image's base.
+build_with_docker() {
+    use_docker "$1"
     "${@:2}"
     deploy/build tarball image >"$work/log" 2>&1 || fail "cannot build the image: $(tail -n 20 "$work/log")"
 }
