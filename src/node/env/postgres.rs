@@ -220,7 +220,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
         cascaded: &BTreeMap<NodeId, Lsn>,
     ) -> impl Future<Output = Result<(), PostgresError>> + Send;
 
-    /// Begins a checkpoint and returns. A shutdown has less to write after it, and clients can
+    /// Begins a checkpoint and returns soon. A shutdown has less to write after it, and clients can
     /// write in the meantime. [`Observation::checkpointing`] tells when it has ended.
     ///
     /// - **If cancelled**, the checkpoint may go on.

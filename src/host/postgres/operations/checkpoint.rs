@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use pg_replica_protocol::postgres::PostgresError;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::postgres::process::session::{LentSession, SessionError};
@@ -17,10 +17,12 @@ const SHORT: Duration = Duration::from_millis(500);
 const CHECKPOINTS_MAX: usize = 3;
 
 impl OsPostgres {
-    /// Begins the checkpoints and the drain in the background.
+    /// Begins the checkpoints and the drain in the background, and waits for them briefly.
     pub(in crate::postgres) async fn begin_checkpoint(&self) -> Result<(), PostgresError> {
         let client = self.session().await?;
-        let task = AbortOnDropHandle::new(tokio::spawn(prepare_shutdown(client)));
+        let mut task = AbortOnDropHandle::new(tokio::spawn(prepare_shutdown(client)));
+        // After the drain, clients wait. The next observation would show its end up to 100 ms late.
+        drop(timeout(SHORT, &mut task).await);
         *self.0.checkpoint.lock() = Some(task);
         Ok(())
     }
