@@ -158,7 +158,8 @@ pub(crate) async fn stop_fast(data: &Path) {
     if let Some(server) = postmaster(data) {
         let _ = kill_process(server.pid, Signal::INT);
     }
-    while is_running(data) {
+    // The first test spares a search of all processes, which would slow the shutdown.
+    while postmaster(data).is_some() || is_running(data) {
         sleep(POLL_INTERVAL).await;
     }
 }
