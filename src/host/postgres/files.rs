@@ -54,7 +54,14 @@ pub(super) async fn sync_file_system(folder: PathBuf) -> io::Result<()> {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let work = move || priority::at_usual_priority(work)?;
+    briefly_blocking(move || priority::at_usual_priority(work)?).await
+}
+
+/// The same for frequent work that needs little CPU. It keeps the node's priority, because lowering
+/// that takes a new thread each time.
+pub(super) async fn briefly_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     spawn_blocking(work).await.map_err(io::Error::other)?
 }
 

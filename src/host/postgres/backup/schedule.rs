@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use crate::OsClock;
 use crate::postgres::OsPostgres;
 use crate::postgres::data_directory::tablespaces;
-use crate::postgres::files::{blocking, remove_file};
+use crate::postgres::files::{briefly_blocking, remove_file};
 
 use super::repository::{Repository, SavedCluster, config_text};
 
@@ -97,7 +97,7 @@ impl OsPostgres {
 
     async fn to_save(&self, control: &ControlState) -> Result<SavedCluster, String> {
         let data = self.instance().data.clone();
-        let folders = blocking(move || tablespaces::used_by(&data)).await;
+        let folders = briefly_blocking(move || tablespaces::used_by(&data)).await;
         Ok(SavedCluster::of(control, folders.map_err(|why| why.to_string())?.into_iter().collect()))
     }
 
@@ -119,7 +119,7 @@ impl OsPostgres {
                 }
             };
             // Without the file, archiving fails, and `status` shows that.
-            drop(blocking(write).await);
+            drop(briefly_blocking(write).await);
             if condition(&board.snapshot()) {
                 return;
             }

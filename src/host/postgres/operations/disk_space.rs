@@ -13,7 +13,7 @@ use pg_replica_protocol::ids::{Lsn, NodeId};
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::time::sleep;
 
-use crate::postgres::files::blocking;
+use crate::postgres::files::briefly_blocking;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect_to_host};
 use crate::postgres::replication::slots::{self, SlotChange};
 use crate::postgres::wal::parse_lsn;
@@ -35,7 +35,7 @@ impl OsPostgres {
         loop {
             sleep(INTERVAL).await;
             let state = self.0.clone();
-            let free = blocking(move || Ok(state.instance.free_wal_bytes())).await;
+            let free = briefly_blocking(move || Ok(state.instance.free_wal_bytes())).await;
             let free = free.unwrap_or(u64::MAX);
             // PostgreSQL may be down, and then it is asked again.
             if free >= checked_at - checked_at / 8 {

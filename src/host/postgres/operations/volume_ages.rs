@@ -7,7 +7,7 @@ use pg_replica_protocol::postgres::PostgresError;
 use tokio::time::sleep;
 
 use crate::postgres::data_directory::volumes;
-use crate::postgres::files::{blocking, transient};
+use crate::postgres::files::{briefly_blocking, transient};
 use crate::postgres::process::postmaster::postmaster;
 use crate::postgres::process::server;
 
@@ -43,7 +43,7 @@ impl OsPostgres {
                 CountAt::Start => volumes::advance(data, false),
             })
         };
-        blocking(count).await.map_err(transient)?
+        briefly_blocking(count).await.map_err(transient)?
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::postgres::configuration::settings;
 use crate::postgres::configuration::user_files::{self, BrokenFile, UserFile};
-use crate::postgres::files::{blocking, transient};
+use crate::postgres::files::{blocking, briefly_blocking, transient};
 use crate::postgres::process::postmaster::{Postmaster, postmaster};
 use crate::postgres::process::{server, server_log};
 
@@ -77,7 +77,8 @@ impl OsPostgres {
     /// Whether these rules differ from those that [`Self::use_hba`] has kept.
     pub async fn lacks_hba(&self, rules: &[String]) -> bool {
         let own = self.clone();
-        let kept = blocking(move || own.instance().read_text(&own.instance().cluster_hba_file()));
+        let kept =
+            briefly_blocking(move || own.instance().read_text(&own.instance().cluster_hba_file()));
         kept.await.is_ok_and(|kept| kept != rules.join("\n"))
     }
 
