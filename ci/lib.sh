@@ -180,10 +180,11 @@ begin() {
 }
 
 # Starts the demo without writers, and waits for its router. PostgreSQL's programs are then first in the PATH.
+# shellcheck disable=SC2120
 begin_with_router() {
     PG_REPLICA_POSTGRES_BIN_DIR=${PG_REPLICA_POSTGRES_BIN_DIR:-$(.cargo/provide-postgres)}
     export PG_REPLICA_POSTGRES_BIN_DIR PATH=$PG_REPLICA_POSTGRES_BIN_DIR:$PATH
-    begin --seconds 1000000 --writers 0
+    begin --seconds 1000000 --writers 0 "$@"
     await_router
 }
 
