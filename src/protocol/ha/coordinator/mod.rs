@@ -77,6 +77,8 @@ pub(super) struct Coordinator {
     handover_since: Option<Moment>,
     /// Since when a major upgrade is in progress.
     upgrade_since: Option<Moment>,
+    /// Since when an order to finish an update waits.
+    update_since: Option<Moment>,
     /// Why no primary can be elected now.
     pub(super) obstacle: Option<Obstacle>,
     /// The proposal that awaits an answer.
@@ -154,6 +156,7 @@ impl Coordinator {
             failed: BTreeMap::new(),
             handover_since: None,
             upgrade_since: None,
+            update_since: None,
             obstacle: None,
             proposal: None,
             propose_after: since,
@@ -248,6 +251,7 @@ impl Coordinator {
             // The election and its waits begin only now.
             (self.electing_since, self.unpromoted_since) = (None, None);
         }
+        note_since(&mut self.update_since, control.pending_update().is_some(), now);
         note_since(&mut self.upgrade_since, control.upgrade.is_some(), now);
         if !control.has_no_primary() || epoch == Epoch::default() {
             (self.electing_since, self.obstacle) = (None, None);

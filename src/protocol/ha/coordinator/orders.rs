@@ -60,10 +60,18 @@ impl Coordinator {
         }
     }
 
-    /// The answer to an order to finish an update.
+    /// The answer to an order to finish an update. Earlier reports do not count: a member may have
+    /// stopped since, to go back. It is waited for until it counts as dead.
     pub(super) fn end_update(&self, now: Moment) -> Option<Command> {
-        let id = self.control.pending_update()?;
-        Some(Command::EndUpdate { id, release: self.common_release(now) })
+        let (id, since) = self.control.pending_update().zip(self.update_since)?;
+        let all_have_reported = self
+            .control
+            .members
+            .keys()
+            .all(|node| self.last_reports.get(node).is_some_and(|last| last.at > since));
+        let is_overdue = now.since(since) > report_limit(&self.control.settings.timing);
+        (all_have_reported || is_overdue)
+            .then(|| Command::EndUpdate { id, release: self.common_release(now) })
     }
 
     fn common_release(&self, now: Moment) -> Result<Release, String> {
