@@ -218,7 +218,8 @@ impl Cluster {
 
 fn vote(term: u64, node: u64) -> Request {
     let from = Ballot { term: Term(term), node: NodeId(node), leads: false };
-    Request::Raft(RaftRequest { from, call: RaftCall::Vote { last: None, asked_by: None } })
+    let call = RaftCall::Vote { last: None, asked_by: None };
+    Request::Raft(RaftRequest { from, call, needs: None })
 }
 
 fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &Cluster) {

@@ -63,7 +63,7 @@ pub struct Identity {
 /// The first message in each direction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Handshake {
-    /// The sender's program. All releases can talk to each other, so this is only for errors.
+    /// The sender's program. All releases talk to each other, and a later one may adapt to this.
     release: Release,
     cluster: String,
     /// The sender.

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
 use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::certificate_names::member_name;
-use pg_replica_protocol::control::Release;
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::codec::Framed;
@@ -36,7 +35,6 @@ type Inbox = mpsc::Sender<IncomingRequest>;
 /// The client of a connection.
 struct AcceptedClient {
     node: NodeId,
-    release: Release,
     /// Its IP address.
     source: String,
     certificate: Chain,
@@ -81,15 +79,7 @@ async fn serve_connection<S: Sockets>(
     if is_known() {
         slot.mark_as_member(from);
     }
-    let release = client.release.clone();
-    let served = serve_requests::<S::Rt>(stream, client, is_known, inbox).await;
-    if served.as_ref().is_err_and(|why| why.kind() == io::ErrorKind::InvalidData)
-        && let Err(why) = Release::THIS.satisfies(&release)
-        && let Some(network) = network.upgrade().filter(|_| is_known())
-    {
-        network.warnings.warn(&format!("cannot read a message of {from}"), &why.to_string());
-    }
-    served
+    serve_requests::<S::Rt>(stream, client, is_known, inbox).await
 }
 
 /// Performs the handshake. Returns `None` if the client was refused.
@@ -107,15 +97,15 @@ async fn handshake<S: Sockets>(
     let mut stream = Framed::new(stream, frames());
     stream.codec_mut().set_max_frame_length(STRANGERS_FRAME_MAX);
     let Some(frame) = stream.next().await else { return Ok(None) };
-    let handshake = decode(&frame?)?;
+    let handshake: Handshake = decode(&frame?)?;
     let reply = check_handshake(&handshake, &network, &names_in(&certificate));
     let accepted = matches!(reply, HandshakeReply::Accepted(_));
     if let HandshakeReply::Refused(why) = &reply {
         network.warnings.warn(&source, &format!("{own} refused its connection: {why}"));
     }
     stream.send(encode(&reply)?).await?;
-    let (Handshake { from: node, release, .. }, tls) = (handshake, network.tls.clone());
-    let client = AcceptedClient { node, release, source, certificate, tls, checked_with };
+    let (node, tls) = (handshake.from, network.tls.clone());
+    let client = AcceptedClient { node, source, certificate, tls, checked_with };
     Ok(accepted.then_some((stream, client)))
 }
 

@@ -189,7 +189,7 @@ pub struct MemberStatus {
     /// Its further tags.
     #[serde(flatten)]
     pub tags: MemberTags,
-    /// The program that it has reported last.
+    /// Its program; `None` if it does not report.
     pub release: Option<Release>,
     /// Its zone.
     pub zone: Option<String>,
@@ -393,7 +393,7 @@ fn unfinished_update(control: &ControlState, reports: &ClusterReports) -> Option
     let releases = reports.latest.iter().map(|(node, (report, _))| (node, &report.release));
     let (node, oldest) = releases.clone().min_by_key(|(_, release)| release.level)?;
     let left = match oldest.satisfies(&control.needs) {
-        Err(why) => format!("on {node}, {why}"),
+        Err(why) => return Some(format!("{node}: {why}")),
         Ok(()) if releases.clone().any(|(_, release)| release != oldest) => {
             releases.map(|(node, release)| format!("{node} runs {}", release.version)).join(", ")
         }
@@ -501,7 +501,7 @@ fn member(
         priority: known.priority,
         no_failover: known.no_failover,
         tags: known.tags,
-        release: report.map(|report| report.release.clone()),
+        release: valid.map(|report| report.release.clone()),
         zone: known.zone.clone(),
         streams_from: control.cascade_source(node).map(|via| via.to_string()),
     }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use pg_replica_protocol::control::{ControlState, LogEntry};
+use pg_replica_protocol::control::{ControlState, LogEntry, Release};
 use pg_replica_protocol::ids::{NodeId, StoreId, Term};
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +19,10 @@ pub struct RaftRequest {
     pub from: Ballot,
     /// What it asks.
     pub call: RaftCall,
+    /// The cluster's level, if it is above the first. A program that is too old may be unable to
+    /// read anything but a heartbeat.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub needs: Option<Release>,
 }
 
 /// What a [`RaftRequest`] asks. `last` is the end of the sender's log.
@@ -125,7 +129,7 @@ pub struct AppliedProgress {
 #[cfg(feature = "sim")]
 impl RaftEntry {
     /// What this release makes of the entry.
-    pub(super) fn read_by(mut self, release: &pg_replica_protocol::control::Release) -> Self {
+    pub(super) fn read_by(mut self, release: &Release) -> Self {
         if let EntryContent::Command(entry) = &mut self.content {
             entry.command = entry.command.as_read_by(release);
         }

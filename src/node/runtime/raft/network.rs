@@ -161,7 +161,8 @@ impl<E: NodeEnv> RaftConnection<E> {
         {
             peer.address = process.new_addresses.address_of(peer.node, &member.address);
         }
-        let request = Request::Raft(RaftRequest { from: vote.into(), call });
+        let needs = (control.needs.level > 1).then(|| control.needs.clone());
+        let request = Request::Raft(RaftRequest { from: vote.into(), call, needs });
         let outcome = process.call(network, (&peer, control.version), request, deadline).await;
         refusing.send_if_modified(|members| match &outcome {
             Ok(_) => members.remove(&peer.node),

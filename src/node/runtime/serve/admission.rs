@@ -114,7 +114,8 @@ mod tests {
 
     fn vote(term: u64, node: u64) -> Request {
         let from = Ballot { term: Term(term), node: NodeId(node), leads: false };
-        Request::Raft(RaftRequest { from, call: RaftCall::Vote { last: None, asked_by: None } })
+        let call = RaftCall::Vote { last: None, asked_by: None };
+        Request::Raft(RaftRequest { from, call, needs: None })
     }
 
     #[test]

@@ -21,7 +21,7 @@ use crate::runtime::execute::{promise_lease, submit_command};
 use crate::runtime::questions::recoveries;
 use crate::runtime::raft::{Proposal, RaftCall, RaftRequest};
 use crate::runtime::wire::{Request, Response};
-use crate::runtime::{NodeEnv, recover};
+use crate::runtime::{NodeEnv, RunError, recover};
 
 pub use admission::PeerKind;
 use senders::Claim;
@@ -103,8 +103,18 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
         Request::LastRecovery { known } => {
             reply.send(recoveries::last_recovery(&context, from, known));
         }
-        Request::Raft(request) => reply.send(context.raft.serve(request).await),
+        Request::Raft(request) => reply.send(raft(&context, request).await),
     }
+}
+
+/// A node that is too old stops. It would look healthy, and could not take part in a failover.
+async fn raft<E: NodeEnv>(context: &NodeContext<E>, request: RaftRequest) -> Response {
+    let Some(Err(why)) = request.needs.as_ref().map(|needs| context.raft.require(needs)) else {
+        return context.raft.serve(request).await;
+    };
+    let refusal = Response::Refused(why.to_string());
+    context.send(NodeInput::Fatal(RunError::Open(why.into()))).await;
+    refusal
 }
 
 /// Takes the stamp off a request, and checks that it comes from the member itself if it has to. A

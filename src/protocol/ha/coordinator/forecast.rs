@@ -62,6 +62,8 @@ impl<'a> Forecaster<'a> {
         alive: impl IntoIterator<Item = &'a Report>,
         primary_position: Option<WalPosition>,
     ) -> Self {
+        // A node that is too old reports only until it hears the Raft leader.
+        let alive = alive.into_iter().filter(|it| it.release.level >= control.needs.level);
         Self { control, alive: Alive::new(control, alive), primary_position }
     }
 
