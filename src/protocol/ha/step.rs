@@ -115,8 +115,10 @@ impl Core {
         let leads_since = self.leads_since.filter(|(leads, _)| *leads == term);
         let Some((_, since)) = leads_since.filter(|_| self.coordinator.is_none()) else { return };
         let mut coordinator = Coordinator::new(term, since, self.cx.control.clone(), self.cx.rules);
-        if let Some(since) = self.agent.leader.unheard_since {
-            coordinator.after_time_without_leader(since, self.agent.leader.stream_heard_at);
+        let contact = &self.agent.leader;
+        if let Some(since) = contact.unheard_since {
+            let leased = since.max(contact.primary_leased_at);
+            coordinator.after_time_without_leader(leased, contact.stream_heard_at);
         }
         coordinator.on_control(self.cx.control.clone(), self.cx.now);
         self.coordinator = Some(coordinator);
@@ -125,8 +127,12 @@ impl Core {
 
     fn on_heartbeat(&mut self, request: RequestId, report: Report, ask: Ask) {
         let nothing = HeartbeatReply::nothing(self.cx.raft.leader);
+        let is_from_primary = self.cx.control.elected.primary == Some(report.node);
+        if is_from_primary && report.leased {
+            self.agent.leader.primary_leased_at = self.cx.now;
+        }
         let Some(coordinator) = &mut self.coordinator else {
-            if self.cx.control.elected.primary == Some(report.node) {
+            if is_from_primary {
                 let known = &mut self.agent.leader.primary_position;
                 *known = report.position.max(*known);
             }

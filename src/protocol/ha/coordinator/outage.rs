@@ -92,13 +92,11 @@ impl Coordinator {
         })
     }
 
-    /// This member has had no contact with a Raft leader after `since`. The history assumes the
-    /// same of the primary, if that turns out to have no lease. But the voters may have promised it
-    /// leases for as long as this member has `received` its WAL.
-    pub(in crate::ha) fn after_time_without_leader(&mut self, since: Moment, received: Moment) {
-        let renewed = received.before(Duration::from_millis(self.control.lease_ms()));
+    /// This member has had no contact with a Raft leader. The last sign that the primary had a
+    /// lease is from `leased`, and its PostgreSQL was last heard at `received`.
+    pub(in crate::ha) fn after_time_without_leader(&mut self, leased: Moment, received: Moment) {
         let outages = &mut self.current.outages;
-        (outages.heard_at, outages.received_at) = (since.max(renewed), since.max(received));
+        (outages.heard_at, outages.received_at) = (leased, leased.max(received));
     }
 }
 
