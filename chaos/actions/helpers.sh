@@ -172,10 +172,15 @@ http() (
     timeout 2 cat <&3
 )
 
+# The first message of the member with this number.
+handshake() {
+    printf '{"release":{"version":"0.1.0","level":1},"cluster":"chaos","from":%d,"store_id":0}' "$1"
+}
+
 # Sends the first messages of the member n2 and an order to the port for nodes, without TLS, and prints the answer.
 pose_as_member() (
     exec 3<>"/dev/tcp/$ADDRESS/7400"
-    for text in '{"oldest_protocol":1,"newest_protocol":99,"cluster":"chaos","from":2,"store_id":0}' \
+    for text in "$(handshake 2)" \
         '{"id":1,"body":{"Propose":{"Operate":{"id":1,"order":"Pause","by":null}}}}'; do
         printf "\\x00\\x00\\x00\\x$(printf %02x "${#text}")%s" "$text" >&3
     done
@@ -344,6 +349,6 @@ frame() {
 
 # Sends its input to the member's node, as the member with this number and with $key.
 call_as() {
-    { frame "{\"oldest_protocol\":1,\"newest_protocol\":99,\"cluster\":\"chaos\",\"from\":$1,\"store_id\":0}" && cat; } |
+    { frame "$(handshake "$1")" && cat; } |
         openssl s_client -quiet -no_ign_eof -nocommands -cert "$key" -connect "$ADDRESS:7400" 2>/dev/null
 }

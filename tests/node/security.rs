@@ -195,7 +195,7 @@ fn strangers_get_nowhere(cluster: &Cluster) {
     let rebound = b"GET /events HTTP/1.0\r\nHost: evil.example.org\r\n\r\n";
     assert!(send_plain(cluster.hosts[1].api, rebound).starts_with("HTTP/1.0 403"));
     let handshake =
-        r#"{"oldest_protocol":1,"newest_protocol":9,"cluster":"c","from":2,"store_id":0}"#;
+        r#"{"release":{"version":"0.1.0","level":1},"cluster":"c","from":2,"store_id":0}"#;
     let frame = [&[0, 0, 0, handshake.len() as u8], handshake.as_bytes()].concat();
     assert!(!send_plain(cluster.hosts[1].peers, &frame).contains("Accepted"));
 }
