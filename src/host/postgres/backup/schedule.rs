@@ -165,11 +165,8 @@ impl OsPostgres {
         if !(is_requested || has_gap || repository.plan.is_due(last, now)) {
             return Ok(());
         }
-        let kind =
-            if is_full || repository.plan.is_full_due(last_full, now) { "full" } else { "incr" };
         self.backup_state().get_or_insert_default().is_running = true;
-        repository.run(repository.command(&["backup", "--type", kind])).await?;
-        tracing::info!("made a backup of the type {kind}");
+        back_up(&repository, is_full || repository.plan.is_full_due(last_full, now)).await?;
         drop(remove_file(&self.instance().archive_gap_file()));
         self.note_last_backup(&repository).await.map(drop)
     }
@@ -183,6 +180,19 @@ impl OsPostgres {
         let last = backups.last().map(|it| it.ended_at);
         self.backup_state().get_or_insert_default().last_at = last;
         Ok(last.zip(backups.iter().rfind(|it| it.is_full).map(|it| it.began_at)))
+    }
+}
+
+async fn back_up(repository: &Repository, is_full: bool) -> Result<(), String> {
+    let run = |kind: &'static str| async move {
+        repository.run(repository.command(&["backup", "--type", kind])).await?;
+        tracing::info!("made a backup of the type {kind}");
+        Ok::<_, String>(())
+    };
+    match run(if is_full { "full" } else { "incr" }).await {
+        // The remains of an interrupted full backup can make pgBackRest refuse incremental ones.
+        Err(why) if !is_full && why.contains("not later than latest backup") => run("full").await,
+        result => result,
     }
 }
 
