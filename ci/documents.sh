@@ -13,8 +13,9 @@ commands() {
 
 # commands_below DOCUMENT HEADING: prints the commands from this heading to the next one.
 commands_below() {
-    awk -v begin="$2" '/^ *```/ { inside = !inside; indent = index($0, "`"); next }
-        !inside && /^##+ / { below = $0 == begin } below && inside { print substr($0, indent) }' "$documents/$1" | grep '' ||
+    awk -v begin="$2" '/^ *```/ { inside = !inside; indent = index($0, "`"); is_text = /```text/; next }
+        !inside && /^##+ / { below = $0 == begin }
+        below && inside && !is_text { print substr($0, indent) }' "$documents/$1" | grep '' ||
         echo "fail '$1 has no commands below $2'"
 }
 
