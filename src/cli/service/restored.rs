@@ -9,7 +9,7 @@ use pg_replica_host::postgres::{Fetch, PostgresInstance, Purpose, SavedCluster, 
 use pg_replica_node::api::read_settings;
 use pg_replica_node::runtime::NodeConfig;
 use pg_replica_protocol::certificate_names::DOMAIN;
-use pg_replica_protocol::control::{Mode, Settings};
+use pg_replica_protocol::control::{Mode, Settings, check_parameter};
 
 use crate::config::{Config, read_settings_file};
 use crate::screen::print_line;
@@ -52,9 +52,13 @@ impl BackupChoice {
         (settings.version, settings.paused) = (0, false);
         settings.parameters.extend(config.postgres.parameters.clone());
         settings.parameters.retain(|name, _| !Settings::ARCHIVING.contains(&name.as_str()));
+        // Another release may have made the backup.
+        let warn = |why| print_line(&format!("leaving out a parameter of the backup: {why}"));
+        settings.parameters.retain(|name, it| check_parameter(name, it).map_err(warn).is_ok());
         settings.backup.extend(backup);
         settings.backup.retain(|_, _| !self.no_backups);
-        if config.candidates() < 2 {
+        // A single member waits for its first standby instead.
+        if config.candidates() < 2 && config.members.len() > 1 {
             settings.mode = Mode::Async;
         }
         let [old, new] = [&*cluster, &config.cluster].map(|name| format!(".{name}{DOMAIN}"));

@@ -175,6 +175,13 @@ impl ControlState {
         Ok(())
     }
 
+    /// The settings as the operator wants them: with quorum-sync, if that only waits for a copy.
+    #[must_use]
+    pub fn configured_settings(&self) -> Settings {
+        let mode = if self.quorum_sync_after_copy { Mode::QuorumSync } else { self.settings.mode };
+        Settings { mode, ..self.settings.clone() }
+    }
+
     /// A cluster that has begun with one copy of its database changes to quorum-sync, if that was
     /// configured, once a standby that may become primary has a copy.
     fn begin_quorum_sync_after_copy(&mut self) {

@@ -70,7 +70,8 @@ pub struct SavedCluster {
 
 impl SavedCluster {
     pub(super) fn of(control: &ControlState, tablespaces: BTreeSet<PathBuf>) -> Self {
-        let ControlState { cluster, system_id, mut settings, grants, .. } = control.clone();
+        let ControlState { cluster, system_id, grants, .. } = control.clone();
+        let mut settings = control.configured_settings();
         settings.backup.retain(|name, _| !is_backup_secret(name));
         Self { cluster, epoch: control.elected.epoch, system_id, settings, grants, tablespaces }
     }

@@ -342,7 +342,7 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
         // This member's settings may be outdated.
         return Err(ApiError::new(ErrorCode::NoRaftLeader, why));
     }
-    let present = &api.control().settings;
+    let present = &api.control().configured_settings();
     let differences = settings::differences(&wanted, present);
     let change = settings::change_to(&wanted, present);
     api.backend.check_settings(change.clone()).await.map_err(ApiError::bad_request)?;

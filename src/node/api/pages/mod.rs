@@ -93,7 +93,7 @@ pub(super) async fn orders_page(State(api): State<Shared>) -> Response {
 pub(super) async fn config_page(State(api): State<Shared>, by: Extension<Author>) -> Response {
     let control = &api.control();
     let with_values = control.role_of(&by.credential) == AccessRole::Admin;
-    json_response(StatusCode::OK, &settings::show(&control.settings, with_values))
+    json_response(StatusCode::OK, &settings::show(&control.configured_settings(), with_values))
 }
 
 pub(super) async fn backups_page(State(api): State<Shared>) -> Response {

@@ -251,3 +251,18 @@ async fn settings_and_members_are_changed_by_orders() {
     let (status, _) = api.request(Method::PATCH, "/members/n9", "{}").await;
     assert_eq!(status, StatusCode::NOT_FOUND);
 }
+
+#[tokio::test]
+async fn a_file_is_compared_with_the_mode_that_waits_for_the_first_standby() {
+    let (mut node, mut control) = (TestNode::new(3), cluster());
+    (control.settings.mode, control.quorum_sync_after_copy) = (Mode::Async, true);
+    node.leads(1_000, vec![report(1, &primary(1_000))]);
+    control.version += 1;
+    node.step(1_000, Event::Control(Arc::new(control)));
+    let api = TestApi::new(&node, 1_001);
+    for (mode, differs) in [("quorum-sync", false), ("async", true)] {
+        let file = json!({ "mode": mode, "dry_run": true }).to_string();
+        let (status, body) = api.request(Method::PUT, "/config", &file).await;
+        assert_eq!((status, body.to_string().contains("mode:")), (StatusCode::OK, differs));
+    }
+}
