@@ -3,7 +3,7 @@
 #![no_main]
 
 use pg_replica_node::api::fixtures::cluster;
-use pg_replica_protocol::control::{decode, encode};
+use pg_replica_protocol::control::ControlState;
 
 const TEXTS: [&str; 4] = [
     "1\t0/3000000\tno recovery target specified\n2\t0/5000A0\tno recovery target specified\n",
@@ -13,12 +13,13 @@ const TEXTS: [&str; 4] = [
 ];
 
 fn examples() -> impl Iterator<Item = Vec<u8>> {
-    TEXTS.map(Vec::from).into_iter().chain(encode(&cluster()))
+    TEXTS.map(Vec::from).into_iter().chain(serde_json::to_vec(&cluster()))
 }
 
 libfuzzer_sys::fuzz_target!(init: fuzz::start_from(examples()), |bytes: &[u8]| {
     pg_replica_host::postgres::parse_in_every_way(bytes);
+    let decode = |bytes: &[u8]| serde_json::from_slice::<ControlState>(bytes);
     if let Ok(state) = decode(bytes) {
-        assert_eq!(encode(&state).and_then(|bytes| decode(&bytes)).ok(), Some(state));
+        assert_eq!(serde_json::to_vec(&state).and_then(|bytes| decode(&bytes)).ok(), Some(state));
     }
 });
