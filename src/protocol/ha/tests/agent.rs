@@ -450,6 +450,16 @@ fn disarms(bench: &Bench) -> bool {
 
 /// It was requested earlier than the next one, and so is older than it seems.
 #[test]
+fn an_observation_from_before_a_stop_does_not_bring_the_server_back() {
+    let mut bench = leased_primary(1_000);
+    let running = bench.core.agent.postgres.last().cloned().unwrap();
+    bench.step(9_000, Event::Wake);
+    finish(&mut bench, 9_010);
+    bench.answer_observation(9_020, running);
+    assert!(bench.report().process.is_down());
+}
+
+#[test]
 fn a_late_observation_is_dropped() {
     let mut bench = leased_primary(1_000);
     bench.step(1_211, Event::Wake);

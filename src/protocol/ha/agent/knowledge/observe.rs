@@ -49,6 +49,10 @@ impl Agent {
         // newer than it is.
         let requested = self.postgres.requested.take_if(|(known, _)| *known == id);
         let Some((_, requested)) = requested else { return };
+        if self.postgres.is_stopped && !self.postgres.is_current(requested) {
+            // It may show the server that has been stopped since.
+            return self.observe(cx);
+        }
         let was_closed = self.postgres.last().is_some() && !self.postgres.serves_clients();
         self.waits.sees_damage = matches!(&outcome, Outcome::Failed(why) if !why.is_transient());
         match outcome {
