@@ -116,8 +116,7 @@ impl Core {
         let Some((_, since)) = leads_since.filter(|_| self.coordinator.is_none()) else { return };
         let mut coordinator = Coordinator::new(term, since, self.cx.control.clone(), self.cx.rules);
         let contact = &self.agent.leader;
-        if let Some(since) = contact.unheard_since {
-            let leased = since.max(contact.primary_leased_at);
+        if let Some(leased) = contact.last_sign_of_lease(&self.cx) {
             coordinator.after_time_without_leader(leased, contact.stream_heard_at);
         }
         coordinator.on_control(self.cx.control.clone(), self.cx.now);
@@ -129,7 +128,7 @@ impl Core {
         let nothing = HeartbeatReply::nothing(self.cx.raft.leader);
         let is_from_primary = self.cx.control.elected.primary == Some(report.node);
         if is_from_primary && report.leased {
-            self.agent.leader.primary_leased_at = self.cx.now;
+            self.agent.leader.primary_leased_at = Some(self.cx.now);
         }
         let Some(coordinator) = &mut self.coordinator else {
             if is_from_primary {

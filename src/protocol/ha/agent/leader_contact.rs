@@ -22,7 +22,7 @@ pub(in crate::ha) struct LeaderContact {
     pub(in crate::ha) stream_heard_at: Moment,
     /// When the primary last reported to this member that it had a lease. Without a leader, it
     /// reports to every voter.
-    pub(in crate::ha) primary_leased_at: Moment,
+    pub(in crate::ha) primary_leased_at: Option<Moment>,
     /// Heartbeats in a row that were not answered, or not with the lease that was asked for.
     pub(super) unanswered: u32,
     /// The next heartbeat is sent after the observation in progress.
@@ -54,6 +54,16 @@ impl LeaderContact {
         let others: Vec<NodeId> = others.filter(|node| !control.has_no_vote(*node)).collect();
         self.relay_turn = self.relay_turn.wrapping_add(1);
         others.get(self.relay_turn % others.len().max(1)).copied().or(leader)
+    }
+
+    /// When the primary last seemed to have a lease; `None` while a leader hears this member. A
+    /// leader's answer is only a rough sign: it comes until that leader gives the primary up.
+    pub(in crate::ha) fn last_sign_of_lease(&self, cx: &Context) -> Option<Moment> {
+        let answered = self.unheard_since?;
+        let suspect = Duration::from_millis(cx.timing().suspect_ms);
+        let patience = cx.control.longest_lease_wait() + suspect + cx.heartbeat_interval() * 2;
+        let reported = self.primary_leased_at.filter(|at| *at + patience >= answered);
+        reported.or(Some(answered))
     }
 
     /// Whether the control state that this member has applied was current a moment ago.
