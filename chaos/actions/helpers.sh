@@ -180,10 +180,8 @@ handshake() {
 # Sends the first messages of the member n2 and an order to the port for nodes, without TLS, and prints the answer.
 pose_as_member() (
     exec 3<>"/dev/tcp/$ADDRESS/7400"
-    for text in "$(handshake 2)" \
-        '{"id":1,"body":{"Propose":{"Operate":{"id":1,"order":"Pause","by":null}}}}'; do
-        printf "\\x00\\x00\\x00\\x$(printf %02x "${#text}")%s" "$text" >&3
-    done
+    frame "$(handshake 2)" >&3
+    frame '{"id":1,"body":{"Propose":{"Operate":{"id":1,"order":"Pause","by":null}}}}' >&3
     timeout 1 cat <&3 || true
 )
 

@@ -448,7 +448,6 @@ fn disarms(bench: &Bench) -> bool {
     bench.actions.iter().any(|action| matches!(action, Action::DisarmGuard { .. }))
 }
 
-/// It was requested earlier than the next one, and so is older than it seems.
 #[test]
 fn an_observation_from_before_a_stop_does_not_bring_the_server_back() {
     let mut bench = leased_primary(1_000);
@@ -459,6 +458,7 @@ fn an_observation_from_before_a_stop_does_not_bring_the_server_back() {
     assert!(bench.report().process.is_down());
 }
 
+/// It was requested earlier than the next one, and so is older than it seems.
 #[test]
 fn a_late_observation_is_dropped() {
     let mut bench = leased_primary(1_000);
