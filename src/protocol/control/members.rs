@@ -197,8 +197,8 @@ impl ControlState {
 
     /// I6: removes a member, and never the elected primary. The number is never used again.
     ///
-    /// While there is no primary, no member that has the data can be removed (I9): it may be the
-    /// only one with WAL that the next election needs, and without it no election could succeed.
+    /// I9: until a primary is promoted, no member that has the data can be removed. The promotion
+    /// may fail, and the next election may need that member's WAL, or its report as evidence.
     pub(super) fn remove_member(
         &mut self,
         node: NodeId,
@@ -206,7 +206,7 @@ impl ControlState {
     ) -> Result<OrderOutcome, Refusal> {
         let member = self.members.get(&node).ok_or(Refusal::NotAMember(node))?;
         let has_data = member.kind == MemberKind::Data && !self.joining.contains(&node);
-        let may_be_needed = self.has_no_primary() && self.system_id.is_some() && has_data;
+        let may_be_needed = !self.primary_is_promoted() && self.system_id.is_some() && has_data;
         if may_be_needed && rules.refuse_to_remove_last_primary() {
             return refuse(format!(
                 "the cluster has no primary, and the next one may need the WAL of {node}; try \

@@ -82,7 +82,9 @@ fn a_member_with_data_cannot_be_removed_while_there_is_no_primary() {
     assert_done(&mut control, &remove(4, 4));
     assert_done(&mut control, &remove(5, 6));
     elect(&mut control, 2);
-    assert_done(&mut control, &remove(6, 1));
+    assert_refused(&mut control, &remove(6, 1), "the next one may need the WAL of n1");
+    promote(&mut control);
+    assert_done(&mut control, &remove(7, 1));
 }
 
 #[test]
