@@ -101,6 +101,8 @@ pub(super) struct PrimaryMemory {
     pub(super) recovered_wal_end: Option<Lsn>,
     /// Since when PostgreSQL has not been up.
     down_since: Option<Moment>,
+    /// Whether this node has interrupted a start because it took too long.
+    start_was_too_slow: bool,
     /// When PostgreSQL was last seen to accept clients.
     last_served: Option<Moment>,
     /// When the Raft leader last said for how long the primary has not served, and what it said.

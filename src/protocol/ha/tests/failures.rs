@@ -167,7 +167,10 @@ fn a_primary_steps_down_if_its_restart_takes_too_long() {
     finish(&mut bench, 6_350);
     bench.actions.clear();
     bench.sees(6_360, down(false, seen));
-    assert!(matches!(bench.commands()[..], [Command::StepDown { epoch: Epoch(1), .. }]));
+    assert!(matches!(
+        bench.commands()[..],
+        [Command::StepDown { epoch: Epoch(1), why: EndReason::PostgresFailed(_), .. }]
+    ));
 }
 
 /// It cannot restart before it was stopped, and the limit would be nearly over by then.

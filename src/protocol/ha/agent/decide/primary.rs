@@ -86,6 +86,10 @@ impl Situation<'_> {
             LastRun::StoppedCleanly => self.sync_standbys().map_or(NextStep::Nothing, |sync| {
                 NextStep::Run(Operation::Start(StartMode::Primary { epoch: sync.epoch, sync }))
             }),
+            // The election must not wait for a second slow start, as it would after a crash.
+            LastRun::Crashed if self.agent.primary.start_was_too_slow => {
+                self.step_down("PostgreSQL did not start in time")
+            }
             LastRun::Crashed if self.awaits_start_of_outage() => OBSERVE_SOON,
             LastRun::Crashed => match self.agent.checks.disk_failure() {
                 Some(why) => self.step_down(&format!("its disk has failed: {why}")),

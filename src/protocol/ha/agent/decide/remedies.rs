@@ -77,7 +77,6 @@ impl Agent {
 
         let (elected, free, down) = (cx.is_elected(), self.is_free(cx), self.is_down(cx));
         let (operation, promoted) = (self.operation(), cx.control.primary_is_promoted());
-        let starts_primary = matches!(operation, Some(Operation::Start(StartMode::Primary { .. })));
         let may_run = operation.is_none() && !down;
         let blocks_failover = !promoted && self.retry.failures > 0;
         // A requested purge goes first, because the next base backup may need the space.
@@ -102,7 +101,7 @@ impl Agent {
             (UpgradeAborted,  true,                     AT_ONCE,          Kill),
             (UpstreamLost,    true,                     AT_ONCE,          Kill),
             // Crash recovery may take hours, and another member can take over within seconds.
-            (PrimaryDown,     starts_primary,           restart,          Kill),
+            (PrimaryDown,     self.starts_primary(),    restart,          Kill),
             // I5: a primary that cannot be observed may write, or may be dead.
             (Unobservable,    elected && may_run,       ANSWER_LIMIT,     Kill),
             // A primary gets twice the time, so that a failover can come before the kill.
@@ -140,6 +139,10 @@ impl Agent {
             (NoStream,        true,             secs(15),          Meanwhile(TellOperator)),
             (NoStream,        has_restarted,    secs(2),           Meanwhile(TellOperator)),
         ]
+    }
+
+    fn starts_primary(&self) -> bool {
+        matches!(self.operation(), Some(Operation::Start(StartMode::Primary { .. })))
     }
 
     /// The limit of the operation in progress. One sync may take seconds on a busy host, and
@@ -226,6 +229,7 @@ impl Agent {
 
     pub(super) fn apply(&mut self, (symptom, _, limit, remedy): RemedyRow, cx: &mut Context) {
         let why = Overdue { symptom, limit, details: self.details_of(symptom, cx) };
+        self.primary.start_was_too_slow |= symptom == Symptom::PrimaryDown && self.starts_primary();
         match remedy {
             Remedy::Kill => self.kill(StopReason::Overdue(why), cx),
             Remedy::Restart(how) => {
