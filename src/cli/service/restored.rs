@@ -53,8 +53,10 @@ impl BackupChoice {
         settings.parameters.extend(config.postgres.parameters.clone());
         settings.parameters.retain(|name, _| !Settings::ARCHIVING.contains(&name.as_str()));
         // Another release may have made the backup.
-        let warn = |why| print_line(&format!("leaving out a parameter of the backup: {why}"));
-        settings.parameters.retain(|name, it| check_parameter(name, it).map_err(warn).is_ok());
+        settings.parameters.retain(|name, value| {
+            let warn = |why| print_line(&format!("leaving out {name} of the backup: {why}"));
+            check_parameter(name, value).map_err(warn).is_ok()
+        });
         settings.backup.extend(backup);
         settings.backup.retain(|_, _| !self.no_backups);
         // A single member waits for its first standby instead.

@@ -191,7 +191,10 @@ async fn back_up(repository: &Repository, is_full: bool) -> Result<(), String> {
     };
     match run(if is_full { "full" } else { "incr" }).await {
         // The remains of an interrupted full backup can make pgBackRest refuse incremental ones.
-        Err(why) if !is_full && why.contains("not later than latest backup") => run("full").await,
+        Err(why) if !is_full && why.contains("not later than latest backup") => {
+            tracing::warn!("making a full backup, because the incremental one has failed: {why}");
+            run("full").await
+        }
         result => result,
     }
 }
