@@ -103,7 +103,7 @@ pub(super) struct PrimaryMemory {
     down_since: Option<Moment>,
     /// Whether this node has interrupted a start because it took too long.
     start_was_too_slow: bool,
-    /// When PostgreSQL was last seen to accept clients.
+    /// When PostgreSQL was last seen to accept clients, with a lease.
     last_served: Option<Moment>,
     /// When the Raft leader last said for how long the primary has not served, and what it said.
     told_down: Option<(Moment, Duration)>,

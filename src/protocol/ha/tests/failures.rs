@@ -148,7 +148,9 @@ fn a_node_that_has_just_started_learns_from_the_leader_when_the_outage_began() {
     hears_leader(&mut bench, 1_000, 2);
     let answer = Some(HeartbeatReply { down_ms: 900_000, ..HeartbeatReply::nothing(None) });
     bench.step(1_000, Event::HeartbeatAnswered { to: NodeId(2), sent: at(1_000), answer });
-    bench.sees(1_100, down(false, seen));
+    // PostgreSQL has outlived its node and its lease.
+    bench.sees(1_050, seen.clone());
+    bench.sees(1_300, down(false, seen));
     bench.step(1_500, Event::Wake);
     assert_eq!(bench.reports().last().map(|report| report.down_ms), Some(900_500));
 }

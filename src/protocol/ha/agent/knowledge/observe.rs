@@ -133,7 +133,8 @@ impl Agent {
         self.note_commit(&observation, cx);
         self.continuity.update(&observation, cx.now);
         self.postgres.update(observation, requested, cx.now);
-        if self.postgres.serves_clients() {
+        // Without a lease, the commit fence refuses the commits of a server that is still up.
+        if self.postgres.serves_clients() && self.has_lease(cx) {
             self.primary.last_served = Some(requested);
         }
     }
