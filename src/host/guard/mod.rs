@@ -10,7 +10,6 @@ mod process;
 mod protocol;
 
 use std::io;
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -125,31 +124,31 @@ impl GuardConnection {
     }
 }
 
-/// Waits until the guard listens. If it is killed first, that is an error at once: the lease is
+/// Waits until the guard listens. If it fails first, that is an error at once: the lease is
 /// shorter than [`START_TIMEOUT`], and the next request can start another guard in time. A guard
-/// that exits by itself may have found another one, which is about to listen.
+/// that exits with code 0 has found another one, which is about to listen.
 async fn connect_to_new_guard(
     socket: &Path,
     mut guard: Child,
 ) -> io::Result<BufReader<UnixStream>> {
-    let (killed, mut is_killed) = oneshot::channel();
+    let (failed, mut has_failed) = oneshot::channel();
     // Wait for the process, so that it does not stay behind as a zombie when it exits.
     drop(tokio::spawn(async move {
         if let Ok(status) = guard.wait().await {
             tracing::info!("the guard process exited ({status})");
-            if status.signal().is_some() {
-                let _ = killed.send(());
+            if !status.success() {
+                let _ = failed.send(());
             }
         }
     }));
     let trying = async {
-        while is_killed.try_recv().is_err() {
+        while has_failed.try_recv().is_err() {
             if let Ok(stream) = UnixStream::connect(socket).await {
                 return Ok(BufReader::new(stream));
             }
             sleep(CONNECT_INTERVAL).await;
         }
-        Err(io::Error::other("the guard was killed while it started"))
+        Err(io::Error::other("the guard failed while it started"))
     };
     timeout(START_TIMEOUT, trying)
         .await
@@ -183,8 +182,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_guard_that_was_killed_is_given_up_before_the_timeout() {
-        assert_eq!(error_of_guard("kill -9 $$").await, "the guard was killed while it started");
+    async fn only_a_guard_that_failed_is_given_up_before_the_timeout() {
+        assert_eq!(error_of_guard("kill -9 $$").await, "the guard failed while it started");
+        assert_eq!(error_of_guard("exit 1").await, "the guard failed while it started");
         assert_eq!(error_of_guard("exit 0").await, "the guard was started but does not listen");
     }
 }
