@@ -17,6 +17,7 @@ use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, UnixTime};
 use crate::env::clock::{WALL_START, sleep, true_now};
 use crate::env::endpoint::Endpoint;
 use crate::env::engine;
+use crate::env::host::ProcessKind;
 use crate::invariants::OrderAnswer;
 use crate::nemesis::FaultInjector;
 use crate::nemesis::operator::{ASK_INTERVAL, OrderChannel, Orders};
@@ -123,8 +124,11 @@ impl World {
         order: &Order,
         request: &ApiRequest,
     ) -> OrderAnswer {
-        // Nobody sends `recover` to a host that it declares lost.
-        let remains = |to: &NodeId| !matches!(order, Order::Recover { lost } if lost.contains(to));
+        // An operator logs in to a host whose node runs, and that the order does not declare lost.
+        let remains = |to: &NodeId| {
+            self.member(*to).is_some_and(|member| member.host.is_running(ProcessKind::Node))
+                && !matches!(order, Order::Recover { lost } if lost.contains(to))
+        };
         let limit = true_now() + Self::ORDER_LIMIT;
         while true_now() < limit {
             let mut one_round = self.hosts_in_order().into_iter().filter_map(|_| self.next_host());
