@@ -24,6 +24,14 @@ pub(super) fn boottime() -> Moment {
     Moment::from_origin(Duration::new(seconds, nanos))
 }
 
+impl OsClock {
+    /// Sleeps until the next multiple of `period`. Periodic tasks then run together with the
+    /// heartbeat, and an idle node does not wake up for each of them.
+    pub async fn tick(self, period: Duration) {
+        self.sleep_until(self.now().next_tick(period)).await;
+    }
+}
+
 impl Clock for OsClock {
     fn now(&self) -> Moment {
         boottime()

@@ -11,12 +11,12 @@ use pg_replica_node::api::StatusBoard;
 use pg_replica_node::env::Clock;
 use pg_replica_protocol::ids::{NodeId, UnixTime};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::config::{Config, Credentials};
 
 /// A new member cannot copy the database until the others have noticed it.
-const MEMBERS_INTERVAL: Duration = Duration::from_millis(250);
+const MEMBERS_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the files of the certificates are read.
 const FILES_INTERVAL: Duration = Duration::from_secs(2);
 /// From so many days before a certificate expires, `status` says so.
@@ -41,18 +41,24 @@ pub(super) async fn update_postgres(board: Arc<StatusBoard>, postgres: OsPostgre
                 tracing::warn!("cannot tell PostgreSQL who may log in: {why}; retrying");
             }
         }
-        sleep(MEMBERS_INTERVAL).await;
+        OsClock.tick(MEMBERS_INTERVAL).await;
     }
 }
 
-/// Gives PostgreSQL the cluster's setting `hba`.
+/// Gives PostgreSQL the cluster's setting `hba`: at once if it changes, and a little later if
+/// somebody has changed the file with it.
 pub(super) async fn update_hba(board: Arc<StatusBoard>, postgres: OsPostgres) {
-    let mut is_due = false;
+    let (mut is_due, mut compared, mut compared_at) = (false, None, Instant::now());
     loop {
-        sleep(MEMBERS_INTERVAL).await;
+        OsClock.tick(MEMBERS_INTERVAL).await;
         let control = board.snapshot().control.clone();
         let rules = &control.settings.hba;
-        if !control.cluster.is_empty() && (is_due || postgres.lacks_hba(rules).await) {
+        let is_known = compared.as_ref() == Some(rules) && compared_at.elapsed() < FILES_INTERVAL;
+        if control.cluster.is_empty() || (is_known && !is_due) {
+            continue;
+        }
+        (compared, compared_at) = (Some(rules.clone()), Instant::now());
+        if is_due || postgres.lacks_hba(rules).await {
             is_due = !postgres.use_hba(rules).await.unwrap_or_default();
         }
     }
@@ -88,7 +94,7 @@ pub(super) async fn renew_certificates(
         let notice = expiry.and_then(|at| expiry_notice(at, OsClock.wall_ms())).or(unusable);
         board.note(|host| (host.certificate_expiry, host.certificate_notice) = (expiry, notice));
         last_problem = problem;
-        sleep(FILES_INTERVAL).await;
+        OsClock.tick(FILES_INTERVAL).await;
     }
 }
 

@@ -13,7 +13,7 @@ use pg_replica_node::env::Clock;
 use pg_replica_protocol::control::{BackupPlan, ControlState, Writes, hide_values};
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::UnixTime;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::OsClock;
 use crate::postgres::OsPostgres;
@@ -77,7 +77,7 @@ impl OsPostgres {
     pub async fn save_changes(self, board: Arc<StatusBoard>) {
         let mut last = None;
         loop {
-            sleep(TICK).await;
+            OsClock.tick(TICK).await;
             let seen = board.snapshot();
             let (settings, stanza) = (&seen.control.settings.backup, &seen.control.backup_stanza);
             if is_primary(&seen)
@@ -105,7 +105,7 @@ impl OsPostgres {
     /// date, because a key may be replaced during a long backup.
     async fn until(&self, board: &StatusBoard, condition: impl Fn(&Snapshot) -> bool) {
         loop {
-            sleep(TICK).await;
+            OsClock.tick(TICK).await;
             let (own, control) = (self.clone(), board.snapshot().control.clone());
             let write = move || {
                 let (instance, stanza) = (own.instance(), control.backup_stanza.as_deref());

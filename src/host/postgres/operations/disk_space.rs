@@ -13,6 +13,7 @@ use pg_replica_protocol::ids::{Lsn, NodeId};
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::time::sleep;
 
+use crate::OsClock;
 use crate::postgres::files::briefly_blocking;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect_to_host};
 use crate::postgres::replication::slots::{self, SlotChange};
@@ -33,7 +34,7 @@ impl OsPostgres {
     pub async fn watch_disk_space(self) {
         let mut checked_at = u64::MAX;
         loop {
-            sleep(INTERVAL).await;
+            OsClock.tick(INTERVAL).await;
             let state = self.0.clone();
             let free = briefly_blocking(move || Ok(state.instance.free_wal_bytes())).await;
             let free = free.unwrap_or(u64::MAX);

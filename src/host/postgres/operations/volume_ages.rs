@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use pg_replica_protocol::postgres::PostgresError;
-use tokio::time::sleep;
 
+use crate::OsClock;
 use crate::postgres::data_directory::volumes;
 use crate::postgres::files::{briefly_blocking, transient};
 use crate::postgres::process::postmaster::postmaster;
@@ -20,7 +20,7 @@ impl OsPostgres {
     /// Runs for as long as the node does.
     pub async fn watch_volume_ages(self) {
         loop {
-            sleep(INTERVAL).await;
+            OsClock.tick(INTERVAL).await;
             // The check of the disks reports a volume that cannot be written.
             let counted = self.count_on_volumes(CountAt::Interval).await;
             if let Err(PostgresError::Permanent(why)) = counted {

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
+use crate::OsClock;
 use crate::postgres::configuration::settings;
 use crate::postgres::configuration::user_files::{self, BrokenFile, UserFile};
 use crate::postgres::files::{blocking, briefly_blocking, transient};
@@ -18,7 +19,7 @@ use super::OsPostgres;
 /// How often the user's files are read.
 const FILES_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the length of the server log is read. Clients can add tens of MB in this time.
-const LOG_INTERVAL: Duration = Duration::from_millis(250);
+const LOG_INTERVAL: Duration = Duration::from_millis(200);
 /// The shortest time between two warnings that the server log was emptied.
 const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 
@@ -26,7 +27,7 @@ impl OsPostgres {
     /// Runs for as long as the node does, so that `status` names a broken file before it matters.
     pub async fn watch_user_files(self) {
         loop {
-            sleep(FILES_INTERVAL).await;
+            OsClock.tick(FILES_INTERVAL).await;
             drop(self.broken_file_now().await);
             // With `primary_conninfo` on all standbys, commits would wait for the next maintenance.
             let own = self.clone();
@@ -43,7 +44,7 @@ impl OsPostgres {
     pub async fn watch_server_log(self) {
         let mut warned_at: Option<Instant> = None;
         loop {
-            sleep(LOG_INTERVAL).await;
+            OsClock.tick(LOG_INTERVAL).await;
             let own = self.clone();
             let cap = move || {
                 // The server goes on writing to a log that somebody has renamed or deleted.

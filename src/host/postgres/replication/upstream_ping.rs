@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pg_replica_node::env::Clock;
 use pg_replica_protocol::postgres::KEEPALIVE;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
@@ -62,7 +61,7 @@ async fn ping(instance: PostgresInstance, address: String, last_answer: LastAnsw
                     let now = Some(Instant::now());
                     *last_answer.lock() = now;
                 }
-                OsClock.sleep_until(OsClock.now().next_tick(INTERVAL)).await;
+                OsClock.tick(INTERVAL).await;
             }
         }
         sleep(INTERVAL).await;
