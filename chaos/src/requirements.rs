@@ -17,7 +17,8 @@ pub fn missing(program: &Path) -> Vec<String> {
     if !geteuid().is_root() {
         missing.push("creating network namespaces needs root: run this program as root".to_owned());
     }
-    missing.extend(not_installed(&[("ip", "iproute2"), ("nft", "nftables")], "-V"));
+    let tools = [("ip", "iproute2"), ("nft", "nftables"), ("setsid", "util-linux")];
+    missing.extend(not_installed(&tools, "-V"));
     if missing.is_empty()
         && let Err(error) = lab::probe()
     {

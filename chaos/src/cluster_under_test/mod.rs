@@ -8,6 +8,7 @@ mod patroni;
 mod programs;
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -160,6 +161,15 @@ pub fn build(folder: PathBuf, kind: ClusterKind, plan: Plan) -> Arc<dyn ClusterU
             Arc::new(patroni::PatroniCluster { program, timing, setup })
         }
     }
+}
+
+/// A program in a session of its own, as a service manager starts it. Many kernels share the CPU
+/// among sessions (autogroup), and each process of PostgreSQL has its own. In one session with
+/// `chaos`, all nodes and postmasters together would get as much CPU as a single backend.
+fn service_command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new("setsid");
+    command.arg(program);
+    command
 }
 
 /// Creates a folder that only PostgreSQL's account can use, or gives it an existing one.

@@ -22,7 +22,7 @@ use sim::scenario::{Order, Process, Target};
 
 use super::{
     ClusterSetup, ClusterUnderTest, ClusterView, POSTGRES, Reply, api, create_server_folder,
-    give_to_server, server_account,
+    give_to_server, server_account, service_command,
 };
 use crate::lab::host_address;
 
@@ -123,7 +123,7 @@ impl PatroniCluster {
         let (clients, peers) = (at(node, ETCD.0), at(node, ETCD.1));
         let members = self.setup.plan.cluster.members();
         let all = members.map(|one| format!("{one}={}", at(one, ETCD.1))).join(",");
-        let mut command = Command::new("etcd");
+        let mut command = service_command("etcd");
         command
             .args(["--name", &node.to_string(), "--log-level", "warn", "--pre-vote"])
             .arg("--data-dir")
@@ -145,8 +145,7 @@ impl PatroniCluster {
             .gid(account.group)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
-            .stderr(log)
-            .process_group(0);
+            .stderr(log);
         Ok(command)
     }
 }
@@ -164,7 +163,7 @@ impl ClusterUnderTest for PatroniCluster {
     }
 
     fn services(&self, node: NodeId) -> io::Result<Vec<Command>> {
-        let mut patroni = Command::new(&self.program);
+        let mut patroni = service_command(&self.program);
         patroni.arg(self.folder(node).join("patroni.yml"));
         let etcd_log = self.folder(node).join("etcd.log");
         Ok(vec![

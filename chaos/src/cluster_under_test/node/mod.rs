@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -19,7 +18,7 @@ use sim::scenario::{Order, Process};
 
 use super::{
     API, ClusterSetup, ClusterUnderTest, ClusterView, LogDetail, POSTGRES, Reply, api,
-    create_server_folder, give_to_server,
+    create_server_folder, give_to_server, service_command,
 };
 use crate::lab::host_address;
 
@@ -73,9 +72,9 @@ impl NodeCluster {
         };
         let mounts: String = own.iter().filter_map(mount).collect();
         if mounts.is_empty() {
-            return Command::new(&self.program);
+            return service_command(&self.program);
         }
-        let mut command = Command::new("unshare");
+        let mut command = service_command("unshare");
         command.args(["--mount", "sh", "-c", &(mounts + "exec \"$0\" \"$@\"")]).arg(&self.program);
         command
     }
@@ -168,8 +167,7 @@ impl ClusterUnderTest for NodeCluster {
             .env_remove("PG_REPLICA_POSTGRES_BIN_DIR")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(log)
-            .process_group(0);
+            .stderr(log);
         Ok(vec![command])
     }
 
