@@ -103,7 +103,7 @@ impl EndedRun<'_> {
 
         let mut events = Events::default();
         self.add_entries(&mut events, &lease_ends);
-        self.add_servers(&mut events);
+        self.add_servers(&mut events, longest);
         self.add_members_and_orders(&mut events, &newest);
         let clock = Arc::new(Mutex::new(Duration::ZERO));
         let (promise, time) = (Promise { commit_fence: has_commit_fence() }, clock.clone());
@@ -144,7 +144,7 @@ impl EndedRun<'_> {
         }
     }
 
-    fn add_servers(&self, events: &mut Events<'_>) {
+    fn add_servers(&self, events: &mut Events<'_>, lease: Duration) {
         for primary in &self.primaries.0 {
             // The promotion itself is not observed, but it is before the first commit.
             let first = self.acknowledged.iter().find(|ack| ack.epoch == primary.origin.epoch);
@@ -161,6 +161,9 @@ impl EndedRun<'_> {
             }
         }
         for ack in self.acknowledged.iter().cloned() {
+            // I4: a commit needs a lease, and the request for that lease had a WAL position.
+            let (reported, server, epoch) = (ack.at.saturating_sub(lease), ack.server, ack.epoch);
+            events.add(ack.at, move |oracle| oracle.position_reported(reported, server, epoch));
             events.add(ack.at, |oracle| oracle.fact(Fact::Acknowledged(ack)));
         }
         for RowsRead { at, server, newest } in self.evidence.rows_read.iter().cloned() {
