@@ -274,6 +274,8 @@ rules! {
     keep_majority_when_voters_change: CountOnSilentVoter,
     /// A synchronous standby is removed only after commits have stopped depending on it.
     leave_sync_sets_before_removal: RemoveSyncStandbyAtOnce,
+    /// After an election, standbys with the tag `no_sync` confirm commits until others can.
+    confirm_by_tagged_standbys_at_first: WaitForUntaggedStandby,
     /// I3: a standby re-links for an upgrade only if it has replayed the shutdown checkpoint.
     relink_only_with_checkpoint: RelinkWithoutCheckpoint,
     /// I9: the new version is chosen only when standbys have it, too.

@@ -142,15 +142,22 @@ impl SyncProgress {
             missing.is_none_or(|since| now.since(*since) <= DROP_AFTER)
         };
         let present = current.standbys.iter().filter(|node| is_present(node));
-        let caught_up = streaming.iter().filter(|(_, flush_lsn)| is_near(end, **flush_lsn));
-        let connected: BTreeSet<NodeId> =
-            present.chain(caught_up.map(|(node, _)| node)).copied().filter(is_eligible).collect();
+        let is_caught_up = |node: &&NodeId| streaming.get(node).is_some_and(|it| is_near(end, *it));
+        let connected: BTreeSet<NodeId> = present
+            .chain(streaming.keys().filter(is_caught_up))
+            .copied()
+            .filter(is_eligible)
+            .collect();
         // PostgreSQL takes seconds to notice a lost site, so a silent node counts as gone at once.
         let confirmations = control.confirmations_with(connected.difference(silent).count(), rules);
         let mut standbys = connected.clone();
         let leaving = control.pending_removal().map(|(_, node)| node);
         let stays = |node: &NodeId| Some(*node) != leaving;
         standbys.retain(|node| control.is_sync_candidate(*node) && stays(node));
+        // A standby with the tag `no_sync` leaves the set only when the others can confirm commits.
+        if standbys.iter().filter(is_caught_up).count() < confirmations as usize {
+            standbys.extend(current.standbys.intersection(&connected).copied().filter(stays));
+        }
         if confirmations < control.confirmations() {
             standbys.retain(|node| !silent.contains(node));
         }

@@ -131,6 +131,18 @@ fn commits_wait_for_a_standby_tagged_no_sync_only_if_there_is_no_other() {
 }
 
 #[test]
+fn a_standby_tagged_no_sync_leaves_the_set_only_when_another_one_has_caught_up() {
+    let mut control = with_primary(3, Mode::QuorumSync);
+    let mut watch = SyncProgress::default();
+    let standbys = |control: &ControlState| control.sync.target().expect("a set").standbys.clone();
+    control.members.get_mut(&NodeId(3)).expect("a member").tags.no_sync = true;
+    step(&mut watch, &mut control, 0, (true, 100, &[(3, 100)]));
+    assert_eq!(standbys(&control), [NodeId(2), NodeId(3)].into());
+    step(&mut watch, &mut control, 100, (true, 100, &[(2, 100), (3, 100)]));
+    assert_eq!(standbys(&control), [NodeId(2)].into());
+}
+
+#[test]
 fn the_set_is_never_smaller_than_the_required_confirmations() {
     let mut control = with_primary(5, Mode::QuorumSync);
     let mut watch = SyncProgress::default();

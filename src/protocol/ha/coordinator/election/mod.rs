@@ -185,8 +185,8 @@ impl Election<'_> {
         }
     }
 
-    /// The synchronous standbys of a new epoch: the members that are alive, and others only if
-    /// those are too few.
+    /// The synchronous standbys of a new epoch: the members that are alive. Those with the tag
+    /// `no_sync` are added if too few can stream at once, and dead ones if too few are alive.
     fn first_sync_standbys(&self, primary: NodeId, epoch: Epoch) -> SyncStandbys {
         let control = self.control;
         if control.confirmations() == 0 {
@@ -200,6 +200,17 @@ impl Election<'_> {
         let confirmations = control.confirmations_with(alive().count(), self.rules);
         let mut standbys: BTreeSet<NodeId> =
             alive().filter(|node| control.is_sync_candidate(*node)).collect();
+        // The last primary has to start again, and may need a rewind.
+        let is_ready = |node: &NodeId| {
+            control.elected.last_primary != Some(*node)
+                && self.positions.get(node).is_some_and(Option::is_some)
+        };
+        let lacking = (confirmations as usize)
+            .saturating_sub(standbys.iter().copied().filter(is_ready).count());
+        if self.rules.confirm_by_tagged_standbys_at_first() {
+            let tagged = alive().filter(|node| !control.is_sync_candidate(*node));
+            standbys.extend(tagged.filter(is_ready).take(lacking));
+        }
         // A member that is still joining cannot confirm anything yet, so it comes last.
         let joining = control.candidates().filter(|node| *node != primary);
         for node in alive().chain(eligible()).chain(joining) {
