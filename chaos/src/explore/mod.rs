@@ -90,9 +90,8 @@ fn report(plan: &Exploration, record: &Record) -> Report {
         .chain(impossible.iter().map(|name| format!("{name} was not possible")))
         .chain(commands.iter().map(|command| format!("ran `{command}`")));
     let mut counts: Vec<_> = broken.iter().map(|it| (format!("broke {}", it.rule), 1)).collect();
-    let needless = if record.may_take_base_backup { 0 } else { *base_backups };
     counts.push(("faults of a primary".into(), rounds.len() as u64));
-    counts.push(("needless base backups".into(), needless));
+    counts.push(("needless base backups".into(), record.needless_base_backups()));
     let values = json!({
         "violations": broken, "promised": promised, "outages": outages, "rewinds": rewinds,
         "base_backups": base_backups, "commands": commands, "impossible": impossible,

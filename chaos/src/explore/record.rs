@@ -110,6 +110,8 @@ pub struct Record {
     pub effects: BTreeSet<Effect>,
     /// Whether an action or a fault can make a base backup necessary.
     pub may_take_base_backup: bool,
+    /// How many rewinds were in progress when the primary, their source, failed.
+    pub interrupted_rewinds: u64,
     /// The plan's own limit for an outage.
     pub writable_within: Option<Duration>,
     /// When a client on the network got a commit acknowledged, in order.

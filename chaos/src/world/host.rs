@@ -254,6 +254,14 @@ impl Host {
         processes_in(self.namespace.inode).into_iter().map(with_kind).collect()
     }
 
+    /// Whether `pg_rewind` runs on this host.
+    pub(crate) fn runs_rewind(&self) -> bool {
+        let is_rewind = |line: Vec<u8>| {
+            line.split(|byte| *byte == 0).next().is_some_and(|it| it.ends_with(b"/pg_rewind"))
+        };
+        processes_in(self.namespace.inode).into_iter().map(command_line).any(is_rewind)
+    }
+
     /// PostgreSQL's first process, if it runs.
     pub(crate) fn postmaster(&self) -> Option<Pid> {
         let file = self.cluster.data_dir(self.node).join("postmaster.pid");

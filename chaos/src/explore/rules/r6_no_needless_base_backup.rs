@@ -1,11 +1,19 @@
 //! **R6 no needless base backup.** No base backup is taken where following or a rewind would do.
-//! That is so unless an action or a fault destroys data, and says so in `may`.
+//! That is so unless an action or a fault destroys data, and says so in `may`. A rewind that
+//! loses its source halfway destroys a data directory, too.
 
 use crate::explore::record::Record;
 
+impl Record {
+    pub(in crate::explore) fn needless_base_backups(&self) -> u64 {
+        let unexplained = self.base_backups.saturating_sub(self.interrupted_rewinds);
+        if self.may_take_base_backup { 0 } else { unexplained }
+    }
+}
+
 pub(super) fn check(record: &Record) -> Option<String> {
-    (record.base_backups > 0 && !record.may_take_base_backup).then(|| {
-        let count = record.base_backups;
+    let count = record.needless_base_backups();
+    (count > 0).then(|| {
         format!("nothing in the plan makes a base backup necessary, but the members took {count}")
     })
 }
@@ -22,5 +30,14 @@ mod tests {
         assert_eq!(broken(&record), ["R6"]);
         record.may_take_base_backup = true;
         assert_eq!(check(&record), None);
+    }
+
+    #[test]
+    fn an_interrupted_rewind_allows_one_base_backup() {
+        let mut record = run_with_outage(1_000);
+        (record.base_backups, record.interrupted_rewinds) = (1, 1);
+        assert_eq!(check(&record), None);
+        record.base_backups = 2;
+        assert_eq!(broken(&record), ["R6"]);
     }
 }

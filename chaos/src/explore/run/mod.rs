@@ -230,6 +230,9 @@ impl<'a> Explorer<'a> {
         let (promise, primary) = (self.promise().await, self.world.primary());
         let first = if is_last { 0 } else { self.done.len() };
         self.do_steps(true).await?;
+        if *kind == FaultKind::Crash {
+            self.record.interrupted_rewinds += self.running_rewinds();
+        }
         let (from, servers) = (self.world.now(), self.postmasters());
         let chance = self.plan.seed.unwrap_or_default() % CHANCES;
         self.do_step(&Step { name: fault.to_owned(), chance, ..Step::default() }).await?;
@@ -346,6 +349,11 @@ impl<'a> Explorer<'a> {
     fn postmasters(&self) -> Vec<(NodeId, Pid)> {
         let of = |node| Some((node, self.world.with_host(node, |host| host.postmaster())?));
         self.servers().into_iter().filter_map(of).collect()
+    }
+
+    fn running_rewinds(&self) -> u64 {
+        let rewinds = |node: &NodeId| self.world.with_host(*node, |host| host.runs_rewind());
+        self.servers().into_iter().filter(rewinds).count() as u64
     }
 
     /// The members whose postmaster is no longer one of these.
