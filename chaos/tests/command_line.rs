@@ -86,7 +86,7 @@ fn tools_that_are_not_installed_are_named_with_their_packages() {
 #[test]
 fn missing_support_for_namespaces_is_reported_in_one_sentence() {
     let refuses = "[ \"$1\" = -V ] || { echo 'Operation not permitted' >&2; exit 1; }";
-    let (code, text) = check_with(&[("ip", refuses), ("nft", "exit 0")]);
+    let (code, text) = check_with(&[("ip", refuses), ("nft", "exit 0"), ("setsid", "exit 0")]);
     assert_eq!(code, Some(3), "{text}");
     if !rustix::process::geteuid().is_root() {
         assert!(
