@@ -350,3 +350,12 @@ call_as() {
     { frame "$(handshake "$1")" && cat; } |
         openssl s_client -quiet -no_ign_eof -nocommands -cert "$key" -connect "$ADDRESS:7400" 2>/dev/null
 }
+
+# Fails unless a command that uses `call_as` gets an answer with this word. On a busy machine, a call may end before
+# the answer arrives, so there are five attempts.
+expect_answer() {
+    for _ in {1..5}; do
+        ! "$2" | grep -a "$1" >/dev/null || return 0
+    done
+    fail "the node has not answered with $1"
+}
