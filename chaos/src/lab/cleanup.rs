@@ -20,7 +20,7 @@ use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Signal, kill_process};
 
 use super::namespace::NAMESPACES;
-use super::{LabName, disk, processes_in, run};
+use super::{LabName, cpu_group, disk, processes_in, run};
 
 /// How often processes are killed again that do not end.
 const KILLS_MAX: u32 = 40;
@@ -114,6 +114,7 @@ pub(super) fn remove(name: &LabName, keep_folder: bool) {
     for (namespace, inode) in namespaces(name) {
         if kill_all(inode) {
             let _ = run("ip", &["netns", "delete", &namespace]);
+            cpu_group::remove(&namespace);
         } else {
             // The next start finds it by its name.
             eprintln!(

@@ -6,6 +6,7 @@
 //! program ends, the reaper (`cleanup`) removes the lab.
 
 mod cleanup;
+mod cpu_group;
 mod disk;
 mod link;
 mod namespace;

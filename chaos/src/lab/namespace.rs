@@ -17,6 +17,8 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
+use super::cpu_group;
+
 /// The folder in which `ip` keeps its namespaces.
 pub(super) const NAMESPACES: &str = "/run/netns";
 
@@ -25,6 +27,7 @@ pub(super) const NAMESPACES: &str = "/run/netns";
 pub struct Namespace {
     /// Its inode, by which `/proc` names it.
     pub inode: u64,
+    name: String,
     tasks: Handle,
     /// The thread ends when this sender is dropped.
     stop: Mutex<Option<oneshot::Sender<()>>>,
@@ -67,7 +70,7 @@ impl Namespace {
         let tasks = receiver
             .recv()
             .map_err(|_| io::Error::other("the thread of the namespace ended at once"))??;
-        Ok(Self { inode, tasks, stop: Mutex::new(Some(stop)) })
+        Ok(Self { inode, name: name.to_owned(), tasks, stop: Mutex::new(Some(stop)) })
     }
 
     /// Runs a task in the namespace.
@@ -84,12 +87,18 @@ impl Namespace {
         drop(self.stop.lock().take());
     }
 
+    /// Lets the other hosts go first when the machine's processors are busy.
+    pub fn lower_cpu_share(&self) {
+        cpu_group::lower_share(&self.name);
+    }
+
     /// Starts a program in the namespace.
     pub fn start(&self, mut program: Command) -> io::Result<Child> {
         let (sender, receiver) = mpsc::channel();
         // The program inherits the network of the thread that starts it.
         drop(self.tasks.spawn(async move { sender.send(program.spawn()) }));
-        receiver.recv().map_err(|_| io::Error::other("the thread of the namespace has ended"))?
+        let ended = |_| io::Error::other("the thread of the namespace has ended");
+        receiver.recv().map_err(ended)?.inspect(|process| cpu_group::add(&self.name, process))
     }
 }
 

@@ -280,6 +280,10 @@ impl World {
             create_server_folder(&server)?;
         }
         let host = Host::new(node, self.lab.host_namespace(node)?, disks, self.cluster.clone());
+        if self.plan.cluster.no_vote.contains(&node) {
+            // Real read replicas have processors of their own, and take none from a failover.
+            host.namespace.lower_cpu_share();
+        }
         host.namespace.spawn(self.shared().poll_member(node));
         self.hosts.lock().insert(node, host);
         // With the other clients, so that their answers get their times in the right order. This

@@ -60,10 +60,15 @@ impl World {
         self.monitor.lock().stopped
     }
 
+    /// Longer in a large cluster, whose members would otherwise use the machine up for answering.
+    fn monitor_interval(&self) -> Duration {
+        POLL_INTERVAL * if self.plan.cluster.nodes > 7 { 8 } else { 1 }
+    }
+
     /// Asks a member for its view of the cluster again and again.
     pub(crate) async fn poll_member(self: Arc<Self>, node: NodeId) {
         loop {
-            sleep(POLL_INTERVAL).await;
+            sleep(self.monitor_interval()).await;
             if self.is_monitoring_stopped() {
                 continue;
             }
@@ -83,7 +88,7 @@ impl World {
     pub(crate) async fn poll_replication(self: Arc<Self>) {
         let mut kept = None;
         loop {
-            sleep(POLL_INTERVAL).await;
+            sleep(self.monitor_interval()).await;
             let last = kept.take();
             let Some(primary) = self.primary().filter(|_| !self.is_monitoring_stopped()) else {
                 continue;
