@@ -56,6 +56,9 @@ impl FromStr for Mode {
 /// The longest duration of a setting: one hour. This is more than anybody needs, and small enough
 /// that sums of settings cannot overflow.
 const DURATION_MAX_MS: u64 = 3_600_000;
+/// A node also observes its PostgreSQL only once in each heartbeat, and health checks need a recent
+/// observation.
+const HEARTBEAT_MAX_MS: u64 = 2_000;
 /// A promotion takes a few hundred milliseconds on a host that is not busy.
 const PROMOTE_MIN_MS: u64 = 1_000;
 /// The largest difference between clock rates: one fifth, which is far more than any real clock
@@ -231,6 +234,14 @@ impl Timing {
                 let why = format!("{name} is {value}: it must be from 1 to {DURATION_MAX_MS}");
                 return Err(TimingError { fields: vec![name], why });
             }
+        }
+        if self.heartbeat_ms > HEARTBEAT_MAX_MS {
+            let why = format!(
+                "heartbeat_ms is {}: it must be at most {HEARTBEAT_MAX_MS}; for a later failover, \
+                 raise suspect_ms and lease_ms",
+                self.heartbeat_ms
+            );
+            return Err(TimingError { fields: vec!["heartbeat_ms"], why });
         }
         if self.unresponsive_ms < UNRESPONSIVE_MIN_MS {
             let why = format!(
@@ -449,6 +460,14 @@ mod tests {
             }
         }
         assert!(error(|t| t.clock_rate_ppm = u64::MAX).contains("clock_rate_ppm"));
+    }
+
+    #[test]
+    fn a_heartbeat_is_at_most_two_seconds_long() {
+        let slow = Timing { lease_ms: 60_000, suspect_ms: 30_000, ..Timing::default() };
+        assert_eq!(Timing { heartbeat_ms: 2_000, ..slow.clone() }.check(), Ok(()));
+        let why = error(|timing| *timing = Timing { heartbeat_ms: 2_001, ..slow });
+        assert!(why.contains("at most 2000"), "{why}");
     }
 
     #[test]

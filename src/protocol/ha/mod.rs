@@ -95,5 +95,5 @@ pub use event::{
     RequestId, Standing,
 };
 pub use lease::{DecisiveEntry, GuardDeadline, Lease, LeasePromise, PromisedLeases};
-pub use report::{Activity, FailedCheck, ReceiverReport, Report};
+pub use report::{Activity, FailedCheck, ReceiverReport, Report, report_limit};
 pub use role::Role;

@@ -19,7 +19,8 @@ const HEARTBEATS_LOST_MAX: u32 = 4;
 const REPORT_LIMIT_MIN: Duration = Duration::from_secs(1);
 
 /// How long a member counts as alive after a report.
-pub(super) fn report_limit(timing: &Timing) -> Duration {
+#[must_use]
+pub fn report_limit(timing: &Timing) -> Duration {
     let heartbeat = Duration::from_millis(timing.heartbeat_ms);
     (heartbeat * (HEARTBEATS_LOST_MAX + 1)).max(REPORT_LIMIT_MIN)
 }

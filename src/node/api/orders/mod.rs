@@ -5,15 +5,13 @@ mod received;
 mod schedule;
 pub(super) mod settings;
 
-use std::time::Duration;
-
 use axum::extract::Path;
 use axum::http::StatusCode;
 use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::{
     Author, ControlState, MemberChange, Order, OrderOutcome, Refusal, UpgradePlan, default_name,
 };
-use pg_replica_protocol::ha::{Forecaster, MemberOrder, Report};
+use pg_replica_protocol::ha::{Forecaster, MemberOrder, Report, report_limit};
 use pg_replica_protocol::ids::{NodeId, StoreId, UnixTime};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -299,9 +297,9 @@ async fn record_member_order(
     request: MemberOrder,
     outcome: OrderOutcome,
 ) {
-    const LEADER_SILENCE_MAX: Duration = Duration::from_secs(2);
+    let silence_max = report_limit(&api.control().settings.timing) * 2;
     let (backend, answered_at) = (&api.backend, api.board.snapshot().leader_answered_at);
-    if answered_at.is_some_and(|at| backend.now().since(at) < LEADER_SILENCE_MAX) {
+    if answered_at.is_some_and(|at| backend.now().since(at) < silence_max) {
         let order = Order::RecordMemberOrder { node, request, outcome };
         backend.send_order(backend.new_order_id(), order, Some(by), WaitUntil::Accepted).await;
     } else {

@@ -9,7 +9,7 @@ use pg_replica_protocol::ha::{Forecaster, Report};
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::Process;
 
-use super::reports::{ClusterReports, REPORT_VALID};
+use super::reports::{ClusterReports, report_valid_for};
 use super::status::{duration_text, is_promoted, is_synchronous, millis};
 
 /// The facts that an explanation is made from.
@@ -32,7 +32,7 @@ impl MemberFacts<'_> {
         let mut all = Vec::new();
         all.extend(member.tags.no_vote.then(|| "tagged no_vote".into()));
         all.extend(member.no_failover.then(|| "tagged no_failover".into()));
-        if let Some(age) = age.filter(|age| *age > REPORT_VALID) {
+        if let Some(age) = age.filter(|age| *age > report_valid_for(self.control)) {
             all.push(format!("no report received for {}", duration_text(millis(age))));
         }
         match self.report {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pg_replica_protocol::control::ControlState;
-use pg_replica_protocol::ha::{Forecaster, Report};
+use pg_replica_protocol::ha::{Forecaster, Report, report_limit};
 use pg_replica_protocol::ids::{Lsn, Moment, NodeId, WalPosition};
 use pg_replica_protocol::postgres::Side;
 use tokio::sync::Mutex;
@@ -17,11 +17,13 @@ use tokio::sync::Mutex;
 use crate::api::board::{Snapshot, StatusBoard};
 use crate::api::cluster_client::{Backend, LeaderReports};
 
-/// Members report several times a second. A report that is older than this says nothing about the
-/// present.
-pub(super) const REPORT_VALID: Duration = Duration::from_millis(1_500);
 /// How long the leader's response is used again. The reports in it are as old anyway.
 const MAX_AGE: Duration = Duration::from_millis(500);
+
+/// A report that is older than this says nothing about the present.
+pub(super) fn report_valid_for(control: &ControlState) -> Duration {
+    report_limit(&control.settings.timing) + MAX_AGE
+}
 
 /// What is known of all members.
 #[derive(Clone, Debug, Default)]
@@ -116,8 +118,9 @@ impl ClusterReports {
     }
 
     /// The reports that are recent enough.
-    fn valid(&self, now: Moment) -> impl Iterator<Item = &Report> {
-        let valid = self.latest.values().filter(move |(_, at)| now.since(*at) <= REPORT_VALID);
+    fn valid(&self, control: &ControlState, now: Moment) -> impl Iterator<Item = &Report> {
+        let limit = report_valid_for(control);
+        let valid = self.latest.values().filter(move |(_, at)| now.since(*at) <= limit);
         valid.map(|(report, _)| report)
     }
 
@@ -127,12 +130,18 @@ impl ClusterReports {
         control: &'a ControlState,
         now: Moment,
     ) -> Forecaster<'a> {
-        Forecaster::new(control, self.valid(now), self.primary_position)
+        Forecaster::new(control, self.valid(control, now), self.primary_position)
     }
 
     /// What the members that are alive have noticed about `node`. Several may say the same.
-    pub(super) fn notices_about(&self, node: NodeId, now: Moment) -> Vec<String> {
-        let notices = self.valid(now).flat_map(|it| &it.notices).filter(|(of, _)| *of == node);
+    pub(super) fn notices_about(
+        &self,
+        node: NodeId,
+        control: &ControlState,
+        now: Moment,
+    ) -> Vec<String> {
+        let notices =
+            self.valid(control, now).flat_map(|it| &it.notices).filter(|(of, _)| *of == node);
         let distinct: BTreeSet<&String> = notices.map(|(_, notice)| notice).collect();
         distinct.into_iter().cloned().collect()
     }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::explain::MemberFacts;
 use super::health;
-use super::reports::{ClusterReports, REPORT_VALID};
+use super::reports::{ClusterReports, report_valid_for};
 use crate::api::board::Snapshot;
 
 /// The document.
@@ -441,7 +441,7 @@ fn member(
 ) -> MemberStatus {
     let control = &snapshot.control;
     let (report, age) = reports.latest.get(&node).map(|(it, at)| (it, now.since(*at))).unzip();
-    let valid = report.filter(|_| age <= Some(REPORT_VALID));
+    let valid = report.filter(|_| age <= Some(report_valid_for(control)));
     let forecaster = &reports.forecaster(control, now);
     let facts = MemberFacts { node, control, reports, forecaster, report };
     let mut waiting_for = facts.waiting_for();
@@ -488,7 +488,7 @@ fn member(
             let why = forecaster.why_cannot_serve(node).filter(|_| is_primary)?;
             Some(format!("PostgreSQL runs, but cannot serve clients: {why}"))
         }),
-        notices: reports.notices_about(node, now),
+        notices: reports.notices_about(node, control, now),
         in_progress: valid.and_then(|report| report.activity.as_ref()).map(activity_text),
         details,
         no_commit_fence: valid

@@ -291,6 +291,19 @@ async fn status_says_why_a_member_cannot_take_over_and_what_it_is_waiting_for() 
 }
 
 #[tokio::test]
+async fn a_slow_heartbeat_makes_no_member_look_silent() {
+    let (mut node, mut control) = (TestNode::standby(), cluster());
+    control.settings.timing.heartbeat_ms = 2_000;
+    control.version += 1;
+    node.step(1_000, Event::Control(Arc::new(control)));
+    node.leads(1_100, vec![report(1, &primary(1_000))]);
+    for (ms, state) in [(3_500, "running"), (12_000, "unknown")] {
+        let (_, status) = TestApi::new(&node, ms).get("/status").await;
+        assert_eq!(status["members"][0]["state"], state, "at {ms} ms");
+    }
+}
+
+#[tokio::test]
 async fn metrics_have_prometheus_format_with_the_names_of_patroni_and_pg_replica() {
     let mut node = TestNode::primary();
     node.step(
