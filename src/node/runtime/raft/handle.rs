@@ -14,7 +14,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Raft, RaftMetrics, ReadPolicy, ServerState, SnapshotPolicy};
 use openraft_rt::{AsyncRuntime, Select2, WatchReceiver};
 use parking_lot::Mutex;
-use pg_replica_protocol::control::{Applied, Command, ControlState, LogEntry};
+use pg_replica_protocol::control::{Applied, Command, ControlState, LogEntry, Release};
 use pg_replica_protocol::ha::{DecisiveEntry, PromisedLeases, RaftView};
 use pg_replica_protocol::ids::{Epoch, NodeId, StoreId, Term, UnixTime, WalPosition};
 
@@ -22,7 +22,7 @@ use crate::env::{Clock, Entropy, Env};
 use crate::net::PeerWarnings;
 use crate::runtime::{NodeConfig, NodeEnv, Observer, OwnProcess};
 
-use super::formats::RaftNode;
+use super::formats::{Ballot, RaftNode};
 use super::network::PeerConnector;
 use super::recall::Recall;
 use super::state_machine::StateMachine;
@@ -108,6 +108,8 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     /// The members to which Raft cannot connect.
     refusing: OrderedReceiver<BTreeSet<NodeId>>,
     pub(super) leader_contact: LastLeaderMessage<Instant<E>>,
+    /// The last Raft leader whose entries this program was too old for, and what they need.
+    pub(super) too_new_leader: Mutex<Option<(Ballot, Release)>>,
     pub(super) store: Store<E::Disk>,
     pub(super) disk_contact: DiskContact<Instant<E>>,
     pub(super) warnings: PeerWarnings<Instant<E>>,
@@ -172,6 +174,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             control,
             refusing,
             leader_contact: LastLeaderMessage::none(),
+            too_new_leader: Mutex::new(None),
             store,
             disk_contact: DiskContact::new(),
             warnings: PeerWarnings::default(),

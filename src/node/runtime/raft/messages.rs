@@ -16,7 +16,7 @@ use pg_replica_protocol::control::{Release, TooOld};
 use crate::runtime::NodeEnv;
 use crate::runtime::wire::Response;
 
-use super::formats::{RaftCall, RaftRequest, RaftResponse, convert};
+use super::formats::{Ballot, RaftCall, RaftRequest, RaftResponse, convert};
 use super::handle::RaftHandle;
 use super::types::{Entry, Snapshot, TypesOf, raised_level};
 
@@ -41,6 +41,17 @@ impl<E: NodeEnv> RaftHandle<E> {
         config.release.satisfies(needs).inspect_err(warn)
     }
 
+    /// After it has refused a leader's entries, this member refuses its heartbeats, too. If the
+    /// majority has gone back to the old release, that leader can commit nothing, and has to be
+    /// replaced.
+    fn require_level_of(&self, leader: Ballot, entries: &[Entry]) -> Result<(), TooOld> {
+        let mut too_new = self.0.too_new_leader.lock();
+        let known = too_new.as_ref().filter(|(known, _)| *known == leader).map(|(_, needs)| needs);
+        let known = known.filter(|_| self.0.config.rules.leave_leader_of_later_level());
+        let Some(needs) = raised_level(entries).or(known).cloned() else { return Ok(()) };
+        self.require(&needs).inspect_err(|_| *too_new = Some((leader, needs.clone())))
+    }
+
     async fn answer(
         &self,
         request: RaftRequest,
@@ -58,7 +69,7 @@ impl<E: NodeEnv> RaftHandle<E> {
                 #[cfg(feature = "sim")]
                 let entries = entries.into_iter().map(|it| it.read_by(&self.0.config.release));
                 let entries: Vec<_> = entries.into_iter().map(Entry::from).collect();
-                raised_level(&entries).map_or(Ok(()), |needs| self.require(needs))?;
+                self.require_level_of(request.from, &entries)?;
                 self.append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
                     .await?
             }
