@@ -41,10 +41,11 @@ fn summary(status: &Status) -> String {
             format!("mode quorum-sync, commits wait for {}", status.synchronous_standbys)
         }
     };
-    let raft = match &status.raft_leader {
-        Some(leader) => format!("Raft leader {leader} (term {})", status.raft_term),
-        None => "NO RAFT LEADER".into(),
-    };
+    let raft =
+        match status.raft_leader.as_ref().filter(|_| status.raft_leader_unreachable.is_none()) {
+            Some(leader) => format!("Raft leader {leader} (term {})", status.raft_term),
+            None => "NO RAFT LEADER".into(),
+        };
     format!("cluster {}: {primary}; {raft}; as seen by {}\n{mode}\n", status.cluster, status.node)
 }
 

@@ -336,7 +336,8 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
     }
     let wanted = settings::read_settings(&received.fields).map_err(ApiError::bad_request)?;
     let api = received.api.clone();
-    if let Some(why) = api.reports().await.leader_unreachable {
+    let reports = api.reports().await;
+    if let Some(why) = reports.why_outdated(&api.board.snapshot(), api.backend.now()) {
         // This member's settings may be outdated.
         return Err(ApiError::new(ErrorCode::NoRaftLeader, why));
     }

@@ -274,8 +274,9 @@ impl MetricsPage<'_> {
         let raft = &self.snapshot.raft;
         out.gauge("pg_replica_raft_term", "The Raft term.", raft.term.0);
         out.flag("pg_replica_raft_is_leader", "1 if this member is the Raft leader.", raft.leads);
-        let known = raft.leader.is_some();
-        out.flag("pg_replica_raft_leader_known", "1 if this member knows a Raft leader.", known);
+        let is_current = self.reports.why_outdated(self.snapshot, self.now).is_none();
+        let help = "1 if this member reaches a Raft leader that has a majority.";
+        out.flag("pg_replica_raft_leader_known", help, raft.leader.is_some() && is_current);
         out.gauge("pg_replica_raft_voters", "The number of Raft voters.", raft.voters.len());
         let applied = self.counters.applied_index;
         let help = "The index of the last Raft log entry that this member applied.";

@@ -35,8 +35,8 @@ pub(in crate::api) struct ClusterReports {
     /// The newest WAL position that a primary has reported. While no Raft leader answers, the
     /// primary sends it to this member, too.
     pub(super) primary_position: Option<WalPosition>,
-    /// Why the Raft leader could not be asked. `None`: the reports are up to date.
-    pub(in crate::api) leader_unreachable: Option<String>,
+    /// Why the Raft leader could not be asked.
+    leader_unreachable: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -122,6 +122,17 @@ impl ClusterReports {
         let limit = report_valid_for(control);
         let valid = self.latest.values().filter(move |(_, at)| now.since(*at) <= limit);
         valid.map(|(report, _)| report)
+    }
+
+    /// Why these reports may be outdated; `None` if they are up to date. A Raft leader that is cut
+    /// off keeps its role, while the majority may have elected another one.
+    pub(in crate::api) fn why_outdated(&self, snapshot: &Snapshot, now: Moment) -> Option<String> {
+        let voters = &snapshot.raft.voters;
+        let heard = self.valid(&snapshot.control, now).filter(|it| voters.contains(&it.node));
+        let (heard, all) = (heard.count(), voters.len());
+        let in_minority = snapshot.raft.leader.filter(|_| heard * 2 <= all && all > 0);
+        let why = |leader| format!("{leader} has no majority: it hears {heard} of {all} voters");
+        self.leader_unreachable.clone().or(in_minority.map(why))
     }
 
     /// What follows from these reports.

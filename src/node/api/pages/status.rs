@@ -80,8 +80,8 @@ pub struct Status {
     pub recoveries: u64,
     /// Why this node cannot do what the cluster state requires.
     pub problem: Option<String>,
-    /// Why this node could not get the other members' reports from the Raft leader. If it is set,
-    /// the data about other members may be outdated.
+    /// Why this node reaches no Raft leader that has a majority. If it is set, the data about other
+    /// members may be outdated.
     pub raft_leader_unreachable: Option<String>,
     /// The members.
     pub members: Vec<MemberStatus>,
@@ -334,7 +334,7 @@ pub(super) fn status(
         backup_age_ms: backups.max().map(|at| wall_ms.saturating_sub(at.0)),
         recoveries: control.recoveries(),
         problem: snapshot.problem.clone(),
-        raft_leader_unreachable: reports.leader_unreachable.clone(),
+        raft_leader_unreachable: reports.why_outdated(snapshot, now),
         members: members(snapshot, reports, now),
         next_number: next_number(control),
     }

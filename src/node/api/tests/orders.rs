@@ -256,7 +256,7 @@ async fn settings_and_members_are_changed_by_orders() {
 async fn a_file_is_compared_with_the_mode_that_waits_for_the_first_standby() {
     let (mut node, mut control) = (TestNode::new(3), cluster());
     (control.settings.mode, control.quorum_sync_after_copy) = (Mode::Async, true);
-    node.leads(1_000, vec![report(1, &primary(1_000))]);
+    node.leads(1_000, vec![report(1, &primary(1_000)), report(2, &standby(900))]);
     control.version += 1;
     node.step(1_000, Event::Control(Arc::new(control)));
     let api = TestApi::new(&node, 1_001);

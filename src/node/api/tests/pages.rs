@@ -291,6 +291,25 @@ async fn status_says_why_a_member_cannot_take_over_and_what_it_is_waiting_for() 
 }
 
 #[tokio::test]
+async fn a_raft_leader_that_is_cut_off_says_that_its_view_is_outdated() {
+    let mut node = TestNode::standby();
+    node.leads(1_100, vec![report(1, &primary(1_000)), report(3, &standby(900))]);
+    let page = async |node: &TestNode, ms, path| {
+        let request = Request::get(path).body(Body::empty()).unwrap();
+        String::from_utf8(TestApi::new(node, ms).send(request).await.1).unwrap()
+    };
+    let is_known = |metrics: String| {
+        let mut lines = metrics.lines().filter(|it| it.starts_with("pg_replica_raft_leader_known"));
+        lines.next().unwrap().ends_with(" 1")
+    };
+    assert!(!page(&node, 1_200, "/status").await.contains("no majority"));
+    assert!(is_known(page(&node, 1_200, "/metrics").await));
+    node.observes(5_000, standby(900));
+    assert!(page(&node, 5_000, "/status").await.contains("n2 has no majority: it hears"));
+    assert!(!is_known(page(&node, 5_000, "/metrics").await));
+}
+
+#[tokio::test]
 async fn a_slow_heartbeat_makes_no_member_look_silent() {
     let (mut node, mut control) = (TestNode::standby(), cluster());
     control.settings.timing.heartbeat_ms = 2_000;
