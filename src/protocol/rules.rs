@@ -288,7 +288,7 @@ rules! {
     use_level_only_after_finish: UseLevelBeforeFinish,
     /// I8: a member accepts no Raft log of a level that its program does not read.
     refuse_later_level: AcceptLaterLevel,
-    /// A member that has refused such entries does not keep their Raft leader in office.
+    /// A member that has refused entries of a later level refuses that leader's heartbeats, too.
     leave_leader_of_later_level: FollowLeaderOfLaterLevel,
     /// I12: a router asks what a request has committed before it sends the request again.
     ask_what_was_committed: RepeatWithoutAsking,

@@ -281,7 +281,7 @@ impl World {
         }
         let host = Host::new(node, self.lab.host_namespace(node)?, disks, self.cluster.clone());
         if self.plan.cluster.no_vote.contains(&node) {
-            // Real read replicas have processors of their own, and take none from a failover.
+            // Real read replicas have processors of their own, so they do not slow a failover.
             host.namespace.lower_cpu_share();
         }
         host.namespace.spawn(self.shared().poll_member(node));

@@ -60,7 +60,7 @@ impl World {
         self.monitor.lock().stopped
     }
 
-    /// Longer in a large cluster, whose members would otherwise use the machine up for answering.
+    /// Longer in a large cluster, where answering the polls would otherwise saturate the CPU.
     fn monitor_interval(&self) -> Duration {
         POLL_INTERVAL * if self.plan.cluster.nodes > 7 { 8 } else { 1 }
     }

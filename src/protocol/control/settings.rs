@@ -56,8 +56,7 @@ impl FromStr for Mode {
 /// The longest duration of a setting: one hour. This is more than anybody needs, and small enough
 /// that sums of settings cannot overflow.
 const DURATION_MAX_MS: u64 = 3_600_000;
-/// A node also observes its PostgreSQL only once in each heartbeat, and health checks need a recent
-/// observation.
+/// PostgreSQL is observed once per heartbeat, and health checks need a recent observation.
 const HEARTBEAT_MAX_MS: u64 = 2_000;
 /// A promotion takes a few hundred milliseconds on a host that is not busy.
 const PROMOTE_MIN_MS: u64 = 1_000;
@@ -237,8 +236,8 @@ impl Timing {
         }
         if self.heartbeat_ms > HEARTBEAT_MAX_MS {
             let why = format!(
-                "heartbeat_ms is {}: it must be at most {HEARTBEAT_MAX_MS}; for a later failover, \
-                 raise suspect_ms and lease_ms",
+                "heartbeat_ms is {}: it must be at most {HEARTBEAT_MAX_MS}; to wait longer \
+                 before a failover, raise suspect_ms and lease_ms",
                 self.heartbeat_ms
             );
             return Err(TimingError { fields: vec!["heartbeat_ms"], why });

@@ -108,7 +108,7 @@ pub(super) struct RaftInstance<E: NodeEnv> {
     /// The members to which Raft cannot connect.
     refusing: OrderedReceiver<BTreeSet<NodeId>>,
     pub(super) leader_contact: LastLeaderMessage<Instant<E>>,
-    /// The last Raft leader whose entries this program was too old for, and what they need.
+    /// The last Raft leader that sent entries of a later level, and the release that they need.
     pub(super) too_new_leader: Mutex<Option<(Ballot, Release)>>,
     pub(super) store: Store<E::Disk>,
     pub(super) disk_contact: DiskContact<Instant<E>>,
