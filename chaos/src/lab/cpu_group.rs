@@ -1,29 +1,26 @@
-//! One control group for each host, so that all hosts get the same share of the processors.
+//! A control group that gives a host a small share of the machine's processors.
 //!
-//! Without it, a host with many busy processes starves the other hosts, which real hosts cannot do.
 //! This needs the controller `cpu` of cgroup v1. In v2, a group that has processes cannot have such
-//! subgroups, so the hosts stay in the group of this program.
+//! subgroups, so all hosts stay in the group of this program.
 
 use std::fs;
 use std::path::PathBuf;
 use std::process::Child;
 
 const HIERARCHY: &str = "/sys/fs/cgroup/cpu";
+/// A quarter of what one busy process gets.
+const SHARES: &str = "256";
 
-/// Moves a process into the group of the host with this namespace, if the machine allows it.
-pub(super) fn add(namespace: &str, process: &Child) {
-    write(namespace, "cgroup.procs", process.id());
-}
-
-/// Gives a host a quarter of the usual share, which is 1,024.
-pub(super) fn lower_share(namespace: &str) {
-    write(namespace, "cpu.shares", 256);
-}
-
-fn write(namespace: &str, file: &str, value: u32) {
+/// Creates the group of the host with this namespace, if the machine allows it.
+pub(super) fn create(namespace: &str) {
     let Some(group) = folder(namespace) else { return };
-    let _ = fs::create_dir(&group);
-    let _ = fs::write(group.join(file), value.to_string());
+    let _ = fs::create_dir(&group).and_then(|()| fs::write(group.join("cpu.shares"), SHARES));
+}
+
+/// Moves a process into the group of its host, if that has one.
+pub(super) fn add(namespace: &str, process: &Child) {
+    let Some(group) = folder(namespace).filter(|group| group.is_dir()) else { return };
+    let _ = fs::write(group.join("cgroup.procs"), process.id().to_string());
 }
 
 /// Removes a group whose processes have ended.

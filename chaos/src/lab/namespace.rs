@@ -89,7 +89,7 @@ impl Namespace {
 
     /// Lets the other hosts go first when the machine's processors are busy.
     pub fn lower_cpu_share(&self) {
-        cpu_group::lower_share(&self.name);
+        cpu_group::create(&self.name);
     }
 
     /// Starts a program in the namespace.
