@@ -175,6 +175,9 @@ fn resolve_pending_sync_sets(acks: &mut [Ack]) {
         } else if let Some(after) = next.get(&key) {
             let confirmations = if after.confirmations == 0 { 0 } else { most };
             ack.sync = SyncStandbys { confirmations, ..after.clone() };
+        } else {
+            // The run has ended before the next commit.
+            ack.sync.confirmations = most;
         }
     }
 }
@@ -240,7 +243,7 @@ mod tests {
         let mut acks = [ack(1, 1, &[2]), ack(2, 1, &[]), ack(3, 2, &[2, 3]), ack(4, 1, &[])];
         resolve_pending_sync_sets(&mut acks);
         let waited: Vec<u32> = acks.iter().map(|ack| ack.sync.confirmations).collect();
-        assert_eq!(waited, [1, 2, 2, 1]);
+        assert_eq!(waited, [1, 2, 2, 2]);
         let mut acks = [ack(1, 2, &[2, 3]), ack(2, 1, &[]), ack(3, 1, &[4])];
         resolve_pending_sync_sets(&mut acks);
         assert_eq!(acks.map(|ack| ack.sync.confirmations), [2, 2, 1], "two changes in a row");
