@@ -138,12 +138,14 @@ async fn pending_when_settled(client: &ApiClient) -> Result<Vec<String>, ClientE
     Ok(nodes)
 }
 
-/// The members on which changed parameters wait for a restart, the primary last.
+/// The members on which changed parameters wait for a restart, the primary last. A standby that is
+/// not needed goes first: the others may be needed only because it is unfit until its restart.
 fn pending(status: &Status) -> Vec<String> {
     let waiting = status.members.iter().filter(|member| !member.details.pending_restart.is_empty());
     // A member that is down gets the parameters at its start.
     let waiting = waiting.filter(|member| member.state != PostgresState::Unknown);
-    waiting.sorted_by_key(|member| member.is_primary).map(|member| member.node.clone()).collect()
+    let in_order = waiting.sorted_by_key(|it| (it.is_primary, it.stop_obstacle.is_some()));
+    in_order.map(|member| member.node.clone()).collect()
 }
 
 /// Waits until the restarted PostgreSQL runs again, so that the next member can be restarted.
