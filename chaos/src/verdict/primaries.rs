@@ -176,7 +176,7 @@ fn resolve_pending_sync_sets(acks: &mut [Ack]) {
             let confirmations = if after.confirmations == 0 { 0 } else { most };
             ack.sync = SyncStandbys { confirmations, ..after.clone() };
         } else {
-            // The run has ended before the next commit.
+            // No commit follows: the run has ended, or the server is no longer the primary.
             ack.sync.confirmations = most;
         }
     }
