@@ -187,6 +187,8 @@ rules! {
     /// A primary is given up only if the leader does not hear its node and no standby hears its
     /// PostgreSQL either.
     require_second_failure_signal: OneSignalIsEnough,
+    /// If every standby is unfit, the last primary has `unresponsive_ms` to come back.
+    await_primary_before_unfit_standby: FailOverToUnfitAtOnce,
     /// I10: an order that arrives twice is carried out once.
     carry_out_orders_once: RepeatOrders,
     /// I10: every order gets an answer.

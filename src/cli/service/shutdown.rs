@@ -75,8 +75,8 @@ fn end_of_input() -> Receiver<Infallible> {
 }
 
 /// Prepares the shutdown. A primary switches over to a standby, while clients still write. If all
-/// nodes shut down at the same time, it writes a checkpoint instead, so that its shutdown takes no
-/// longer than the lease, and the other nodes wait for it: without them it would lose the lease.
+/// standbys are unfit or shut down, too, it writes a checkpoint instead, so that its shutdown takes
+/// no longer than the lease. The other nodes wait for it: without them it would lose the lease.
 pub(super) async fn prepare(
     board: &StatusBoard,
     backend: &dyn Backend,
@@ -96,8 +96,9 @@ pub(super) async fn prepare(
         sleep(CHECK_INTERVAL).await;
     }
     let (control, reports) = (board.snapshot().control.clone(), reports(board, backend).await);
-    let stays = |it: &Report| !it.leaving && it.receiver.is_some() && control.is_candidate(it.node);
-    if reports.iter().any(stays) {
+    let stays = |it: &&Report| !it.leaving && it.receiver.is_some();
+    let is_fit = |it: &Report| control.is_candidate(it.node) && it.unfitness().is_none();
+    if reports.iter().filter(stays).any(is_fit) {
         let preferred = Forecaster::new(&control, &reports, None).successor_for_shutdown();
         // If the preferred standby is refused, the election may choose any.
         for to in preferred.map(Some).into_iter().chain([None]) {

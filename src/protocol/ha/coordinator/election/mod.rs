@@ -94,6 +94,7 @@ impl Election<'_> {
         self.await_all_after_recovery()?;
         self.exclude_recovery()?;
         self.await_other_reports()?;
+        self.await_last_primary()?;
         let mut fit = self.positions.clone();
         fit.retain(|node, _| !self.is_unfit(*node));
         if fit.len() < self.positions.len() {

@@ -25,6 +25,8 @@ struct Rank {
     /// It was the primary until its PostgreSQL stopped. If it stays, nobody has to be rewound. The
     /// logins to it fail only because it has just been down.
     has_restarted: bool,
+    /// Nothing is known that would keep it from serving as primary.
+    is_fit: bool,
     passes_checks: bool,
     /// It has copies of all replication slots of users.
     has_slots: bool,
@@ -71,8 +73,8 @@ impl Election<'_> {
             is_candidate: self.control.is_candidate(node),
             has_not_failed: !self.failed.contains_key(&node),
             has_restarted: self.restarting() == Some(node),
-            passes_checks: self.alive.trouble(node).is_none()
-                && self.alive.get(node).is_none_or(|report| report.unfitness().is_none()),
+            is_fit: self.alive.get(node).is_none_or(|report| report.unfitness().is_none()),
+            passes_checks: self.alive.trouble(node).is_none(),
             has_slots: (self.alive.get(node))
                 .is_some_and(|report| report.user_slots.is_superset(self.user_slots)),
             has_replayed: replayed()
@@ -146,6 +148,7 @@ impl Rank {
             (self.is_candidate != other.is_candidate, "is tagged no_failover"),
             (self.has_not_failed != other.has_not_failed, "failed within the last minute"),
             (self.has_restarted != other.has_restarted, "was not the primary"),
+            (self.is_fit != other.is_fit, "cannot serve as primary"),
             (self.passes_checks != other.passes_checks, "cannot serve clients"),
             (self.has_slots != other.has_slots, "lacks a replication slot"),
             (self.has_replayed != other.has_replayed, "has more of it to replay"),

@@ -80,6 +80,21 @@ impl Election<'_> {
         if silent.is_empty() { Ok(()) } else { Err(Obstacle::MayHaveRecovered(silent)) }
     }
 
+    /// A primary that restarts is back within seconds, whereas an unfit standby may never serve.
+    pub(super) fn await_last_primary(&self) -> Result<(), Obstacle> {
+        let control = self.control;
+        let is_away =
+            |node: &NodeId| control.keeps_data(*node) && !self.positions.contains_key(node);
+        let Some(last) = control.elected.last_primary.filter(is_away) else { return Ok(()) };
+        let others = || self.alive.reporting_standbys().filter(|report| report.node != last);
+        let are_unfit = others().next().is_some() && others().all(|it| it.unfitness().is_some());
+        let limit = Duration::from_millis(control.settings.timing.unresponsive_ms);
+        let may_wait = control.handover.is_none()
+            && self.now.since(self.electing_since) <= limit
+            && self.rules.await_primary_before_unfit_standby();
+        if are_unfit && may_wait { Err(Obstacle::AwaitingReports([last].into())) } else { Ok(()) }
+    }
+
     pub(super) fn await_other_reports(&self) -> Result<(), Obstacle> {
         let restarts =
             |node: &NodeId| self.alive.contains(*node) && !self.positions.contains_key(node);
