@@ -87,7 +87,7 @@ pub(super) async fn restart_pending(
     force: bool,
     client: &ApiClient,
 ) -> Result<(), ClientError> {
-    let mut nodes = pending_when_settled(client).await?;
+    let (mut nodes, has_outage) = pending_when_settled(client).await?;
     if nodes.is_empty() {
         print_line("No changed parameter waits for a restart.");
         return Ok(());
@@ -99,8 +99,12 @@ pub(super) async fn restart_pending(
     confirm(&question, yes)?;
     for _ in 0..2 {
         for node in &nodes {
-            let status =
-                if force { client.status().await? } else { wait_until_spare(client, node).await? };
+            let mut status = client.status().await?;
+            // In an outage that lasts, the new parameters may be the remedy.
+            let is_remedy = has_outage && status.outage;
+            if !force && !is_remedy {
+                status = wait_until_spare(client, node).await?;
+            }
             let can_hand_over =
                 status.member(node).is_some_and(|it| it.is_primary && it.stop_obstacle.is_none());
             if can_hand_over && pending(&status) == [node.clone()] {
@@ -124,18 +128,20 @@ pub(super) async fn restart_pending(
 }
 
 /// A parameter may have been changed just now, and the members need a moment to report that it
-/// waits for a restart. Reads the status until it has stayed the same for a while.
-async fn pending_when_settled(client: &ApiClient) -> Result<Vec<String>, ClientError> {
-    let mut nodes = pending(&client.status().await?);
-    let mut since = OsClock.now();
+/// waits for a restart. Reads the status until it has stayed the same for a while. Also returns
+/// whether clients could not write during all that time.
+async fn pending_when_settled(client: &ApiClient) -> Result<(Vec<String>, bool), ClientError> {
+    let mut status = client.status().await?;
+    let (mut since, mut has_outage) = (OsClock.now(), status.outage);
     while OsClock.now().since(since) < REPORTED_AFTER {
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
-        let present = pending(&client.status().await?);
-        if present != nodes {
-            (nodes, since) = (present, OsClock.now());
+        let before = std::mem::replace(&mut status, client.status().await?);
+        has_outage &= status.outage;
+        if pending(&status).iter().sorted().ne(pending(&before).iter().sorted()) {
+            since = OsClock.now();
         }
     }
-    Ok(nodes)
+    Ok((pending(&status), has_outage))
 }
 
 /// The members on which changed parameters wait for a restart, the primary last. A standby that is

@@ -17,6 +17,7 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::session::{
     LOCAL_TIMEOUT, Session, SessionError, check_streaming, connect, greet, greet_member,
 };
+use crate::postgres::replication::slots;
 
 use super::OsPostgres;
 
@@ -109,14 +110,14 @@ impl DiskCheck {
 
 /// Users may take all slots of a new standby before its node has created those of the members.
 async fn check_room_for_slots(session: &Session) -> Result<(), CheckFailure> {
-    const IF_FULL: &str = "select 2 * count(*) from pg_get_replication_slots() \
+    const IF_FULL: &str = "select count(*) from pg_get_replication_slots() \
          having pg_is_in_recovery() and not bool_or(slot_name ~ '^pg_replica_n') \
          and count(*) >= current_setting('max_replication_slots')::int";
     let rows = session.rows(IF_FULL, LOCAL_TIMEOUT).await.unwrap_or_default();
-    let Some(enough) = rows.first().and_then(|row| row.text(0)) else { return Ok(()) };
+    let Some(all) = rows.first().and_then(|row| row.number(0)) else { return Ok(()) };
     Err(CheckFailure::Unfit(format!(
-        "no standby could follow it, because all its replication slots are in use; drop some, or \
-         run `pg_replica config set parameters.max_replication_slots={enough} --restart`"
+        "no standby could follow it, because all its replication slots are in use; {}",
+        slots::how_to_make_room(all)
     )))
 }
 

@@ -30,6 +30,7 @@ use crate::postgres::process::session::{
 use crate::postgres::wal::parse_lsn;
 use crate::postgres::wal::timeline_history::TimelineHistory;
 
+use super::slots;
 use super::upstream_ping::UpstreamPing;
 
 /// The upstream that the server was told to follow, and earlier ones.
@@ -218,6 +219,11 @@ async fn create_slot(client: &Session, instance: &PostgresInstance) -> Result<()
     let create = format!("CREATE_REPLICATION_SLOT {slot} PHYSICAL RESERVE_WAL");
     match client.execute(&create, REMOTE_TIMEOUT).await {
         Err(SessionError::Refused(code, _)) if code == SqlState::DUPLICATE_OBJECT => Ok(()),
+        Err(SessionError::Refused(code, why)) if code == SqlState::CONFIGURATION_LIMIT_EXCEEDED => {
+            let all = client.row("SHOW max_replication_slots", REMOTE_TIMEOUT).await?.number(0);
+            let advice = slots::how_to_make_room(all.unwrap_or_default());
+            Err(SessionError::Refused(code, format!("{why}; {advice}")))
+        }
         created => created,
     }
 }
