@@ -13,7 +13,7 @@ use pg_replica_protocol::postgres::{Process, Side, StartMode, StopMode};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
-use super::cluster::{DETACHED, TestCluster, WriteResult, as_primary, sync};
+use super::cluster::{DETACHED, SHORT_TIME, TestCluster, WriteResult, as_primary, sync};
 use super::real::{RealCluster, run};
 
 /// The error must not be permanent: the node would replace the directory by a base backup, which
@@ -71,6 +71,23 @@ fn changed_hba_lines_apply_from_the_next_start() {
         cluster.restart_node_with_hba(1, "local all postgres believe");
         let why = cluster.server(1).broken_file().await.unwrap();
         assert!(why.starts_with("postgres.hba line 1: invalid authentication method"), "{why}");
+    });
+}
+
+#[test]
+fn a_node_completes_the_change_during_which_the_last_one_died() {
+    run(1, false, async |mut cluster| {
+        cluster.bootstrap_with_standbys(&[]).await;
+        let hba = cluster.instance(1).home.join("hba.conf");
+        let open = fs::read(&hba).unwrap();
+        cluster.server(1).stop(StopMode::Fast).await.unwrap();
+        cluster.server(1).start(&as_primary(1)).await.unwrap();
+        fs::write(&hba, open).unwrap();
+        assert!(cluster.client(1).await.is_none());
+        cluster.restart_node(1);
+        cluster.wait_until(1, "accepted clients", |seen| seen.accepts_clients).await;
+        cluster.sleep(SHORT_TIME).await;
+        assert!(cluster.client(1).await.is_some());
     });
 }
 

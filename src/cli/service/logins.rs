@@ -48,7 +48,8 @@ pub(super) async fn update_postgres(board: Arc<StatusBoard>, postgres: OsPostgre
 /// Gives PostgreSQL the cluster's setting `hba`: at once if it changes, and a little later if
 /// somebody has changed the file with it.
 pub(super) async fn update_hba(board: Arc<StatusBoard>, postgres: OsPostgres) {
-    let (mut is_due, mut compared, mut compared_at) = (false, None, Instant::now());
+    // Due at first: the last node may have kept new rules, and died before PostgreSQL had them.
+    let (mut is_due, mut compared, mut compared_at) = (true, None, Instant::now());
     loop {
         OsClock.tick(MEMBERS_INTERVAL).await;
         let control = board.snapshot().control.clone();

@@ -128,10 +128,16 @@ impl OsPostgres {
         let values = parameters::load(&instance)?;
         let lease_file = LeaseFile::default();
         open_lease_file(&instance, &lease_file);
+        let settings = ServerSettings::read(&instance);
+        if lease_file.is_open() {
+            // The last node may have died in the middle of a change, and this one believes the
+            // files. A full disk must not prevent its start.
+            let _ = write_and_reload(&instance, &settings);
+        }
         Ok(Self(Arc::new(Managed {
             lease_file,
             upgrade: UpgradeMemory::default(),
-            settings: Mutex::new(ServerSettings::read(&instance)),
+            settings: Mutex::new(settings),
             parameters: Mutex::new(ClusterParameters { values, ..ClusterParameters::default() }),
             instance,
             observer: ServerObserver::default(),
@@ -194,9 +200,7 @@ impl OsPostgres {
 
     /// Keeps the ID: an operation may be waiting until PostgreSQL has read it.
     pub(super) fn write_settings_again(&self) -> Result<(), PostgresError> {
-        settings::write(self.instance(), &self.0.settings.lock()).map_err(transient)?;
-        server::reload(&self.instance().data);
-        Ok(())
+        write_and_reload(self.instance(), &self.0.settings.lock())
     }
 
     /// Whether PostgreSQL accepts these changes of its parameters (`None`: back to the default). An
@@ -338,9 +342,7 @@ impl OsPostgres {
             self.lease_file().set_needs_standbys(false).map_err(transient)?;
         }
         settings.reload_id = OsEntropy.next_u64();
-        settings::write(self.instance(), &settings).map_err(transient)?;
-        server::reload(&self.instance().data);
-        Ok(settings.reload_id)
+        write_and_reload(self.instance(), &settings).map(|()| settings.reload_id)
     }
 
     /// Waits until the postmaster has read the configuration files with this ID and has told all
@@ -360,6 +362,16 @@ impl OsPostgres {
         let why = "PostgreSQL does not reload its configuration; the server log says why";
         Err(PostgresError::Transient(why.into()))
     }
+}
+
+/// The server reads the files even if only some were written: observations rely on them.
+fn write_and_reload(
+    instance: &PostgresInstance,
+    settings: &ServerSettings,
+) -> Result<(), PostgresError> {
+    let written = settings::write(instance, settings);
+    server::reload(&instance.data);
+    written.map_err(transient)
 }
 
 /// Opens the lease file of the running server. If it is gone, the server can never commit again. It
