@@ -119,10 +119,7 @@ pub(crate) fn status_notes(status: &Status) -> Vec<String> {
     lines.extend(status.members.iter().flat_map(member_notes));
     lines.extend(fence_notes(status));
     if let Some(why) = &status.raft_leader_unreachable {
-        lines.push(format!(
-            "the data about other members may be outdated: {} cannot ask the Raft leader ({why})",
-            status.node
-        ));
+        lines.push(format!("the data about other members may be outdated: {why}"));
     }
     lines
 }

@@ -70,10 +70,7 @@ pub(super) fn text(status: &Status, member: &MemberStatus) -> String {
     lines.extend(member.problem.iter().map(|problem| format!("Problem: {problem}")));
     lines.extend(member.in_progress.iter().map(|work| format!("In progress: {work}")));
     if let Some(why) = &status.raft_leader_unreachable {
-        lines.push(format!(
-            "This may be outdated: {} cannot ask the Raft leader ({why}).",
-            status.node
-        ));
+        lines.push(format!("This may be outdated: {why}."));
     }
     lines.join("\n")
 }

@@ -131,8 +131,9 @@ impl ClusterReports {
         let heard = self.valid(&snapshot.control, now).filter(|it| voters.contains(&it.node));
         let (heard, all) = (heard.count(), voters.len());
         let in_minority = snapshot.raft.leader.filter(|_| heard * 2 <= all && all > 0);
-        let why = |leader| format!("{leader} has no majority: it hears {heard} of {all} voters");
-        self.leader_unreachable.clone().or(in_minority.map(why))
+        let unreachable = |why| format!("{} cannot ask the Raft leader ({why})", snapshot.node);
+        let few = |leader| format!("the Raft leader, {leader}, hears only {heard} of {all} voters");
+        self.leader_unreachable.as_ref().map(unreachable).or(in_minority.map(few))
     }
 
     /// What follows from these reports.
