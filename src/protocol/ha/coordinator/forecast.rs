@@ -17,7 +17,7 @@ use super::alive::{
     Alive, DELAY_MAX, cannot_report, own_failures, replay_time, time_for, too_much_to_replay,
 };
 use super::election::{Election, Obstacle, excess_lag};
-use crate::ha::report::Report;
+use crate::ha::report::{FailedCheck, Report};
 
 /// How long an election, a promotion and the new connections of the standbys usually take.
 const ELECTION_TIME: Duration = Duration::from_millis(400);
@@ -242,11 +242,15 @@ impl<'a> Forecaster<'a> {
     /// Empty if it could.
     #[must_use]
     pub fn obstacles_of(&self, report: &Report) -> Vec<String> {
+        self.obstacles_besides(None, report)
+    }
+
+    fn obstacles_besides(&self, excused: Option<&FailedCheck>, report: &Report) -> Vec<String> {
         if let Some(why) = cannot_report(report) {
             return vec![why.into()];
         }
-        let mut obstacles: Vec<String> =
-            own_failures(report).map(|it| format!("it {it}")).collect();
+        let failures = own_failures(report).filter(|it| Some(*it) != excused);
+        let mut obstacles: Vec<String> = failures.map(|it| format!("it {it}")).collect();
         obstacles.extend(self.failed_logins_to(report.node));
         obstacles.extend(self.other_timeline(report).or_else(|| self.no_stream(report)));
         obstacles.extend(self.too_far_behind(report));
@@ -311,10 +315,11 @@ impl<'a> Forecaster<'a> {
             let is_dropped = control.is_sync_candidate(standby)
                 && sync.is_some_and(|sync| !sync.standbys.contains(&standby));
             let streams = |it: &&Report| it.receiver.is_some() && it.has_caught_up && !is_dropped;
-            rest.alive
-                .get(standby)
-                .filter(streams)
-                .is_some_and(|it| self.obstacles_of(it).is_empty())
+            rest.alive.get(standby).filter(streams).is_some_and(|report| {
+                // An unfit standby confirms commits like any other.
+                let excused = report.unfitness().filter(|_| !self.is_primary(node));
+                self.obstacles_besides(excused, report).is_empty()
+            })
         };
         let needed = control.confirmations() as usize + usize::from(self.is_primary(node));
         let ready = self.standbys().filter(|it| is_ready(*it)).count();

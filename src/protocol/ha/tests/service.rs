@@ -31,6 +31,11 @@ fn dead(check: Check, silent_ms: u64) -> FailedCheck {
     FailedCheck { check, failure: CheckFailure::Dead("no answer".into()), silent_ms }
 }
 
+fn unfit() -> FailedCheck {
+    let failure = CheckFailure::Unfit("no free slot".into());
+    FailedCheck { check: Check::OwnLogin, failure, silent_ms: 0 }
+}
+
 fn refused(check: Check) -> FailedCheck {
     FailedCheck { check, failure: CheckFailure::Refused("too many clients".into()), silent_ms: 0 }
 }
@@ -428,6 +433,7 @@ fn a_member_may_stop_only_if_writes_go_on_without_it() {
     assert_eq!(needed(3, Mode::Async, |all| all.truncate(2)), "1 2");
     assert_eq!(needed(5, Mode::QuorumSync, |all| all.truncate(4)), "");
     assert_eq!(needed(3, Mode::QuorumSync, |all| all[2].receiver = None), "1 2");
+    assert_eq!(needed(3, Mode::QuorumSync, |all| all[2].failed_checks.push(unfit())), "1");
     assert_eq!(needed(3, Mode::Async, |all| all[2].receiver = None), "");
     assert_eq!(
         needed(3, Mode::Async, |all| (all[1].leaving, all[2].leaving) = (true, true)),
