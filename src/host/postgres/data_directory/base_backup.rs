@@ -165,6 +165,10 @@ async fn can_be_copied(standby: &Session, primary: &Session) -> Result<bool, Ses
     if !standby.row(STREAMS, QUERY_TIMEOUT).await?.is_true(0) {
         return Ok(false);
     }
+    // The folders of the copy are planned from those of the primary.
+    if tablespaces::locations(standby).await? != tablespaces::locations(primary).await? {
+        return Ok(false);
+    }
     let end_of_wal = async || -> Result<String, SessionError> {
         let row = primary.row(END_OF_WAL, QUERY_TIMEOUT).await?;
         Ok(row.text(0).unwrap_or_default().to_owned())

@@ -16,7 +16,7 @@ use crate::postgres::files::{
 };
 use crate::postgres::process::session::{Session, SessionError};
 
-use super::SIZE_TIMEOUT;
+use super::{QUERY_TIMEOUT, SIZE_TIMEOUT};
 
 /// What the name of a folder begins with, before a number, if the usual folder was in use.
 const COPY: &str = "copy-";
@@ -58,6 +58,13 @@ pub(super) async fn of_source(client: &Session) -> Result<Vec<SourceTablespace>,
         bytes: row.number(1).unwrap_or_default(),
     });
     Ok(tablespaces.collect())
+}
+
+/// The folders of a server's tablespaces, as one text. Members differ if one of them has a copy.
+pub(super) async fn locations(client: &Session) -> Result<String, SessionError> {
+    const ALL: &str =
+        "select array_agg(pg_tablespace_location(oid) order by oid)::text from pg_tablespace";
+    Ok(client.row(ALL, QUERY_TIMEOUT).await?.text(0).unwrap_or_default().to_owned())
 }
 
 /// The first tablespace that does not fit. A copy that fills a disk would also stop what else
