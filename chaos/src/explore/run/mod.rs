@@ -23,7 +23,7 @@ use sim::scenario::wall_time;
 use tokio::time::sleep;
 
 use crate::cluster_under_test::node::{self, raft_history};
-use crate::explore::action::{Action, Effect, FaultKind};
+use crate::explore::action::{Action, Effect, FaultKind, Injection, Place};
 use crate::explore::plan::{CHANCES, Step};
 use crate::explore::record::{Record, Round, Span, longest_gap};
 use crate::explore::status::Promise;
@@ -73,9 +73,15 @@ impl<'a> Explorer<'a> {
     pub(super) fn new(world: &'a Arc<World>, run: &'a PlannedRun<'a>, program: &'a Path) -> Self {
         let PlannedRun { plan, catalog } = run;
         let destroys = |action: &Action| action.may.contains(&Effect::TakeBaseBackup);
+        // If no member has room for the WAL that another one needs, all give it up.
+        let fills_all_disks = |step: &Step| {
+            step.on == Some(Place::Servers)
+                && catalog.named(&step.name).inject.contains(&Injection::DataDiskFull)
+        };
         let mut record = Record {
             effects: plan.effects(catalog),
-            may_take_base_backup: plan.everything(catalog).any(destroys),
+            may_take_base_backup: plan.everything(catalog).any(destroys)
+                || plan.steps.iter().any(fills_all_disks),
             writable_within: plan.writable_within,
             ..Record::default()
         };
