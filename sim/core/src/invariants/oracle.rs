@@ -167,16 +167,14 @@ impl Oracle {
         let at = (self.true_time)();
         let inner = &mut *self.lock();
         let Some(lease_end) = inner.self_fencing.last_end(node) else { return };
-        let freeze = since..=at + GUARD_WAKES_WITHIN;
+        // On the host's own clock, each freeze of that clock has moved the end of the lease.
+        let with_its_clock = Exemption::HostFrozenWithClock;
+        let windows = inner.exemptions.windows.iter();
+        let earlier = windows.filter(|it| it.node == Some(node) && it.exemption == with_its_clock);
+        let lease_end = earlier.map(|it| it.until).fold(lease_end, Duration::max);
         let (exemption, until) = if with_clock {
-            // On its own clock the lease ends later, by as long as the host was frozen. An earlier
-            // freeze may have moved the end of the same lease already.
-            let exemption = Exemption::HostFrozenWithClock;
-            let windows = inner.exemptions.windows.iter();
-            let earlier = windows.filter(|it| it.node == Some(node) && it.exemption == exemption);
-            let end = earlier.map(|it| it.until).fold(lease_end, Duration::max);
-            (exemption, end + at.saturating_sub(since))
-        } else if freeze.contains(&lease_end) {
+            (with_its_clock, lease_end + at.saturating_sub(since))
+        } else if (since..=at + GUARD_WAKES_WITHIN).contains(&lease_end) {
             (Exemption::HostFrozen, at + GUARD_WAKES_WITHIN)
         } else {
             return;
@@ -583,6 +581,19 @@ mod tests {
         }
         let covers = |at| oracle.lock().exemptions.covers(NodeId(1), ms(at));
         assert!(covers(510) && !covers(511));
+    }
+
+    #[test]
+    fn a_later_freeze_is_exempt_if_the_lease_ends_during_it_by_the_hosts_own_clock() {
+        let is_exempt = |lease_end| {
+            let oracle = oracle();
+            oracle.lease(NodeId(1), Epoch(1), ms(lease_end));
+            oracle.thawed(NodeId(1), ms(70), true);
+            oracle.thawed(NodeId(1), ms(90), false);
+            oracle.lock().exemptions.covers(NodeId(1), ms(120))
+        };
+        assert!(is_exempt(65));
+        assert!(!is_exempt(55));
     }
 
     #[test]
