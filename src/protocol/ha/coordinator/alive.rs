@@ -83,6 +83,16 @@ impl<'a> Alive<'a> {
         own.chain(self.unreachable(node)).max_by_key(|trouble| trouble.lasts)
     }
 
+    /// For how long logins to this server have had no sign of life. If it reaches no other server
+    /// either, perhaps only the links between the members are broken.
+    pub(super) fn no_login_for(&self, node: NodeId) -> Duration {
+        let mut own = self.get(node).into_iter().flat_map(own_failures);
+        let own = own.find(|failed| failed.check == Check::OwnLogin && is_dead(failed));
+        let own = own.map(|failed| Duration::from_millis(failed.silent_ms));
+        let others = self.unreachable(node).filter(|_| !self.is_cut_off(node));
+        own.max(others.map(|trouble| trouble.lasts)).unwrap_or_default()
+    }
+
     /// Whether the election does without this member if it can: as primary, it would be replaced.
     pub(super) fn is_unresponsive(&self, node: NodeId) -> bool {
         let limit = self.control.settings.timing.unresponsive_ms;

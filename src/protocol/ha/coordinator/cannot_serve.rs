@@ -35,7 +35,7 @@ impl Coordinator {
         // While commits go on and the others can log in, clients have not noticed anything yet.
         let alive = Alive::new(&self.control, self.recent_reports(now));
         let noticed = match alive.failed_logins_to(primary).is_empty() {
-            true => lasts.min(now.since(self.current.outages.advanced_at)),
+            true => lasts.min(now.since(self.current.outages.busy_at)),
             false => lasts,
         };
         (lasts >= limit && is_certain).then(|| Command::EndEpoch {

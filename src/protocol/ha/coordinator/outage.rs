@@ -14,7 +14,7 @@ use crate::postgres::{Process, Side};
 
 use super::{Coordinator, note_since};
 use crate::ha::agent::CheckPace;
-use crate::ha::report::Report;
+use crate::ha::report::{Report, report_limit};
 
 /// Commits that wait for this long without any progress count as an outage.
 const STALL_MIN: Duration = Duration::from_secs(1);
@@ -40,6 +40,9 @@ pub(super) struct OutageMeter {
     committed: Lsn,
     /// When `committed` last changed.
     pub(super) advanced_at: Moment,
+    /// When it last changed soon after the change before. PostgreSQL itself writes a single record
+    /// now and then, so only this shows that clients commit.
+    pub(super) busy_at: Moment,
     /// When no commit had to wait, or `committed` last changed.
     pub(super) unblocked_at: Moment,
     /// Since when clients can commit; `None` if they cannot, or before the first report.
@@ -73,6 +76,8 @@ pub(super) enum OutageCause {
     WaitsForStandbys,
     #[display("commits wait for the disk with the WAL")]
     WaitsForDisk,
+    #[display("PostgreSQL takes no new sessions, and commits have stopped")]
+    NoLogin,
     #[display("its node does not answer, and automatic failover is paused")]
     SilentInPause,
     #[display("commits stopped while the previous Raft leader could not record anything")]
@@ -102,8 +107,8 @@ impl Coordinator {
 
 impl OutageMeter {
     pub(super) fn new(now: Moment) -> Self {
-        let (heard_at, received_at) = (now, now);
-        Self { heard_at, received_at, advanced_at: now, unblocked_at: now, ..Self::default() }
+        let (heard_at, received_at, advanced_at, busy_at) = (now, now, now, now);
+        Self { heard_at, received_at, advanced_at, busy_at, unblocked_at: now, ..Self::default() }
     }
 
     /// A standby has heard the primary's PostgreSQL at this time.
@@ -111,8 +116,14 @@ impl OutageMeter {
         self.received_at = self.received_at.max(at);
     }
 
-    /// Takes a report of the primary.
-    pub(super) fn on_report(&mut self, report: &Report, control: &ControlState, now: Moment) {
+    /// Takes a report of the primary, to which logins have failed for the time `no_login`.
+    pub(super) fn on_report(
+        &mut self,
+        report: &Report,
+        no_login: Duration,
+        control: &ControlState,
+        now: Moment,
+    ) {
         if !report.leased && now > self.lease_end(control) {
             // It has been silent, and has not served meanwhile.
             let since = self.served_until(control);
@@ -124,7 +135,7 @@ impl OutageMeter {
         note_since(&mut self.accepts_since, runs && report.accepts_clients, now);
         let committed = committed_lsn(report, control);
         if let Some(committed) = committed.filter(|committed| *committed != self.committed) {
-            (self.committed, self.advanced_at, self.unblocked_at) = (committed, now, now);
+            self.advance(committed, control, now);
         }
         let closed = why_closed(report, committed);
         let is_unconfirmed = committed < report.position.map(|position| position.flush_lsn);
@@ -139,8 +150,9 @@ impl OutageMeter {
             let stopped =
                 if runs { now } else { now.before(Duration::from_millis(report.down_ms)) };
             let since = if stalled.is_some() { self.unblocked_at } else { stopped };
-            (self.open_since, self.inherited_end) = (None, None);
-            self.outage.get_or_insert(Outage { since, why }).why = why;
+            self.close(since, why);
+        } else if let Some(since) = self.shut_out_since(no_login, control, now) {
+            self.close(since, OutageCause::NoLogin);
         } else if self.open_since.is_none() {
             self.open_since = Some(now);
             self.outage.take_if(|outage| now.since(outage.since) < OUTAGE_MIN);
@@ -148,6 +160,33 @@ impl OutageMeter {
         if control.writes == Writes::Possible && report.version >= control.version {
             self.inherit_outage(report, now);
         }
+    }
+
+    fn advance(&mut self, committed: Lsn, control: &ControlState, now: Moment) {
+        if now.since(self.advanced_at) <= report_limit(&control.settings.timing) {
+            self.busy_at = now;
+        }
+        (self.committed, self.advanced_at, self.unblocked_at) = (committed, now, now);
+    }
+
+    /// Begins an outage, or gives the one that lasts another cause.
+    fn close(&mut self, since: Moment, why: OutageCause) {
+        (self.open_since, self.inherited_end) = (None, None);
+        self.outage.get_or_insert(Outage { since, why }).why = why;
+    }
+
+    /// Since when nobody could log in or has committed. That counts only after `unresponsive_ms`,
+    /// when it would replace the primary if there were a successor.
+    fn shut_out_since(
+        &self,
+        no_login: Duration,
+        control: &ControlState,
+        now: Moment,
+    ) -> Option<Moment> {
+        let lasted = no_login.min(now.since(self.busy_at));
+        let since = now.before(self.down_for(lasted, now, control));
+        (millis(lasted) >= control.settings.timing.unresponsive_ms)
+            .then(|| since.max(self.open_since.unwrap_or_default()))
     }
 
     /// The previous Raft leader has measured an outage, and its disk did not let it record that.
@@ -216,7 +255,7 @@ impl OutageMeter {
         control: &ControlState,
     ) -> Duration {
         // Commits through a Unix socket do not show that clients reach the server.
-        let served = self.advanced_at.min(self.received_at);
+        let served = self.busy_at.min(self.received_at);
         let least = CheckPace::of(&control.settings.timing).failing_for(lasted);
         now.since(served).clamp(least, lasted).max(self.unrecorded_for(now, control))
     }
@@ -239,7 +278,7 @@ impl OutageMeter {
         };
         assert!(holds_within(self.open_since, self.accepts_since));
         assert!(holds_within(self.accepts_since, self.runs_since));
-        assert!(self.advanced_at <= self.unblocked_at);
+        assert!(self.busy_at <= self.advanced_at && self.advanced_at <= self.unblocked_at);
     }
 }
 

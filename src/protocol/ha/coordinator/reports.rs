@@ -7,7 +7,7 @@ use crate::ids::{Epoch, Moment, NodeId, Term, millis};
 use crate::postgres::Process;
 
 use super::election::CrashRecovery;
-use super::{Coordinator, note_since};
+use super::{Alive, Coordinator, note_since};
 use crate::ha::action::Action;
 use crate::ha::event::{Ask, HeartbeatReply, RequestId};
 use crate::ha::report::{Report, report_limit};
@@ -94,7 +94,8 @@ impl Coordinator {
         if self.control.elected.primary == Some(node) {
             self.note_progress(&report, now);
             note_since(&mut self.current.no_lease_since, !report.leased, now);
-            self.current.outages.on_report(&report, &self.control, now);
+            let no_login = Alive::new(&self.control, self.recent_reports(now)).no_login_for(node);
+            self.current.outages.on_report(&report, no_login, &self.control, now);
             if report.process == Process::Up {
                 self.current.user_slots.clone_from(&report.user_slots);
             }

@@ -70,6 +70,18 @@ fn replaced_at(control: ControlState, change: impl Fn(u64, &mut [Report])) -> Op
     })
 }
 
+/// When outages begin and end according to these commands.
+fn outage_times(commands: Vec<(u64, Command)>) -> Vec<u64> {
+    let times = commands.into_iter().filter_map(|(ms, command)| match command {
+        Command::WritesStopped { down_ms, .. } | Command::EndEpoch { down_ms, .. } => {
+            Some(ms - down_ms)
+        }
+        Command::WritesResumed { up_ms, .. } => Some(ms - up_ms),
+        _ => None,
+    });
+    times.collect()
+}
+
 /// From the first second on, these members get no answer from those.
 fn cut(links: &[(usize, u64)]) -> impl Fn(u64, &mut [Report]) {
     move |ms, reports| {
@@ -167,12 +179,7 @@ fn an_outage_without_a_failover_is_recorded_from_its_beginning_to_its_end() {
                 reports[0].accepts_clients = false;
             }
         });
-        let times = commands.into_iter().filter_map(|(ms, command)| match command {
-            Command::WritesStopped { down_ms, .. } => Some(ms - down_ms),
-            Command::WritesResumed { up_ms, .. } => Some(ms - up_ms),
-            _ => None,
-        });
-        times.collect::<Vec<_>>()
+        outage_times(commands)
     };
     assert_eq!(outage(18_000), [10_000, 18_000]);
     assert_eq!(outage(10_600), [10_000, 10_600]);
@@ -188,12 +195,43 @@ fn the_silence_of_a_primary_is_an_outage_also_while_failover_is_paused() {
             reports[0] = reports[1].clone();
         }
     });
-    let times = commands.into_iter().filter_map(|(ms, command)| match command {
-        Command::WritesStopped { down_ms, .. } => Some(ms - down_ms),
-        Command::WritesResumed { up_ms, .. } => Some(ms - up_ms),
-        _ => None,
+    assert_eq!(outage_times(commands), [9_800, 30_000]);
+}
+
+/// Clients commit, except from the first second to the 30th. At the 15th, PostgreSQL itself writes.
+fn commit_with_a_gap(ms: u64, reports: &mut [Report]) {
+    let end = match ms {
+        1_000..15_000 => 1_000,
+        15_000..30_000 => 1_056,
+        _ => ms,
+    };
+    reports[0].position = Some(position(1, 100 + end));
+    reports[1].receiver =
+        Some(ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms: 0 });
+}
+
+#[test]
+fn a_record_that_postgres_writes_by_itself_does_not_shorten_an_outage() {
+    let commands = run(with_primary(3, Mode::Async), |ms, reports| {
+        commit_with_a_gap(ms, reports);
+        reports[0].failed_checks.push(dead(Check::OwnLogin, ms));
     });
-    assert_eq!(times.collect::<Vec<_>>(), [9_800, 30_000]);
+    assert_eq!(outage_times(commands), [1_000]);
+}
+
+#[test]
+fn a_primary_without_logins_and_commits_has_an_outage_even_if_it_is_not_replaced() {
+    let outage = |links: &[(usize, u64)]| {
+        let mut control = with_primary(3, Mode::Async);
+        control.settings.paused = true;
+        outage_times(run(control, |ms, reports| {
+            commit_with_a_gap(ms, reports);
+            cut(links)(ms, reports);
+        }))
+    };
+    assert_eq!(outage(&[(2, 1), (3, 1)]), [1_200, 30_200]);
+    assert_eq!(outage(&[(2, 1)]), [0; 0], "one broken link");
+    assert_eq!(outage(&[(1, 2), (1, 3), (2, 1), (3, 1)]), [0; 0], "clients may just be idle");
 }
 
 #[test]
@@ -206,13 +244,10 @@ fn commits_that_only_the_primarys_own_host_can_make_do_not_shorten_an_outage() {
             reports[1].receiver =
                 Some(ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms });
         });
-        commands.into_iter().find_map(|(ms, command)| match command {
-            Command::EndEpoch { down_ms, .. } => Some(ms - down_ms),
-            _ => None,
-        })
+        outage_times(commands)
     };
-    assert_eq!(began(4_000), Some(4_000));
-    assert_eq!(began(u64::MAX), Some(6_000), "only open sessions went on");
+    assert_eq!(began(4_000), [4_000]);
+    assert_eq!(began(u64::MAX), [6_000], "only open sessions went on");
 }
 
 #[test]
