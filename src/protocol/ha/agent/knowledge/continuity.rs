@@ -17,7 +17,7 @@ const UNUSED_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct Continuity {
     proof: Proof,
-    /// When a server last used the directory; `None` once that is too long ago.
+    /// When the directory was last in use; `None` if it has not been since the node's start.
     used_at: Option<Moment>,
     /// Where a primary was last seen to run, if it still runs or has shut down cleanly since.
     primary_at: Option<WalPosition>,
@@ -37,8 +37,8 @@ enum Proof {
 }
 
 impl Continuity {
-    /// Takes an observation in.
-    pub(crate) fn update(&mut self, seen: &Observation, now: Moment) {
+    /// Takes an observation in. `is_starting` says that the node is preparing the server's start.
+    pub(crate) fn update(&mut self, seen: &Observation, is_starting: bool, now: Moment) {
         let is_down = seen.process.is_down();
         let is_primary = seen.side == Side::Primary;
         self.primary_at = match seen.process {
@@ -62,7 +62,8 @@ impl Continuity {
         if matches!(self.proof, Proof::Restarting(_)) && !is_watched {
             self.proof = Proof::None;
         }
-        if !is_down {
+        // A clean shutdown has synced everything, so a slow start cannot lose writes.
+        if !is_down || (is_starting && seen.process == (Process::Down { clean: true })) {
             self.used_at = Some(now);
         }
         if let (Process::Up, Some(position)) = (seen.process, seen.position()) {
@@ -110,10 +111,14 @@ mod tests {
 
     /// After these observations, each with its time in milliseconds.
     fn after(seen: &[(u64, Observation)]) -> Continuity {
+        observe(seen, false)
+    }
+
+    fn observe(seen: &[(u64, Observation)], is_starting: bool) -> Continuity {
         let mut continuity = Continuity::default();
-        seen.iter().for_each(|(ms, seen)| {
-            continuity.update(seen, Moment::default() + Duration::from_millis(*ms))
-        });
+        for (ms, seen) in seen {
+            continuity.update(seen, is_starting, Moment::default() + Duration::from_millis(*ms));
+        }
         continuity
     }
 
@@ -155,6 +160,19 @@ mod tests {
         assert!(restart(400, 200).has_caught_up());
         assert!(!restart(400, 199).has_caught_up());
         assert!(!restart(1_200, 200).has_caught_up());
+    }
+
+    #[test]
+    fn a_slow_start_keeps_the_proof_only_after_a_clean_shutdown() {
+        let restart = |process, is_starting, flush| {
+            let down = |ms| (ms, Observation { process, flush_lsn: None, ..standby(0) });
+            let seen = [(0, streaming(200, 200)), down(800), down(1_600), (2_400, standby(flush))];
+            observe(&seen, is_starting).has_caught_up()
+        };
+        assert!(restart(SHUT_DOWN, true, 200));
+        assert!(!restart(SHUT_DOWN, true, 199));
+        assert!(!restart(SHUT_DOWN, false, 200));
+        assert!(!restart(CRASHED, true, 200));
     }
 
     #[test]

@@ -131,7 +131,8 @@ impl Agent {
             self.leader.stream_heard_at = requested.before(receiver.silent_for);
         }
         self.note_commit(&observation, cx);
-        self.continuity.update(&observation, cx.now);
+        let is_starting = matches!(self.operation(), Some(Operation::Start(_)));
+        self.continuity.update(&observation, is_starting, cx.now);
         self.postgres.update(observation, requested, cx.now);
         // Without a lease, the commit fence refuses the commits of a server that is still up.
         if self.postgres.serves_clients() && self.has_lease(cx) {
