@@ -93,7 +93,8 @@ fn a_primary_that_failed_by_itself_ranks_last_among_equals() {
     let reports = vec![detached(1, 100), detached(2, 100), detached(3, 100)];
     let mut given = Given::after_a_failure(3, Mode::Async, reports);
     assert_eq!(given.elected().0, NodeId(1));
-    given.failed = BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), is_unfit: false })]);
+    given.failed =
+        BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), would_fail_again: false })]);
     assert_eq!(given.elected().0, NodeId(2));
     given.reports[0] = detached(1, 101);
     assert_eq!(given.elected().0, NodeId(1), "more WAL comes first");
@@ -103,7 +104,7 @@ fn a_primary_that_failed_by_itself_ranks_last_among_equals() {
 fn a_member_that_could_not_be_promoted_is_passed_over_if_possible() {
     let reports = vec![detached(1, 900), detached(2, 100), detached(3, 100)];
     let mut given = Given::after_a_failure(3, Mode::Async, reports);
-    given.failed = BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), is_unfit: true })]);
+    given.failed = BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), would_fail_again: true })]);
     assert_eq!(given.elected().0, NodeId(2));
     given.primary_position = Some(position(1, 900));
     given.control.settings.max_lag_bytes = 700;
@@ -328,7 +329,8 @@ fn the_last_primary_may_return_while_failover_is_paused() {
     let reports = vec![detached(1, 100), detached(2, 100), detached(3, 100)];
     let mut given = Given::after_a_failure(3, Mode::Async, reports);
     given.control.settings.paused = true;
-    given.failed = BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), is_unfit: false })]);
+    given.failed =
+        BTreeMap::from([(NodeId(1), LostEpoch { at: at(900), would_fail_again: false })]);
     assert_eq!(given.elected().0, NodeId(1));
     given.reports[0] = detached(1, 99);
     assert_eq!(given.decide(), Err(Obstacle::Paused), "more WAL comes first");

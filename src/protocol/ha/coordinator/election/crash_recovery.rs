@@ -25,7 +25,7 @@ impl CrashRecovery {
     /// The state after this report.
     pub(in crate::ha) fn after(self, report: &Report, now: Moment) -> Self {
         // Not as soon as it has a position: the others' logins to it have failed until just now, so
-        // the election would leave it out as unfit.
+        // the election would leave it out.
         if report.runs_as_primary() || report.receiver.is_some() {
             return Self::default();
         }

@@ -7,7 +7,7 @@
 //! 2. A member takes no part if it is silent, or has not detached yet. Only then is its WAL
 //!    position final (`Alive::detached`).
 //! 3. It is left out if it would probably fail as primary, and the others can do without its WAL
-//!    (`Election::is_unfit`).
+//!    (`Election::is_left_out`).
 //! 4. It is not a candidate without a database, or with the tag `no_failover` or `no_vote`. The
 //!    last primary is a candidate despite such a tag. A forced failover has only one candidate.
 //! 5. Only the candidate with the highest `Rank` is considered: the most WAL first (`rank`).
@@ -79,7 +79,7 @@ pub(in crate::ha) struct LostEpoch {
     /// When that was noticed.
     pub(in crate::ha) at: Moment,
     /// Whether it would probably fail again: it was not promoted, or ran and could not serve.
-    pub(in crate::ha) is_unfit: bool,
+    pub(in crate::ha) would_fail_again: bool,
 }
 
 impl Election<'_> {
@@ -95,11 +95,11 @@ impl Election<'_> {
         self.exclude_recovery()?;
         self.await_other_reports()?;
         self.await_last_primary()?;
-        let mut fit = self.positions.clone();
-        fit.retain(|node, _| !self.is_unfit(*node));
-        if fit.len() < self.positions.len() {
+        let mut others = self.positions.clone();
+        others.retain(|node, _| !self.is_left_out(*node));
+        if others.len() < self.positions.len() {
             // If the others only have to wait for the end of the lease, the election waits.
-            let elected = self.choose(fit);
+            let elected = self.choose(others);
             if matches!(elected, Ok(_) | Err(Obstacle::LeaseUntil(_))) {
                 return elected;
             }
@@ -119,10 +119,10 @@ impl Election<'_> {
     }
 
     /// Whether this member could not be promoted a moment ago, or cannot serve clients.
-    fn is_unfit(&self, node: NodeId) -> bool {
+    fn is_left_out(&self, node: NodeId) -> bool {
         // A recovery accepts data loss, so nothing would protect the WAL of a member left out.
         let ranks_all = self.control.is_recovering() && self.rules.rank_all_after_recovery();
-        let has_failed = self.failed.get(&node).is_some_and(|lost| lost.is_unfit);
+        let has_failed = self.failed.get(&node).is_some_and(|lost| lost.would_fail_again);
         let would_fail = has_failed || self.alive.is_unresponsive(node);
         would_fail && !ranks_all && self.requested() != Some(node)
     }
@@ -304,7 +304,7 @@ impl LostEpoch {
     /// `None` unless the last primary failed although the rest of the cluster was well. Among equal
     /// candidates another one is elected then.
     pub(super) fn of(control: &ControlState, at: Moment) -> Option<Self> {
-        let is_unfit = match control.elected.end_reason.as_ref()? {
+        let would_fail_again = match control.elected.end_reason.as_ref()? {
             EndReason::CannotServe { .. } => true,
             EndReason::NotPromoted | EndReason::CannotRenew | EndReason::PostgresFailed(_) => {
                 control.current_timeline().is_none()
@@ -314,6 +314,6 @@ impl LostEpoch {
             | EndReason::MajorityLost
             | EndReason::Operator => return None,
         };
-        Some(Self { at, is_unfit })
+        Some(Self { at, would_fail_again })
     }
 }
