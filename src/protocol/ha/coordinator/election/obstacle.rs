@@ -22,6 +22,12 @@ pub enum Obstacle {
     /// These members are alive and have not detached yet.
     #[display("waiting for the WAL position of {}", _0.iter().join(", "))]
     AwaitingReports(BTreeSet<NodeId>),
+    /// Every standby is unfit, and this member, the last primary, may come back.
+    #[display(
+        "every standby is unfit to be primary, so the election waits for {_0} to return (up to \
+         unresponsive_ms); `pg_replica failover` ends the wait"
+    )]
+    AwaitingLastPrimary(NodeId),
     /// L6: only these members can show that no disk has lost commits in a restart.
     #[display(
         "waiting for {} to boot (up to gather_ms) and to finish crash recovery: other members \

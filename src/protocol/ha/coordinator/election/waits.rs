@@ -22,7 +22,7 @@ enum Awaited {
     NotReported,
     /// It has more WAL, and is tagged `no_failover`.
     Barred,
-    /// It has more WAL, and was left out because it is unfit. It is tried again meanwhile.
+    /// It has more WAL, and was left out because it would fail. It is tried again meanwhile.
     LeftOut,
     /// It had WAL and is empty now. Its volume may not be mounted yet.
     Emptied,
@@ -92,7 +92,7 @@ impl Election<'_> {
         let may_wait = control.handover.is_none()
             && self.now.since(self.electing_since) <= limit
             && self.rules.await_primary_before_unfit_standby();
-        if are_unfit && may_wait { Err(Obstacle::AwaitingReports([last].into())) } else { Ok(()) }
+        if are_unfit && may_wait { Err(Obstacle::AwaitingLastPrimary(last)) } else { Ok(()) }
     }
 
     pub(super) fn await_other_reports(&self) -> Result<(), Obstacle> {
