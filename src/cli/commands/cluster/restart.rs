@@ -87,7 +87,7 @@ pub(super) async fn restart_pending(
     force: bool,
     client: &ApiClient,
 ) -> Result<(), ClientError> {
-    let (mut nodes, has_outage) = pending_when_settled(client).await?;
+    let (mut nodes, is_stuck) = pending_when_settled(client).await?;
     if nodes.is_empty() {
         print_line("No changed parameter waits for a restart.");
         return Ok(());
@@ -100,8 +100,7 @@ pub(super) async fn restart_pending(
     for _ in 0..2 {
         for node in &nodes {
             let mut status = client.status().await?;
-            // In an outage that lasts, the new parameters may be the remedy.
-            let is_remedy = has_outage && status.outage;
+            let is_remedy = is_stuck && has_stuck_primary(&status);
             if !force && !is_remedy {
                 status = wait_until_spare(client, node).await?;
             }
@@ -129,19 +128,25 @@ pub(super) async fn restart_pending(
 
 /// A parameter may have been changed just now, and the members need a moment to report that it
 /// waits for a restart. Reads the status until it has stayed the same for a while. Also returns
-/// whether clients could not write during all that time.
+/// whether the primary was stuck during all that time.
 async fn pending_when_settled(client: &ApiClient) -> Result<(Vec<String>, bool), ClientError> {
     let mut status = client.status().await?;
-    let (mut since, mut has_outage) = (OsClock.now(), status.outage);
+    let (mut since, mut is_stuck) = (OsClock.now(), has_stuck_primary(&status));
     while OsClock.now().since(since) < REPORTED_AFTER {
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
         let before = std::mem::replace(&mut status, client.status().await?);
-        has_outage &= status.outage;
+        is_stuck &= has_stuck_primary(&status);
         if pending(&status).iter().sorted().ne(pending(&before).iter().sorted()) {
             since = OsClock.now();
         }
     }
-    Ok((pending(&status), has_outage))
+    Ok((pending(&status), is_stuck))
+}
+
+/// Whether a promoted primary runs, and clients still cannot write. New parameters may be the
+/// remedy for that, whereas a restart would only delay an election or a promotion.
+fn has_stuck_primary(status: &Status) -> bool {
+    status.outage && status.members.iter().any(|member| member.is_primary)
 }
 
 /// The members on which changed parameters wait for a restart, the primary last. A standby that is
