@@ -132,7 +132,9 @@ impl OsPostgres {
         if lease_file.is_open() {
             // The last node may have died in the middle of a change, and this one believes the
             // files. A full disk must not prevent its start.
-            let _ = write_and_reload(&instance, &settings);
+            if let Err(why) = write_and_reload(&instance, &settings) {
+                tracing::warn!("cannot write the settings of the running PostgreSQL: {why}");
+            }
         }
         Ok(Self(Arc::new(Managed {
             lease_file,
