@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::{Check, CheckFailure, PostgresError};
 use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -54,7 +55,7 @@ impl OsPostgres {
                         Err(failure)
                     }
                     Ok(session) => {
-                        check_room_for_slots(&session).await?;
+                        check_room_for_slots(&session, self.instance().node).await?;
                         check_locales(&session).await.and(self.check_writable_after_promotion())
                     }
                     Err(error) => Err(failure_of_login(error)),
@@ -109,7 +110,7 @@ impl DiskCheck {
 }
 
 /// Users may take all slots of a new standby before its node has created those of the members.
-async fn check_room_for_slots(session: &Session) -> Result<(), CheckFailure> {
+async fn check_room_for_slots(session: &Session, node: NodeId) -> Result<(), CheckFailure> {
     const IF_FULL: &str = "select count(*) from pg_get_replication_slots() \
          having pg_is_in_recovery() and not bool_or(slot_name ~ '^pg_replica_n') \
          and count(*) >= current_setting('max_replication_slots')::int";
@@ -117,7 +118,7 @@ async fn check_room_for_slots(session: &Session) -> Result<(), CheckFailure> {
     let Some(all) = rows.first().and_then(|row| row.number(0)) else { return Ok(()) };
     Err(CheckFailure::Unfit(format!(
         "no standby could follow it, because all its replication slots are in use; {}",
-        slots::how_to_make_room(all)
+        slots::how_to_make_room(node, all)
     )))
 }
 

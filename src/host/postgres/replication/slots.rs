@@ -195,10 +195,11 @@ pub(crate) async fn create(client: &Session, node: NodeId) -> Result<(), Session
     if client.rows(&exists, REMOTE_TIMEOUT).await?.is_empty() { Err(why) } else { Ok(()) }
 }
 
-/// What an operator can do if other tools have taken `all` slots of a server.
-pub(crate) fn how_to_make_room(all: u32) -> String {
+/// What an operator can do if other tools have taken `all` slots of this member's server.
+pub(crate) fn how_to_make_room(node: NodeId, all: u32) -> String {
     format!(
-        "drop some, or run `pg_replica config set parameters.max_replication_slots={} --restart`",
+        "drop some on {node}, or run `pg_replica config set parameters.max_replication_slots={} \
+         --restart`",
         all.saturating_mul(2)
     )
 }

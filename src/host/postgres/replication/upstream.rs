@@ -189,7 +189,7 @@ async fn query(
         client.row("SHOW in_hot_standby", REMOTE_TIMEOUT),
         client.row("IDENTIFY_SYSTEM", REMOTE_TIMEOUT),
         client.row("SHOW synchronous_standby_names", REMOTE_TIMEOUT),
-        create_slot(&client, &instance),
+        create_slot(&client, &instance, upstream.node),
     )
     .await?;
     let history = if in_recovery.text(0) == Some("on") {
@@ -207,7 +207,11 @@ async fn query(
 }
 
 /// Creates the slot for this member on the upstream. Usually the upstream's node has done that.
-async fn create_slot(client: &Session, instance: &PostgresInstance) -> Result<(), SessionError> {
+async fn create_slot(
+    client: &Session,
+    instance: &PostgresInstance,
+    upstream: NodeId,
+) -> Result<(), SessionError> {
     let slot = slot_name(instance.node);
     // PostgreSQL 14 cannot tell whether the slot exists, and logs an error if it does.
     if instance.installation.major() >= 15 {
@@ -221,7 +225,7 @@ async fn create_slot(client: &Session, instance: &PostgresInstance) -> Result<()
         Err(SessionError::Refused(code, _)) if code == SqlState::DUPLICATE_OBJECT => Ok(()),
         Err(SessionError::Refused(code, why)) if code == SqlState::CONFIGURATION_LIMIT_EXCEEDED => {
             let all = client.row("SHOW max_replication_slots", REMOTE_TIMEOUT).await?.number(0);
-            let advice = slots::how_to_make_room(all.unwrap_or_default());
+            let advice = slots::how_to_make_room(upstream, all.unwrap_or_default());
             Err(SessionError::Refused(code, format!("{why}; {advice}")))
         }
         created => created,
