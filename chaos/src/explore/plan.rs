@@ -154,6 +154,9 @@ pub struct Exploration {
     /// action's member, or of its copy. Empty: nothing has to be said.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub says: Vec<String>,
+    /// While a fault lasts, no client writes through the socket on a server's own host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pause_side_writers: bool,
     /// What is done before the first fault, in this order.
     #[serde(default, rename = "action")]
     pub steps: Vec<Step>,

@@ -71,6 +71,8 @@ pub struct Round {
     pub limit: Duration,
     /// Whether only new sessions fail under this fault.
     pub spares_open_sessions: bool,
+    /// Whether the primary at its end was the same as before.
+    pub primary_stayed: bool,
     /// From the beginning of the fault to its end.
     pub fault_span: Span,
     /// When the cluster had healed, or was given up.

@@ -161,7 +161,7 @@ impl World {
         let mut session: Option<PostgresSession> = None;
         loop {
             sleep(SIDE_WRITE_INTERVAL).await;
-            if self.is_monitoring_stopped() {
+            if self.is_monitoring_stopped() || self.are_side_writers_paused() {
                 session = None;
                 continue;
             }

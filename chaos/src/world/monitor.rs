@@ -27,6 +27,7 @@ pub(crate) struct MonitorState {
     replication: Option<(Duration, Replication)>,
     /// Monitoring has ended.
     stopped: bool,
+    side_writers_paused: bool,
 }
 
 /// The end of a server's WAL, and how far each standby that streams from it has replayed it.
@@ -58,6 +59,14 @@ impl World {
 
     pub(crate) fn is_monitoring_stopped(&self) -> bool {
         self.monitor.lock().stopped
+    }
+
+    pub(crate) fn pause_side_writers(&self, paused: bool) {
+        self.monitor.lock().side_writers_paused = paused;
+    }
+
+    pub(super) fn are_side_writers_paused(&self) -> bool {
+        self.monitor.lock().side_writers_paused
     }
 
     /// Longer in a large cluster, where answering the polls would otherwise saturate the CPU.

@@ -2,7 +2,9 @@
 //!
 //! Each round is judged from its fault until the cluster has healed, in both directions: the
 //! history has every outage of the clients, and the clients had every outage of the history. While
-//! open sessions commit and new ones fail, the history may side with either.
+//! open sessions commit and new ones fail, the history may side with either. The same holds if the
+//! primary keeps its role and a client on its own host still commits: to the cluster, a blocked
+//! port then looks like a broken link between its members.
 
 use std::time::Duration;
 
@@ -25,7 +27,8 @@ fn check_round(record: &Record, round: &Round, reported: &[Span]) -> Option<Stri
         all.filter(|gap| gap.length() > RESOLUTION).collect::<Vec<_>>()
     };
     let gaps = |within| gaps_in(&record.commits, within);
-    let luckiest = if round.spares_open_sessions { &record.all_commits } else { &record.commits };
+    let may_side = round.spares_open_sessions || round.primary_stayed;
+    let luckiest = if may_side { &record.all_commits } else { &record.commits };
     let is_off = |span: Span, others: &[Span]| {
         span.length().saturating_sub(span.covered_by(others)) > ERROR_MAX + record.uncertainty(span)
     };
@@ -88,6 +91,17 @@ mod tests {
         assert_eq!(check(&record), None);
         record.rounds[0].spares_open_sessions = false;
         assert!(check(&record).is_some());
+    }
+
+    #[test]
+    fn a_primary_that_stays_has_an_outage_unless_it_commits_for_its_own_host() {
+        let mut record = with_history(&[]);
+        record.all_commits = record.commits.clone();
+        record.rounds[0].primary_stayed = true;
+        assert!(check(&record).is_some());
+        record.all_commits.extend((10_000..14_000).step_by(100).map(Duration::from_millis));
+        record.all_commits.sort();
+        assert_eq!(check(&record), None);
     }
 
     #[test]

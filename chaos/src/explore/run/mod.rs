@@ -239,6 +239,7 @@ impl<'a> Explorer<'a> {
         if *kind == FaultKind::Crash {
             self.record.interrupted_rewinds += self.running_rewinds();
         }
+        self.world.pause_side_writers(self.plan.pause_side_writers);
         let (from, servers) = (self.world.now(), self.postmasters());
         let chance = self.plan.seed.unwrap_or_default() % CHANCES;
         self.do_step(&Step { name: fault.to_owned(), chance, ..Step::default() }).await?;
@@ -260,9 +261,11 @@ impl<'a> Explorer<'a> {
         let failed = self.failed_checks(|action| action.check_in_fault.as_ref()).await;
         self.record.failed_checks.extend(failed);
         let fault_span = Span { from, to: self.world.now() };
-        let ended_servers = self.ended_of(servers);
+        let (ended_servers, primary_stayed) =
+            (self.ended_of(servers), self.world.primary() == primary);
         let outage = longest_gap(&self.gauges.commits.lock(), fault_span);
         self.note(format!("no commit from {:.3?} to {:.3?}", outage.from, outage.to));
+        self.world.pause_side_writers(false);
         self.record.unhealed = self.heal(first).await;
         let (fault, ended) = (fault.to_owned(), self.world.now());
         self.record.rounds.push(Round {
@@ -272,6 +275,7 @@ impl<'a> Explorer<'a> {
             promise,
             limit,
             spares_open_sessions,
+            primary_stayed,
             fault_span,
             ended,
         });
