@@ -4,6 +4,7 @@
 //! dump, changes them on every member. The primary's node takes such changes back.
 
 use std::process::Stdio;
+use std::time::Duration;
 
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::io::AsyncWriteExt;
@@ -138,7 +139,8 @@ fn has_setting((parameter, value): (&str, &str)) -> String {
 }
 
 /// Gives the members the rights that they lack in the database of this session with a primary.
-pub(crate) async fn restore_grants(client: &Session) -> Result<(), SessionError> {
+/// These may be thousands, and listing them may take up to `limit`.
+pub(crate) async fn restore_grants(client: &Session, limit: Duration) -> Result<(), SessionError> {
     let may_execute = FUNCTIONS
         .map(|it| format!(" and has_function_privilege('{REPLICATION_ROLE}', '{it}', 'execute')"));
     let check = format!(
@@ -147,7 +149,7 @@ pub(crate) async fn restore_grants(client: &Session) -> Result<(), SessionError>
     );
     let has_own = client.row(&check, LOCAL_TIMEOUT).await?.is_true(0);
     let mut missing = if has_own { String::new() } else { grants(client.database()) };
-    for row in client.rows(&revoked_from_public(), LOCAL_TIMEOUT).await? {
+    for row in client.rows(&revoked_from_public(), limit).await? {
         missing.extend(row.text(0).map(|it| format!("grant {it} to {REPLICATION_ROLE};\n")));
     }
     if missing.is_empty() {
@@ -155,7 +157,7 @@ pub(crate) async fn restore_grants(client: &Session) -> Result<(), SessionError>
     }
     // An event trigger of a user could refuse the grants.
     let grants = format!("set local session_replication_role = replica; {missing}");
-    client.execute(&grants, QUERY_TIMEOUT).await
+    client.execute(&grants, limit.max(QUERY_TIMEOUT)).await
 }
 
 /// The query for the rights in `pg_catalog` that `initdb` gave to everybody, and that the members

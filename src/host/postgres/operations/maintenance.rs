@@ -17,6 +17,7 @@ use crate::postgres::replication::slots;
 use crate::postgres::wal::timeline_history::{newest_with_wal, write_missing_before};
 
 use super::OsPostgres;
+use super::restore_access::RESTORE_TIMEOUT;
 
 impl OsPostgres {
     pub(in crate::postgres) async fn do_maintenance(
@@ -41,7 +42,7 @@ impl OsPostgres {
         if self.0.settings.lock().upstream().is_some() {
             self.0.promotion_time.update(&self.instance().data);
         }
-        let access = self.restore_access(&client).await;
+        let access = self.restore_access(&client, RESTORE_TIMEOUT).await;
         let access = access.and(self.end_distrusted_sessions(&client, members).await);
         let access = access.and(self.end_false_standbys(&client).await);
         let restored = self.restore_settings(&client).await;

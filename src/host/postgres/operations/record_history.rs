@@ -67,7 +67,7 @@ impl OsPostgres {
         self.create_event_log().await?;
         let written = async {
             let mut session = connect_to_event_log(self.instance()).await?;
-            restore_grants(&session).await?;
+            restore_grants(&session, WRITE_TIMEOUT).await?;
             append_history(&mut session, history).await?;
             let end = session.row("select pg_current_wal_flush_lsn()", LOCAL_TIMEOUT).await?;
             Ok(end.text(0).and_then(parse_lsn).unwrap_or(Lsn(u64::MAX)))

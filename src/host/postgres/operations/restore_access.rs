@@ -1,6 +1,7 @@
 //! Taking back changes to the roles and grants that the nodes need.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::PostgresError;
@@ -13,15 +14,22 @@ use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect};
 
 use super::OsPostgres;
 
+/// For the regular attempt. One that gives up too early would do so every time on a slow host.
+pub(super) const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
+
 impl OsPostgres {
     /// Does nothing on a standby, which gets the changes by replication.
-    pub(super) async fn restore_access(&self, client: &Session) -> Result<(), PostgresError> {
+    pub(super) async fn restore_access(
+        &self,
+        client: &Session,
+        limit: Duration,
+    ) -> Result<(), PostgresError> {
         if client.row("select pg_is_in_recovery()", LOCAL_TIMEOUT).await?.is_true(0) {
             return Ok(());
         }
         Roles::of(self.instance()).restore(client).await?;
         if client.database() == DATABASES[0] {
-            return Ok(restore_grants(client).await?);
+            return Ok(restore_grants(client, limit).await?);
         }
         // The first database was gone, and may be back without the grants. A new login finds the
         // database that the members would find.
@@ -29,7 +37,7 @@ impl OsPostgres {
         if client.database() == TEMPLATE {
             return self.create_event_log().await;
         }
-        Ok(restore_grants(&client).await?)
+        Ok(restore_grants(&client, limit).await?)
     }
 
     /// Ends sessions whose certificates could not log in any more. PostgreSQL shows only the first
@@ -94,7 +102,7 @@ impl OsPostgres {
     /// For a server that has just become a primary: the standbys cannot wait for the next
     /// maintenance. A failure must not keep the server from starting.
     pub(super) async fn restore_access_at_once(&self, client: &Session) {
-        if let Err(why) = self.restore_access(client).await {
+        if let Err(why) = self.restore_access(client, LOCAL_TIMEOUT).await {
             tracing::warn!("cannot check the roles that the nodes need: {why}; retrying in 10 s");
         }
     }
