@@ -14,7 +14,7 @@ use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect};
 
 use super::OsPostgres;
 
-/// For the regular attempt. One that gives up too early would do so every time on a slow host.
+/// The time limit for restoring rights in the maintenance. A slow host never meets a short one.
 pub(super) const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl OsPostgres {

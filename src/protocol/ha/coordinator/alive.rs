@@ -83,8 +83,8 @@ impl<'a> Alive<'a> {
         own.chain(self.unreachable(node)).max_by_key(|trouble| trouble.lasts)
     }
 
-    /// For how long logins to this server have had no sign of life. If it reaches no other server
-    /// either, perhaps only the links between the members are broken.
+    /// For how long logins to this server have had no sign of life. The others' logins do not count
+    /// if it cannot reach them either: perhaps only the links between the members are broken.
     pub(super) fn no_login_for(&self, node: NodeId) -> Duration {
         let mut own = self.get(node).into_iter().flat_map(own_failures);
         let own = own.find(|failed| failed.check == Check::OwnLogin && is_dead(failed));

@@ -40,8 +40,8 @@ pub(super) struct OutageMeter {
     committed: Lsn,
     /// When `committed` last changed.
     pub(super) advanced_at: Moment,
-    /// When it last changed soon after the change before. PostgreSQL itself writes a single record
-    /// now and then, so only this shows that clients commit.
+    /// When `committed` last changed twice within `report_limit`. A single change does not show
+    /// that clients commit: PostgreSQL itself writes a record now and then.
     pub(super) busy_at: Moment,
     /// When no commit had to wait, or `committed` last changed.
     pub(super) unblocked_at: Moment,
@@ -175,8 +175,8 @@ impl OutageMeter {
         self.outage.get_or_insert(Outage { since, why }).why = why;
     }
 
-    /// Since when nobody could log in or has committed. That counts only after `unresponsive_ms`,
-    /// when it would replace the primary if there were a successor.
+    /// Since when logins have failed and commits have stopped. `None` until both have lasted for
+    /// `unresponsive_ms`, the limit for a failover.
     fn shut_out_since(
         &self,
         no_login: Duration,

@@ -25,7 +25,7 @@ pub enum Obstacle {
     /// Every standby is unfit, and this member, the last primary, may come back.
     #[display(
         "every standby is unfit to be primary, so the election waits for {_0} to return (up to \
-         unresponsive_ms); `pg_replica failover` ends the wait"
+         unresponsive_ms); to promote an unfit standby now, run `pg_replica failover`"
     )]
     AwaitingLastPrimary(NodeId),
     /// L6: only these members can show that no disk has lost commits in a restart.
