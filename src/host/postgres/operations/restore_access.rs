@@ -14,11 +14,12 @@ use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, connect};
 
 use super::OsPostgres;
 
-/// The time limit for restoring rights in the maintenance. A slow host never meets a short one.
+/// How long the maintenance may take to restore rights. With a short limit, every attempt on a slow
+/// host would fail.
 pub(super) const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl OsPostgres {
-    /// Does nothing on a standby, which gets the changes by replication.
+    /// Does nothing on a standby, which gets the changes by replication. `limit` is for the grants.
     pub(super) async fn restore_access(
         &self,
         client: &Session,

@@ -169,7 +169,7 @@ impl OutageMeter {
         (self.committed, self.advanced_at, self.unblocked_at) = (committed, now, now);
     }
 
-    /// Begins an outage, or gives the one that lasts another cause.
+    /// Begins an outage. If one is already in progress, only its cause changes.
     fn close(&mut self, since: Moment, why: OutageCause) {
         (self.open_since, self.inherited_end) = (None, None);
         self.outage.get_or_insert(Outage { since, why }).why = why;
