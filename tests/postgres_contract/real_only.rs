@@ -227,6 +227,18 @@ fn a_raised_parameter_does_not_take_effect_by_a_crash_of_the_primary() {
     });
 }
 
+#[test]
+fn a_restarted_node_finds_the_parameters_that_wait_for_a_restart() {
+    run(1, false, async |mut cluster| {
+        cluster.bootstrap_with_standbys(&[]).await;
+        cluster.change_parameters(1, &[("max_connections", "150")]).await;
+        cluster.restart_node(1);
+        cluster.server(1).maintain(&[].into(), &[].into()).await.unwrap();
+        let seen = cluster.server(1).observe().await.unwrap();
+        assert_eq!(seen.details.pending_restart, ["max_connections"]);
+    });
+}
+
 /// A killed server leaves its process ID in `postmaster.pid`, and another process may have that ID
 /// by now.
 #[test]

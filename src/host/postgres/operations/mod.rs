@@ -312,7 +312,7 @@ impl OsPostgres {
             None
         };
         let details = Details {
-            pending_restart,
+            pending_restart: pending_restart.unwrap_or_default(),
             broken_file: self.0.broken_files.lock().first().map(BrokenFile::sentence),
             cancelled_waits: self.0.observer.cancelled_waits(),
             moved_aside_bytes: self.0.moved_aside.total_bytes(),

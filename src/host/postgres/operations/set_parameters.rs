@@ -8,7 +8,7 @@ use crate::postgres::configuration::parameters::{self, ClusterParameters, LIBRAR
 use crate::postgres::files::transient;
 use crate::postgres::process::postmaster::postmaster;
 use crate::postgres::process::server::ENDED_DURING_START;
-use crate::postgres::process::session::{LOCAL_TIMEOUT, literal};
+use crate::postgres::process::session::{LOCAL_TIMEOUT, Session, literal};
 
 use super::OsPostgres;
 
@@ -32,14 +32,14 @@ impl OsPostgres {
         let reload_id = self.change_settings(|_| {})?;
         let mut pending_restart = Vec::new();
         if postmaster(&instance.data).is_some() && !self.is_stuck_in_startup() {
-            self.reloaded(reload_id).await?;
-            pending_restart = self.query_pending_restart().await?;
+            let session = self.reloaded(reload_id).await?;
+            pending_restart = self.query_pending_restart(&session).await?;
             // A reload only logs that TLS cannot be set up, but a start fails.
             let of_tls = values.keys().filter(|name| name.starts_with("ssl"));
             let unproven: Vec<_> = of_tls.chain(&pending_restart).cloned().collect();
             parameters::save_proven(instance, values, &unproven).map_err(transient)?;
         }
-        let values = values.clone();
+        let (values, pending_restart) = (values.clone(), Some(pending_restart));
         *self.0.parameters.lock() = ClusterParameters { values, pending_restart, refused: None };
         Ok(())
     }
@@ -73,7 +73,20 @@ impl OsPostgres {
         Ok(())
     }
 
-    async fn query_pending_restart(&self) -> Result<Vec<String>, PostgresError> {
+    /// Asks a server that has outlived its node which parameters wait for a restart.
+    pub(super) async fn recall_pending_restart(
+        &self,
+        client: &Session,
+    ) -> Result<(), PostgresError> {
+        if self.0.parameters.lock().pending_restart.is_none() {
+            let pending = self.query_pending_restart(client).await?;
+            // An operation may have stored a newer list meanwhile.
+            self.0.parameters.lock().pending_restart.get_or_insert(pending);
+        }
+        Ok(())
+    }
+
+    async fn query_pending_restart(&self, client: &Session) -> Result<Vec<String>, PostgresError> {
         // The libraries are set on the command line, so PostgreSQL does not notice a change. So
         // are the socket folders, and another value in a file never takes effect.
         let libraries = literal(&parameters::libraries(self.instance()).await?);
@@ -82,7 +95,7 @@ impl OsPostgres {
              and name != 'unix_socket_directories' \
              or (name = '{LIBRARIES}' and setting != {libraries}) order by name"
         );
-        let rows = self.session().await?.rows(&pending, LOCAL_TIMEOUT).await?;
+        let rows = client.rows(&pending, LOCAL_TIMEOUT).await?;
         Ok(rows.iter().filter_map(|row| row.text(0).map(ToOwned::to_owned)).collect())
     }
 }

@@ -40,7 +40,7 @@ impl OsPostgres {
         standby_sync: Option<SyncStandbyNames>,
     ) -> Result<(), PostgresError> {
         let instance = self.instance();
-        self.0.parameters.lock().pending_restart.clear();
+        self.0.parameters.lock().pending_restart = Some(Vec::new());
         *self.0.requested_sync.lock() = None;
         check_startable(instance)?;
         self.count_on_volumes(super::CountAt::Start).await?;
@@ -99,7 +99,7 @@ impl OsPostgres {
         }
         let accepts_sessions = started?;
         self.0.parameters.lock().pending_restart =
-            overrides.iter().map(|(name, _)| (*name).to_owned()).collect();
+            Some(overrides.iter().map(|(name, _)| (*name).to_owned()).collect());
         if accepts_sessions {
             let session = self.session().await?;
             self.restore_access_at_once(&session).await;
