@@ -34,6 +34,10 @@ const COPY_PROGRAMS: &[&str] = &["pg_basebackup", "pg_rewind", "initdb"];
 
 /// The pause before the next search for processes that are still running.
 const SCAN_INTERVAL: Duration = Duration::from_millis(1);
+/// A killed process that outlasts so many searches waits for a disk, and may do so for hours.
+const QUICK_SCANS_MAX: u64 = 100;
+/// The next search then comes when that process ends, or after this time.
+const SLOW_SCAN_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
 /// A process that was found in `/proc`.
 struct FoundProcess {
@@ -128,6 +132,7 @@ pub(crate) fn kill_upgrade_tools(folder: &Path) -> usize {
 }
 
 fn kill_all(folder: &Path, names: &[&str], mut ended: BTreeSet<i32>) -> usize {
+    let mut scans_since_kill = 0;
     loop {
         let Ok(found) = find_processes(folder, names) else {
             thread::sleep(SCAN_INTERVAL);
@@ -145,9 +150,18 @@ fn kill_all(folder: &Path, names: &[&str], mut ended: BTreeSet<i32>) -> usize {
             let _ = kill_process(parent.pid, Signal::STOP);
         }
         let doomed = if children.is_empty() { parents } else { children };
-        for process in doomed {
+        scans_since_kill += 1;
+        for process in &doomed {
             let _ = kill_process(process.pid, Signal::KILL);
-            ended.insert(process.pid.as_raw_nonzero().get());
+            if ended.insert(process.pid.as_raw_nonzero().get()) {
+                scans_since_kill = 0;
+            }
+        }
+        if let Some(stuck) = doomed.first().filter(|_| scans_since_kill > QUICK_SCANS_MAX)
+            && let Ok(pidfd) = pidfd_open(stuck.pid, PidfdFlags::empty())
+        {
+            // After a plain sleep, the search could find and kill the next server.
+            let _ = poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&SLOW_SCAN_INTERVAL));
         }
         thread::sleep(SCAN_INTERVAL);
     }

@@ -159,7 +159,7 @@ impl Postgres for OsPostgres {
                     drop(self.count_on_volumes(operations::CountAt::Shutdown).await);
                 }
             }
-            StopMode::Immediate => server::kill(&self.instance().data).await,
+            StopMode::Immediate => self.kill_server().await,
         }
         Ok(())
     }

@@ -80,6 +80,8 @@ struct Managed {
     observer: ServerObserver,
     sessions: KeptSessions,
     operations: OperationLock,
+    /// Held during an immediate stop.
+    killing: tokio::sync::Mutex<()>,
     /// The settings that were written last.
     settings: Mutex<ServerSettings>,
     parameters: Mutex<ClusterParameters>,
@@ -145,6 +147,7 @@ impl OsPostgres {
             observer: ServerObserver::default(),
             sessions: KeptSessions::default(),
             operations: OperationLock::default(),
+            killing: tokio::sync::Mutex::default(),
             checking_files: tokio::sync::Mutex::default(),
             broken_files: Mutex::default(),
             requested_sync: Mutex::default(),
@@ -278,6 +281,13 @@ impl OsPostgres {
     /// Cancels the operation that is running, if any, and waits until nothing of it is left.
     pub(super) async fn cancel_operation(&self) {
         self.0.operations.cancel().await;
+    }
+
+    /// The agent repeats a kill for as long as a process waits for a hanging disk. Each kill needs
+    /// a thread until then, so only one runs at a time.
+    pub(super) async fn kill_server(&self) {
+        let _turn = self.0.killing.lock().await;
+        server::kill(&self.instance().data).await;
     }
 
     pub(super) async fn server_ended(&self) {
