@@ -97,6 +97,10 @@ pub struct Usage {
     pub sessions: u64,
     /// Its open files and sockets.
     pub open_files: u64,
+    /// Its threads.
+    pub threads: u64,
+    /// The CPU time of its guard so far.
+    pub guard_cpu: Duration,
     /// The files in its state directory and beside its data directory.
     pub stored_files: u64,
     /// Its resident memory.

@@ -1,5 +1,5 @@
-//! **R5 it stays flat.** The node's sessions, files, memory and log stay flat, however long a fault
-//! lasts.
+//! **R5 it stays flat.** The node's sessions, files, threads, memory and log stay flat, however
+//! long a fault lasts. Its guard stays almost idle.
 //!
 //! A failover itself opens sessions and writes lines, so growth is judged only in a fault or a
 //! series of rounds that lasts a minute. Something has grown if its lowest value in the last
@@ -16,6 +16,8 @@ const JUDGED_FROM: Duration = Duration::from_secs(60);
 const SESSIONS_MAX: u64 = 25;
 /// A log that is flat may repeat a few warnings, each every ten seconds.
 const LINES_PER_MINUTE_MAX: u64 = 30;
+/// The guard has a high priority, so a busy loop there would slow down the whole host.
+const GUARD_CPU_PERCENT_MAX: u128 = 15;
 
 /// Something that a node uses, and by how much it may grow.
 struct Quantity {
@@ -24,9 +26,10 @@ struct Quantity {
     growth_max: u64,
 }
 
-const IN_USE: [Quantity; 3] = [
+const IN_USE: [Quantity; 4] = [
     Quantity { name: "sessions", of: |usage| usage.sessions, growth_max: 2 },
     Quantity { name: "open files", of: |usage| usage.open_files, growth_max: 8 },
+    Quantity { name: "threads", of: |usage| usage.threads, growth_max: 4 },
     Quantity { name: "MB of memory", of: |usage| usage.memory_bytes >> 20, growth_max: 16 },
 ];
 /// Each rewind moves files aside, so these may grow from round to round.
@@ -45,7 +48,7 @@ fn check_node(record: &Record, node: NodeId, usage: &[Usage]) -> Option<String> 
     let in_a_fault = record.rounds.iter().map(|round| round.fault_span).find_map(|span| {
         in_use(span)
             .or_else(|| growth(node, usage, span, &STORED))
-            .or_else(|| log(node, usage, span))
+            .or_else(|| rates(node, usage, span))
     });
     let [first, .., last] = &record.rounds[..] else { return in_a_fault };
     in_a_fault.or_else(|| in_use(Span { from: first.fault_span.from, to: last.ended }))
@@ -68,15 +71,23 @@ fn growth(node: NodeId, usage: &[Usage], span: Span, quantity: &Quantity) -> Opt
     })
 }
 
-fn log(node: NodeId, usage: &[Usage], span: Span) -> Option<String> {
+/// What the node still does at the end of a fault.
+fn rates(node: NodeId, usage: &[Usage], span: Span) -> Option<String> {
     let [_, last_quarter] = quarters(usage, span)?;
     let (first, last) = (last_quarter.first()?, last_quarter.last()?);
+    let time = last.at.saturating_sub(first.at);
     let lines = last.log_lines.saturating_sub(first.log_lines);
-    let per_minute = (lines * 60).checked_div(last.at.saturating_sub(first.at).as_secs())?;
-    (per_minute > LINES_PER_MINUTE_MAX).then(|| {
-        let seconds = span.length().as_secs();
-        format!("{node} still logged {per_minute} lines a minute after {seconds} s of one fault")
-    })
+    let per_minute = (lines * 60).checked_div(time.as_secs())?;
+    let cpu = last.guard_cpu.saturating_sub(first.guard_cpu);
+    let percent = cpu.as_millis() * 100 / time.as_millis();
+    let excess = if per_minute > LINES_PER_MINUTE_MAX {
+        format!("{node} still logged {per_minute} lines a minute")
+    } else if percent > GUARD_CPU_PERCENT_MAX {
+        format!("the guard of {node} still used {percent} % of a core")
+    } else {
+        return None;
+    };
+    Some(format!("{excess} after {} s of one fault", span.length().as_secs()))
 }
 
 #[cfg(test)]
@@ -96,7 +107,9 @@ mod tests {
 
     #[test]
     fn everything_that_keeps_growing_is_noticed() {
-        let growing: [fn(u64) -> Usage; 5] = [
+        let growing: [fn(u64) -> Usage; 7] = [
+            |at| Usage { threads: at / 10, ..Usage::default() },
+            |at| Usage { guard_cpu: Duration::from_millis(at * 200), ..Usage::default() },
             |at| Usage { sessions: at / 14, ..Usage::default() },
             |at| Usage { open_files: at / 4, ..Usage::default() },
             |at| Usage { stored_files: at / 8, ..Usage::default() },

@@ -112,7 +112,8 @@ impl Gauges {
 /// What a node uses, without its log; `None` if it does not run.
 fn usage_of(world: &World, node: NodeId) -> Option<Usage> {
     let processes = world.with_host(node, |host| host.processes());
-    let (own, _) = processes.iter().find(|(_, kind)| *kind == Some(Process::Node))?;
+    let find = |wanted| processes.iter().find(|(_, kind)| *kind == Some(wanted)).map(|it| it.0);
+    let (own, guard) = (find(Process::Node)?, find(Process::Guard).and_then(resource_use_of));
     let titles = processes.iter().map(|(pid, _)| command_line(*pid));
     let sessions = titles.filter(|title| is_session_of_a_node(&String::from_utf8_lossy(title)));
     let (state, data) = (world.cluster.state_dir(node), world.cluster.data_dir(node));
@@ -121,8 +122,10 @@ fn usage_of(world: &World, node: NodeId) -> Option<Usage> {
         at: world.now(),
         sessions: sessions.count() as u64,
         open_files: entries(Path::new(&format!("/proc/{own}/fd"))),
+        threads: entries(Path::new(&format!("/proc/{own}/task"))),
+        guard_cpu: guard.map(|it| it.cpu_time).unwrap_or_default(),
         stored_files: folders.iter().map(|folder| entries(folder)).sum(),
-        memory_bytes: resource_use_of(*own)?.resident_bytes,
+        memory_bytes: resource_use_of(own)?.resident_bytes,
         log_lines: 0,
     })
 }
