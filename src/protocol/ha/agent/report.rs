@@ -123,19 +123,21 @@ impl Agent {
                 self.retry.failures >= FAILURES_BEFORE_ADVICE && !problem.contains("`pg_replica ");
             return Some(if needs_advice { with_advice(problem, cx) } else { problem.clone() });
         }
-        let stalled = self.stalled(cx).map(|what| with_advice(&what, cx));
-        stalled.or_else(|| self.went_back(cx)).or_else(|| {
+        self.stalled(cx).or_else(|| self.went_back(cx)).or_else(|| {
             let (rejected, why) = self.rejected_parameters.as_ref()?;
             (*rejected == *cx.control.parameters_of(cx.me)).then(|| why.clone())
         })
     }
 
     fn stalled(&self, cx: &Context) -> Option<String> {
-        Some(if self.symptom_for(Stance::TellOperator, cx)? == Symptom::NoProgress {
-            format!("{} has shown no progress for a minute", self.operation()?)
-        } else {
-            let primary = cx.control.elected.primary?;
-            format!("PostgreSQL does not stream from {primary}, and its server log says why")
+        if self.symptom_for(Stance::TellOperator, cx)? == Symptom::NoProgress {
+            let what = format!("{} has shown no progress for a minute", self.operation()?);
+            return Some(with_advice(&what, cx));
+        }
+        let what = format!("PostgreSQL does not stream from {}", cx.control.elected.primary?);
+        Some(match self.checks.disk_failure() {
+            Some(why) => format!("{what}, and a disk of this member is full or broken: {why}"),
+            None => with_advice(&format!("{what}, and its server log says why"), cx),
         })
     }
 

@@ -5,7 +5,9 @@ use super::fixtures::*;
 use crate::control::{Command, EndReason, Mode};
 use crate::ha::{Activity, Event, MemberOrder, Operation, Report, RequestId};
 use crate::ids::Epoch;
-use crate::postgres::{Observation, Outcome, PostgresError, Process, StartMode, StopMode};
+use crate::postgres::{
+    Check, CheckFailure, Observation, Outcome, PostgresError, Process, StartMode, StopMode,
+};
 
 const KILL: Operation = Operation::Stop(StopMode::Immediate);
 
@@ -141,14 +143,20 @@ fn a_standby_that_does_not_stream_is_connected_again_and_then_restarted() {
     ));
 }
 
-#[test]
-fn a_standby_that_does_not_stream_after_a_restart_takes_a_base_backup() {
+/// Returns the second in which a standby that never streams begins a base backup. Its disk is full
+/// until `room_ms`.
+fn second_of_base_backup(room_ms: u64) -> u64 {
     let mut bench = following();
     let mut process = Process::Up;
-    for ms in (200..150_000).step_by(200) {
+    for ms in (200..600_000).step_by(200) {
         bench.sees(ms, Observation { process, ..standby(100) }).confirmed(ms + 1);
+        let failure = (ms < room_ms).then(|| CheckFailure::Refused("0 MB are free".into()));
+        bench.step(ms + 1, Event::Checked { check: Check::Disk, failure });
+        if ms == 20_000 && ms < room_ms {
+            assert_problem(&bench, ["does not stream from n1", "0 MB are free"]);
+        }
         match bench.core.agent.operation() {
-            Some(Operation::BaseBackup(_)) => return assert!(ms > 135_000, "too early: {ms}"),
+            Some(Operation::BaseBackup(_)) => return ms / 1_000,
             Some(Operation::Stop(_)) => process = Process::Down { clean: true },
             Some(_) => process = Process::Up,
             None => continue,
@@ -156,6 +164,16 @@ fn a_standby_that_does_not_stream_after_a_restart_takes_a_base_backup() {
         finish(&mut bench, ms + 2);
     }
     panic!("no base backup: {:?}", bench.operations());
+}
+
+#[test]
+fn a_standby_that_does_not_stream_after_a_restart_takes_a_base_backup() {
+    assert_eq!(second_of_base_backup(0), 135);
+}
+
+#[test]
+fn the_wait_for_that_base_backup_begins_only_when_the_disk_has_room() {
+    assert_eq!(second_of_base_backup(400_000), 490);
 }
 
 #[test]

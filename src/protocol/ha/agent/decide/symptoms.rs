@@ -222,13 +222,15 @@ impl Agent {
         let is_left_alone =
             (is_held && !cx.control.is_candidate(cx.me)) || self.standing != Standing::Member;
         let is_busy = !cx.should_stream() || is_left_alone || self.is_long_work_in_progress(now);
+        // R6: if a restart has not helped on a full or broken disk, a base backup cannot either.
+        let awaits_disk = self.waits.restarts > 0 && self.checks.disk_failure().is_some();
         let streams = seen.and_then(|seen| seen.receiver).is_some_and(|it| it.epoch == cx.epoch());
         let replayed = seen.and_then(|seen| seen.replay_lsn);
         let waits = &mut self.waits;
         waits.streams_since = streams.then(|| waits.streams_since.unwrap_or(now));
         if waits.streams_since.is_some_and(|since| now.since(since) >= STEADY_AFTER) {
             *waits = Waits { streams_since: waits.streams_since, ..Waits::default() };
-        } else if is_busy || replayed > waits.replayed {
+        } else if is_busy || awaits_disk || replayed > waits.replayed {
             waits.stall = None;
             waits.replayed = replayed.max(waits.replayed);
         } else {
