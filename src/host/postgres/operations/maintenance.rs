@@ -46,11 +46,11 @@ impl OsPostgres {
         let access = access.and(self.end_distrusted_sessions(&client, members).await);
         let access = access.and(self.end_false_standbys(&client).await);
         let restored = self.restore_settings(&client).await;
-        let restored = restored.and(self.recall_pending_restart(&client).await);
         let replay = self.restart_if_parameters_too_low(&client).await;
         let archive = self.maintain_archive(&client).await;
         let slots = self.update_slots(&client, members, cascaded).await;
         let user_slots = self.maintain_user_slots().await;
+        let restored = restored.and(self.recall_pending_restart(&client).await);
         access.and(slots).and(restored).and(replay).and(archive).and(user_slots).and(read)
     }
 
