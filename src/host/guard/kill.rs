@@ -34,7 +34,7 @@ const COPY_PROGRAMS: &[&str] = &["pg_basebackup", "pg_rewind", "initdb"];
 
 /// The pause before the next search for processes that are still running.
 const SCAN_INTERVAL: Duration = Duration::from_millis(1);
-/// A killed process that outlasts so many searches waits for a disk, and may do so for hours.
+/// If a killed process still exists after this many searches, it waits for a disk, maybe for hours.
 const QUICK_SCANS_MAX: u64 = 100;
 /// The next search then comes when that process ends, or after this time.
 const SLOW_SCAN_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
@@ -160,7 +160,7 @@ fn kill_all(folder: &Path, names: &[&str], mut ended: BTreeSet<i32>) -> usize {
         if let Some(stuck) = doomed.first().filter(|_| scans_since_kill > QUICK_SCANS_MAX)
             && let Ok(pidfd) = pidfd_open(stuck.pid, PidfdFlags::empty())
         {
-            // After a plain sleep, the search could find and kill the next server.
+            // Wake up as soon as it ends. A late search could find a new server, and kill it.
             let _ = poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&SLOW_SCAN_INTERVAL));
         }
         thread::sleep(SCAN_INTERVAL);

@@ -71,7 +71,7 @@ fn growth(node: NodeId, usage: &[Usage], span: Span, quantity: &Quantity) -> Opt
     })
 }
 
-/// What the node still does at the end of a fault.
+/// Checks the rate of the log and the guard's CPU use in the last quarter of a fault.
 fn rates(node: NodeId, usage: &[Usage], span: Span) -> Option<String> {
     let [_, last_quarter] = quarters(usage, span)?;
     let (first, last) = (last_quarter.first()?, last_quarter.last()?);

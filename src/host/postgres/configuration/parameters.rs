@@ -20,8 +20,8 @@ use super::user_files;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterParameters {
     pub(crate) values: BTreeMap<String, String>,
-    /// Those whose new values take effect only after a restart; `None` if an earlier node process
-    /// has started the server, and the server has not been asked yet.
+    /// Those whose new values take effect only after a restart. `None` means unknown: the node has
+    /// just started, and has not asked the server yet.
     pub(crate) pending_restart: Option<Vec<String>>,
     /// The parameters with which the last start failed, and why, until the node has been told.
     pub(crate) refused: Option<(BTreeMap<String, String>, String)>,

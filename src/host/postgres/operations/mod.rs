@@ -283,8 +283,8 @@ impl OsPostgres {
         self.0.operations.cancel().await;
     }
 
-    /// The agent repeats a kill for as long as a process waits for a hanging disk. Each kill needs
-    /// a thread until then, so only one runs at a time.
+    /// The agent repeats a kill for as long as a process waits for a hanging disk. Each kill
+    /// blocks a thread until the disk answers, so only one runs at a time.
     pub(super) async fn kill_server(&self) {
         let _turn = self.0.killing.lock().await;
         server::kill(&self.instance().data).await;

@@ -73,7 +73,7 @@ impl OsPostgres {
         Ok(())
     }
 
-    /// Asks a server that has outlived its node which parameters wait for a restart.
+    /// After the node's start, asks a server that was already running for its pending parameters.
     pub(super) async fn recall_pending_restart(
         &self,
         client: &Session,
