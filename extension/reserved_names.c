@@ -56,12 +56,18 @@ replace_check(const char *name, GucStringCheckHook check)
 #else
 	struct config_generic **setting = get_guc_variables();
 #endif
+	struct config_string *string;
 	GucStringCheckHook usual;
 
 	while (strcmp((*setting)->name, name) != 0)
 		setting++;
-	usual = ((struct config_string *) *setting)->check_hook;
-	((struct config_string *) *setting)->check_hook = check;
+#if PG_VERSION_NUM >= 190000
+	string = &(*setting)->_string;
+#else
+	string = (struct config_string *) *setting;
+#endif
+	usual = string->check_hook;
+	string->check_hook = check;
 	return usual;
 }
 

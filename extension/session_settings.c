@@ -136,7 +136,11 @@ value_of(struct config_generic *setting)
 
 	/* PostgreSQL shows only six digits. */
 	if (setting->vartype == PGC_REAL)
+#if PG_VERSION_NUM >= 190000
+		value = psprintf("%.17g", *setting->_real.variable);
+#else
 		value = psprintf("%.17g", *((struct config_real *) setting)->variable);
+#endif
 	/* Any client can ask for the description, and SHOW may refuse it this value. */
 	return value && !(setting->flags & GUC_SUPERUSER_ONLY) ? value : "";
 }
