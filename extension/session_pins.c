@@ -165,13 +165,20 @@ has_channels(void)
 {
 	ReturnSetInfo rows = {.type = T_ReturnSetInfo,.econtext = CreateStandaloneExprContext()};
 	FmgrInfo	function;
+	bool		has_row;
 
 	LOCAL_FCINFO(call, 0);
 	fmgr_info(F_PG_LISTENING_CHANNELS, &function);
 	InitFunctionCallInfoData(*call, &function, 0, InvalidOid, NULL, (Node *) &rows);
 	(void) FunctionCallInvoke(call);
+	has_row = rows.isDone != ExprEndResult;
+#if PG_VERSION_NUM >= 190000
+	/* The function scans a hash table. An unfinished scan would send the client a warning. */
+	while (rows.isDone != ExprEndResult)
+		(void) FunctionCallInvoke(call);
+#endif
 	FreeExprContext(rows.econtext, true);
-	return rows.isDone != ExprEndResult;
+	return has_row;
 }
 
 /* At the end of a request that leaves no transaction open. */
