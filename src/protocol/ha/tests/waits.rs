@@ -152,7 +152,7 @@ fn second_of_base_backup(room_ms: u64) -> u64 {
         bench.sees(ms, Observation { process, ..standby(100) }).confirmed(ms + 1);
         let failure = (ms < room_ms).then(|| CheckFailure::Refused("0 MB are free".into()));
         bench.step(ms + 1, Event::Checked { check: Check::Disk, failure });
-        if ms == 20_000 && ms < room_ms {
+        if [20_000, 300_000].contains(&ms) && ms < room_ms {
             assert_problem(&bench, ["does not stream from n1", "0 MB are free"]);
         }
         match bench.core.agent.operation() {

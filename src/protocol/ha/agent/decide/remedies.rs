@@ -90,7 +90,8 @@ impl Agent {
         let managed = has_turn && self.manages_server(cx);
         let in_transition = self.postgres.is(Starting) || self.postgres.is(Stopping);
         let (reconnected, has_restarted) = (waits.has_reconnected(), waits.restarts > 0);
-        let may_copy = has_restarted && !waits.has_copied_enough();
+        let may_escalate = is_idle && !waits.awaits_disk();
+        let may_copy = may_escalate && has_restarted && !waits.has_copied_enough();
         // Before its promotion, a primary keeps trying to start: the Raft leader limits that time.
         let should_step_down = promoted || operation.is_some();
         [
@@ -124,8 +125,8 @@ impl Agent {
             // The first limit is longer than a restart of the primary. A standby that cannot reach
             // the primary is not idle, so it is not restarted, and keeps serving its clients.
             (NoStream,        is_idle && !reconnected,  secs(15),         Reconnect),
-            (NoStream,        is_idle && may_copy,      doubling_s(45),   BaseBackup),
-            (NoStream,        is_idle,                  doubling_s(45),   Restart(Fast)),
+            (NoStream,        may_copy,                 doubling_s(45),   BaseBackup),
+            (NoStream,        may_escalate,             doubling_s(45),   Restart(Fast)),
             // A primary that is down keeps its lease, to restart or step down at once. But a
             // stalled disk can block the start, the stop, or this member's part in Raft.
             (Unobservable,    true,             ANSWER_LIMIT,      Meanwhile(GiveUpLease)),

@@ -77,11 +77,17 @@ pub(crate) struct Waits {
 pub(crate) struct Stall {
     since: Moment,
     has_reconnected: bool,
+    /// R6: a restart has not helped on a full or broken disk, so a base backup cannot either.
+    awaits_disk: bool,
 }
 
 impl Waits {
     pub(super) fn has_reconnected(&self) -> bool {
         self.stall.is_some_and(|stall| stall.has_reconnected)
+    }
+
+    pub(super) fn awaits_disk(&self) -> bool {
+        self.stall.is_some_and(|stall| stall.awaits_disk)
     }
 
     /// Whether base backups have not helped, so that only an operator may ask for another one.
@@ -222,7 +228,6 @@ impl Agent {
         let is_left_alone =
             (is_held && !cx.control.is_candidate(cx.me)) || self.standing != Standing::Member;
         let is_busy = !cx.should_stream() || is_left_alone || self.is_long_work_in_progress(now);
-        // R6: if a restart has not helped on a full or broken disk, a base backup cannot either.
         let awaits_disk = self.waits.restarts > 0 && self.checks.disk_failure().is_some();
         let streams = seen.and_then(|seen| seen.receiver).is_some_and(|it| it.epoch == cx.epoch());
         let replayed = seen.and_then(|seen| seen.replay_lsn);
@@ -230,11 +235,13 @@ impl Agent {
         waits.streams_since = streams.then(|| waits.streams_since.unwrap_or(now));
         if waits.streams_since.is_some_and(|since| now.since(since) >= STEADY_AFTER) {
             *waits = Waits { streams_since: waits.streams_since, ..Waits::default() };
-        } else if is_busy || awaits_disk || replayed > waits.replayed {
+        } else if is_busy || replayed > waits.replayed {
             waits.stall = None;
             waits.replayed = replayed.max(waits.replayed);
         } else {
-            waits.stall.get_or_insert(Stall { since: now, has_reconnected: false });
+            // On a repaired disk, the wait begins again.
+            waits.stall.take_if(|stall| stall.awaits_disk != awaits_disk);
+            waits.stall.get_or_insert(Stall { since: now, has_reconnected: false, awaits_disk });
         }
     }
 
