@@ -203,7 +203,7 @@ impl Agent {
         let retry_ms = self.retry.at.since(cx.now).as_millis();
         let sentence = format!("{operation} failed: {why}");
         // The same failure may come again for hours, for example while a disk is full.
-        if self.problem.as_ref() != Some(&sentence) {
+        if !self.problem.as_ref().is_some_and(|last| words(last).eq(words(&sentence))) {
             cx.log(format!("{sentence}; next attempt in {retry_ms} ms"));
         }
         self.problem = Some(sentence);
@@ -227,4 +227,9 @@ impl Agent {
             cx.review_agent_at(next_review);
         }
     }
+}
+
+/// The words of an error without its numbers, such as the free space, which change all the time.
+fn words(sentence: &str) -> impl Iterator<Item = &str> {
+    sentence.split(' ').filter(|word| word.parse::<u64>().is_err())
 }

@@ -391,6 +391,25 @@ fn diverged_wal_is_announced_before_a_base_backup() {
     assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
 }
 
+/// Otherwise the log would grow, and the operator's hook would run, every three seconds.
+#[test]
+fn a_rewind_that_keeps_failing_is_announced_once_and_keeps_its_role() {
+    let (mut bench, seen) = diverged();
+    bench.sees(10, seen.clone()).confirmed(12);
+    finish(&mut bench, 20);
+    bench.actions.clear();
+    for ms in (30..20_000).step_by(4_000) {
+        bench.sees(ms, down(true, seen.clone())).confirmed(ms + 1);
+        assert!(matches!(bench.core.agent.operation(), Some(Operation::Rewind(_))));
+        let outcome = Outcome::Failed(PostgresError::Transient(format!("only {ms} MB are free")));
+        finish_as(&mut bench, ms + 2, outcome);
+    }
+    let count = |is: fn(&&Action) -> bool| bench.actions.iter().filter(is).count();
+    assert_eq!(count(|it| matches!(it, Action::AnnounceDivergence(_))), 1);
+    assert_eq!(count(|it| matches!(it, Action::AnnounceRole { .. })), 1);
+    assert_eq!(count(|it| matches!(it, Action::Log(line) if line.contains("failed"))), 1);
+}
+
 /// Crash recovery would only be followed by another slow stop.
 #[test]
 fn a_slow_stop_before_a_rewind_is_interrupted_once() {

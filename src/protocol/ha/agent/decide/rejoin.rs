@@ -80,30 +80,39 @@ fn end_of_common(later: &[TimelineOrigin]) -> Option<Lsn> {
 
 impl Agent {
     /// I7: announces which WAL is about to be moved aside. The node may crash during the operation,
-    /// so it says this first.
-    pub(crate) fn announce_replacement(&self, is_base_backup: bool, cx: &mut Context) {
+    /// so it says this first. The operation may fail for hours, so a retry says only news.
+    pub(crate) fn announce_replacement(&mut self, is_base_backup: bool, cx: &mut Context) {
+        let announcement = self.announcement(is_base_backup, cx);
+        if self.directory.announced.as_ref() != Some(&announcement) {
+            cx.actions.extend_from_slice(&announcement);
+        }
+        self.directory.announced = Some(announcement);
+    }
+
+    fn announcement(&self, is_base_backup: bool, cx: &Context) -> Vec<Action> {
+        let mut actions = Vec::new();
         let unknown = "PostgreSQL cannot be observed";
         let unknown = Observation::of_damaged_directory(SystemId::default(), unknown.into());
         let seen = self.postgres.trusted(cx.now).unwrap_or(&unknown);
         if let Some(why) = seen.damage() {
             let next = "taking a base backup; the old data directory is moved aside";
-            cx.log(format!("{why}: {next}"));
+            actions.push(Action::Log(format!("{why}: {next}")));
         }
         if let Some(newest) = seen.history.last().filter(|_| is_base_backup) {
             let refusal = self.directory.refusal.as_ref();
             let why = refusal.map(|refusal| format!(" because the primary says: {refusal}"));
-            cx.log(format!(
+            actions.push(Action::Log(format!(
                 "taking a base backup{}; the old data directory, on timeline {} of epoch {}, is \
                  moved aside",
                 why.unwrap_or_default(),
                 newest.timeline.0,
                 newest.epoch.0
-            ));
+            )));
         }
         if cx.rules.announce_diverged_wal() {
-            let divergence = divergence(seen, &cx.control);
-            cx.actions.extend(divergence.map(Action::AnnounceDivergence));
+            actions.extend(divergence(seen, &cx.control).map(Action::AnnounceDivergence));
         }
+        actions
     }
 }
 

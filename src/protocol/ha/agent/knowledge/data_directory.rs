@@ -1,6 +1,7 @@
 //! What this member knows of its data directory beyond the last observation: it decides whether the
 //! directory can follow the primary as it is, or has to be replaced.
 
+use crate::ha::action::Action;
 use crate::ids::{Lsn, Moment, SystemId};
 use crate::postgres::Observation;
 
@@ -21,6 +22,8 @@ pub(crate) struct DataDirectory {
     pub(crate) refused_since: Option<Moment>,
     /// What the upstream said, once it has said so for long enough: only a base backup helps.
     pub(crate) refusal: Option<String>,
+    /// What the node announced before a rewind or base backup that has not succeeded yet.
+    pub(crate) announced: Option<Vec<Action>>,
 }
 
 impl DataDirectory {
@@ -34,6 +37,9 @@ impl DataDirectory {
             self.refusal = None;
             self.needs_base_backup = false;
         }
+        if !observation.process.is_down() {
+            self.announced = None;
+        }
         self.last_flush_lsn = observation.flush_lsn.or(self.last_flush_lsn);
     }
 
@@ -46,6 +52,7 @@ impl DataDirectory {
     /// A base backup or a rewind has replaced the directory.
     pub(crate) fn note_replaced(&mut self) {
         self.forget_refusal();
+        self.announced = None;
         self.last_flush_lsn = None;
         self.shutdown_interrupted = false;
     }
