@@ -1,7 +1,7 @@
 //! Tests of what the simulated server does not have: versions, configuration files, processes.
 
 use std::fs;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::pin::pin;
 use std::process::Command;
 use std::time::Duration;
@@ -481,6 +481,30 @@ fn a_standby_is_copied_if_it_has_everything_that_the_primary_has() {
         // Before PostgreSQL 15, only a superuser may run `checkpoint` on the standby.
         let can_copy_standby = cluster.instance(2).installation.major() >= 15;
         assert_eq!(from_standby, can_copy_standby);
+    });
+}
+
+#[test]
+fn a_source_that_cannot_be_copied_is_not_tried_for_ever() {
+    run(3, false, async |cluster| {
+        cluster.bootstrap_pair().await;
+        let sources = [cluster.upstream(2, 1), cluster.upstream(1, 1)];
+        let server = cluster.server(3);
+        let leave_unreadable_file = |node| {
+            let file = cluster.instance(node).data.join("postgresql.conf.old");
+            fs::write(&file, "x").unwrap();
+            fs::set_permissions(&file, fs::Permissions::from_mode(0o000)).unwrap();
+        };
+        leave_unreadable_file(2);
+        assert!(cluster.retry(|| server.base_backup(&sources)).await <= 1);
+
+        leave_unreadable_file(1);
+        for _ in 0..10 {
+            let why = server.base_backup(&sources[1..]).await.unwrap_err().to_string();
+            assert!(why.contains("postgresql.conf.old"), "{why}");
+        }
+        let log = fs::read_to_string(cluster.instance(1).server_log()).unwrap();
+        assert_eq!(log.matches("postgresql.conf.old").count(), 6, "each costs a checkpoint");
     });
 }
 

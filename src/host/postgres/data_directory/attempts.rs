@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pg_replica_protocol::ids::Lsn;
-use pg_replica_protocol::postgres::PostgresError;
+use pg_replica_protocol::postgres::{PostgresError, Upstream};
 use tokio::time::Instant;
 
 use crate::postgres::configuration::instance::PostgresInstance;
@@ -18,6 +18,11 @@ use super::tablespaces::Shortage;
 /// How often a rewind may fail although its source answers. The pauses between these attempts add
 /// up to more than a restart of the source takes.
 const REWIND_FAILURES_MAX: u32 = 6;
+/// After so many failures of `pg_basebackup`, every further attempt waits for [`COPY_PAUSE`]. Each
+/// costs the primary a checkpoint.
+const QUICK_COPIES_MAX: usize = 6;
+/// See [`QUICK_COPIES_MAX`].
+const COPY_PAUSE: Duration = Duration::from_secs(30);
 /// A base backup that did not fit is tried again when more space is free, or after this time: the
 /// database may have become smaller.
 const NO_SPACE_PAUSE: Duration = Duration::from_hours(1);
@@ -31,6 +36,9 @@ pub(crate) struct Attempts(Mutex<Failures>);
 #[derive(Debug, Default)]
 struct Failures {
     rewinds: u32,
+    copies: usize,
+    /// Why `pg_basebackup` last failed, and when.
+    last_copy: Option<(PostgresError, Instant)>,
     /// The beginning and the end of the WAL that was moved aside for a rewind.
     saved_wal: Option<(Lsn, Lsn)>,
     /// How many free bytes were too few for a base backup, and when.
@@ -63,6 +71,27 @@ impl Attempts {
             return why;
         }
         PostgresError::Permanent(format!("{why} ({REWIND_FAILURES_MAX} times in a row)"))
+    }
+
+    pub(super) fn count_failed_copy(&self, why: &PostgresError) {
+        let mut failures = self.0.lock();
+        failures.copies += 1;
+        failures.last_copy = Some((why.clone(), Instant::now()));
+    }
+
+    /// The standbys that the next copy may use, or the last error if it is too early for one. The
+    /// fault may be the source's, so the standbys and the primary take turns.
+    pub(super) fn standbys_to_copy<'a>(
+        &self,
+        standbys: &'a [Upstream],
+    ) -> Result<&'a [Upstream], PostgresError> {
+        let Failures { copies, last_copy, .. } = &*self.0.lock();
+        match last_copy {
+            Some((why, at)) if *copies >= QUICK_COPIES_MAX && at.elapsed() < COPY_PAUSE => {
+                Err(why.clone())
+            }
+            _ => Ok(&standbys[copies % (standbys.len() + 1)..]),
+        }
     }
 
     /// Says so if the last base backup has filled the disk, and this one would as well.
