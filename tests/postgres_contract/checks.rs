@@ -9,9 +9,10 @@ use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::{Check, CheckFailure, Process, ReplayHold, StopMode};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::timeout;
+use tokio_postgres::{Client, CopyOutStream};
 
 use super::cluster::{DETACHED, SHORT_TIME, TestCluster, as_primary};
-use super::real::run;
+use super::real::{RealCluster, run};
 
 fn login_to(cluster: &impl TestCluster, node: u64) -> Check {
     Check::Login(NodeId(node), cluster.address(node))
@@ -69,6 +70,51 @@ fn a_report_and_a_delay_give_way_to_the_wal_receiver() {
         cluster.commit(1, 3).await;
         streams_only_after_release(&cluster, ReplayHold::Delayed).await;
         cluster.wait_for_rows(2, &[1, 2, 3]).await;
+    });
+}
+
+/// A client of n2 that does not read its result, as in `pg_dump | less`.
+async fn stalled_reader(cluster: &RealCluster) -> (Client, CopyOutStream) {
+    let client = cluster.client(2).await.unwrap();
+    let rows = "copy (select repeat('x', 100000) from generate_series(1, 10000)) to stdout";
+    let rows = client.copy_out(rows).await.unwrap();
+    cluster.sleep(SHORT_TIME).await;
+    (client, rows)
+}
+
+/// From PostgreSQL 15 on, the replay of `DROP DATABASE` waits for every session, without a limit.
+#[test]
+fn a_client_that_does_not_read_gives_way_to_the_wal_receiver_and_to_a_promotion() {
+    run(2, false, async |cluster| {
+        cluster.bootstrap_pair().await;
+        cluster.sql(1, "create database first").await;
+        cluster.sql(1, "create database second").await;
+        let _reader = stalled_reader(&cluster).await;
+        cluster.sql(1, "drop database first").await;
+        if cluster.instance(2).installation.major() >= 15 {
+            streams_only_after_release(&cluster, ReplayHold::Query).await;
+        }
+        let _reader = stalled_reader(&cluster).await;
+        cluster.sql(1, "drop database second").await;
+        cluster.sleep(SHORT_TIME).await;
+        cluster.promote(2, 2).await;
+    });
+}
+
+/// `VACUUM` has cleaned a page on which a cursor of the standby stands.
+#[test]
+fn a_cursor_gives_way_to_the_wal_receiver() {
+    run(2, false, async |cluster| {
+        cluster.bootstrap_pair().await;
+        cluster.sql(1, "create table sales as select 1 as id").await;
+        cluster.sql(1, "begin; insert into sales values (2); rollback").await;
+        cluster.commit(1, 2).await;
+        cluster.wait_for_rows(2, &[1, 2]).await;
+        let report = cluster.client(2).await.unwrap();
+        report.batch_execute("begin; declare it cursor for table sales; fetch it").await.unwrap();
+        cluster.sql(1, "vacuum sales").await;
+        cluster.commit(1, 3).await;
+        streams_only_after_release(&cluster, ReplayHold::Query).await;
     });
 }
 

@@ -173,10 +173,13 @@ impl ServerState {
         match self.startup_wait.as_deref()? {
             "RecoveryPause" => Some(ReplayHold::Paused),
             "RecoveryApplyDelay" => Some(ReplayHold::Delayed),
-            // The last two are locks.
+            // PostgreSQL 19 has renamed `BufferPin` to `BufferCleanup`. A barrier waits for every
+            // session, also for one whose client does not read. The last two are locks.
             "RecoveryConflictSnapshot"
             | "RecoveryConflictTablespace"
             | "BufferPin"
+            | "BufferCleanup"
+            | "ProcSignalBarrier"
             | "relation"
             | "virtualxid" => Some(ReplayHold::Query),
             _ => None,
