@@ -57,18 +57,18 @@ impl ControlFile {
         let mut command = instance.command("pg_controldata");
         command.arg("-D").arg(&instance.data);
         let printed = run(command).await;
-        let has_wrong_checksum = printed.as_ref().is_ok_and(|printed| {
-            [&printed.stdout, &printed.stderr].iter().any(|it| it.contains("CRC checksum does not"))
+        let is_distrusted = printed.as_ref().is_ok_and(|printed| {
+            [&printed.stdout, &printed.stderr].iter().any(|it| it.contains("untrustworthy"))
         });
         let file = instance.data.join("global/pg_control");
         let is_lost = || {
             let size = file.metadata().map(|file| file.len());
             size.map_or_else(|error| error.kind() == ErrorKind::NotFound, |size| size < FILE_BYTES)
         };
-        // The file of another version has a wrong checksum, too.
+        // `pg_controldata` distrusts the file of another version, too.
         let is_own_version =
             || major_version_of(&instance.data).is_ok_and(|it| it == instance.installation.major());
-        if (has_wrong_checksum || (printed.is_err() && is_lost())) && is_own_version() {
+        if (is_distrusted || (printed.is_err() && is_lost())) && is_own_version() {
             return Err(PostgresError::Permanent(format!("{} is damaged", file.display())));
         }
         Self::parse(&printed?.stdout).map_err(PostgresError::Transient)
