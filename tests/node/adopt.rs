@@ -169,12 +169,16 @@ fn an_adopted_database_keeps_its_logical_slot_and_its_higher_limits() {
     cluster.initdb(1, limits);
     start_by_hand(&cluster, 1);
     cluster.psql(1, "select pg_create_logical_replication_slot('feed', 'pgoutput')");
+    let slot_needs_wal_level =
+        cluster.psql(1, "select current_setting('server_version_num')::int < 190000") == "t";
     stop_by_hand(&cluster, 1, "fast");
-    let lowered = ["postgres.parameters.wal_level=replica"];
-    let refused = outcome(cluster.node("adopt", 1, &lowered).arg("--yes")).unwrap_err();
-    start_by_hand(&cluster, 1);
-    stop_by_hand(&cluster, 1, "fast");
-    assert_contains(&refused, "feed");
+    if slot_needs_wal_level {
+        let lowered = ["postgres.parameters.wal_level=replica"];
+        let refused = outcome(cluster.node("adopt", 1, &lowered).arg("--yes")).unwrap_err();
+        start_by_hand(&cluster, 1);
+        stop_by_hand(&cluster, 1, "fast");
+        assert_contains(&refused, "feed");
+    }
 
     let system_id = adopt(&cluster);
     start_node(&mut cluster, &system_id);

@@ -84,6 +84,11 @@ pub(crate) trait TestCluster {
     /// Freezes the checkpointer, which decides whether commits wait for standbys, or thaws it.
     async fn freeze_checkpointer(&self, node: u64, frozen: bool);
 
+    /// Whether a promotion can end while the checkpointer is frozen.
+    fn promotes_without_checkpointer(&self) -> bool {
+        true
+    }
+
     /// Clears `synchronous_standby_names`, as a superuser could.
     async fn clear_sync_standbys(&self, node: u64);
 

@@ -86,7 +86,7 @@ fn a_primary_that_ended_before_its_first_checkpoint_is_rewound() {
     run(3, false, async |cluster| {
         cluster.bootstrap_three().await;
         cluster.server(1).stop(StopMode::Immediate).await.unwrap();
-        cluster.freeze_checkpointer(2, true).await;
+        cluster.freeze_checkpointer(2, cluster.promotes_without_checkpointer()).await;
         cluster.promote(2, 2).await;
         cluster.follow(3, 2, 2).await;
         cluster.commit(2, 2).await;

@@ -362,6 +362,11 @@ impl TestCluster for RealCluster {
         kill_process(Pid::from_raw(pid).unwrap(), signal).unwrap();
     }
 
+    /// PostgreSQL 19 waits for an answer from each of its processes.
+    fn promotes_without_checkpointer(&self) -> bool {
+        self.instance(1).installation.major() < 19
+    }
+
     async fn clear_sync_standbys(&self, node: u64) {
         self.alter_system(node, "synchronous_standby_names = ''").await;
     }

@@ -101,7 +101,7 @@ pub(crate) async fn a_promoted_primary_reports_synchronous_standbys_only_after_t
 async fn promote_with_frozen_checkpointer(cluster: &impl TestCluster, sync: &SyncStandbys) {
     let server = cluster.server(2);
     server.detach().await.unwrap();
-    cluster.freeze_checkpointer(2, true).await;
+    cluster.freeze_checkpointer(2, cluster.promotes_without_checkpointer()).await;
     server.set_sync_standbys(sync).await.unwrap();
     server.promote(sync.epoch).await.unwrap();
     server.accept_clients().await.unwrap();
