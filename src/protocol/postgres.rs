@@ -189,7 +189,8 @@ pub struct Progress {
     pub done_bytes: u64,
     /// How many there are in total; `None` if that is not known.
     pub total_bytes: Option<u64>,
-    /// Whether it waits for the disk, for example during a sync. No bytes are counted then.
+    /// Whether it waits for the disk, for example during a sync. No bytes are counted then. It is
+    /// also set while a shutdown waits for the kernel to end processes, which no kill can hurry.
     pub waits_for_disk: bool,
     /// A number that changes when a recovery or promotion goes on to another table. Syncing
     /// thousands of files moves no bytes.

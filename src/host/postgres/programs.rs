@@ -19,6 +19,9 @@ const ERROR_LINES_MAX: usize = 3;
 /// How long the output of a program that has failed is read. All of it is in the pipe by then.
 const OUTPUT_LIMIT: Duration = Duration::from_secs(1);
 
+/// This program keeps the node's priority: a primary that is not observed in time loses its lease.
+const OBSERVER: &str = "pg_controldata";
+
 /// What a program printed before it ended with success.
 pub(super) struct Printed {
     pub(super) stdout: String,
@@ -41,7 +44,9 @@ pub(super) async fn run_with(
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let running = async {
         let mut child = command.spawn()?;
-        make_program_usual(child.id());
+        if name != OBSERVER {
+            make_program_usual(child.id());
+        }
         let (mut out, err) = (child.stdout.take(), child.stderr.take());
         let (mut stdout, mut stderr) = (Vec::new(), String::new());
         let read_out = async {

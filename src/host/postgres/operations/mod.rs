@@ -50,7 +50,7 @@ use super::configuration::user_files::BrokenFile;
 use super::data_directory::attempts::Attempts;
 use super::data_directory::copy_progress::CopyProgress;
 use super::data_directory::moved_aside::MovedAside;
-use super::files::{blocking, transient};
+use super::files::{blocking, briefly_blocking, transient};
 use super::observe::ServerObserver;
 use super::process::lease_file::LeaseFile;
 use super::process::postmaster::postmaster;
@@ -309,10 +309,10 @@ impl OsPostgres {
             || matches!(seen.process, Process::Starting | Process::Stopping);
         let copying = self.0.copy_progress.get();
         let of_server = if is_busy && copying.is_none() {
-            // It reads something about every process of the host.
+            // At PostgreSQL's priority, hundreds of exiting sessions would leave it no CPU.
             let data = self.instance().data.clone();
             let is_stopping = seen.process == Process::Stopping;
-            blocking(move || Ok(progress::of_server(&data, is_stopping)))
+            briefly_blocking(move || Ok(progress::of_server(&data, is_stopping)))
                 .await
                 .map_err(transient)?
         } else if seen.process == Process::Hung {

@@ -7,8 +7,9 @@ use std::path::Path;
 use pg_replica_protocol::postgres::Progress;
 use rustix::process::Pid;
 
-use crate::guard::server_processes;
+use crate::guard::{children, server_processes};
 
+use super::postmaster::postmaster;
 use super::title::Title;
 
 /// What the checkpointer and the startup process have read and written since they started; `None`
@@ -18,15 +19,16 @@ use super::title::Title;
 /// client is connected, and the standby can follow no other primary in that time.
 pub(crate) fn of_server(data: &Path, is_stopping: bool) -> Option<Progress> {
     let mut workers: Vec<(Pid, Title)> =
-        server_processes(data).ok()?.into_iter().map(|it| (it, Title::of(it))).collect();
+        children(postmaster(data)?.pid).ok()?.into_iter().map(|it| (it, Title::of(it))).collect();
+    let ends_processes = is_stopping && workers.iter().any(|(pid, _)| exits_slowly(&stat_of(*pid)));
     workers.retain(|(_, title)| title.is_checkpointer() || title.is_startup());
     let bytes: Vec<u64> = workers.iter().filter_map(|(pid, _)| bytes_moved_by(*pid)).collect();
     let startup = workers.iter().find(|(_, title)| title.is_startup()).map(|(pid, _)| *pid);
     let only_replays = is_stopping && startup.is_some();
-    (!bytes.is_empty()).then(|| Progress {
+    (!bytes.is_empty() || ends_processes).then(|| Progress {
         done_bytes: if only_replays { 0 } else { bytes.iter().sum() },
         total_bytes: None,
-        waits_for_disk: workers.iter().any(|(pid, _)| waits_for_disk(*pid)),
+        waits_for_disk: ends_processes || workers.iter().any(|(pid, _)| waits_for_disk(*pid)),
         open_tables: startup.filter(|_| !is_stopping).map_or(0, open_tables),
     })
 }
@@ -52,13 +54,42 @@ fn open_tables(process: Pid) -> u64 {
 
 /// Whether the process is in an uninterruptible sleep.
 fn waits_for_disk(process: Pid) -> bool {
+    stat_of(process).starts_with('D')
+}
+
+/// Whether the kernel is freeing the memory of a large process. Without huge pages, hundreds of
+/// sessions need seconds to unmap `shared_buffers`. The small processes that refuse new clients do
+/// not count, because they would keep a stuck shutdown alive.
+fn exits_slowly(stat: &str) -> bool {
+    const PF_EXITING: u64 = 4;
+    const PAGE_FAULTS_MIN: u64 = 2_000;
+    let field = |at| stat.split(' ').nth(at).and_then(|it| it.parse::<u64>().ok()).unwrap_or(0);
+    let (flags, page_faults) = (field(6), field(7));
+    flags & PF_EXITING != 0 && page_faults >= PAGE_FAULTS_MIN && !stat.starts_with('Z')
+}
+
+/// The fields of `/proc/PID/stat` from the state on. The name before them may contain anything.
+fn stat_of(process: Pid) -> String {
     let stat = fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero()));
-    // The name in parentheses may contain anything.
-    stat.is_ok_and(|stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('D')))
+    stat.unwrap_or_default().rsplit_once(") ").unwrap_or_default().1.to_owned()
 }
 
 fn bytes_moved_by(process: Pid) -> Option<u64> {
     let text = fs::read_to_string(format!("/proc/{}/io", process.as_raw_nonzero())).ok()?;
     let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
     Some(field("rchar: ").unwrap_or(0u64) + field("wchar: ").unwrap_or(0u64))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_process_that_is_exiting_prolongs_a_shutdown() {
+        assert!(exits_slowly("R 7 9 9 0 -1 4194372 25000 0"));
+        assert!(!exits_slowly("R 7 9 9 0 -1 4194368 25000 0"), "it still runs");
+        assert!(!exits_slowly("Z 7 9 9 0 -1 4194372 25000 0"), "its postmaster hangs");
+        assert!(!exits_slowly("R 7 9 9 0 -1 4194372 300 0"), "it has refused a client");
+        assert!(!exits_slowly(""), "it is gone");
+    }
 }
