@@ -9,6 +9,7 @@
 #include "lease.h"
 #include "miscadmin.h"
 #include "router.h"
+#include "shutdown.h"
 #include "utils/guc.h"
 
 PG_MODULE_MAGIC;
@@ -77,6 +78,7 @@ _PG_init(void)
 		install_commit_fence();
 		install_reserved_names();
 		install_routed_sessions();
+		install_short_shutdown();
 		next_emit_log = emit_log_hook;
 		emit_log_hook = on_log_message;
 	}
