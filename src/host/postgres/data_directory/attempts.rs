@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pg_replica_protocol::ids::Lsn;
+use pg_replica_protocol::ids::{Epoch, Lsn};
 use pg_replica_protocol::postgres::{PostgresError, Upstream};
 use tokio::time::Instant;
 
@@ -18,8 +18,8 @@ use super::tablespaces::Shortage;
 /// How often a rewind may fail although its source answers. The pauses between these attempts add
 /// up to more than a restart of the source takes.
 const REWIND_FAILURES_MAX: u32 = 6;
-/// After so many failures of `pg_basebackup`, every further attempt waits for [`COPY_PAUSE`]. Each
-/// costs the primary a checkpoint.
+/// After this many failures of `pg_basebackup`, attempts are [`COPY_PAUSE`] apart, because each
+/// forces a checkpoint on the primary. A new epoch ends the pause.
 const QUICK_COPIES_MAX: usize = 6;
 /// See [`QUICK_COPIES_MAX`].
 const COPY_PAUSE: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ struct Failures {
     rewinds: u32,
     copies: usize,
     /// Why `pg_basebackup` last failed, and when.
-    last_copy: Option<(PostgresError, Instant)>,
+    last_copy: Option<(PostgresError, Epoch, Instant)>,
     /// The beginning and the end of the WAL that was moved aside for a rewind.
     saved_wal: Option<(Lsn, Lsn)>,
     /// How many free bytes were too few for a base backup, and when.
@@ -73,10 +73,10 @@ impl Attempts {
         PostgresError::Permanent(format!("{why} ({REWIND_FAILURES_MAX} times in a row)"))
     }
 
-    pub(super) fn count_failed_copy(&self, why: &PostgresError) {
+    pub(super) fn count_failed_copy(&self, why: &PostgresError, epoch: Epoch) {
         let mut failures = self.0.lock();
         failures.copies += 1;
-        failures.last_copy = Some((why.clone(), Instant::now()));
+        failures.last_copy = Some((why.clone(), epoch, Instant::now()));
     }
 
     /// The standbys that the next copy may use, or the last error if it is too early for one. The
@@ -84,12 +84,11 @@ impl Attempts {
     pub(super) fn standbys_to_copy<'a>(
         &self,
         standbys: &'a [Upstream],
+        epoch: Epoch,
     ) -> Result<&'a [Upstream], PostgresError> {
         let Failures { copies, last_copy, .. } = &*self.0.lock();
-        match last_copy {
-            Some((why, at)) if *copies >= QUICK_COPIES_MAX && at.elapsed() < COPY_PAUSE => {
-                Err(why.clone())
-            }
+        match last_copy.as_ref().filter(|_| *copies >= QUICK_COPIES_MAX) {
+            Some((why, of, at)) if *of == epoch && at.elapsed() < COPY_PAUSE => Err(why.clone()),
             _ => Ok(&standbys[copies % (standbys.len() + 1)..]),
         }
     }

@@ -65,7 +65,7 @@ pub(crate) async fn base_backup(
         let why = attempts.make_room(instance, shortage).await;
         return Err(why.map_or_else(transient, PostgresError::Transient));
     }
-    let standbys = attempts.standbys_to_copy(standbys)?;
+    let standbys = attempts.standbys_to_copy(standbys, primary.epoch)?;
     let tablespaces = tablespaces::plan(source).map_err(transient)?;
     // This costs a checkpoint, so everything else that could fail comes before it.
     let source = choose_source(instance, primary, &client, standbys).await;
@@ -90,7 +90,7 @@ pub(crate) async fn base_backup(
     if let Err(why) = copied {
         // The disk may be full, and the next attempt far away.
         drop(remove_unfinished_copy(instance).await);
-        attempts.count_failed_copy(&why);
+        attempts.count_failed_copy(&why, primary.epoch);
         return Err(why);
     }
     volumes::forget(&copy).map_err(transient)?;
