@@ -3,7 +3,7 @@
  *
  * Without huge pages, that takes about a quarter of a second per gigabyte, and a switchover would wait
  * for it. The kernel frees the memory with its last mapping. So the postmaster maps one page a second
- * time. The memory is then freed when the process has exited, and no longer counts as a server.
+ * time. The memory is then freed late in its exit, when the node already sees the server as stopped.
  */
 #include "postgres.h"
 
@@ -16,7 +16,7 @@
 
 static shmem_startup_hook_type next_startup;
 
-/* The code is not 0 after a crash. The postmaster may then go on, and needs the memory back. */
+/* After a crash (code != 0), the postmaster may allocate new memory, so it must free the old. */
 static void
 keep_memory_mapped(int code, Datum unused)
 {

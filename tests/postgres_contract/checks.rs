@@ -101,7 +101,7 @@ fn a_client_that_does_not_read_gives_way_to_the_wal_receiver_and_to_a_promotion(
     });
 }
 
-/// `VACUUM` has cleaned a page on which a cursor of the standby stands.
+/// `VACUUM` has cleaned a page that a cursor on the standby has pinned.
 #[test]
 fn a_cursor_gives_way_to_the_wal_receiver() {
     run(2, false, async |cluster| {

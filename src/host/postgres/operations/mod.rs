@@ -309,7 +309,7 @@ impl OsPostgres {
             || matches!(seen.process, Process::Starting | Process::Stopping);
         let copying = self.0.copy_progress.get();
         let of_server = if is_busy && copying.is_none() {
-            // At PostgreSQL's priority, hundreds of exiting sessions would leave it no CPU.
+            // Keep the node's priority, or hundreds of exiting sessions would starve this read.
             let data = self.instance().data.clone();
             let is_stopping = seen.process == Process::Stopping;
             briefly_blocking(move || Ok(progress::of_server(&data, is_stopping)))

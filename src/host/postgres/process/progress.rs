@@ -59,7 +59,7 @@ fn waits_for_disk(process: Pid) -> bool {
 
 /// Whether the kernel is freeing the memory of a large process. Without huge pages, hundreds of
 /// sessions need seconds to unmap `shared_buffers`. The small processes that refuse new clients do
-/// not count, because they would keep a stuck shutdown alive.
+/// not count, because they would make a stuck shutdown look busy.
 fn exits_slowly(stat: &str) -> bool {
     const PF_EXITING: u64 = 4;
     const PAGE_FAULTS_MIN: u64 = 2_000;
