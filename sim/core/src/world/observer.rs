@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pg_replica_node::runtime::Observer;
-use pg_replica_protocol::control::{Applied, Command, MissingEvidence};
+use pg_replica_protocol::control::{Applied, Command, ControlState, MissingEvidence};
 use pg_replica_protocol::ha::{
     Action, Ask, Core, Event, LeasePromise, Obstacle, Operation, OperationResult, Role,
 };
@@ -76,12 +76,18 @@ const RENEWAL_ANSWER_MAX: Duration = Duration::from_secs(30);
 struct RenewalRequest {
     /// The host's own clock when the request was sent, as read by the world.
     at: Moment,
-    /// The lease according to the newest settings.
+    /// The lease according to the settings.
     lease: Duration,
     /// When the flush LSN in the report was observed, in true time.
     position_seen: Option<Duration>,
     /// When the report was sent, in true time, if it has no flush LSN.
     no_position_at: Option<Duration>,
+}
+
+fn lease_of(control: &ControlState) -> Duration {
+    let waits_for_standbys = control.sync.configs.iter().all(|set| set.confirmations > 0);
+    let least = if waits_for_standbys { QUORUM_SYNC_LEASE_MIN } else { Duration::ZERO };
+    control.settings.timing.lease().max(least)
 }
 
 impl std::fmt::Debug for MemberObserver {
@@ -222,19 +228,23 @@ impl MemberObserver {
 
     /// The lease according to the newest control state.
     fn newest_lease(&self) -> Duration {
-        let newest = self.oracle.newest();
-        let waits_for_standbys = newest.sync.configs.iter().all(|set| set.confirmations > 0);
-        let least = if waits_for_standbys { QUORUM_SYNC_LEASE_MIN } else { Duration::ZERO };
-        newest.settings.timing.lease().max(least)
+        lease_of(&self.oracle.newest())
+    }
+
+    /// A voter that has not applied the change to a shorter lease still promises the longer one,
+    /// and delays an election for as long (L4).
+    fn lease_promised_by(&self, voter: NodeId) -> Duration {
+        let own = lock(&self.routers).controls.get(&voter).map(|control| lease_of(control));
+        self.newest_lease().max(own.unwrap_or_default())
     }
 
     fn note_action(&self, action: &Action) {
         match action {
             // I5: the lease counts from the host's clock when the request is sent.
-            Action::SendHeartbeat { to, sent, ask: Ask::Renewal(_), report, .. } => {
+            Action::SendHeartbeat { to, sent, ask: Ask::Renewal(_), report, promise } => {
                 let renewal = RenewalRequest {
                     at: self.clock.now(),
-                    lease: self.newest_lease(),
+                    lease: if *promise { self.lease_promised_by(*to) } else { self.newest_lease() },
                     position_seen: report.position.and(lock(&self.memory).observed),
                     no_position_at: report.position.is_none().then(true_now),
                 };
