@@ -190,10 +190,10 @@ pub struct Progress {
     /// How many there are in total; `None` if that is not known.
     pub total_bytes: Option<u64>,
     /// Whether it waits for the disk, for example during a sync. No bytes are counted then. It is
-    /// also set while a shutdown waits for the kernel to end processes, which no kill can hurry.
+    /// also set while a shutdown waits for the kernel to end processes.
     pub waits_for_disk: bool,
     /// A number that changes when a recovery or promotion goes on to another table. Syncing
-    /// thousands of files moves no bytes.
+    /// thousands of files moves no bytes. In a shutdown, it changes while large processes exit.
     pub open_tables: u64,
 }
 

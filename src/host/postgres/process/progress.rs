@@ -20,7 +20,9 @@ use super::title::Title;
 pub(crate) fn of_server(data: &Path, is_stopping: bool) -> Option<Progress> {
     let mut workers: Vec<(Pid, Title)> =
         children(postmaster(data)?.pid).ok()?.into_iter().map(|it| (it, Title::of(it))).collect();
-    let ends_processes = is_stopping && workers.iter().any(|(pid, _)| exits_slowly(&stat_of(*pid)));
+    let stopping = workers.iter().filter(|_| is_stopping);
+    let exit_ticks: u64 = stopping.filter_map(|(pid, _)| slow_exit_ticks(&stat_of(*pid))).sum();
+    let ends_processes = exit_ticks > 0;
     workers.retain(|(_, title)| title.is_checkpointer() || title.is_startup());
     let bytes: Vec<u64> = workers.iter().filter_map(|(pid, _)| bytes_moved_by(*pid)).collect();
     let startup = workers.iter().find(|(_, title)| title.is_startup()).map(|(pid, _)| *pid);
@@ -29,7 +31,7 @@ pub(crate) fn of_server(data: &Path, is_stopping: bool) -> Option<Progress> {
         done_bytes: if only_replays { 0 } else { bytes.iter().sum() },
         total_bytes: None,
         waits_for_disk: ends_processes || workers.iter().any(|(pid, _)| waits_for_disk(*pid)),
-        open_tables: startup.filter(|_| !is_stopping).map_or(0, open_tables),
+        open_tables: startup.filter(|_| !is_stopping).map_or(exit_ticks, open_tables),
     })
 }
 
@@ -57,15 +59,16 @@ fn waits_for_disk(process: Pid) -> bool {
     stat_of(process).starts_with('D')
 }
 
-/// Whether the kernel is freeing the memory of a large process. Without huge pages, hundreds of
-/// sessions need seconds to unmap `shared_buffers`. The small processes that refuse new clients do
-/// not count, because they would make a stuck shutdown look busy.
-fn exits_slowly(stat: &str) -> bool {
+/// The system time of a large process whose memory the kernel is freeing. Without huge pages,
+/// hundreds of sessions need seconds to unmap `shared_buffers`. The small processes that refuse new
+/// clients do not count, because they would make a stuck shutdown look busy.
+fn slow_exit_ticks(stat: &str) -> Option<u64> {
     const PF_EXITING: u64 = 4;
     const PAGE_FAULTS_MIN: u64 = 2_000;
     let field = |at| stat.split(' ').nth(at).and_then(|it| it.parse::<u64>().ok()).unwrap_or(0);
-    let (flags, page_faults) = (field(6), field(7));
-    flags & PF_EXITING != 0 && page_faults >= PAGE_FAULTS_MIN && !stat.starts_with('Z')
+    let (flags, page_faults, system_ticks) = (field(6), field(7), field(12));
+    let is_exiting = flags & PF_EXITING != 0 && !stat.starts_with('Z');
+    (is_exiting && page_faults >= PAGE_FAULTS_MIN).then_some(system_ticks)
 }
 
 /// The fields of `/proc/PID/stat` from the state on. The name before them may contain anything.
@@ -86,10 +89,10 @@ mod tests {
 
     #[test]
     fn only_a_large_process_that_is_exiting_prolongs_a_shutdown() {
-        assert!(exits_slowly("R 7 9 9 0 -1 4194372 25000 0"));
-        assert!(!exits_slowly("R 7 9 9 0 -1 4194368 25000 0"), "it still runs");
-        assert!(!exits_slowly("Z 7 9 9 0 -1 4194372 25000 0"), "its postmaster hangs");
-        assert!(!exits_slowly("R 7 9 9 0 -1 4194372 300 0"), "it has refused a client");
-        assert!(!exits_slowly(""), "it is gone");
+        assert_eq!(slow_exit_ticks("R 7 9 9 0 -1 4194372 25000 0 0 0 3 41"), Some(41));
+        assert_eq!(slow_exit_ticks("R 7 9 9 0 -1 4194368 25000 0"), None, "it still runs");
+        assert_eq!(slow_exit_ticks("Z 7 9 9 0 -1 4194372 25000 0"), None, "its postmaster hangs");
+        assert_eq!(slow_exit_ticks("R 7 9 9 0 -1 4194372 300 0"), None, "it has refused a client");
+        assert_eq!(slow_exit_ticks(""), None, "it is gone");
     }
 }
