@@ -177,7 +177,7 @@ impl Agent {
             _ if self.operation().is_some_and(Operation::replaces_data) => Role::Rejoining,
             _ if cx.is_elected() && is_promoted => Role::Primary,
             _ if cx.is_elected() => Role::Preparing,
-            // Between two attempts. Every change of the role runs the operator's hook.
+            // Keep the role between attempts, because each change runs the operator's hook.
             _ if cx.should_stream() && self.directory.announced.is_some() => Role::Rejoining,
             _ if !cx.control.has_no_primary() => Role::Standby,
             _ if cx.epoch() == Epoch::default() => Role::Idle,

@@ -80,7 +80,7 @@ fn end_of_common(later: &[TimelineOrigin]) -> Option<Lsn> {
 
 impl Agent {
     /// I7: announces which WAL is about to be moved aside. The node may crash during the operation,
-    /// so it says this first. The operation may fail for hours, so a retry says only news.
+    /// so it says this first. A retry announces again only if the text has changed.
     pub(crate) fn announce_replacement(&mut self, is_base_backup: bool, cx: &mut Context) {
         let announcement = self.announcement(is_base_backup, cx);
         if self.directory.announced.as_ref() != Some(&announcement) {

@@ -239,7 +239,7 @@ impl Agent {
             waits.stall = None;
             waits.replayed = replayed.max(waits.replayed);
         } else {
-            // On a repaired disk, the wait begins again.
+            // The wait begins again when the disk fails or recovers.
             waits.stall.take_if(|stall| stall.awaits_disk != awaits_disk);
             waits.stall.get_or_insert(Stall { since: now, has_reconnected: false, awaits_disk });
         }
