@@ -275,7 +275,8 @@ go_on() {
 put_back() {
     [[ -d $HOST/$1 ]] || return 0
     find "$HOST/$1" -mindepth 1 ! -type d ! -name postgres.log -delete
-    find "$HOST/$1" -mindepth 1 -type d -empty -delete
+    # Another action may have mounted a volume there.
+    find "$HOST/$1" -mindepth 1 -type d -empty ! -exec mountpoint -q {} \; -delete
     cp -an "$HOST.snapshot/$1" "$HOST"
 }
 
