@@ -76,10 +76,23 @@ fn a_report_and_a_delay_give_way_to_the_wal_receiver() {
 /// A client of n2 that does not read its result, as in `pg_dump | less`.
 async fn stalled_reader(cluster: &RealCluster) -> (Client, CopyOutStream) {
     let client = cluster.client(2).await.unwrap();
-    let rows = "copy (select repeat('x', 100000) from generate_series(1, 10000)) to stdout";
+    // A row has to be much larger than the socket's buffer. A signal makes the session retry its
+    // write, and if the rest of the row fits into the buffer then, the session reacts after all.
+    let rows = "copy (select repeat('x', 5000000) from generate_series(1, 200)) to stdout";
     let rows = client.copy_out(rows).await.unwrap();
-    cluster.sleep(SHORT_TIME).await;
-    (client, rows)
+    // The driver reads a few rows ahead before the session stalls.
+    let observer = cluster.client(2).await.unwrap();
+    let sent = "select sum(bytes_processed)::text from pg_stat_progress_copy";
+    let mut before = None;
+    loop {
+        let now: Option<String> = observer.query_one(sent, &[]).await.unwrap().get(0);
+        assert!(now.is_some(), "the COPY has ended");
+        if now == before {
+            return (client, rows);
+        }
+        before = now;
+        cluster.sleep(SHORT_TIME).await;
+    }
 }
 
 /// From PostgreSQL 15 on, the replay of `DROP DATABASE` waits for every session, without a limit.

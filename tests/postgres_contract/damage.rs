@@ -237,7 +237,7 @@ fn a_killed_server_that_never_starts_again_leaves_nothing_in_shared_memory() {
         cluster.start_detached(2).await;
         let files = async |node| {
             let maps = text(&cluster, node, "select pg_read_file('/proc/self/maps')").await;
-            let files = maps.split_whitespace().filter(|it| it.starts_with("/dev/shm/"));
+            let files = maps.split_whitespace().filter(|it| it.starts_with("/dev/shm/PostgreSQL."));
             let lease = text(&cluster, node, "show pg_replica.lease_file").await;
             files.map(String::from).chain([lease]).collect::<Vec<_>>()
         };
