@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{ArgGroup, Args, Parser, Subcommand};
+use harness::lab;
 use itertools::Itertools;
 use sim::scenario::{files_of, read_file};
 use sim::tools::{Seeds, parse_seeds};
 
 use crate::bench::{Manager, ResultFolder, Selection, TrialRun};
 use crate::explore::{self, Catalog, Exploration, PlannedRun};
+use crate::requirements;
 use crate::runner::{self, Experiment, Report, RunnerOptions};
-use crate::{lab, requirements};
 
 /// The exit codes are the same as the simulator's.
 const CLEAN: u8 = 0;
@@ -48,14 +49,6 @@ enum CliCommand {
     Bench(BenchArgs),
     /// Check whether this machine can run scenarios, and print what is missing.
     Check(PatroniArgs),
-    /// Wait for the end of a program and remove its lab. `run` starts this automatically.
-    #[command(hide = true)]
-    Reap {
-        process: u32,
-        number: u32,
-        #[arg(long)]
-        keep: bool,
-    },
 }
 
 #[derive(Args)]
@@ -126,10 +119,6 @@ pub fn main() -> ExitCode {
         CliCommand::Explore(args) => explore(&args, &node),
         CliCommand::Bench(args) => bench(args, &node),
         CliCommand::Check(patroni) => Ok(check(&patroni.program, &node)),
-        CliCommand::Reap { process, number, keep } => {
-            lab::reap(process, number, keep);
-            Ok(CLEAN)
-        }
     };
     ExitCode::from(code.inspect_err(|error| eprintln!("{error}")).unwrap_or(BAD_INPUT))
 }

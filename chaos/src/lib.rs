@@ -5,7 +5,7 @@
 //! oracle are those of the simulator. This crate only adds another world for them to run in, and
 //! tolerances for a real host (`slack`).
 //!
-//! Reading order: `lab` (the namespaces, the switch between them, and their removal),
+//! Reading order: `tests/harness/lab` (the namespaces, the switch, and their removal),
 //! `cluster_under_test`, `unsupported` (what cannot be done on one kernel), `world` (a cluster with
 //! its faults and clients), `verdict` and `slack`. `runner` runs three kinds of experiments in such
 //! worlds: `scenario`, `explore` (random runs with what people and platforms do to real servers)
@@ -16,11 +16,11 @@ pub mod bench;
 pub mod cli;
 pub mod cluster_under_test;
 pub mod explore;
-pub mod lab;
 pub mod requirements;
 pub mod runner;
 mod scenario;
 pub mod slack;
+mod topology;
 pub mod unsupported;
 mod verdict;
 mod world;

@@ -4,11 +4,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 
+use harness::lab::{self, LinkKind};
 use pg_replica_host::postgres::Installation;
 use rustix::process::geteuid;
 use sim::scenario::Plan;
 
-use crate::lab::{self, Disks, LinkKind};
+use crate::topology::{link_kind, needs_disks};
 
 /// Everything that is missing, one sentence each.
 #[must_use]
@@ -94,8 +95,8 @@ pub(crate) fn missing_for_disks() -> Option<String> {
 /// What is missing for this plan in particular.
 #[must_use]
 pub fn missing_for_plan(plan: &Plan) -> Option<String> {
-    let disks = Disks::are_for(plan).then(|| DISKS.clone()).flatten();
-    let carried = LinkKind::of(plan) == LinkKind::Relayed;
+    let disks = needs_disks(plan).then(|| DISKS.clone()).flatten();
+    let carried = link_kind(plan) == LinkKind::Relayed;
     disks.or_else(|| carried.then(|| LINKS.clone()).flatten())
 }
 

@@ -10,20 +10,24 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use sim::nemesis::{self, FaultInjector};
 use sim::report::{CLUSTER_NOT_READY, Measured, Violation};
-use sim::scenario::{Answer, Order, Plan};
+use sim::scenario::{Answer, Fault, Order, Plan, PlanEvent, Process};
 use sim::streams::lock;
 use tokio::time::sleep;
 
 use crate::cluster_under_test::{ClusterKind, LogDetail};
-use crate::lab::Disks;
 use crate::runner::{Ending, Experiment, Report};
+use crate::topology::needs_disks;
 use crate::unsupported::unsupported;
 use crate::world::clients::Purpose;
-use crate::world::{self, LABORATORY, RECOVERY_LIMIT, World, WorldOptions};
+use crate::world::monitor::ReplayTarget;
+use crate::world::{self, LABORATORY, POLL_INTERVAL, RECOVERY_LIMIT, World, WorldOptions};
 use crate::{requirements, slack, verdict};
 
 /// How long the cluster keeps running after it has recovered, before the rows are counted.
 const EPILOGUE: Duration = Duration::from_secs(1);
+/// How long a cluster has to be healthy after the last fault for its scenario to end early. This is
+/// longer than a lease, so a failover that the fault has caused will have begun.
+const HEALTHY_FOR: Duration = Duration::from_secs(3);
 
 impl Experiment for Plan {
     /// With its seed if it has one, because all plans of a profile have the same name.
@@ -45,7 +49,7 @@ impl Experiment for Plan {
             return Ok(Ending::Skipped(why).into());
         }
         let kind = ClusterKind::PgReplica(node.to_owned(), LogDetail::EveryRaftEntry);
-        let options = WorldOptions { keep, has_disks: Disks::are_for(self), ..Default::default() };
+        let options = WorldOptions { keep, has_disks: needs_disks(self), ..Default::default() };
         world::run(self.clone(), kind, options, run_plan)
     }
 }
@@ -60,8 +64,9 @@ async fn run_plan(world: &Arc<World>) -> io::Result<Report> {
         world.report_violation("I9", format!("{CLUSTER_NOT_READY}: {why}"));
     } else {
         world.start_clients(Purpose::Check);
-        nemesis::run(&world.plan, began, &**world).await;
-        measured.healed = world.plan.duration;
+        nemesis::run_until(&world.plan, began, &**world, end_of_faults(world, began)).await;
+        measured.healed = world.plan.duration.min(world.now() - began);
+        world.evidence.lock().faults_over = began + measured.healed;
         recover(world).await;
     }
     measured.ended = world.stop_writing().saturating_sub(began);
@@ -72,9 +77,40 @@ async fn run_plan(world: &Arc<World>) -> io::Result<Report> {
     world.workload.history(|history| measured.hear(history, &cut_off, began));
     // If the lab failed, the measured values say nothing.
     if violations.iter().all(|violation| violation.invariant != LABORATORY) {
-        violations = measured.judge(&slack::added_to(&world.plan), violations);
+        let mut plan = slack::added_to(&world.plan);
+        plan.duration = world.evidence.lock().faults_over - began;
+        violations = measured.judge(&plan, violations);
     }
     Ok(report(world, &measured, &violations))
+}
+
+/// Waits after the plan's last step: until its duration is over, or until the cluster has healed.
+///
+/// A plan runs for its full duration if it has no fault or a fault without an end, because it then
+/// makes a claim about what does *not* happen in that time.
+async fn end_of_faults(world: &World, began: Duration) {
+    let end = began + world.plan.duration;
+    let events = &world.plan.events;
+    if events.is_empty() || !events.iter().all(has_an_end) {
+        return FaultInjector::sleep_until(world, end).await;
+    }
+    world.apply_cuts();
+    let mut target = ReplayTarget::default();
+    let mut last_unhealthy = world.now();
+    while world.now() < end.min(last_unhealthy + HEALTHY_FOR) {
+        sleep(POLL_INTERVAL).await;
+        if lock(&world.orders).pending > 0 || world.recovery_obstacle(&mut target).is_some() {
+            last_unhealthy = world.now();
+        }
+    }
+}
+
+fn has_an_end(event: &PlanEvent) -> bool {
+    let is_momentary = matches!(
+        event.fault,
+        Fault::Order { .. } | Fault::Crash { process: Process::Postgres, .. }
+    );
+    is_momentary || event.lasts.is_some()
 }
 
 async fn recover(world: &World) {
@@ -122,30 +158,5 @@ fn report(world: &World, measured: &Measured, violations: &[Violation]) -> Repor
         }}),
         counts: Vec::new(),
         logs,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-    use std::path::Path;
-
-    use sim::scenario::read_file;
-
-    use super::*;
-
-    /// Otherwise the gate's step would pass with one run scenario and all others skipped.
-    #[test]
-    fn every_scenario_of_the_gate_can_be_run() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let gate = fs::read_to_string(root.join("ci/check")).expect("the gate");
-        let chosen = gate.split_once("chosen=(").and_then(|(_, rest)| rest.split_once(')'));
-        let names: Vec<&str> = chosen.expect("the gate's choice").0.split_whitespace().collect();
-        assert_eq!(names.len(), 8);
-        for name in names {
-            let file = root.join("scenarios").join(name).with_extension("toml");
-            let document = read_file(&file.to_string_lossy()).expect(name);
-            assert_eq!(unsupported(&document.plan(document.base().seed)), None, "{name}");
-        }
     }
 }

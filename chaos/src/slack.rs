@@ -7,10 +7,11 @@
 
 use std::time::Duration;
 
+use harness::lab::LinkKind;
 use sim::scenario::{Fault, LinkFlaw, Overlap, Plan, PlanEvent};
 use sim::workload::ClientPlan;
 
-use crate::lab::LinkKind;
+use crate::topology::link_kind;
 
 /// Added to `writable_within` and `writable_after`, because an election, a promotion and a client's
 /// next attempt may wait for a core. It is the longest delay that was seen with two clusters at the
@@ -28,7 +29,7 @@ pub fn answer_delay(plan: &Plan) -> Duration {
     let patient = ClientPlan::patient_writer(0, Duration::ZERO).timeout;
     let is_lossy =
         |event: &PlanEvent| matches!(&event.fault, Fault::Link { flaw: LinkFlaw::Loss { .. }, .. });
-    match LinkKind::of(plan) {
+    match link_kind(plan) {
         LinkKind::Relayed => patient * WAITS,
         LinkKind::Kernel if plan.events.iter().any(is_lossy) => patient,
         LinkKind::Kernel => Duration::from_millis(500),

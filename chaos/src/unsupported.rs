@@ -45,7 +45,7 @@ fn in_fault(fault: &Fault) -> Option<&'static str> {
         Fault::PowerLoss { .. } => Some("all hosts share one kernel, which keeps unsynced writes"),
         Fault::HostCopy { .. } => Some("`chaos explore` has the copies of hosts"),
         Fault::Install { .. } | Fault::Order { order: Order::UseNextLevel, .. } => {
-            Some("`ci/tests/update` has the updates")
+            Some("`tests/node/update.rs` has the updates")
         }
         Fault::Older { .. } => Some("`chaos explore` has the disks that go back"),
         Fault::ClockRate { .. } | Fault::ClockJump { .. } => Some("all hosts share one clock"),
@@ -59,10 +59,10 @@ fn in_fault(fault: &Fault) -> Option<&'static str> {
             Some("the HTTP API needs a candidate for a failover")
         }
         Fault::Order { order: Order::Upgrade { .. }, .. } => {
-            Some("`ci/tests/upgrade` has the major upgrades")
+            Some("`tests/node/upgrade` has the major upgrades")
         }
         Fault::Order { order: Order::SetRepository { .. }, .. } => {
-            Some("`chaos explore` and `ci/tests/backups` have the backups")
+            Some("`chaos explore` and `tests/node/backup` have the backups")
         }
         Fault::Partition { .. }
         | Fault::Crash { .. }

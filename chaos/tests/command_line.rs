@@ -133,3 +133,15 @@ fn most_scenarios_can_be_run_and_the_others_have_a_reason() {
     }
     assert!(possible >= POSSIBLE_LEAST, "only {possible} scenarios can be run");
 }
+
+/// Otherwise the gate's step would pass with one scenario that ran and another that was skipped.
+#[test]
+fn the_scenarios_of_the_gate_can_be_run() {
+    let gate = fs::read_to_string(harness::source_path("ci/check")).expect("the gate");
+    let names = gate.split_once("scenarios/{").and_then(|(_, rest)| rest.split_once('}'));
+    for name in names.expect("the gate's choice").0.split(',') {
+        let file = harness::source_path(&format!("scenarios/{name}.toml"));
+        let document = read_file(&file.to_string_lossy()).expect(name);
+        assert_eq!(unsupported(&document.plan(document.base().seed)), None, "{name}");
+    }
+}

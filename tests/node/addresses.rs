@@ -3,24 +3,19 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
+use harness::{Cluster, Condition, LIMIT, assert_contains, give_to_nodes, within};
 use pg_replica_host::guard::kill_postgres;
 use pg_replica_node::api::PostgresState;
-
-use super::cluster::Cluster;
-use super::folder::{Folder, give_to_nodes};
-use super::{LIMIT, assert_contains, within};
+use pg_replica_protocol::control::Mode;
 
 /// Three members, of which two stream. They are called db1 and so on, and have their WAL outside of
 /// the data directory.
-fn started(name: &str) -> Option<Cluster> {
-    let mut cluster = Cluster::new(Folder::in_memory(name))?;
-    cluster.settings = Box::new(|cluster, number| {
+fn started() -> Option<Cluster> {
+    let settings = |cluster: &Cluster, number| {
         let names = cluster.known_to(number).map(|it| format!("members.{it}.name=db{it}"));
         names.chain([format!("postgres.wal_dir={}", cluster.path(number, "wal"))]).collect()
-    });
-    cluster.start(&[1, 2, 3]);
-    cluster.await_streaming();
-    Some(cluster)
+    };
+    Cluster::builder().mode(Mode::Async).set_each(settings).start()
 }
 
 #[track_caller]
@@ -29,18 +24,19 @@ fn until_done(cluster: &Cluster, words: &str) {
 }
 
 #[test]
+#[ignore = "release check"]
 fn a_cluster_comes_back_when_all_addresses_have_changed() {
-    let Some(mut cluster) = started("addresses") else { return };
+    let Some(mut cluster) = started() else { return };
     cluster.stop(&[1, 2, 3]);
     // One address is new, and two belonged to other members.
     cluster.hosts.rotate_left(1);
     cluster.start(&[1, 2, 3]);
-    cluster.await_streaming();
+    cluster.wait_for(Condition::Streaming);
 }
 
 #[test]
 fn a_replaced_member_keeps_its_name_and_its_tags() {
-    let Some(mut cluster) = started("replace") else { return };
+    let Some(mut cluster) = started() else { return };
     until_done(&cluster, "members tag db3 --priority 7 --no-load-balance true");
     let replace = "members replace db3 --yes --number 4";
     assert!(cluster.ask(1, replace).is_err(), "db3 is alive");
@@ -50,7 +46,7 @@ fn a_replaced_member_keeps_its_name_and_its_tags() {
     until_done(&cluster, replace);
     let voters = cluster.status(1).expect("it answers").raft_voters;
     assert!(voters.iter().all(|voter| voter != "db3.old-3"), "its host may be switched off now");
-    cluster.await_streaming();
+    cluster.wait_for(Condition::Streaming);
     let members = cluster.status(1).expect("it answers").members;
     let new = members.last().expect("there are members");
     assert_eq!((members.len(), &*new.node, new.number.0), (3, "db3", 4));
@@ -63,23 +59,24 @@ fn a_replaced_member_keeps_its_name_and_its_tags() {
     assert_eq!(wal_folders(), 1);
     until_done(&cluster, "reinit db3 --yes");
     until_done(&cluster, "purge db3 --yes");
-    cluster.await_streaming();
+    cluster.wait_for(Condition::Streaming);
     within(LIMIT, "the old WAL is deleted", || wal_folders() == 1);
 }
 
 #[test]
+#[ignore = "release check"]
 fn a_primary_whose_data_directory_is_renamed_is_killed() {
-    let Some(cluster) = started("renamed") else { return };
-    let first = cluster.primary().expect("there is a primary");
+    let Some(cluster) = started() else { return };
+    let first = cluster.primary();
     let renamed = cluster.path(first, "old");
     fs::rename(cluster.path(first, "data"), &renamed).expect("it can be renamed");
-    within(LIMIT, "a failover", || cluster.primary().is_some_and(|it| it != first));
+    cluster.wait_for(Condition::PrimaryOtherThan(first));
     assert_eq!(kill_postgres(renamed.as_ref()), 0, "the former primary is still running");
 }
 
 #[test]
 fn one_member_goes_on_with_its_settings_after_the_others_were_declared_lost() {
-    let Some(mut cluster) = started("recover") else { return };
+    let Some(mut cluster) = started() else { return };
     cluster.ask(1, "config set parameters.work_mem=7MB").expect("it is valid");
     let recover = "recover --lost db2,db3 --yes";
     assert_contains(&cluster.ask(1, recover).unwrap_err(), "is not lost");
@@ -101,10 +98,11 @@ fn one_member_goes_on_with_its_settings_after_the_others_were_declared_lost() {
 }
 
 #[test]
+#[ignore = "release check"]
 fn the_only_living_standby_is_not_tagged_no_failover() {
-    let Some(mut cluster) = started("only-one") else { return };
+    let Some(mut cluster) = started() else { return };
     until_done(&cluster, "config set mode=quorum-sync");
-    let primary = cluster.primary().expect("there is a primary");
+    let primary = cluster.primary();
     let (living, dead) = (primary % 3 + 1, (primary + 1) % 3 + 1);
     cluster.stop(&[dead]);
     let tag = format!("members tag db{living} --no-failover true");
@@ -114,8 +112,8 @@ fn the_only_living_standby_is_not_tagged_no_failover() {
 }
 
 /// db1 has gone on alone, and all nodes are stopped.
-fn recovered(name: &str, setting: &str) -> Option<Cluster> {
-    let mut cluster = started(name)?;
+fn recovered(setting: &str) -> Option<Cluster> {
+    let mut cluster = started()?;
     until_done(&cluster, &format!("config set timing.gather_ms=1000 {setting}"));
     cluster.kill(2);
     cluster.kill(3);
@@ -130,13 +128,14 @@ fn await_status(cluster: &Cluster, host: usize, text: &str) {
 }
 
 #[test]
+#[ignore = "release check"]
 fn lost_members_elect_nobody_after_the_others_have_replaced_the_ca() {
-    let Some(mut cluster) = recovered("new-ca", "mode=async") else { return };
+    let Some(mut cluster) = recovered("mode=async") else { return };
     let secret = cluster.path(1, "secret");
     fs::write(&secret, "7c1e94b05fd3a862e0b7419cd58f263a").expect("the folder is ours");
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).expect("it exists");
     give_to_nodes(secret.as_ref());
-    cluster.spawn(1, &mut cluster.node("run", 1, &[&format!("tls.secret_file={secret}")]));
+    cluster.spawn(1, cluster.node("run", 1, &[&format!("tls.secret_file={secret}")]));
     within(LIMIT, "db1 runs", || cluster.status(1).is_some());
     cluster.start(&[2, 3]);
     await_status(&cluster, 2, "db1 runs, but TLS with it fails");
@@ -145,8 +144,9 @@ fn lost_members_elect_nobody_after_the_others_have_replaced_the_ca() {
 }
 
 #[test]
+#[ignore = "release check"]
 fn with_wait_for_all_lost_members_elect_only_on_an_order() {
-    let Some(mut cluster) = recovered("wait-all", "wait_for_all=true") else { return };
+    let Some(mut cluster) = recovered("wait_for_all=true") else { return };
     cluster.start(&[2, 3]);
     await_status(&cluster, 2, "there is no answer from db1");
     within(LIMIT, "the order ends the wait", || {
@@ -156,8 +156,9 @@ fn with_wait_for_all_lost_members_elect_only_on_an_order() {
 }
 
 #[test]
+#[ignore = "release check"]
 fn a_member_that_only_the_lost_ones_knew_stops_too() {
-    let Some(mut cluster) = started("unknown") else { return };
+    let Some(mut cluster) = started() else { return };
     cluster.stop(&[1]);
     cluster.start(&[4]);
     let new = cluster.hosts[4];

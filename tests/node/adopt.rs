@@ -3,15 +3,12 @@
 use std::fs;
 use std::path::Path;
 
-use super::cluster::Cluster;
-use super::folder::{Folder, give_to_nodes};
-use super::{LIMIT, assert_contains, outcome, printed, within};
+use harness::{Cluster, LIMIT, assert_contains, give_to_nodes, outcome, printed, within};
+use pg_replica_protocol::control::Mode;
 
 /// A cluster whose only member is on host 1.
-fn single(name: &str) -> Option<Cluster> {
-    let mut cluster = Cluster::new(Folder::new(&format!("adopt-{name}")))?;
-    cluster.initial = 1;
-    Some(cluster)
+fn single() -> Option<Cluster> {
+    Cluster::builder().members(1).mode(Mode::Async).build()
 }
 
 fn start_by_hand(cluster: &Cluster, host: usize) {
@@ -48,12 +45,12 @@ fn assert_refused(cluster: &Cluster, reason: &str) {
 }
 
 fn start_node(cluster: &mut Cluster, system_id: &str) {
-    cluster.spawn(1, &mut cluster.node("run", 1, &[&format!("adopt={system_id}")]));
+    cluster.spawn(1, cluster.node("run", 1, &[&format!("adopt={system_id}")]));
 }
 
 #[test]
 fn an_adopted_database_keeps_its_rows() {
-    let Some(mut cluster) = single("whole") else { return };
+    let Some(mut cluster) = single() else { return };
     // Settings of a former point-in-time recovery, and a timeout that could interrupt the adoption.
     let more = "recovery_target_time = '2001-01-01 00:00:00+00'\nstatement_timeout = '1s'\n\
                 restore_command = 'cp /archive/%f %p'\n";
@@ -85,7 +82,7 @@ fn an_adopted_database_keeps_its_rows() {
 
 #[test]
 fn a_standby_without_the_roles_cannot_be_adopted() {
-    let Some(cluster) = single("standby") else { return };
+    let Some(cluster) = single() else { return };
     cluster.initdb(1, "");
     fs::write(cluster.path(1, "data/standby.signal"), "").expect("it can be written");
     assert_refused(&cluster, "belongs to a standby");
@@ -94,8 +91,9 @@ fn a_standby_without_the_roles_cannot_be_adopted() {
 }
 
 #[test]
+#[ignore = "release check"]
 fn a_standby_that_lacks_commits_becomes_primary_only_if_the_loss_is_accepted() {
-    let Some(mut cluster) = single("behind") else { return };
+    let Some(mut cluster) = single() else { return };
     let (standby, primary) = (1, 2);
     cluster.initdb(primary, "");
     start_by_hand(&cluster, primary);
@@ -128,8 +126,8 @@ fn documented(begin: &str, end: &str) -> String {
 
 #[test]
 fn a_backup_is_restored_to_a_point_in_time_and_becomes_a_new_cluster() {
-    let Some(mut cluster) = single("restore") else { return };
-    let [archive, restored] = ["archive", "restored"].map(|name| cluster.folder.path(name));
+    let Some(mut cluster) = single() else { return };
+    let [archive, restored] = ["archive", "restored"].map(|name| cluster.directory.path(name));
     fs::create_dir_all(&archive).expect("it can be created");
     give_to_nodes(archive.as_ref());
     let command = documented("parameters.archive_command='f=", "'\n").replace("/archive", &archive);
@@ -162,8 +160,9 @@ fn a_backup_is_restored_to_a_point_in_time_and_becomes_a_new_cluster() {
 }
 
 #[test]
+#[ignore = "release check"]
 fn an_adopted_database_keeps_its_logical_slot_and_its_higher_limits() {
-    let Some(mut cluster) = single("logical") else { return };
+    let Some(mut cluster) = single() else { return };
     let limits = "wal_level = logical\nmax_wal_senders = 60\nmax_replication_slots = 70\n\
                   wal_keep_size = 2GB\n";
     cluster.initdb(1, limits);

@@ -1,27 +1,22 @@
-//! Planned changes on real nodes: a file of settings, restarts, and a drill. `ci/tests/backups`
-//! has the backups.
+//! Planned changes on real nodes: a file of settings, restarts, and a drill.
 
 use std::fs;
 
-use super::cluster::Cluster;
-use super::folder::Folder;
-use super::{assert_contains, outcome};
+use harness::{Cluster, assert_contains, outcome};
 
 const RULE: &str = "mode = 'quorum-sync'\nhba = ['host all postgres samenet trust']\n";
 
 fn apply(cluster: &Cluster, text: &str, option: &str) -> Result<String, String> {
-    let file = cluster.folder.path("settings.toml");
+    let file = cluster.directory.path("settings.toml");
     fs::write(&file, text).expect("the folder is ours");
     cluster.ask(1, format!("config apply {file} {option}").trim())
 }
 
 #[test]
 fn planned_changes_reach_all_members_and_stop_none_that_is_needed() {
-    let Some(mut cluster) = Cluster::new(Folder::in_memory("changes")) else { return };
-    cluster.settings = Box::new(|_, _| {
-        ["settings.mode=quorum-sync", "tls.allow_cleartext=true"].map(String::from).into()
-    });
-    cluster.start(&[1, 2, 3]);
+    let Some(mut cluster) = Cluster::builder().set("tls.allow_cleartext=true").start() else {
+        return;
+    };
     cluster.ask(1, "can-stop --wait 120").unwrap();
     a_file_is_applied_whole_or_not_at_all(&cluster);
 
@@ -31,13 +26,12 @@ fn planned_changes_reach_all_members_and_stop_none_that_is_needed() {
     assert_ne!(cluster.primary(), before, "the primary has restarted in place");
 
     cluster.ask(1, "can-stop --wait 120").unwrap();
-    let drill = |cluster: &Cluster| {
-        outcome(cluster.node("drill", cluster.primary().unwrap(), &[]).arg("--yes"))
-    };
+    let drill =
+        |cluster: &Cluster| outcome(cluster.node("drill", cluster.primary(), &[]).arg("--yes"));
     assert_eq!(drill(&cluster).unwrap().matches("lost rows 0 of").count(), 2);
     cluster.await_psql(1, "select to_regrole('replica_drill')", "");
 
-    cluster.kill(if cluster.primary() == Some(3) { 2 } else { 3 });
+    cluster.kill(if cluster.primary() == 3 { 2 } else { 3 });
     assert!(cluster.ask(1, "can-stop n1").is_err());
     assert_contains(&drill(&cluster).unwrap_err(), "a drill needs a healthy cluster");
 }

@@ -6,8 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-use super::folder::{Folder, give_to_nodes};
-use super::{assert_contains, exits_with, printed, program};
+use harness::{Directory, assert_contains, exits_with, give_to_nodes, printed, program};
 
 /// Runs the program, which has to end with this exit code. Returns what it prints.
 #[track_caller]
@@ -24,7 +23,7 @@ fn replace_in(file: &str, old: &str, new: &str) {
 }
 
 /// Creates the password file, and changes its path in the configuration.
-fn create_secret(folder: &Folder, file: &str) {
+fn create_secret(folder: &Directory, file: &str) {
     replace_in(file, "/etc/pg_replica/tls/secret", &folder.secret());
 }
 
@@ -63,7 +62,7 @@ fn without_a_command_pg_replica_prints_the_help_and_node_starts_the_demo() {
 
 #[test]
 fn packages_get_man_pages_of_the_visible_commands_and_completions() {
-    let folder = Folder::new("package-files");
+    let folder = Directory::on_disk();
     run(0, &["package-files", &folder.path("out")]);
     let read = |file: &str| fs::read_to_string(folder.path(&format!("out/{file}")));
     let manual = read("man1/pg_replica.1").expect("the program has a man page");
@@ -84,7 +83,7 @@ fn an_unknown_subcommand_is_refused() {
 
 #[test]
 fn init_writes_a_valid_configuration_and_does_not_overwrite_it() {
-    let folder = Folder::new("init");
+    let folder = Directory::on_disk();
     let file = folder.path("node.toml");
     run(0, &["init", "--cluster", "shop", "--node", "2", "--output", &file]);
     let text = read(&file);
@@ -99,7 +98,7 @@ fn init_writes_a_valid_configuration_and_does_not_overwrite_it() {
 
 #[test]
 fn init_gives_a_member_that_joins_a_new_number_and_the_settings_of_the_others() {
-    let folder = Folder::new("join");
+    let folder = Directory::on_disk();
     let cluster = folder.path("cluster");
     let init = |code, words: &str| {
         exits_with(code, program(["init", "--dir", &cluster]).args(words.split(' ')))
@@ -124,7 +123,7 @@ fn init_gives_a_member_that_joins_a_new_number_and_the_settings_of_the_others() 
 
 #[test]
 fn init_writes_nothing_for_invalid_arguments() {
-    let folder = Folder::new("invalid");
+    let folder = Directory::on_disk();
     let file = folder.path("node.toml");
     let invalid: [&[&str]; 4] = [
         &["--cluster", "My Shop"],
@@ -140,7 +139,7 @@ fn init_writes_nothing_for_invalid_arguments() {
 
 #[test]
 fn check_names_the_line_of_an_error() {
-    let folder = Folder::new("check");
+    let folder = Directory::on_disk();
     let file = folder.path("node.toml");
     run(0, &["init", "--output", &file]);
     let line = read(&file).lines().position(|line| line == "node = 1").expect("its line") + 1;
@@ -152,7 +151,7 @@ fn check_names_the_line_of_an_error() {
 
 #[test]
 fn environment_variables_and_set_override_the_file() {
-    let folder = Folder::new("above");
+    let folder = Directory::on_disk();
     let file = folder.path("node.toml");
     run(0, &["init", "--output", &file]);
     create_secret(&folder, &file);
@@ -171,7 +170,7 @@ fn environment_variables_and_set_override_the_file() {
 
 #[test]
 fn the_certificates_of_certs_are_accepted_by_check() {
-    let folder = Folder::new("certs");
+    let folder = Directory::on_disk();
     let (file, certs) = (folder.path("node.toml"), folder.path("tls"));
     run(0, &["init", "--output", &file, "--hosts", "10.0.0.1,10.0.0.2,10.0.0.3"]);
     replace_in(&file, "/etc/pg_replica/tls", &certs);
@@ -193,7 +192,7 @@ fn the_certificates_of_certs_are_accepted_by_check() {
 
 #[test]
 fn a_guard_without_a_node_exits() {
-    let folder = Folder::new("guard");
+    let folder = Directory::on_disk();
     let socket = folder.path("guard.sock");
     let data = folder.path("data");
     // With `--with-node` the guard exits if no node connects.

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use futures_util::future::join;
+use harness::{Cluster, assert_contains, printed, within};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::cluster::Cluster;
-use super::folder::Folder;
-use super::{assert_contains, printed, within};
+use crate::router::RouterCluster;
 
 #[path = "../../src/events/examples/control_plane.rs"]
 #[allow(dead_code, unreachable_pub, reason = "it is a program of its own")]
@@ -17,8 +16,7 @@ mod control_plane;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_control_plane_goes_on_when_the_primary_is_killed() {
-    let folder = Folder::new("events");
-    let Some(cluster) = Cluster::with_router(folder, "quorum-sync").await else { return };
+    let Some(cluster) = RouterCluster::start(Cluster::builder().on_disk()).await else { return };
     let history = || -> Value {
         let text = printed(&mut cluster.client(&[1, 2, 3], "history --json"));
         serde_json::from_str(&text).unwrap_or_default()

@@ -6,14 +6,10 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use harness::{Cluster, LIMIT, assert_contains, free_ports, printed, program_path, within};
 use pg_replica_host::OsEntropy;
 use pg_replica_host::guard::server_processes;
 use pg_replica_node::env::Entropy;
-
-use super::cluster::Cluster;
-use super::folder::Folder;
-use super::machine::free_ports;
-use super::{LIMIT, assert_contains, printed, within};
 
 /// Creates three databases and their settings. Their hosts have the same ports, and an IP address
 /// each.
@@ -24,8 +20,8 @@ fn create_databases(cluster: &mut Cluster) {
         host.postgres = SocketAddr::from(([127, second, third, last], port));
     }
     // The account of PostgreSQL may not be allowed to use the build directory.
-    let (program, secret) = (cluster.folder.path("pg_replica"), &cluster.secret);
-    fs::copy(env!("CARGO_BIN_EXE_pg_replica"), &program).expect("it was built");
+    let (program, secret) = (cluster.directory.path("pg_replica"), &cluster.secret);
+    fs::copy(program_path(), &program).expect("it was built");
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("it is ours");
     let addresses = [1, 2, 3].map(|number| cluster.hosts[number].postgres.ip().to_string());
     let peers = addresses.join(", ");
@@ -46,12 +42,13 @@ fn create_databases(cluster: &mut Cluster) {
 
 fn start_server(cluster: &mut Cluster, number: usize, options: &[&str]) {
     let mut postgres = cluster.tool("postgres", &["-D", &cluster.path(number, "data")]);
-    cluster.spawn(number, postgres.args(options));
+    postgres.args(options);
+    cluster.spawn(number, postgres);
 }
 
 #[test]
 fn servers_that_a_service_manager_starts_form_a_cluster_with_sql_functions() {
-    let Some(mut cluster) = Cluster::new(Folder::new("plugin")) else { return };
+    let Some(mut cluster) = Cluster::builder().on_disk().build() else { return };
     create_databases(&mut cluster);
     for number in 1..=3 {
         start_server(&mut cluster, number, &[]);
@@ -79,7 +76,8 @@ fn servers_that_a_service_manager_starts_form_a_cluster_with_sql_functions() {
     assert!(cluster.psql(3, "select event from replica.events()").contains("n1"));
     check_rights(&cluster);
 
-    let order = cluster.psql(1, "select replica.switchover('n2')");
+    // On the primary, the switchover could end the session before it has received the order's ID.
+    let order = cluster.psql(3, "select replica.switchover('n2')");
     let outcome = format!("select outcome from replica.orders() where id = {order}");
     cluster.await_psql(3, &outcome, "done");
     let author = format!("select ordered_by from replica.orders() where id = {order}");
@@ -107,7 +105,7 @@ fn servers_that_a_service_manager_starts_form_a_cluster_with_sql_functions() {
     assert_contains(&by_hand, "belongs to a member of a pg_replica cluster");
     // A power failure can leave such a file. The options of the service are enough then.
     fs::write(cluster.path(2, "data/postgresql.conf"), "").expect("it can be written");
-    let node = format!("pg_replica.program={}", cluster.folder.path("pg_replica"));
+    let node = format!("pg_replica.program={}", cluster.directory.path("pg_replica"));
     start_server(&mut cluster, 2, &["-c", "shared_preload_libraries=pg_replica", "-c", &node]);
     cluster.await_psql(2, "select count(*), pg_is_in_recovery() from kept", "3|t");
 }

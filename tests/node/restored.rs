@@ -3,9 +3,8 @@
 
 use std::fs;
 
-use super::cluster::Cluster;
-use super::folder::{Folder, give_to_nodes};
-use super::{LIMIT, printed, within};
+use harness::{Cluster, LIMIT, give_to_nodes, printed, within};
+use pg_replica_protocol::control::Mode;
 
 const STORE: &str = "raft/raft.redb";
 
@@ -24,13 +23,12 @@ fn copy_store(from: &str, to: &str) {
 
 #[test]
 fn a_copy_of_a_host_is_refused_and_a_restored_host_catches_up() {
-    let Some(mut cluster) = Cluster::new(Folder::in_memory("restored")) else { return };
-    cluster.witnesses = &[2, 3];
-    cluster.start(&[1, 2, 3]);
+    let builder = Cluster::builder().mode(Mode::Async).witnesses(&[2, 3]);
+    let Some(mut cluster) = builder.start() else { return };
     cluster.await_log(3, "timeline 1 starts at");
     cluster.stop(&[3]);
     let [original, copy] = [3, 4].map(|host| cluster.path(host, "state"));
-    let snapshot = cluster.folder.path("snapshot");
+    let snapshot = cluster.directory.path("snapshot");
     copy_store(&original, &copy);
     copy_store(&original, &snapshot);
 
@@ -44,7 +42,7 @@ fn a_copy_of_a_host_is_refused_and_a_restored_host_catches_up() {
         &format!("api.listen={}", cluster.hosts[4].api),
         &format!("members.3.peers={}", cluster.hosts[4].peers),
     ];
-    cluster.spawn(4, &mut cluster.node("run", 3, &on_host_4));
+    cluster.spawn(4, cluster.node("run", 3, &on_host_4));
     cluster.await_log(4, "this host is a clone of n3");
     await_status(&cluster, 4, "this host is a clone of n3");
     await_status(&cluster, 1, "n3: a clone of n3 was seen at 127.0.0.1");

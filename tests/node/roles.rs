@@ -1,28 +1,24 @@
 //! What roles of the database cannot do with the names, keys and locks that they may choose.
 
-use super::cluster::Cluster;
-use super::folder::Folder;
-use super::{assert_contains, printed};
+use harness::{Cluster, assert_contains, printed};
+use pg_replica_protocol::control::Mode;
 
 /// Returns the number of the primary, too.
-fn cluster(name: &str) -> Option<(Cluster, usize)> {
-    let mut cluster = Cluster::new(Folder::in_memory(name))?;
-    cluster.settings = Box::new(|_, _| {
-        let hba = "postgres.hba=['host all,replication all samenet trust']";
-        ["tls.allow_cleartext=true", "postgres.parameters.wal_level=logical", hba]
-            .map(String::from)
-            .into()
-    });
-    cluster.start(&[1, 2, 3]);
-    cluster.await_streaming();
-    let primary = cluster.primary()?;
+fn cluster() -> Option<(Cluster, usize)> {
+    let cluster = Cluster::builder()
+        .mode(Mode::Async)
+        .set("tls.allow_cleartext=true")
+        .set("postgres.parameters.wal_level=logical")
+        .set("postgres.hba=['host all,replication all samenet trust']")
+        .start()?;
+    let primary = cluster.primary();
     cluster.await_psql(primary, "create user capture replication; create user walsender", "");
     Some((cluster, primary))
 }
 
 #[test]
 fn no_client_can_pass_for_a_standby() {
-    let Some((cluster, primary)) = cluster("false-standby") else { return };
+    let Some((cluster, primary)) = cluster() else { return };
     let run = |options: &str, statement| {
         let url =
             format!("postgresql://capture@{}/postgres?{options}", cluster.hosts[primary].postgres);
@@ -37,7 +33,7 @@ fn no_client_can_pass_for_a_standby() {
 
 #[test]
 fn no_role_can_keep_a_slot_from_being_copied() {
-    let Some((cluster, primary)) = cluster("slot-turns") else { return };
+    let Some((cluster, primary)) = cluster() else { return };
     let hold = "select pg_advisory_lock(hashtext('pg_replica restart')), \
                 set_config('application_name', 'pg_replica restart', false), pg_sleep(600)";
     let url = format!("postgresql://capture@{}/postgres", cluster.hosts[primary].postgres);
@@ -50,8 +46,9 @@ fn no_role_can_keep_a_slot_from_being_copied() {
 }
 
 #[test]
+#[ignore = "release check"]
 fn the_copies_of_a_slot_advance_in_any_database() {
-    let Some((cluster, primary)) = cluster("slot-database") else { return };
+    let Some((cluster, primary)) = cluster() else { return };
     cluster.psql(primary, "create database shop");
     let url = format!("postgresql://postgres@{}/shop", cluster.hosts[primary].postgres);
     for statement in [
@@ -69,7 +66,7 @@ fn the_copies_of_a_slot_advance_in_any_database() {
 
 #[tokio::test]
 async fn a_router_key_shows_nothing_of_other_roles() {
-    let Some((cluster, primary)) = cluster("router-key") else { return };
+    let Some((cluster, primary)) = cluster() else { return };
     let secret = "alter role capture set dynamic_library_path = '$libdir:/zzzz'";
     let before = cluster
         .psql(primary, &format!("{secret}; select to_hex((pg_current_wal_lsn() - '0/0')::int8)"));

@@ -6,18 +6,18 @@ use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use harness::{
+    Cluster, Directory, LIMIT, Postgres, assert_contains, code_and_text, program, within,
+};
 use pg_replica_cli::demo::{kill_member, processes_in};
-
-use super::cluster::Cluster;
-use super::folder::Folder;
-use super::machine::installation;
-use super::{LIMIT, assert_contains, code_and_text, within};
+use pg_replica_protocol::control::Mode;
 
 #[test]
+#[ignore = "release check"]
 fn killing_the_demo_ends_its_nodes_guards_and_postgres() {
-    let Some(_) = installation() else { return };
-    let folder = Folder::new("killed");
-    let mut demo = super::program(["demo"]);
+    let Some(_) = Postgres::under_test() else { return };
+    let folder = Directory::on_disk();
+    let mut demo = program(["demo"]);
     let mut demo =
         demo.env("TMPDIR", folder.root()).stdout(Stdio::null()).spawn().expect("it runs");
     let home = folder.root().join(format!("pg_replica-demo-{}", demo.id()));
@@ -40,8 +40,7 @@ fn killing_the_demo_ends_its_nodes_guards_and_postgres() {
 
 #[test]
 fn a_node_that_cannot_start_says_why() {
-    let Some(mut cluster) = Cluster::new(Folder::new("cannot")) else { return };
-    cluster.initial = 1;
+    let Some(cluster) = Cluster::builder().members(1).build() else { return };
     let run = |mut command: Command| {
         let (code, text) = code_and_text(&mut command);
         assert!(!text.contains("panicked"), "{text}");
@@ -56,17 +55,18 @@ fn a_node_that_cannot_start_says_why() {
     let (code, text) = run(cluster.node("run", 1, &["postgres.bin_dir=/nowhere"]));
     assert_ne!(code, Some(0), "{text}");
     assert_contains(&text, "/nowhere");
-    let (code, text) = run(super::program(["run", "--config", "/dev/null", "--set", "cluster=c"]));
+    let (code, text) = run(program(["run", "--config", "/dev/null", "--set", "cluster=c"]));
     assert_eq!(code, Some(2), "{text}");
 }
 
 /// If all nodes shut down at once, a switchover would go to a member that is shutting down, too.
 #[test]
 fn nodes_that_shut_down_together_leave_no_postgres_and_no_guard() {
-    let Some(mut cluster) = Cluster::new(Folder::new("end")) else { return };
-    let service_manager = ServiceManager::new(&cluster.folder);
+    let Some(mut cluster) = Cluster::builder().mode(Mode::Async).build() else { return };
+    let service_manager = ServiceManager::new(&cluster.directory);
     let mut first = cluster.node("run", 1, &[]);
-    cluster.spawn(1, first.env("NOTIFY_SOCKET", cluster.folder.path("notify")));
+    first.env("NOTIFY_SOCKET", cluster.directory.path("notify"));
+    cluster.spawn(1, first);
     cluster.start(&[2, 3]);
     within(LIMIT, "two standbys", || {
         (1..=3).all(|number| {
@@ -76,7 +76,7 @@ fn nodes_that_shut_down_together_leave_no_postgres_and_no_guard() {
     });
     assert_eq!(service_manager.messages(), ["READY=1"], "only the node sends any");
     cluster.stop(&[1, 2, 3]);
-    let folder = cluster.folder.root();
+    let folder = cluster.directory.root();
     within(Duration::from_secs(5), "nothing is left", || processes_in(folder).is_empty());
     assert_eq!(service_manager.messages(), ["STOPPING=1"]);
 }
@@ -85,7 +85,7 @@ fn nodes_that_shut_down_together_leave_no_postgres_and_no_guard() {
 struct ServiceManager(UnixDatagram);
 
 impl ServiceManager {
-    fn new(folder: &Folder) -> Self {
+    fn new(folder: &Directory) -> Self {
         let path = folder.path("notify");
         let socket = UnixDatagram::bind(&path).expect("the path is free");
         socket.set_nonblocking(true).expect("it is open");

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use super::{assert_contains, printed};
+use harness::{assert_contains, printed};
 
 /// Runs the script with this private folder, and with a PostgreSQL that does not exist.
 fn provide_in(folder: &Path) -> String {

@@ -10,42 +10,46 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
+use derive_more::{Deref, DerefMut};
+use harness::{
+    Cluster, Directory, LIMIT, exits_with, give_to_nodes, outcome, printed, program, within,
+};
 use pg_replica_cli::demo::processes_in;
 use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_node::env::{Network, NetworkError, Peer};
 use pg_replica_node::net::{Certificates, Identity, OsNetwork};
 use pg_replica_node::runtime::raft::{Ballot, RaftCall, RaftRequest};
 use pg_replica_node::runtime::wire::{Request, Response};
-use pg_replica_protocol::control::{Command, Order};
+use pg_replica_protocol::control::{Command, Mode, Order};
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId, Term};
 use rustix::process::geteuid;
 use tokio::runtime::{Builder, Runtime};
-
-use super::cluster::Cluster;
-use super::folder::{Folder, give_to_nodes};
-use super::{LIMIT, exits_with, outcome, printed, program, within};
 
 const PASSWORD: &str = "hunter2";
 
 /// The cluster of an operator with certificates: two members with data, a witness, and the witness
 /// n4, which was added and removed.
-impl Cluster {
-    fn with_certificates(name: &str) -> Option<Self> {
-        let mut cluster = Self::new(Folder::in_memory(name))?;
-        cluster.witnesses = &[3, 4, 5];
-        cluster.settings = Box::new(|cluster, number| {
-            let tls = cluster.folder.path("tls");
+#[derive(Deref, DerefMut)]
+struct SecureCluster(Cluster);
+
+impl SecureCluster {
+    fn start() -> Option<Self> {
+        let certificates = |cluster: &Cluster, number| {
+            let tls = cluster.directory.path("tls");
             vec![
-                "settings.mode=quorum-sync".into(),
-                "settings.lease_ms=4000".into(),
-                "postgres.hba=['host all all samehost trust']".into(),
-                "api.token_file=".into(),
-                "tls.secret_file=".into(),
                 format!("tls.ca={tls}/ca.crt"),
                 format!("tls.cert={tls}/n{number}.crt"),
                 format!("tls.key={tls}/n{number}.key"),
             ]
-        });
+        };
+        let builder = Cluster::builder()
+            .witnesses(&[3, 4, 5])
+            .set("settings.lease_ms=4000")
+            .set("postgres.hba=['host all all samehost trust']")
+            .set("api.token_file=")
+            .set("tls.secret_file=")
+            .set_each(certificates);
+        let mut cluster = Self(builder.build()?);
         cluster.create_authority("tls");
         cluster.start(&[1, 2, 3, 4]);
         cluster.await_health();
@@ -56,7 +60,7 @@ impl Cluster {
     }
 
     fn create_authority(&self, name: &str) {
-        let out = self.folder.path(name);
+        let out = self.directory.path(name);
         let certs = ["certs", "--cluster", "c", "--nodes", "1,2,3,4,5", "--users", "alice,printer"];
         exits_with(0, program(certs).args(["--dir", &out]));
         give_to_nodes(out.as_ref());
@@ -65,7 +69,7 @@ impl Cluster {
     /// Runs a command with the certificate of `who`. An error has its output.
     fn run(&self, who: &str, line: &str) -> Result<String, String> {
         let apis = [3, 1, 2].map(|number| format!("https://{}", self.hosts[number].api));
-        let file = |name: String| self.folder.path(&format!("tls/{name}"));
+        let file = |name: String| self.directory.path(&format!("tls/{name}"));
         let mut command = program(line.split(' '));
         command.args(["--api", &apis.join(","), "--ca", &file("ca.crt".into())]);
         command.args(["--cert", &file(format!("{who}.crt")), "--key", &file(format!("{who}.key"))]);
@@ -117,7 +121,7 @@ fn runtime() -> Runtime {
 
 #[test]
 fn certificates_of_the_ca_get_only_their_rights_and_all_can_be_replaced_under_load() {
-    let Some(cluster) = Cluster::with_certificates("security") else { return };
+    let Some(cluster) = SecureCluster::start() else { return };
     let before = cluster.await_health();
     nothing_runs_as_root(&cluster);
     strangers_get_nowhere(&cluster);
@@ -151,7 +155,7 @@ fn a_program_that_a_file_of_another_user_names_does_not_get_the_terminal_of_root
     if !geteuid().is_root() {
         return;
     }
-    let folder = Folder::in_memory("terminal");
+    let folder = Directory::in_memory();
     let root = folder.root().display();
     let script = format!(
         r#"cd {root}; mkdir bin
@@ -174,8 +178,8 @@ fn a_program_that_a_file_of_another_user_names_does_not_get_the_terminal_of_root
     assert!(exists("ran") && !exists("got"), "{said}");
 }
 
-fn nothing_runs_as_root(cluster: &Cluster) {
-    let processes = processes_in(cluster.folder.root());
+fn nothing_runs_as_root(cluster: &SecureCluster) {
+    let processes = processes_in(cluster.directory.root());
     assert!(processes.len() >= 8, "four nodes, two guards and two servers, not {processes:?}");
     for (pid, line) in processes {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
@@ -183,7 +187,7 @@ fn nothing_runs_as_root(cluster: &Cluster) {
     }
 }
 
-fn strangers_get_nowhere(cluster: &Cluster) {
+fn strangers_get_nowhere(cluster: &SecureCluster) {
     for who in ["printer", "n3", "n4"] {
         let set = || cluster.run(who, "config set parameters.archive_command=/bin/evil");
         assert!(set().expect_err(who).contains("needs the role"), "{who}");
@@ -200,11 +204,11 @@ fn strangers_get_nowhere(cluster: &Cluster) {
     assert!(!send_plain(cluster.hosts[1].peers, &frame).contains("Accepted"));
 }
 
-impl Cluster {
+impl SecureCluster {
     /// Sends a request to the members' port, with the certificate of a node.
     fn call(&self, from: u64, to: usize, request: Request) -> Result<Response, NetworkError> {
         let [ca, cert, key] = ["ca.crt".into(), format!("n{from}.crt"), format!("n{from}.key")]
-            .map(|name| self.folder.root().join("tls").join(name));
+            .map(|name| self.directory.root().join("tls").join(name));
         let certificates = Certificates::read(&ca, &cert, &key).expect("they exist");
         let identity = Identity { node: NodeId(from), cluster: "c".into() };
         let (node, address) = (NodeId(to as u64), self.hosts[to].peers.to_string());
@@ -222,7 +226,7 @@ fn vote(term: u64, node: u64) -> Request {
     Request::Raft(RaftRequest { from, call, needs: None })
 }
 
-fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &Cluster) {
+fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &SecureCluster) {
     let order = Command::Operate { id: CommandId(1), order: Order::Pause, by: None };
     let requests = [Request::Propose(Box::new(order)), vote(u64::MAX, 2)];
     for (number, request) in (1..=3).flat_map(|it| requests.clone().map(|one| (it, one))) {
@@ -234,8 +238,9 @@ fn a_removed_witness_gets_nowhere_on_the_members_port(cluster: &Cluster) {
 
 /// The file of n5 even names the removed member.
 #[test]
+#[ignore = "release check"]
 fn a_new_node_does_not_follow_a_removed_member() {
-    let Some(mut cluster) = Cluster::with_certificates("new-node") else { return };
+    let Some(mut cluster) = SecureCluster::start() else { return };
     cluster.start(&[5]);
     within(LIMIT, "n5 trusts n1", || {
         matches!(cluster.call(1, 5, Request::Recall), Ok(Response::Recalled { .. }))
@@ -247,7 +252,7 @@ fn a_new_node_does_not_follow_a_removed_member() {
     cluster.await_log(5, "bootstrapped");
 }
 
-fn values_of_parameters_are_for_administrators(cluster: &Cluster) {
+fn values_of_parameters_are_for_administrators(cluster: &SecureCluster) {
     cluster.must(
         "operator",
         &format!("config set parameters.archive_command=true#{PASSWORD} backup.s3_key={PASSWORD}"),
@@ -261,9 +266,9 @@ fn values_of_parameters_are_for_administrators(cluster: &Cluster) {
 }
 
 /// The three steps of docs/tasks/certificates.md. Each waits until the nodes have noticed it.
-fn replace_the_ca(cluster: &Cluster) {
+fn replace_the_ca(cluster: &SecureCluster) {
     cluster.create_authority("new");
-    let read = |name: &str| fs::read(cluster.folder.path(name)).expect("it exists");
+    let read = |name: &str| fs::read(cluster.directory.path(name)).expect("it exists");
     let own = ["n1", "n2", "n3", "operator"].into_iter();
     let own = own.flat_map(|who| [format!("{who}.crt"), format!("{who}.key")]);
     let steps = [
@@ -273,7 +278,7 @@ fn replace_the_ca(cluster: &Cluster) {
     ];
     for (count, files) in (1..).zip(steps) {
         for (name, bytes) in files {
-            fs::write(cluster.folder.path(&format!("tls/{name}")), bytes).expect("it is ours");
+            fs::write(cluster.directory.path(&format!("tls/{name}")), bytes).expect("it is ours");
         }
         within(LIMIT, "the nodes and their servers have the files", || {
             let changes = |number| cluster.log(number).matches("certificates have changed").count();
@@ -289,7 +294,11 @@ fn replace_the_ca(cluster: &Cluster) {
 }
 
 /// Returns the longest time between two commits. Every commit has to succeed.
-fn while_a_client_writes(cluster: &Cluster, status: &Status, work: impl FnOnce()) -> Duration {
+fn while_a_client_writes(
+    cluster: &SecureCluster,
+    status: &Status,
+    work: impl FnOnce(),
+) -> Duration {
     let primary = if status.primary.as_deref() == Some("n1") { 1 } else { 2 };
     let url = format!("postgresql://postgres@{}", cluster.hosts[primary].postgres);
     // The client ends when `working` is dropped, and so also if `work` fails.
@@ -321,7 +330,7 @@ fn root_runs_the_programs_that_another_users_file_names_as_that_user() {
     if !geteuid().is_root() {
         return;
     }
-    let folder = Folder::new("foreign-file");
+    let folder = Directory::on_disk();
     let (file, trace) = (folder.path("pg_replica.toml"), folder.path("trace"));
     exits_with(0, &mut program(["init", "--output", &file]));
     for name in ["initdb", "postgres"] {
@@ -339,9 +348,9 @@ fn root_runs_the_programs_that_another_users_file_names_as_that_user() {
 
 #[test]
 fn a_node_without_state_shows_only_itself() {
-    let Some(mut cluster) = Cluster::new(Folder::in_memory("no-state")) else { return };
+    let Some(mut cluster) = Cluster::builder().build() else { return };
     cluster.start(&[2]);
-    within(LIMIT, "it shows its status", || cluster.status(2).is_some());
+    within(LIMIT, "it shows its status", || cluster.ask(2, "status --json").is_ok());
     for page in ["audit", "events"] {
         let answer =
             send_plain(cluster.hosts[2].api, format!("GET /{page} HTTP/1.0\r\n\r\n").as_bytes());
@@ -350,16 +359,18 @@ fn a_node_without_state_shows_only_itself() {
 }
 
 #[test]
+#[ignore = "release check"]
 fn a_removed_member_gets_no_memory_for_a_long_message() {
-    let Some(cluster) = Cluster::with_certificates("long-message") else { return };
+    let Some(cluster) = SecureCluster::start() else { return };
     let long = Request::Survey { lost: (0..20_000).map(NodeId).collect() };
     assert!(matches!(cluster.call(3, 1, long.clone()), Ok(Response::Refused(_))));
     within(LIMIT / 4, "it is not read", || cluster.call(4, 1, long.clone()).is_err());
 }
 
 #[test]
+#[ignore = "release check"]
 fn a_removed_member_cannot_report_a_split() {
-    let Some(cluster) = Cluster::with_certificates("split") else { return };
+    let Some(cluster) = SecureCluster::start() else { return };
     for _ in 0..5 {
         cluster.call(4, 1, Request::LastRecovery { known: Some(7) }).expect("an answer");
         sleep(Duration::from_secs(1));
@@ -369,13 +380,11 @@ fn a_removed_member_cannot_report_a_split() {
 
 #[test]
 fn an_admin_runs_no_program_on_a_host_with_lock_programs() {
-    let Some(mut cluster) = Cluster::new(Folder::in_memory("lock-programs")) else { return };
-    cluster.settings = Box::new(|_, number| {
-        let hba = "postgres.hba=['host all all samehost trust']".into();
-        vec![hba, format!("postgres.lock_programs={}", number == 2)]
-    });
-    cluster.start(&[1, 2, 3]);
-    cluster.await_streaming();
+    let builder = Cluster::builder()
+        .mode(Mode::Async)
+        .set("postgres.hba=['host all all samehost trust']")
+        .set_each(|_, number| vec![format!("postgres.lock_programs={}", number == 2)]);
+    let Some(cluster) = builder.start() else { return };
     let order = "config set parameters.archive_cleanup_command=evil parameters.work_mem=7MB";
     assert!(cluster.ask(2, order).expect_err("a refusal").contains("lock_programs"));
     cluster.ask(1, order).expect("n1 allows it");

@@ -1,7 +1,7 @@
 //! The commit fence on a real server that freezes past its lease: how many commits does it
 //! acknowledge after it thaws?
 //!
-//! `FREEZES=300` repeats the freeze so often; `ci/nightly` does that on every version of
+//! `FREEZES=300` repeats the freeze so often; `ci/release-check` does that on two versions of
 //! PostgreSQL.
 
 use std::path::Path;

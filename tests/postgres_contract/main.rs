@@ -13,8 +13,6 @@ mod damage;
 mod event_log;
 mod frozen_server;
 mod lifecycle;
-#[path = "../machine/mod.rs"]
-mod machine;
 mod model_only;
 mod own_access;
 mod promotion;

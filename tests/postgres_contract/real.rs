@@ -26,7 +26,6 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
 use super::cluster::{TestCluster, WriteResult};
-use super::machine::{account, free_ports, installation};
 
 /// Little memory, and no shared memory outside of the data directory that a killed server would
 /// leave behind.
@@ -126,16 +125,16 @@ pub(crate) fn signal_server(data: &Path, signal: Signal) -> Vec<Pid> {
 /// not installed and `WITHOUT_POSTGRES` is set.
 pub(crate) fn run(hosts: u64, commit_fence: bool, case: impl AsyncFnOnce(RealCluster)) {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
-    let Some(installation) = installation() else { return };
+    let Some(harness::Postgres(installation)) = harness::Postgres::under_test() else { return };
     assert!(
         !commit_fence || installation.has_extension(),
         "no extension: see docs/internals/testing.md"
     );
     // Only this thread, and what it starts.
-    account().inspect(|account| account.assume().unwrap());
+    harness::account().inspect(|account| account.assume().unwrap());
     let user = Account::named(&geteuid().as_raw().to_string()).expect("the user has a name").name;
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-    let folder = PathBuf::from(format!("/tmp/pg-contract-{}-{number}", std::process::id()));
+    let folder = std::env::temp_dir().join(format!("pg-contract-{}-{number}", std::process::id()));
     fs::create_dir(&folder).unwrap();
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).unwrap();
     let wanted = CertificatePlan {
@@ -154,7 +153,7 @@ pub(crate) fn run(hosts: u64, commit_fence: bool, case: impl AsyncFnOnce(RealClu
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async move {
         let servers = (1..=hosts).map(|node| {
-            let [port] = free_ports();
+            let [port] = harness::free_ports();
             let instance = PostgresInstance {
                 wal_parent: None,
                 disks: pg_replica_host::mounts::Disks::default(),

@@ -5,10 +5,8 @@
 
 pub mod node;
 mod patroni;
-mod programs;
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -16,6 +14,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::{fs, io};
 
+use harness::lab::host_address;
 use pg_replica_host::OsEntropy;
 use pg_replica_host::account::Account;
 use pg_replica_node::env::Entropy;
@@ -23,10 +22,8 @@ use pg_replica_protocol::control::OrderOutcome;
 use pg_replica_protocol::ids::{CommandId, NodeId, UnixTime};
 use sim::scenario::{Order, Plan, Process};
 
-use crate::lab::host_address;
-
+pub use harness::{Programs, WrappedProgram};
 pub use patroni::PatroniTiming;
-pub use programs::{Programs, WrappedProgram};
 
 /// The port of a member's HTTP interface.
 const API: u16 = 8008;
@@ -161,15 +158,6 @@ pub fn build(folder: PathBuf, kind: ClusterKind, plan: Plan) -> Arc<dyn ClusterU
             Arc::new(patroni::PatroniCluster { program, timing, setup })
         }
     }
-}
-
-/// A program in a session of its own, as a service manager starts it. Many kernels share the CPU
-/// among sessions (autogroup), and each process of PostgreSQL has its own. In one session with
-/// `chaos`, all nodes and postmasters together would get as much CPU as a single backend.
-fn service_command(program: impl AsRef<OsStr>) -> Command {
-    let mut command = Command::new("setsid");
-    command.arg(program);
-    command
 }
 
 /// Creates a folder that only PostgreSQL's account can use, or gives it an existing one.

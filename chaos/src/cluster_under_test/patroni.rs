@@ -13,6 +13,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use axum::http::Method;
+use harness::lab::host_address;
+use harness::service_command;
 use itertools::Itertools;
 use pg_replica_node::http::HttpRequest;
 use pg_replica_protocol::control::{Mode, OrderOutcome};
@@ -22,9 +24,8 @@ use sim::scenario::{Order, Process, Target};
 
 use super::{
     ClusterSetup, ClusterUnderTest, ClusterView, POSTGRES, Reply, api, create_server_folder,
-    give_to_server, server_account, service_command,
+    give_to_server, server_account,
 };
-use crate::lab::host_address;
 
 /// The ports of etcd, for clients and for its other members.
 const ETCD: (u16, u16) = (2379, 2380);

@@ -15,6 +15,7 @@ use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 
+use harness::lab::LinkKind;
 use parking_lot::Mutex;
 use pg_replica_protocol::control::{Applied, Command, ControlState};
 use pg_replica_protocol::ha::RaftView;
@@ -26,9 +27,9 @@ use sim::report::{Measured, Violation};
 use sim::workload::{Anomaly, Consistency, check_final_rows, find_anomalies};
 
 use crate::cluster_under_test::node::raft_history::{self, AppliedEntry, RaftHistory};
-use crate::lab::LinkKind;
 use crate::requirements::has_commit_fence;
 use crate::slack;
+use crate::topology::link_kind;
 use crate::world::evidence::{
     Evidence, FinalRows, FrozenHost, LeaderReport, RowsRead, correct_delayed_answers,
 };
@@ -53,7 +54,7 @@ pub(crate) async fn judge(
     let (hosts, cluster) = (world.all_hosts(), &*world.cluster);
     world.kill_hosts(&hosts);
     let mut evidence = world.evidence.lock().clone();
-    if LinkKind::of(&world.plan) == LinkKind::Relayed {
+    if link_kind(&world.plan) == LinkKind::Relayed {
         correct_delayed_answers(&mut evidence.acks, &evidence.frozen, &evidence.server_ends);
     }
     let mut found: Vec<_> = raft_history::panics(cluster, &hosts).map(|it| ("panic", it)).collect();

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use harness::lab::LinkKind;
 use pg_replica_cli::demo::create_demo_database;
 use pg_replica_node::event_log::{self, entry_number};
 use pg_replica_protocol::control::Mode;
@@ -17,8 +18,8 @@ use super::World;
 use super::evidence::{Ack, FinalRows, RowsRead, TimelineStart};
 use super::sql::{CommitInfo, PostgresSession, WriteError, parse_lsn};
 use crate::cluster_under_test::{ClusterSetup, POSTGRES};
-use crate::lab::LinkKind;
 use crate::slack;
+use crate::topology::link_kind;
 
 /// Clients with this number or a higher one are side writers; the plan's clients have low numbers.
 pub(crate) const SIDE_WRITERS: u32 = 1_000;
@@ -128,7 +129,7 @@ impl World {
         let (network, hosts) = (Network(self.shared(), purpose), self.plan.servers_of_clients());
         for mut plan in ClientPlan::all(&self.plan.workload) {
             plan.tries_next_member = purpose == Purpose::Measure;
-            if LinkKind::of(&self.plan) == LinkKind::Relayed {
+            if link_kind(&self.plan) == LinkKind::Relayed {
                 plan.timeout *= slack::WAITS;
                 plan.connect_timeout *= slack::WAITS;
             }

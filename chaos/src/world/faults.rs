@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use harness::lab::{DiskSpeed, Disks};
 use pg_replica_protocol::ids::NodeId;
 use sim::env::endpoint::Endpoint;
 use sim::env::fabric::{LinkFault, Port};
@@ -18,7 +19,7 @@ use super::World;
 use super::evidence::FrozenHost;
 use super::host::Host;
 use crate::cluster_under_test::WrappedProgram;
-use crate::lab::{DiskSpeed, Disks, address};
+use crate::topology::{self, address};
 use crate::unsupported::{FaultMethod, fault_method};
 
 /// More WAL segments than a server of this size keeps for reuse.
@@ -162,15 +163,18 @@ impl FaultInjector for World {
     }
 
     fn block(&self, from: Endpoint, to: Endpoint, port: Option<Port>) {
-        *self.lab.switch.faults.lock().blocks.entry((from, to, port)).or_default() += 1;
+        let cut = ((address(from), address(to)), port.map(topology::port));
+        *self.lab.switch.faults.lock().blocks.entry(cut).or_default() += 1;
     }
 
     fn unblock(&self, from: Endpoint, to: Endpoint, port: Option<Port>) {
         let mut faults = self.lab.switch.faults.lock();
-        faults.blocks.entry((from, to, port)).and_modify(|count| *count = count.saturating_sub(1));
+        let cut = ((address(from), address(to)), port.map(topology::port));
+        faults.blocks.entry(cut).and_modify(|count| *count = count.saturating_sub(1));
     }
 
     fn set_link(&self, from: Endpoint, to: Endpoint, fault: LinkFault) {
+        let fault = topology::link_fault(fault);
         self.lab.switch.faults.lock().links.insert((address(from), address(to)), fault);
     }
 

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use harness::lab::{Disks, Namespace, kill_all, processes_in};
 use pg_replica_host::guard::command_line;
 use pg_replica_protocol::ids::NodeId;
 use rustix::process::{Pid, Signal, kill_process};
 use sim::scenario::Process;
 
 use crate::cluster_under_test::ClusterUnderTest;
-use crate::lab::{Disks, Namespace, kill_all, processes_in};
 
 /// How soon the host's service manager restarts a node that has ended by itself.
 const SERVICE_RESTART: Duration = Duration::from_millis(500);

@@ -20,6 +20,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fmt, fs, io};
 
+use harness::lab::{Disks, Lab};
 use parking_lot::Mutex;
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::{NodeId, UnixTime};
@@ -32,7 +33,7 @@ use sim::workload::Workload;
 use tokio::time::sleep;
 
 use crate::cluster_under_test::{self, ClusterKind, ClusterUnderTest, create_server_folder};
-use crate::lab::{Disks, Lab, LinkKind};
+use crate::topology::link_kind;
 
 use evidence::Evidence;
 use host::Host;
@@ -100,7 +101,7 @@ pub(crate) fn run<T>(
     act: impl AsyncFnOnce(&Arc<World>) -> io::Result<T>,
 ) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut lab = Lab::build(plan.workload.clients(), LinkKind::of(&plan), options.keep)?;
+    let mut lab = Lab::build(plan.workload.clients(), link_kind(&plan), options.keep)?;
     if options.in_memory {
         lab.move_into_memory()?;
     }

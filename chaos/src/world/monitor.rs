@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use harness::lab::host_address;
 use pg_replica_protocol::ids::{Lsn, NodeId};
 use sim::nemesis::FaultInjector;
 use tokio::time::{sleep, timeout};
@@ -12,7 +13,6 @@ use tokio::time::{sleep, timeout};
 use super::sql::{PostgresSession, parse_lsn};
 use super::{POLL_INTERVAL, World};
 use crate::cluster_under_test::{ClusterView, WrappedProgram};
-use crate::lab::host_address;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A view that is older than this says nothing about the present.

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use harness::lab::host_address;
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, Timeline};
 use pg_replica_protocol::postgres::SyncStandbys;
 use rustix::net::sockopt;
@@ -16,7 +17,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
 use crate::cluster_under_test::{Credentials, POSTGRES};
-use crate::lab::{address, host_address};
+use crate::topology::address;
 
 /// What a write returns about itself, from inside the transaction.
 const RETURNING: &str = "pg_walfile_name(pg_current_wal_insert_lsn()), \

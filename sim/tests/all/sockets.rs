@@ -6,7 +6,7 @@ use sim::tools::world_of;
 
 use super::house::{assert_repeatable, report, root, said_by_sim};
 
-/// `tests/simulation.rs` runs all other scenarios.
+/// `tests/quickstart/simulation.rs` runs all other scenarios.
 #[test]
 fn the_scenarios_that_need_sockets_are_clean() {
     let folders = ["scenarios", "chaos/corpus"].map(|it| root().join(it).display().to_string());

@@ -4,10 +4,10 @@
 use std::net::SocketAddr;
 use std::process::Command;
 
+use harness::{Cluster, outcome};
+use pg_replica_protocol::control::Mode;
+
 use super::differential::wire::{Direct, Peer, Sent};
-use crate::cluster::Cluster;
-use crate::folder::Folder;
-use crate::outcome;
 
 /// The first request of the session with `KEY` has committed, with a result.
 const MARKER: &str = include_str!("../../formats/0.1.0/marker.hex");
@@ -17,13 +17,13 @@ const SETTINGS: &str = include_str!("../../formats/0.1.0/session-settings.txt");
 #[test]
 fn markers_and_settings_are_as_frozen_and_no_later_marker_is_overlooked() {
     // Not in memory: /dev/shm may forbid the test's library.
-    let Some(mut cluster) = Cluster::new(Folder::new("formats")) else { return };
-    cluster.initial = 1;
-    cluster.settings = Box::new(|_, _| {
-        let hba = "postgres.hba=['host all postgres samenet trust']";
-        ["tls.allow_cleartext=true", hba].map(String::from).into()
-    });
-    cluster.start(&[1]);
+    let builder = Cluster::builder()
+        .members(1)
+        .mode(Mode::Async)
+        .on_disk()
+        .set("tls.allow_cleartext=true")
+        .set("postgres.hba=['host all postgres samenet trust']");
+    let Some(cluster) = builder.start() else { return };
     cluster.await_psql(1, "create table if not exists t ()", "");
     let address = cluster.hosts[1].postgres;
     let oid = |rows: &str| -> u32 {

@@ -4,44 +4,38 @@ mod differential;
 mod formats;
 mod operation;
 
-use std::fs;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use derive_more::{Deref, DerefMut};
 use futures_util::future::{join, join_all, try_join_all};
 use futures_util::{SinkExt, pin_mut};
+use harness::{Builder, Cluster, Condition, LIMIT, assert_contains, outcome};
 use pg_replica_cli::demo::create_demo_database;
 use pg_replica_host::postgres::NODE_ROLE;
+use pg_replica_protocol::control::Mode;
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tokio_postgres::{Client, Config, Error, NoTls, SimpleQueryMessage};
 
-use super::cluster::{Addresses, Cluster};
-use super::folder::Folder;
-use super::{LIMIT, assert_contains, outcome, printed, program, within};
-
 const PASSWORD: &str = "Tq4Xw8Ln2Rb6Hs0V";
 
 /// The cluster of a client: three members with the demo's database, and a router on host 0. That
 /// has the address `postgres` for the primary, `peers` for standbys, and `api` for metrics.
-impl Cluster {
-    pub(crate) async fn with_router(folder: Folder, mode: &'static str) -> Option<Self> {
-        let mut cluster = Self::new(folder)?;
-        cluster.settings = Box::new(move |_, _| {
-            vec![
-                format!("settings.mode={mode}"),
-                "tls.allow_cleartext=true".into(),
-                "postgres.hba=['host demo all samenet md5', 'host postgres all samenet trust']"
-                    .into(),
-                // Otherwise each killed server would leave files in /dev/shm.
-                "postgres.parameters.dynamic_shared_memory_type=mmap".into(),
-            ]
-        });
-        cluster.start(&[1, 2, 3]);
-        cluster.await_streaming();
-        let primary = cluster.primary().expect("there is a primary");
+#[derive(Deref, DerefMut)]
+pub(crate) struct RouterCluster(Cluster);
+
+impl RouterCluster {
+    pub(crate) async fn start(builder: Builder) -> Option<Self> {
+        let mut cluster = builder
+            .set("tls.allow_cleartext=true")
+            .set("postgres.hba=['host demo all samenet md5', 'host postgres all samenet trust']")
+            // Otherwise each killed server would leave files in /dev/shm.
+            .set("postgres.parameters.dynamic_shared_memory_type=mmap")
+            .start()?;
+        let primary = cluster.primary();
         let socket = cluster.path(primary, "state/home/socket");
         let port = cluster.hosts[primary].postgres.port();
         let superuser = (NODE_ROLE, cluster.account.as_ref());
@@ -52,20 +46,7 @@ impl Cluster {
             sleep(Duration::from_millis(100)).await;
         }
         cluster.start_router(&[]);
-        Some(cluster)
-    }
-
-    fn start_router(&mut self, options: &[&str]) {
-        // A copy, because the processes of a member are found by its directory.
-        let ca = self.path(0, "ca.crt");
-        fs::copy(self.path(1, "state/home/tls/ca.crt"), &ca).expect("n1 has written it");
-        // One member is enough: the router learns the others.
-        let mut router = program(["router", "--ca", &ca]);
-        router.args(options).arg(format!("--members={}", self.hosts[1].api));
-        let Addresses { postgres, peers, api } = self.hosts[0];
-        router.args([format!("--listen={postgres}"), format!("--listen-standbys={peers}")]);
-        self.spawn(0, router.arg(format!("--metrics={api}")));
-        within(Duration::from_secs(30), "a route", || self.log(0).contains("is the primary"));
+        Some(Self(cluster))
     }
 
     /// How a client reaches the primary.
@@ -96,13 +77,6 @@ impl Cluster {
         let port = ask(&self.session(&[]).await, "show port").await;
         let primary = self.hosts.iter().position(|it| it.postgres.port().to_string() == port);
         primary.inspect(|primary| self.signal(*primary, signal)).expect("a primary")
-    }
-
-    fn wait_until_ready(&self) {
-        within(LIMIT, "the cluster can fail over", || {
-            let status = printed(&mut self.client(&[1, 2, 3], "status --json"));
-            status.contains("\"writes_go_on\": true")
-        });
     }
 
     async fn switch_over(&self) {
@@ -163,8 +137,7 @@ const ROWS: &str = "select string_agg(row::text, ' ' order by row) from t";
 
 #[tokio::test]
 async fn sessions_survive_a_crash_a_switchover_and_a_silent_host() {
-    let folder = Folder::in_memory("router-quorum-sync");
-    let Some(mut cluster) = Cluster::with_router(folder, "quorum-sync").await else { return };
+    let Some(mut cluster) = RouterCluster::start(Cluster::builder()).await else { return };
     let scenes = async {
         bad_input_harms_no_other_session(&cluster).await;
         Box::pin(a_crash_gives_each_session_the_truth(&mut cluster)).await;
@@ -176,7 +149,7 @@ async fn sessions_survive_a_crash_a_switchover_and_a_silent_host() {
     assert!(!cluster.log(0).contains(PASSWORD));
 }
 
-async fn bad_input_harms_no_other_session(cluster: &Cluster) {
+async fn bad_input_harms_no_other_session(cluster: &RouterCluster) {
     let client = cluster.session(&["create table t (row int)", "create table big (b text)"]).await;
     let refused = connect(cluster.login().password("wrong")).await.expect_err("a refusal");
     assert_begins(&describe(&refused), "28P01");
@@ -201,7 +174,7 @@ async fn bad_input_harms_no_other_session(cluster: &Cluster) {
     assert_begins(&join(ask(&client, "select pg_sleep(600)"), cancel).await.0, "57014");
 }
 
-async fn a_crash_gives_each_session_the_truth(cluster: &mut Cluster) {
+async fn a_crash_gives_each_session_the_truth(cluster: &mut RouterCluster) {
     let settings =
         ["set app.tenant = 'ü'", "set role demo", "select set_config('work_mem', '7MB', false)"];
     let idle = cluster.session(&settings).await;
@@ -263,9 +236,9 @@ async fn a_crash_gives_each_session_the_truth(cluster: &mut Cluster) {
     cluster.start(&[killed]);
 }
 
-async fn a_switchover_waits_for_open_transactions(cluster: &Cluster) {
+async fn a_switchover_waits_for_open_transactions(cluster: &RouterCluster) {
     let client = cluster.session(&["truncate t"]).await;
-    cluster.wait_until_ready();
+    cluster.wait_for(Condition::Healthy);
     let (before, is_over) = (ask(&client, "show port").await, std::cell::Cell::new(false));
     let write = async |_| {
         let (client, mut count) = (cluster.session(&[]).await, 0);
@@ -289,9 +262,9 @@ async fn a_switchover_waits_for_open_transactions(cluster: &Cluster) {
     assert_ne!(ask(&client, "show port").await, before);
 }
 
-async fn no_request_waits_for_a_frozen_host(cluster: &Cluster) {
+async fn no_request_waits_for_a_frozen_host(cluster: &RouterCluster) {
     let client = cluster.session(&["truncate t"]).await;
-    cluster.wait_until_ready();
+    cluster.wait_for(Condition::Healthy);
     let reader = async || connect(&login_at(cluster.hosts[0].peers)).await;
     while ask(&reader().await.expect("a login"), "select pg_is_in_recovery()").await != "t" {
         sleep(Duration::from_millis(200)).await;
@@ -304,13 +277,13 @@ async fn no_request_waits_for_a_frozen_host(cluster: &Cluster) {
     assert_contains(&page, "\npg_replica_router_sessions_closed_total 8\n");
 }
 
-async fn a_prepared_statement_stays_the_same_statement(cluster: &Cluster) {
+async fn a_prepared_statement_stays_the_same_statement(cluster: &RouterCluster) {
     let tables = "create table typed (value bigint); create schema s; create table s.own ()";
     let client = cluster.session(&[tables, "begin; set local search_path = s, public"]).await;
     let texts = ["insert into typed values ($1)", "table typed", "table own", ROWS];
     let prepared = try_join_all(texts.map(|it| client.prepare(it))).await.expect("they parse");
     ask(&client, "commit; alter table typed alter value type float8").await;
-    cluster.wait_until_ready();
+    cluster.wait_for(Condition::Healthy);
     cluster.switch_over().await;
     // A lock on the table of a statement does not hold up the move.
     let _migration = cluster.session(&["begin", "lock t"]).await;
@@ -324,8 +297,9 @@ async fn a_prepared_statement_stays_the_same_statement(cluster: &Cluster) {
 
 #[tokio::test]
 async fn in_async_mode_sessions_survive_a_switchover_but_no_failover() {
-    let folder = Folder::in_memory("router-async");
-    let Some(cluster) = Cluster::with_router(folder, "async").await else { return };
+    let Some(cluster) = RouterCluster::start(Cluster::builder().mode(Mode::Async)).await else {
+        return;
+    };
     let client = cluster.session(&["set work_mem = '7MB'"]).await;
     cluster.switch_over().await;
     assert_eq!(ask(&client, "show work_mem").await, "7MB");

@@ -4,22 +4,20 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all};
+use harness::{Cluster, Condition, LIMIT, assert_contains, outcome};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::NoTls;
 
-use super::{PASSWORD, ROWS, ask, assert_begins, connect, describe, get, login_at};
-use crate::cluster::Cluster;
-use crate::folder::Folder;
-use crate::{LIMIT, assert_contains, outcome};
+use super::{PASSWORD, ROWS, RouterCluster, ask, assert_begins, connect, describe, get, login_at};
 
 const SOON: Duration = Duration::from_secs(15);
 const SLEEP: &str = "select pg_sleep(600)";
 
-async fn cluster(name: &str) -> Option<Cluster> {
-    let cluster = Cluster::with_router(Folder::in_memory(name), "quorum-sync").await?;
-    cluster.wait_until_ready();
+async fn cluster() -> Option<RouterCluster> {
+    let cluster = RouterCluster::start(Cluster::builder()).await?;
+    cluster.wait_for(Condition::Healthy);
     Some(cluster)
 }
 
@@ -30,8 +28,9 @@ fn kill(text: &str) {
 }
 
 #[tokio::test]
+#[ignore = "release check"]
 async fn a_request_that_crashes_its_server_is_not_sent_again() {
-    let Some(cluster) = cluster("router-culprit").await else { return };
+    let Some(cluster) = cluster().await else { return };
     let (culprit, other) = (cluster.session(&[]).await, cluster.session(&[]).await);
     let (pid, innocent) =
         (ask(&culprit, "select pg_backend_pid()").await, super::sleep_here(&other).await);
@@ -47,19 +46,20 @@ async fn a_request_that_crashes_its_server_is_not_sent_again() {
     assert_contains(&page, "errors_total{sqlstate=\"57P02\"} 1\n");
 
     // The death of the postmaster is nobody's fault.
-    cluster.wait_until_ready();
+    cluster.wait_for(Condition::Healthy);
     let innocent = super::sleep_here(&other).await;
     let crash = async {
         cluster.wait_for_sleepers(1).await;
-        let file = cluster.path(cluster.primary().expect("a primary"), "data/postmaster.pid");
+        let file = cluster.path(cluster.primary(), "data/postmaster.pid");
         kill(&std::fs::read_to_string(file).expect("it runs"));
     };
     assert_eq!(join(ask(&other, &innocent), crash).await.0, "");
 }
 
 #[tokio::test]
+#[ignore = "release check"]
 async fn a_request_can_be_cancelled_after_a_move_and_without_a_primary() {
-    let Some(mut cluster) = cluster("router-cancel").await else { return };
+    let Some(mut cluster) = cluster().await else { return };
     let (client, other) = (cluster.session(&[]).await, cluster.session(&[]).await);
     let pid = ask(&client, "select pg_backend_pid()").await;
     cluster.switch_over().await;
@@ -79,8 +79,9 @@ async fn a_request_can_be_cancelled_after_a_move_and_without_a_primary() {
 }
 
 #[tokio::test]
+#[ignore = "release check"]
 async fn an_idle_client_learns_that_its_session_was_terminated() {
-    let Some(cluster) = cluster("router-terminate").await else { return };
+    let Some(cluster) = cluster().await else { return };
     let (victim, connection) = cluster.login().connect(NoTls).await.expect("a login");
     let connection = tokio::spawn(connection);
     let pid = ask(&victim, "begin; select pg_backend_pid(), pg_advisory_xact_lock(1)").await;
@@ -90,18 +91,20 @@ async fn an_idle_client_learns_that_its_session_was_terminated() {
 }
 
 #[tokio::test]
+#[ignore = "release check"]
 async fn a_drain_does_not_count_against_statement_timeout() {
-    let Some(cluster) = cluster("router-drain").await else { return };
+    let Some(cluster) = cluster().await else { return };
     let client = cluster.session(&["set statement_timeout = '1s'"]).await;
-    cluster.psql(cluster.primary().expect("a primary"), "set pg_replica.drain = on");
+    cluster.psql(cluster.primary(), "set pg_replica.drain = on");
     let (waited, limited) = join(ask(&client, "select 1"), ask(&client, SLEEP)).await;
     assert_eq!(waited, "1");
     assert_begins(&limited, "57014");
 }
 
 #[tokio::test]
+#[ignore = "release check"]
 async fn a_pin_ends_with_its_reason() {
-    let Some(cluster) = cluster("router-pins").await else { return };
+    let Some(cluster) = cluster().await else { return };
     let pins = [
         ["declare a cursor with hold for select", "close a"],
         ["listen a", "unlisten a"],
@@ -120,8 +123,9 @@ async fn a_pin_ends_with_its_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "release check"]
 async fn a_shutdown_of_the_router_leaves_no_outcome_unknown() {
-    let Some(mut cluster) = cluster("router-shutdown").await else { return };
+    let Some(mut cluster) = cluster().await else { return };
     let _forgotten = cluster.session(&["create table t (row int)", "begin"]).await;
     let mut answers = Vec::new();
     for (row, seconds) in [(1, 2), (2, 600)] {
@@ -148,8 +152,9 @@ async fn a_shutdown_of_the_router_leaves_no_outcome_unknown() {
 }
 
 #[tokio::test]
+#[ignore = "release check"]
 async fn readers_go_to_the_primary_while_the_standbys_are_behind() {
-    let Some(cluster) = cluster("router-lag").await else { return };
+    let Some(cluster) = cluster().await else { return };
     let await_answers = async |query, expected| {
         let (begun, login) = (Instant::now(), login_at(cluster.hosts[0].peers));
         let read = async || ask(&connect(&login).await.expect("a login"), query).await;
@@ -166,13 +171,13 @@ async fn readers_go_to_the_primary_while_the_standbys_are_behind() {
 
 #[tokio::test]
 async fn a_login_that_is_weak_or_cannot_succeed_is_refused_at_once() {
-    let Some(mut cluster) = cluster("router-logins").await else { return };
+    let Some(mut cluster) = cluster().await else { return };
     let key = "A".repeat(43);
     let roles = format!(
         "create user slow password 'SCRAM-SHA-256$600000:c2FsdA==${key}=:{key}='; \
          set password_encryption = md5; create user old password '{PASSWORD}'"
     );
-    cluster.psql(cluster.primary().expect("a primary"), &roles);
+    cluster.psql(cluster.primary(), &roles);
     let refusal = async |user: &str, padding| {
         let mut login = cluster.login();
         let tried = timeout(SOON, connect(login.user(user).options(" ".repeat(padding)))).await;

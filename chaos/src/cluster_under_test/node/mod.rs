@@ -10,6 +10,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use harness::Launcher;
+use harness::lab::host_address;
 use itertools::Itertools;
 use pg_replica_cli::config::{ConfigFile, LogFormat, LogLevel, MemberConfig, SettingsConfig};
 use pg_replica_protocol::control::{MemberKind, OrderOutcome};
@@ -18,9 +20,8 @@ use sim::scenario::{Order, Process};
 
 use super::{
     API, ClusterSetup, ClusterUnderTest, ClusterView, LogDetail, POSTGRES, Reply, api,
-    create_server_folder, give_to_server, service_command,
+    create_server_folder, give_to_server,
 };
-use crate::lab::host_address;
 
 pub use api_client::page;
 
@@ -64,19 +65,16 @@ impl NodeCluster {
         self.folder(node).join("server")
     }
 
-    /// The node's program, which sees the `OWN_FILES` that its host has.
-    fn program_on(&self, node: NodeId) -> Command {
-        let own = OWN_FILES.map(|(name, place)| (self.folder(node).join(name), place));
-        let mount = |(file, place): &(PathBuf, &str)| {
-            file.exists().then(|| format!("mount --bind '{}' {place} && ", file.display()))
-        };
-        let mounts: String = own.iter().filter_map(mount).collect();
-        if mounts.is_empty() {
-            return service_command(&self.program);
+    /// How the node is started on a host. It sees those `OWN_FILES` that the host has.
+    fn launcher(&self, node: NodeId) -> Launcher {
+        let own_files = OWN_FILES.map(|(name, place)| (self.folder(node).join(name), place.into()));
+        Launcher {
+            program: self.program.clone(),
+            // It would take precedence over the wrapped programs in the configuration file.
+            variables: [(Launcher::POSTGRES, None)].into(),
+            mounts: own_files.into_iter().filter(|(file, _)| file.exists()).collect(),
+            is_service: true,
         }
-        let mut command = service_command("unshare");
-        command.args(["--mount", "sh", "-c", &(mounts + "exec \"$0\" \"$@\"")]).arg(&self.program);
-        command
     }
 
     fn configuration(&self, node: NodeId, joining: bool) -> Result<String, String> {
@@ -159,15 +157,9 @@ impl ClusterUnderTest for NodeCluster {
 
     fn services(&self, node: NodeId) -> io::Result<Vec<Command>> {
         let log = OpenOptions::new().create(true).append(true).open(self.node_log(node))?;
-        let mut command = self.program_on(node);
-        command
-            .args(["run", "--config"])
-            .arg(self.folder(node).join("pg_replica.toml"))
-            // It would take precedence over the wrapped programs in the file.
-            .env_remove("PG_REPLICA_POSTGRES_BIN_DIR")
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log);
+        let mut command = self.launcher(node).command("run");
+        command.arg("--config").arg(self.folder(node).join("pg_replica.toml"));
+        command.stdout(Stdio::null()).stderr(log);
         Ok(vec![command])
     }
 

@@ -5,13 +5,13 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use harness::lab::host_address;
 use pg_replica_protocol::ids::NodeId;
 use sim::env::endpoint::Endpoint;
 use sim::nemesis::FaultInjector;
 use sim::record::facts::Row;
 use tokio::time::{sleep, timeout};
 
-use crate::lab::host_address;
 use crate::world::World;
 use crate::world::host::Host;
 use crate::world::sql::PostgresSession;

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use harness::lab::host_address;
 use pg_replica_protocol::ids::NodeId;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use tokio::time::sleep;
@@ -17,7 +18,6 @@ use super::Explorer;
 use super::copies::copy_of;
 use crate::cluster_under_test::node::operator_variables;
 use crate::explore::action::Actor;
-use crate::lab::host_address;
 
 /// The user and the group of actors without rights. No file of the machine belongs to them.
 const UNPRIVILEGED: u32 = 64_999;

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use harness::lab::DiskSpeed;
 use itertools::Itertools;
 use pg_replica_protocol::ids::NodeId;
 use sim::env::endpoint::Endpoint;
@@ -15,7 +16,6 @@ use super::scripts::{Context, Script};
 use crate::explore::action::{Action, Effect, Injection, Place};
 use crate::explore::plan::Step;
 use crate::explore::record::FailedCheck;
-use crate::lab::DiskSpeed;
 use crate::world::host::Host;
 
 /// An action that was done to one member.

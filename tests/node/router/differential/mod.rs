@@ -13,8 +13,8 @@ pub(super) mod wire;
 
 use std::net::SocketAddr;
 
-use crate::cluster::Cluster;
-use crate::folder::Folder;
+use harness::Cluster;
+use pg_replica_protocol::control::Mode;
 
 use generate::{PEOPLE, SCHEMA, Step};
 use wire::{Changes, Direct, Peer, Routed, Sent, is_error, is_last};
@@ -25,14 +25,14 @@ const NOTHING_COMMITTED: [&str; 4] = ["! 40001", "! 57014", "! 57P01", "! 57P02"
 const IDLE: &str = "Z I";
 
 #[test]
+#[ignore = "release check"]
 fn a_moved_session_behaves_as_on_one_server_or_gets_an_error() {
-    let Some(mut cluster) = Cluster::new(Folder::in_memory("differential")) else { return };
-    cluster.initial = 1;
-    cluster.settings = Box::new(|_, _| {
-        let hba = "postgres.hba=['host all postgres samenet trust']";
-        ["settings.mode=async", "tls.allow_cleartext=true", hba].map(String::from).into()
-    });
-    cluster.start(&[1]);
+    let builder = Cluster::builder()
+        .members(1)
+        .mode(Mode::Async)
+        .set("tls.allow_cleartext=true")
+        .set("postgres.hba=['host all postgres samenet trust']");
+    let Some(cluster) = builder.start() else { return };
     cluster.await_psql(1, SCHEMA, "");
     let address = cluster.hosts[1].postgres;
     let mut bench = Bench { address, other: Direct::log_in(address, 0).0, people: "" };

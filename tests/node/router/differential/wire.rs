@@ -3,9 +3,8 @@
 use std::io::{BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 
+use harness::LIMIT;
 use pg_replica_router::session::{ClientSession, Greeting, Need};
-
-use crate::LIMIT;
 
 /// A client's message.
 #[derive(Clone, Debug, PartialEq)]

@@ -75,7 +75,6 @@ fn main() -> ExitCode {
 }
 
 fn prepare(shows_traces: bool) -> Result<(Arc<Simulation>, Vec<Trial>), String> {
-    // `cargo quick` starts this test in `sim/core`.
     let mut folders = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     let root = folders.find(|folder| folder.join(PROFILE).exists()).ok_or("no repository")?;
     env::set_current_dir(root).map_err(|error| format!("{}: {error}", root.display()))?;

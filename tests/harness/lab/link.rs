@@ -12,10 +12,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pg_replica_host::{OsEntropy, priority};
-use pg_replica_node::env::Entropy;
-use sim::scenario::{Fault, LinkFlaw, Plan};
-use sim::streams::Stream;
+use pg_replica_host::priority;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
@@ -42,17 +39,17 @@ pub enum LinkKind {
     Relayed,
 }
 
-impl LinkKind {
-    /// The kind of links that a plan needs.
-    #[must_use]
-    pub fn of(plan: &Plan) -> Self {
-        let loses = |flaw: &LinkFlaw| matches!(flaw, LinkFlaw::Loss { .. });
-        let relayed = plan
-            .events
-            .iter()
-            .any(|event| matches!(&event.fault, Fault::Link { flaw, .. } if !loses(flaw)));
-        if relayed { Self::Relayed } else { Self::Kernel }
-    }
+/// How one direction of a link is disturbed.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LinkFault {
+    /// The probability that a packet is lost.
+    pub loss: f64,
+    /// Added to the latency of every packet.
+    pub extra: Duration,
+    /// The maximum of a random addition to the latency, which reorders packets.
+    pub jitter: Duration,
+    /// The probability that a packet arrives twice.
+    pub duplicate: f64,
 }
 
 /// Checks whether this machine can delay packets: creates such links and removes them.
@@ -80,7 +77,6 @@ impl RelayedLink {
             host: open_tap(host, runtime.handle())?,
             switch: open_tap(switch, runtime.handle())?,
             faults,
-            random: Stream::of(OsEntropy.next_u64(), 0),
             delayed: BinaryHeap::new(),
             sequence: 0,
         };
@@ -126,7 +122,6 @@ struct Relay {
     host: Tun,
     switch: Tun,
     faults: Arc<Mutex<NetworkFaults>>,
-    random: Stream,
     delayed: BinaryHeap<DelayedPacket>,
     sequence: u64,
 }
@@ -154,9 +149,9 @@ impl Relay {
     fn delay(&mut self, packet: &[u8]) {
         let fault = direction_of(packet).and_then(|it| self.faults.lock().links.get(&it).copied());
         let fault = fault.unwrap_or_default();
-        let times = if self.random.chance(fault.duplicate) { 2 } else { 1 };
+        let times = if rand::random_bool(fault.duplicate) { 2 } else { 1 };
         for _ in 0..times {
-            let more = self.random.between(Duration::ZERO, fault.jitter);
+            let more = fault.jitter.mul_f64(rand::random());
             let due = Instant::now() + fault.extra + more;
             self.sequence += 1;
             self.delayed.push(Reverse((due, self.sequence, packet.to_vec())));

@@ -7,16 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::io;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use pg_replica_protocol::ids::NodeId;
-use sim::env::endpoint::Endpoint;
-use sim::env::fabric::{LinkFault, Port};
 
-use super::link::{Direction, LinkKind, RelayedLink};
+use super::link::{Direction, LinkFault, LinkKind, RelayedLink};
 use super::namespace::Namespace;
-use super::{address, host_address, run, run_with_input};
+use super::{host_address, run, run_with_input};
 
 /// The ports of the nodes, for other nodes and for operators.
 const NODE_PORTS: &str = "{ 7400, 8008 }";
@@ -55,13 +54,22 @@ flush set bridge lab cut_node
 flush set bridge lab cut_postgres
 ";
 
+/// The two kinds of traffic. A fault can block one of them and leave the other alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Port {
+    /// Requests between nodes, and from operators to nodes.
+    Node,
+    /// Replication and client connections.
+    Postgres,
+}
+
 /// The active faults of the network.
 #[derive(Debug, Default)]
 pub struct NetworkFaults {
     /// Hosts that can neither send nor receive.
     pub silent: BTreeSet<NodeId>,
     /// How many faults cut each direction, for one kind of port or for all.
-    pub blocks: BTreeMap<(Endpoint, Endpoint, Option<Port>), u32>,
+    pub blocks: BTreeMap<(Direction, Option<Port>), u32>,
     /// How each direction is disturbed. The switch only loses packets; `link` does the rest.
     pub links: BTreeMap<Direction, LinkFault>,
 }
@@ -73,13 +81,12 @@ impl NetworkFaults {
         for node in &self.silent {
             let _ = writeln!(rules, "add element bridge lab silent {{ {} }}", host_address(*node));
         }
-        for ((from, to, port), _) in self.blocks.iter().filter(|(_, count)| **count > 0) {
+        for (((from, to), port), _) in self.blocks.iter().filter(|(_, count)| **count > 0) {
             let set = match port {
                 None => "cut_all",
                 Some(Port::Node) => "cut_node",
                 Some(Port::Postgres) => "cut_postgres",
             };
-            let (from, to) = (address(*from), address(*to));
             let _ = writeln!(rules, "add element bridge lab {set} {{ {from} . {to} }}");
         }
         for ((from, to), fault) in &self.links {
@@ -119,13 +126,13 @@ impl Switch {
         Ok(switch)
     }
 
-    /// Creates a namespace for these places, and connects it to the switch under the name
+    /// Creates a namespace with these addresses, and connects it to the switch under the name
     /// `port`.
     pub(super) fn connect(
         &self,
         namespace: &str,
         port: &str,
-        places: impl IntoIterator<Item = Endpoint>,
+        addresses: impl IntoIterator<Item = Ipv4Addr>,
     ) -> io::Result<Namespace> {
         let switch = self.namespace.as_str();
         run("ip", &["netns", "add", namespace])?;
@@ -140,8 +147,8 @@ impl Switch {
         }
         run("ip", &["-n", switch, "link", "set", port, "master", "hub", "up"])?;
         run("ip", &["-n", namespace, "link", "set", "lo", "up"])?;
-        for place in places {
-            let address = format!("{}/16", address(place));
+        for address in addresses {
+            let address = format!("{address}/16");
             run("ip", &["-n", namespace, "address", "add", &address, "dev", "eth0"])?;
         }
         run("ip", &["-n", namespace, "link", "set", "eth0", "up"])?;

@@ -34,6 +34,25 @@ const DONE: u8 = b'.';
 const LOOKS_AGAIN: u32 = 3;
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
 
+/// The environment variables that turn a new process of this binary into a reaper.
+const LAB_TO_REAP: &str = "HARNESS_LAB_TO_REAP";
+const KEEP_FOLDER: &str = "HARNESS_KEEP_FOLDER";
+
+/// The reaper is a second process of the binary that built the lab. A test binary has no `main` of
+/// ours that could dispatch to it, so the loader calls this function before `main`.
+#[used]
+// SAFETY: the section holds pointers to functions without a result, and this is such a pointer.
+#[unsafe(link_section = ".init_array")]
+static BECOME_REAPER_IF_ASKED: extern "C" fn() = become_reaper_if_asked;
+
+extern "C" fn become_reaper_if_asked() {
+    let Ok(stem) = std::env::var(LAB_TO_REAP) else { return };
+    if let Some(name) = LabName::parse(&stem) {
+        reap(&name, std::env::var_os(KEEP_FOLDER).is_some());
+    }
+    std::process::exit(0);
+}
+
 /// The process that waits for the end of this one.
 #[derive(Debug)]
 pub(super) struct Reaper(Child);
@@ -41,9 +60,9 @@ pub(super) struct Reaper(Child);
 impl Reaper {
     pub(super) fn start(name: &LabName, keep: bool) -> io::Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("reap").arg(name.process.to_string()).arg(name.number.to_string());
+        command.env(LAB_TO_REAP, name.stem());
         if keep {
-            command.arg("--keep");
+            command.env(KEEP_FOLDER, "1");
         }
         // Ctrl-C at the terminal must not end the reaper.
         command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0).spawn().map(Self)
@@ -58,15 +77,14 @@ impl Drop for Reaper {
 }
 
 /// The reaper's work: waits for the end of the program, and removes its lab.
-pub fn reap(process: u32, number: u32, keep: bool) {
+fn reap(name: &LabName, keep: bool) {
     let mut message = Vec::new();
     let _ = io::stdin().read_to_end(&mut message);
-    let name = LabName { process, number };
-    remove(&name, keep);
+    remove(name, keep);
     if message.is_empty() {
         for _ in 0..LOOKS_AGAIN {
             sleep(LOOK_AGAIN);
-            remove(&name, keep);
+            remove(name, keep);
         }
     }
 }
@@ -148,7 +166,7 @@ fn namespaces(name: &LabName) -> Vec<(String, u64)> {
 }
 
 /// Kills all processes in a namespace. Returns whether none is left.
-pub(crate) fn kill_all(inode: u64) -> bool {
+pub fn kill_all(inode: u64) -> bool {
     for _ in 0..KILLS_MAX {
         let processes = processes_in(inode);
         if processes.is_empty() {

@@ -14,7 +14,6 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
-use sim::scenario::{Fault, Plan, PostgresFlaw};
 
 use super::{Lab, LinkKind, run};
 
@@ -37,16 +36,6 @@ pub struct Disks {
 }
 
 impl Disks {
-    /// Whether the hosts of this plan need disks of their own.
-    #[must_use]
-    pub fn are_for(plan: &Plan) -> bool {
-        plan.events.iter().any(|event| {
-            let of_data = [PostgresFlaw::DiskFull, PostgresFlaw::DiskStall];
-            matches!(&event.fault, Fault::Disk { .. })
-                || matches!(&event.fault, Fault::Postgres { flaw, .. } if of_data.contains(flaw))
-        })
-    }
-
     /// Creates and mounts both disks.
     pub fn make(store: &Path, data: &Path) -> io::Result<Self> {
         Ok(Self { store: Disk::make(store, STORE_BYTES)?, data: Disk::make(data, DATA_BYTES)? })

@@ -21,15 +21,13 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use pg_replica_protocol::ids::NodeId;
-use rustix::process::Pid;
-use sim::env::endpoint::Endpoint;
+use rustix::process::{Pid, getpid};
 
-pub(crate) use cleanup::kill_all;
-pub use cleanup::{reap, remove_abandoned};
+pub use cleanup::{kill_all, remove_abandoned};
 pub use disk::{DiskSpeed, Disks, probe_disks};
-pub use link::{LinkKind, probe_links};
-pub use namespace::Namespace;
-pub use switch::{NetworkFaults, Switch};
+pub use link::{LinkFault, LinkKind, probe_links};
+pub use namespace::{Namespace, Visit};
+pub use switch::{NetworkFaults, Port, Switch};
 
 /// The prefix of all labs' names.
 const PREFIX: &str = "pgc";
@@ -74,21 +72,19 @@ impl LabName {
     }
 }
 
-/// The IP address of a member, a client or the operator. It is the same in every lab.
-#[must_use]
-pub fn address(place: Endpoint) -> Ipv4Addr {
-    let (network, number) = match place {
-        Endpoint::Host(node) => (0, node.0),
-        Endpoint::Client(number) => (1, u64::from(number) + 1),
-        Endpoint::Operator => (2, 1),
-    };
-    let number = u8::try_from(number).expect("there are at most 255 members and 255 clients");
-    Ipv4Addr::new(10, 77, network, number)
-}
+/// The IP address of the operator. All addresses are the same in every lab.
+pub const OPERATOR_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 2, 1);
 
 /// The IP address of a member.
+#[must_use]
 pub fn host_address(node: NodeId) -> Ipv4Addr {
-    address(Endpoint::Host(node))
+    Ipv4Addr::new(10, 77, 0, u8::try_from(node.0).expect("there are at most 255 members"))
+}
+
+/// The IP address of a client. Clients are numbered from 0.
+#[must_use]
+pub fn client_address(client: u32) -> Ipv4Addr {
+    Ipv4Addr::new(10, 77, 1, u8::try_from(client + 1).expect("there are at most 255 clients"))
 }
 
 /// A lab: the namespaces of the members, the clients and the operator, and a folder.
@@ -116,8 +112,8 @@ impl Lab {
         DirBuilder::new().mode(0o711).create(name.folder())?;
         let alive_locks = vec![cleanup::lock_alive_file(&name)?];
         let switch = Switch::build(name.namespace(SWITCH), link_kind)?;
-        let places = [Endpoint::Operator].into_iter().chain((0..clients).map(Endpoint::Client));
-        let client_namespace = switch.connect(&name.namespace(CLIENTS), CLIENTS, places)?;
+        let addresses = [OPERATOR_ADDRESS].into_iter().chain((0..clients).map(client_address));
+        let client_namespace = switch.connect(&name.namespace(CLIENTS), CLIENTS, addresses)?;
         Ok(Self { switch, client_namespace, name, _reaper: reaper, alive_locks, keep })
     }
 
@@ -134,7 +130,7 @@ impl Lab {
     /// Creates the namespace of one member.
     pub fn host_namespace(&self, node: NodeId) -> io::Result<Namespace> {
         let part = node.to_string();
-        self.switch.connect(&self.name.namespace(&part), &part, [Endpoint::Host(node)])
+        self.switch.connect(&self.name.namespace(&part), &part, [host_address(node)])
     }
 
     /// The folder with all files of the lab.
@@ -182,7 +178,8 @@ fn run_with_input(program: &str, arguments: &[&str], input: &str) -> io::Result<
     Err(failed(String::from_utf8_lossy(&output.stderr).trim()))
 }
 
-/// All processes in the network namespace with this inode.
+/// All processes in the network namespace with this inode, except this one, whose main thread may
+/// be visiting it.
 #[must_use]
 pub fn processes_in(inode: u64) -> Vec<Pid> {
     let link = format!("net:[{inode}]");
@@ -190,7 +187,7 @@ pub fn processes_in(inode: u64) -> Vec<Pid> {
     let numbers = entries.flatten().filter_map(|entry| {
         let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
         let network = fs::read_link(entry.path().join("ns/net")).ok()?;
-        (network == Path::new(&link)).then_some(pid)
+        (network == Path::new(&link) && pid != getpid()).then_some(pid)
     });
     numbers.collect()
 }

@@ -33,6 +33,19 @@ pub struct Namespace {
     stop: Mutex<Option<oneshot::Sender<()>>>,
 }
 
+/// Keeps the current thread in a namespace; see [`Namespace::visit`].
+#[derive(Debug)]
+pub struct Visit {
+    /// The namespace that the thread came from.
+    origin: File,
+}
+
+impl Drop for Visit {
+    fn drop(&mut self) {
+        let _ = move_into_link_name_space(self.origin.as_fd(), Some(LinkNameSpaceType::Network));
+    }
+}
+
 /// Runs a function in the namespace with this name.
 pub(super) fn run_inside<T: Send + 'static>(
     name: &str,
@@ -71,6 +84,15 @@ impl Namespace {
             .recv()
             .map_err(|_| io::Error::other("the thread of the namespace ended at once"))??;
         Ok(Self { inode, name: name.to_owned(), tasks, stop: Mutex::new(Some(stop)) })
+    }
+
+    /// Moves the current thread into the namespace until the result is dropped. Threads and
+    /// processes that it starts in the meantime stay there.
+    pub fn visit(&self) -> io::Result<Visit> {
+        let origin = File::open("/proc/thread-self/ns/net")?;
+        let target = File::open(Path::new(NAMESPACES).join(&self.name))?;
+        move_into_link_name_space(target.as_fd(), Some(LinkNameSpaceType::Network))?;
+        Ok(Visit { origin })
     }
 
     /// Runs a task in the namespace.

@@ -1,0 +1,49 @@
+//! Translates the simulator's description of hosts and links for the lab.
+
+use std::net::Ipv4Addr;
+
+use harness::lab::{self, LinkKind};
+use sim::env::endpoint::Endpoint;
+use sim::env::fabric::{LinkFault, Port};
+use sim::scenario::{Fault, LinkFlaw, Plan, PostgresFlaw};
+
+/// The IP address of a member, a client or the operator.
+pub(crate) fn address(endpoint: Endpoint) -> Ipv4Addr {
+    match endpoint {
+        Endpoint::Host(node) => lab::host_address(node),
+        Endpoint::Client(number) => lab::client_address(number),
+        Endpoint::Operator => lab::OPERATOR_ADDRESS,
+    }
+}
+
+pub(crate) fn port(port: Port) -> lab::Port {
+    match port {
+        Port::Node => lab::Port::Node,
+        Port::Postgres => lab::Port::Postgres,
+    }
+}
+
+pub(crate) fn link_fault(fault: LinkFault) -> lab::LinkFault {
+    let LinkFault { loss, extra, jitter, duplicate } = fault;
+    lab::LinkFault { loss, extra, jitter, duplicate }
+}
+
+/// The kind of links that a plan needs.
+pub(crate) fn link_kind(plan: &Plan) -> LinkKind {
+    let loses = |flaw: &LinkFlaw| matches!(flaw, LinkFlaw::Loss { .. });
+    let delays = |fault: &Fault| matches!(fault, Fault::Link { flaw, .. } if !loses(flaw));
+    if plan.events.iter().any(|event| delays(&event.fault)) {
+        LinkKind::Relayed
+    } else {
+        LinkKind::Kernel
+    }
+}
+
+/// Whether the hosts of a plan need disks of their own.
+pub(crate) fn needs_disks(plan: &Plan) -> bool {
+    plan.events.iter().any(|event| {
+        let of_data = [PostgresFlaw::DiskFull, PostgresFlaw::DiskStall];
+        matches!(&event.fault, Fault::Disk { .. })
+            || matches!(&event.fault, Fault::Postgres { flaw, .. } if of_data.contains(flaw))
+    })
+}

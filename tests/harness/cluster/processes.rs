@@ -1,0 +1,194 @@
+//! Starting and stopping hosts, and the faults that a test can inject.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use pg_replica_cli::demo::{kill_member, processes_in, signal_member};
+use pg_replica_host::guard::server_processes;
+use pg_replica_protocol::ids::NodeId;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::builder::Namespaces;
+use super::{CLIENTS, Cluster, HOSTS};
+use crate::command::text_of;
+use crate::lab::{self, Disks, Namespace};
+use crate::{LIMIT, exits_with, holds_within, within};
+
+const SHUTDOWN_LIMIT: Duration = Duration::from_secs(40);
+
+impl Cluster {
+    /// Starts the nodes of these members.
+    pub fn start(&mut self, members: &[usize]) {
+        for &member in members {
+            self.spawn(member, self.node("run", member, &[]));
+        }
+    }
+
+    /// Starts the one service of a host, with an empty log.
+    #[track_caller]
+    pub fn spawn(&mut self, host: usize, mut command: Command) {
+        assert!(!self.running.contains_key(&host), "host {host} is already running a service");
+        command.stderr(File::create(self.path(host, "log")).expect("the log can be created"));
+        let child = self.start_on(host, command);
+        self.running.insert(host, child);
+    }
+
+    /// Runs a command on a host's network, and returns what it prints: as an error if it fails.
+    pub fn run_on(&self, host: usize, mut command: Command) -> Result<String, String> {
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let output = self.start_on(host, command).wait_with_output().expect("it was started here");
+        if output.status.success() { Ok(text_of(&output)) } else { Err(text_of(&output)) }
+    }
+
+    fn start_on(&self, host: usize, mut command: Command) -> Child {
+        let started = match self.namespace(host) {
+            Some(namespace) => namespace.start(command),
+            None => command.spawn(),
+        };
+        started.expect("the program can be started")
+    }
+
+    /// Shuts down the services of these hosts together. Returns whether all exited successfully.
+    #[track_caller]
+    pub fn stop(&mut self, hosts: &[usize]) -> bool {
+        assert!(self.terminate(hosts), "the hosts {hosts:?} did not shut down in time");
+        let ended: Vec<_> = hosts.iter().filter_map(|host| self.running.remove(host)).collect();
+        ended.into_iter().all(|mut child| child.wait().expect("it has exited").success())
+    }
+
+    /// Waits until the service of a host exits of its own accord. Returns whether it succeeded.
+    #[track_caller]
+    pub fn await_exit(&mut self, host: usize) -> bool {
+        let child = self.running.get_mut(&host).expect("the host has a service");
+        within(LIMIT, "the service exits", || matches!(child.try_wait(), Ok(Some(_))));
+        let mut child = self.running.remove(&host).expect("the host has a service");
+        child.wait().expect("it has exited").success()
+    }
+
+    /// Returns whether the services of these hosts exited in time.
+    fn terminate(&mut self, hosts: &[usize]) -> bool {
+        for host in hosts {
+            let _ = kill_process(self.pid(*host), Signal::TERM);
+        }
+        holds_within(SHUTDOWN_LIMIT, || {
+            let mut children = self.running.iter_mut().filter(|(host, _)| hosts.contains(host));
+            children.all(|(_, child)| matches!(child.try_wait(), Ok(Some(_))))
+        })
+    }
+
+    /// The members whose node the test has started, and has not stopped or killed since.
+    #[must_use]
+    pub fn running_members(&self) -> Vec<usize> {
+        self.running.keys().copied().filter(|host| *host != CLIENTS).collect()
+    }
+
+    /// The process ID of a host's service: its node, or the router.
+    #[must_use]
+    pub fn pid(&self, host: usize) -> Pid {
+        Pid::from_child(&self.running[&host])
+    }
+
+    /// The node, the guard and all PostgreSQL processes of a host.
+    #[must_use]
+    pub fn processes(&self, host: usize) -> Vec<Pid> {
+        let mut all = server_processes(self.data_dir(host).as_ref()).unwrap_or_default();
+        for (pid, _) in processes_in(&self.home(host)) {
+            if !all.contains(&pid) {
+                all.push(pid);
+            }
+        }
+        all
+    }
+
+    /// Sends a signal to the node, the guard and PostgreSQL of a host.
+    #[track_caller]
+    pub fn signal(&self, host: usize, signal: Signal) {
+        let named = processes_in(&self.home(host));
+        assert!(named.len() >= 2, "expected at least a service and a postmaster, found {named:?}");
+        signal_member(&self.home(host), self.data_dir(host).as_ref(), signal);
+    }
+
+    /// Kills everything on a host, and waits until it is gone.
+    pub fn kill(&mut self, host: usize) {
+        kill_member(&self.home(host), self.data_dir(host).as_ref());
+        if let Some(namespace) = self.namespace(host) {
+            lab::kill_all(namespace.inode);
+        }
+        self.kill_node(host);
+    }
+
+    /// Kills only the node of a host. Its guard and its PostgreSQL keep running.
+    pub fn kill_node(&mut self, host: usize) {
+        if let Some(mut child) = self.running.remove(&host) {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+
+    /// Kills a host and deletes its data and state, as if the machine had been replaced.
+    pub fn destroy(&mut self, host: usize) {
+        self.kill(host);
+        for entry in fs::read_dir(self.home(host)).expect("the host has a directory").flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name == "state" || name.starts_with("data") {
+                let path = entry.path();
+                let removed =
+                    if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+                removed.expect("nothing uses it any more");
+            }
+        }
+    }
+
+    /// Drops all packets to and from a host. Needs namespaces.
+    pub fn disconnect(&mut self, host: usize) {
+        let switch = &self.namespaces_mut().lab.switch;
+        switch.faults.lock().silent.insert(NodeId(host as u64));
+        switch.apply_faults().expect("nftables accepts the rules");
+    }
+
+    /// Undoes `disconnect`.
+    pub fn reconnect(&mut self, host: usize) {
+        let switch = &self.namespaces_mut().lab.switch;
+        switch.faults.lock().silent.remove(&NodeId(host as u64));
+        switch.apply_faults().expect("nftables accepts the rules");
+    }
+
+    /// The disks of a host. Needs `with_small_disks`.
+    #[track_caller]
+    pub fn disks(&mut self, host: usize) -> &mut Disks {
+        self.namespaces_mut().disks.get_mut(&host).expect("the cluster has small disks")
+    }
+
+    /// Makes one of the machine's files look empty to a host until its node restarts. Needs
+    /// namespaces.
+    #[track_caller]
+    pub fn hide_file(&self, host: usize, file: &Path) {
+        assert!(self.namespaces.is_some(), "this would hide the file from the whole machine");
+        let mut mount = Command::new("nsenter");
+        mount.args(["--mount", "--target", &self.pid(host).to_string()]);
+        exits_with(0, mount.args(["mount", "--bind", "/dev/null"]).arg(file));
+    }
+
+    fn namespace(&self, host: usize) -> Option<&Namespace> {
+        self.namespaces.as_ref()?.of_members.get(&host)
+    }
+
+    #[track_caller]
+    pub(super) fn namespaces_mut(&mut self) -> &mut Namespaces {
+        self.namespaces.as_mut().expect("this needs a cluster in namespaces")
+    }
+
+    pub(super) fn end_all_processes(&mut self) {
+        match &mut self.namespaces {
+            // A process that waits for a stalled disk cannot be killed.
+            Some(namespaces) => namespaces.disks.values_mut().for_each(|it| drop(it.heal())),
+            // Outside of namespaces, a killed PostgreSQL would leave its shared memory behind.
+            None => drop(self.terminate(&Vec::from_iter(self.running.keys().copied()))),
+        }
+        for host in 0..HOSTS {
+            self.kill(host);
+        }
+    }
+}

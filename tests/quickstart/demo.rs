@@ -1,0 +1,102 @@
+//! `pg_replica demo` with real PostgreSQL: what the README's first command shows.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use rustix::fs::{StatVfsMountFlags, statvfs};
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+/// The README's first command, or the binary in `CI_PROGRAM`.
+fn first_command() -> Command {
+    if let Some(program) = std::env::var_os("CI_PROGRAM") {
+        return Command::new(program);
+    }
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["run", "--bin", "node", "--"]);
+    cargo.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
+    // Cargo sets these for the test. Some build scripts watch them, and would run again.
+    for (name, _) in std::env::vars() {
+        if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
+            cargo.env_remove(name);
+        }
+    }
+    cargo
+}
+
+/// A directory in memory if possible: on a busy disk, one commit can take long enough to count as
+/// an outage.
+fn temporary_directory() -> TempDir {
+    const CLUSTER_BYTES: u64 = 1 << 30;
+    let fits_in_memory = statvfs("/dev/shm").is_ok_and(|mount| {
+        mount.f_bavail * mount.f_frsize >= CLUSTER_BYTES
+            && !mount.f_flag.contains(StatVfsMountFlags::NOEXEC)
+    });
+    let directory = if fits_in_memory { TempDir::new_in("/dev/shm") } else { TempDir::new() };
+    let directory = directory.expect("a temporary directory can be created");
+    // If the test runs as root, the servers run under another account.
+    fs::set_permissions(&directory, fs::Permissions::from_mode(0o755)).expect("it exists");
+    directory
+}
+
+/// The processes that `pkill -f` would find for a directory. A newcomer may not have `pkill`.
+fn processes_in(directory: &Path) -> Vec<Pid> {
+    let pattern = directory.join("").display().to_string();
+    let matching = fs::read_dir("/proc").expect("this is Linux").flatten().filter(|process| {
+        let command_line = fs::read(process.path().join("cmdline")).unwrap_or_default();
+        String::from_utf8_lossy(&command_line).contains(&pattern)
+    });
+    matching.filter_map(|it| Pid::from_raw(it.file_name().to_str()?.parse().ok()?)).collect()
+}
+
+/// Runs a demo to its end, and returns its output. With `kills_primary`, it does what the demo
+/// suggests for that.
+#[track_caller]
+fn run_demo(mode: &str, seconds: &str, kills_primary: bool) -> String {
+    let directory = temporary_directory();
+    let mut demo = first_command();
+    demo.args(["demo", "--seconds", seconds, "--mode", mode]).env("TMPDIR", directory.path());
+    let mut demo = demo.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("it runs");
+    let mut text = String::new();
+    for line in BufReader::new(demo.stdout.take().expect("it is piped")).lines() {
+        let line = line.expect("the demo prints text");
+        if let Some(primary) = line.strip_prefix("pkill -9 -f ").filter(|_| kills_primary) {
+            for pid in processes_in(primary.as_ref()) {
+                // The process may have ended by now.
+                let _ = kill_process(pid, Signal::KILL);
+            }
+        }
+        text += &(line + "\n");
+    }
+    assert!(demo.wait().expect("it was started here").success(), "{text}");
+    let left = directory.path().read_dir().expect("the directory exists").count();
+    assert_eq!(left, 0, "the demo must delete its directory");
+    assert_eq!(processes_in(directory.path()), []);
+    text
+}
+
+/// One test, because a second cluster at the same time would cause outages on a small computer.
+#[test]
+fn the_demo_loses_no_rows_and_leaves_nothing_behind() {
+    // `.cargo/with-postgres` sets this if it cannot provide a server.
+    if std::env::var_os("WITHOUT_POSTGRES").is_some() {
+        return summary::skipped();
+    }
+    for mode in ["quorum-sync", "async"] {
+        let text = run_demo(mode, "3", false);
+        assert!(text.contains(" rows acknowledged, 0 lost; outages: none"), "{text}");
+        assert!(text.contains("psql 'postgresql://demo:"), "{text}");
+        // A node that repeats an operation on PostgreSQL all the time would make writing very slow.
+        let (before, _) = text.split_once(" rows acknowledged, 0 lost").expect("it was found");
+        let acknowledged = before.rsplit(' ').next().and_then(|rows| rows.parse::<u64>().ok());
+        assert!(acknowledged.is_some_and(|rows| rows > 200), "{text}");
+    }
+
+    let text = run_demo("quorum-sync", "6", true);
+    let result = text.lines().last().unwrap_or_default();
+    assert!(text.contains("(epoch 2)"), "another member is elected: {text}");
+    assert!(result.contains(" commits per second; ") && result.contains(", 0 lost; "), "{text}");
+}
