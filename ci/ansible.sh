@@ -11,7 +11,7 @@ if outside; then
     need ssh-keygen openssh-client
     deploy/build deb tarball >/dev/null
 fi
-download_and_isolate downloads
+download_and_isolate downloads "$@"
 ssh-keygen -q -t ed25519 -N '' -f "$work/key"
 export ANSIBLE_REMOTE_USER=admin ANSIBLE_PRIVATE_KEY_FILE=$work/key ANSIBLE_PIPELINING=true ANSIBLE_HOST_KEY_CHECKING=false \
     ANSIBLE_SSH_ARGS='-o ControlMaster=auto -o ControlPersist=10s -o UserKnownHostsFile=/dev/null' LC_ALL=C.UTF-8

@@ -185,12 +185,11 @@ scp() {
     cp -a --no-preserve=ownership "${copied[@]}" "/proc/${process[${address#root@}]}/root$to"
 }
 
-# The end of the logs of every host, and of a logical subscriber beside them. A script with other logs defines its own.
+# The end of the logs of every host. A script with other logs defines its own.
 explain_failure() {
     for address in "${!process[@]}"; do
         ssh "root@$address" 'journalctl -n 30 -u "pg*"; tail -n 20 /var/lib/pg_replica/home/postgres.log' || true
     done
-    [[ ! -e $work/subscriber/log ]] || tail -n 20 "$work/subscriber/log"
 }
 
 # repack PACKAGE TARGET COMMAND…: builds a Debian package again, after the command has run in its files.
@@ -221,19 +220,6 @@ build_with_docker() {
     use_docker "$1"
     "${@:2}"
     deploy/build tarball image >"$work/log" 2>&1 || fail "cannot build the image: $(tail -n 20 "$work/log")"
-}
-
-# Sets $tools to a folder with these programs from conda-forge. It needs this host's network, once.
-# shellcheck disable=SC2034 # The caller reads $tools.
-provide_tools() {
-    local conda folder
-    folder=/var/cache/pg_replica/tools-$(cksum <<<"$*" | cut -d ' ' -f 1)
-    tools=$folder/bin
-    [[ ! -e $folder/complete ]] || return 0
-    conda=$(command -v micromamba || command -v mamba || command -v conda) || fail "$* need micromamba, mamba or conda"
-    rm -rf "$folder"
-    "$conda" create --yes --quiet --prefix "$folder" --override-channels --channel conda-forge "$@" >/dev/null
-    touch "$folder/complete"
 }
 
 # Downloads with this function and with the machine's network, and then runs the script again without that network.

@@ -1,18 +1,73 @@
 # shellcheck shell=bash
 # What the scripts of ci/ share. They source it in the top folder of the checkout.
 #
-#   CI_PROGRAM=target/debug/node   every script uses this program instead of building one
+#   CI_PROGRAM=target/debug/pg_replica   every script uses this binary instead of building one
 
-# Sets $node to the program. The arguments are options for its build.
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+# Downloads and compiled crates that all clones share. The directory can be deleted whenever no check is running.
+if ((EUID == 0)); then cache=/var/cache/pg_replica-ci; else cache=${XDG_CACHE_HOME:-$HOME/.cache}/pg_replica-ci; fi
+# Every script builds the tests with these options, so that no crate is compiled twice.
+workspace=(--locked --workspace --features sim)
+
+# Sets $node to the binary. The argument is --release, or nothing for a debug build.
 # shellcheck disable=SC2120
 use_program() {
-    if [[ -z ${CI_PROGRAM:-} ]]; then
-        cargo build --quiet --locked --bin node "$@"
-        CI_PROGRAM=${CARGO_TARGET_DIR:-target}/$([[ $* == *--release* ]] && echo release || echo debug)/node
-    fi
-    node=$(realpath -e "$CI_PROGRAM")
+    local directory=$target/debug
+    [[ ${1:-} != --release ]] || directory=$target/release
+    [[ -n ${CI_PROGRAM:-} ]] || with_cached_crates "$directory" cargo build --quiet --locked --bin pg_replica "$@"
+    node=$(realpath -e "${CI_PROGRAM:-$directory/pg_replica}")
     export CI_PROGRAM=$node
 }
+
+# with_cached_crates DIRECTORY COMMAND…: runs a command that compiles into a directory such as target/debug. If the
+# directory is new, it first gets the third-party crates that another clone has compiled.
+#
+# Our own crates are never cached. Cargo judges them by modification times, which say nothing across clones.
+with_cached_crates() {
+    local directory=$1 saved own
+    saved=$cache/crates-$({ echo "${1#"$target"}" && rustc -V && cat .cargo/config.toml .cargo/patches/*/{*.toml,src/*}; } | cksum | cut -d ' ' -f 1)
+    if [[ ! -e $directory && -e $saved.tar ]]; then
+        mkdir -p "$directory" && tar --extract --file "$saved.tar" --directory "$directory" || return
+        # The patches are part of the cache's name. With the time of the checkout, they would make cargo rebuild openraft.
+        find .cargo/patches -type f -exec touch --date 2020-01-01 {} +
+    fi
+    "${@:2}" || return
+    own=$(cargo tree --locked --workspace --exclude base2histogram --depth 0 | awk 'NF { print $1 }' | paste -sd '|') || return
+    # A unit's files have the same hash as its entry in .fingerprint.
+    find "$directory/.fingerprint" -mindepth 1 -maxdepth 1 -printf '%f\n' | grep -vE "^($own)-[0-9a-f]+$" | sed 's/.*-/-/' | sort >"$directory/crates"
+    if [[ ! -e $saved.tar ]] || grep -qvxFf "$saved.list" "$directory/crates"; then
+        mkdir -p "$cache" && (cd "$directory" && find .fingerprint build deps -maxdepth 1 | grep -Ff crates |
+            tar --create --format posix --files-from - --file "$saved.$$") && mv "$saved.$$" "$saved.tar" && cp "$directory/crates" "$saved.list"
+    fi
+}
+
+# Runs the tests on real servers. The arguments are options of cargo-nextest.
+server_tests() { cargo nextest run "${workspace[@]}" --tests --profile servers "$@"; }
+
+# Prints the path of the binary with these tests, for a script that runs it where cargo is not available.
+test_binary() { cargo test "${workspace[@]}" --no-run --test "$1" 2>&1 | grep -o '[^(]*/deps/[^)]*'; }
+
+# Runs a command with its temporary files in memory if there is room. The tests' time limits allow for waiting for a
+# core, but not for a disk that other clusters keep busy.
+in_memory() {
+    if (($(df --output=avail --block-size=G /dev/shm | tr -dc 0-9) + 0 < 4)); then "$@"; else TMPDIR=/dev/shm "$@"; fi
+}
+
+# Sets $tools to a directory with these programs from conda-forge. It needs this machine's network, once.
+provide_tools() {
+    local conda prefix
+    prefix=$cache/tools-$(cksum <<<"$*" | cut -d ' ' -f 1)
+    tools=$prefix/bin
+    [[ ! -e $prefix/complete ]] || return 0
+    conda=$(command -v micromamba || command -v mamba || command -v conda) ||
+        { echo "installing $* needs micromamba, mamba or conda" >&2 && return 3; }
+    rm -rf "$prefix"
+    "$conda" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$@" >/dev/null &&
+        touch "$prefix/complete"
+}
+
+# Adds a program to the PATH from conda-forge, unless it is installed.
+use_tool() { command -v "$1" >/dev/null || { provide_tools "$1" && PATH=$PATH:$tools; }; }
 
 # Installs packages of Debian or Ubuntu.
 packages() {
@@ -51,19 +106,17 @@ within() {
 
 wait_for() { within 60 "$@"; }
 
-# ---- Questions to a cluster
-
-# Runs a command of pg_replica against the demo. A script with another cluster defines its own.
-ask() { "$node" "$@" --api "$(apis)"; }
+# ---- Questions to a cluster. The script defines `ask`, which runs a command of pg_replica against it.
 
 primary() { ask status | awk '$1 == "*" { print $2 }'; }
-epoch() { ask status --json | sed -n 's/^  "epoch": \([0-9]*\),/\1/p'; }
+epoch() { ask status --json | jq .epoch; }
 has_standbys() { (($(ask status | grep -c ' standby .* streaming ') == 2)); }
 await_standbys() { wait_for "two standbys stream" has_standbys; }
 
 # One line for each member, with its name and its number: db1=1.
 members() { ask members list | awk 'NR > 1 { print $1 "=" $2 }'; }
 
+# shellcheck disable=SC2154 # The script sets $url.
 sql() { psql "$url" -XAtq -v ON_ERROR_STOP=1 -c "$1"; }
 
 # ---- Hosts in namespaces. These need root.
@@ -137,118 +190,4 @@ connect_host() {
     ip link set "host$number" "master" network up
     nsenter --target "$process" --net sh -c \
         "ip link set lo up && ip link set eth0 up && ip address add 10.0.0.$number/24 dev eth0"
-}
-
-# ---- The demo
-
-# Installs PostgreSQL, and sets $node and $work, the folder for the demo. The arguments are those of `use_program`.
-# shellcheck disable=SC2120
-prepare_demo() {
-    ci/install
-    use_program "$@"
-    work=$(mktemp -d)
-    chmod 711 "$work"
-    trap 'kill $(jobs -p) 2>/dev/null || true; kill -CONT $(jobs -p) 2>/dev/null || true; wait; rm -rf "$work"' EXIT
-}
-
-# Prints the value of a key in a section of the configuration files, one line per node.
-of_nodes() {
-    local section=$1 key=$2 file
-    for file in "$work"/pg_replica-demo-*/n?/pg_replica.toml; do
-        sed -n "/^\[$section\]/,/^\[/s/^$key = \"\(.*\)\"/\1/p" "$file"
-    done
-}
-
-# The addresses of the HTTP APIs, for --api.
-apis() {
-    of_nodes api listen | paste -sd,
-}
-
-# The name of the elected primary, such as n1; nothing if no node responds.
-current_primary() {
-    ask status --json 2>/dev/null | sed -n 's/^ *"primary": "\(n[0-9]*\)".*/\1/p'
-}
-
-# Starts the demo with these options in the background, and returns when the cluster has a primary.
-begin() {
-    unset PG_REPLICA_API_TOKEN_FILE
-    TMPDIR=$work "$node" demo --json "$@" >"$work/out" 2>"$work/err" &
-    (wait_for "the demo has a primary" has_primary) || { cat "$work/err" >&2 && exit 1; }
-    # For commands that change something.
-    PG_REPLICA_API_TOKEN_FILE=$(echo "$work"/pg_replica-demo-*/token)
-    export PG_REPLICA_API_TOKEN_FILE
-}
-
-# Starts the demo without writers, and waits for its router. PostgreSQL's programs are then first in the PATH.
-# shellcheck disable=SC2120
-begin_with_router() {
-    PG_REPLICA_POSTGRES_BIN_DIR=${PG_REPLICA_POSTGRES_BIN_DIR:-$(.cargo/provide-postgres)}
-    export PG_REPLICA_POSTGRES_BIN_DIR PATH=$PG_REPLICA_POSTGRES_BIN_DIR:$PATH
-    begin --seconds 1000000 --writers 0 "$@"
-    await_router
-}
-
-# Sets $url, which leads through the demo's router, with its $password and $router_port.
-await_router() {
-    wait_for "the demo prints its connection string" grep -q "psql 'postgresql://" "$work/out"
-    url=$(sed -n "s/^psql '\(.*\)'$/\1/p" "$work/out")
-    [[ $url =~ ://demo:(.*)@.*:([0-9]+)/demo ]]
-    # shellcheck disable=SC2034
-    password=${BASH_REMATCH[1]} router_port=${BASH_REMATCH[2]}
-}
-
-# A port of the loopback address that is free now.
-free_port() {
-    /usr/bin/python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'
-}
-
-# start_pgbouncer SERVER-PORT SETTING…: starts PgBouncer for the demo's database. Sets $pgbouncer_url, and
-# $pgbouncer to its process ID.
-start_pgbouncer() {
-    local port account=()
-    RUNLEVEL=1 PATH=$PATH:/usr/sbin need pgbouncer
-    port=$(free_port)
-    echo "\"demo\" \"$password\"" >"$work/users"
-    printf '%s\n' '[databases]' "demo = host=127.0.0.1 port=$1" '[pgbouncer]' 'listen_addr = 127.0.0.1' \
-        "listen_port = $port" 'unix_socket_dir =' 'auth_type = scram-sha-256' "auth_file = $work/users" "${@:2}" \
-        >"$work/pgbouncer.ini"
-    ((EUID != 0)) || account=(--user postgres)
-    PATH=$PATH:/usr/sbin pgbouncer "${account[@]}" "$work/pgbouncer.ini" 2>"$work/pgbouncer.errors" &
-    # shellcheck disable=SC2034
-    pgbouncer=$! pgbouncer_url=postgresql://demo:$password@127.0.0.1:$port/demo
-    wait_for "PgBouncer takes clients" psql "$pgbouncer_url" -c select
-}
-
-# Runs a program under the account of the demo's nodes, which may log in without a password.
-as_node() {
-    if ((EUID == 0)); then setpriv --reuid postgres --regid postgres --clear-groups env --chdir=/ "$@"; else "$@"; fi
-}
-
-# Runs psql as superuser on the PostgreSQL of a member, through its private socket.
-psql_at() {
-    local socket port
-    socket=$(folder_of "$1")/state/home/socket
-    port=$(find "$socket" -name '.s.PGSQL.*' -not -name '*.lock')
-    shift
-    as_node psql -h "$socket" -p "${port##*.}" -U replica_keeper -d demo "$@"
-}
-
-# Whether a primary is elected, and the log of a node says that it became the primary.
-has_primary() {
-    grep -qs 'preparing -> primary' "$work"/pg_replica-demo-*/n?/log && [[ -n $(current_primary) ]]
-}
-
-folder_of() {
-    echo "$work"/pg_replica-demo-*/"$1"
-}
-
-postmaster_of() {
-    head -1 "$(folder_of "$1")/state/data/postmaster.pid"
-}
-
-# The process IDs of everything on a member: node, guard and PostgreSQL.
-all_of() {
-    pgrep -f "$(folder_of "$1")/" || true
-    postmaster_of "$1"
-    pgrep -P "$(postmaster_of "$1")" || true
 }

@@ -1,4 +1,4 @@
-"""An application with a driver or a framework at its default settings, for ci/tests/router.
+"""An application with a driver or a framework at its default settings, for tests/node/clients.
 
     app.py psycopg|asyncpg|django|sqlalchemy URL
 

@@ -6,9 +6,15 @@
 
 mod addresses;
 mod adopt;
+mod backup;
 mod changes;
 mod cli;
+mod clients;
 mod events;
+mod failover;
+mod foreign;
+mod load;
+mod measure;
 mod plugin;
 mod restored;
 mod roles;
@@ -16,3 +22,6 @@ mod router;
 mod run;
 mod runner;
 mod security;
+mod subscriber;
+mod update;
+mod upgrade;

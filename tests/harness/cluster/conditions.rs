@@ -124,8 +124,9 @@ impl Cluster {
     #[track_caller]
     pub fn metric(&self, host: usize, name: &str) -> f64 {
         let page = eventually(LIMIT, "the metrics", || self.page(host, "/metrics").ok_or("none"));
-        let series = page.lines().filter(|line| line.starts_with(&format!("{name}{{")));
-        series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+        let series = page.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
+        let values = series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+        values.reduce(|sum, value| sum + value).unwrap_or_else(|| panic!("no {name} in: {page}"))
     }
 
     /// The body of a page of a member's HTTP interface, as an administrator sees it.

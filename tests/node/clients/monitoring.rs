@@ -1,0 +1,102 @@
+//! The alerts and the dashboard in `deploy/monitoring`, with a real Prometheus.
+
+use std::fs;
+use std::process::Command;
+
+use harness::{Cluster, Condition, LIMIT, eventually, exits_with, outcome, source_path, tools};
+use itertools::Itertools;
+use serde_json::Value;
+
+use super::free_address;
+
+fn read(path: &str) -> String {
+    fs::read_to_string(source_path(path)).expect(path)
+}
+
+#[test]
+fn every_alert_is_explained_in_the_section_that_it_links_to() {
+    let runbook = read("docs/on-call/alerts.md");
+    let rules = read("deploy/monitoring/alerts.yml");
+    let alerts: Vec<&str> = rules.split("- alert: ").skip(1).collect();
+    assert!(!alerts.is_empty());
+    for rule in alerts {
+        let name = rule.lines().next().unwrap();
+        let link = rule.lines().find(|line| line.contains("runbook_url")).expect(name);
+        let heading = link.rsplit('#').next().unwrap().replace('-', " ");
+        let has_heading =
+            |section: &&str| section.to_lowercase().starts_with(&format!("{heading}\n"));
+        let section = runbook.split("\n## ").find(has_heading).expect(link);
+        assert!(section.contains(&format!("`{name}`")), "docs/on-call/alerts.md is missing {name}");
+    }
+}
+
+#[test]
+#[ignore = "release check"]
+fn promtool_accepts_the_alerts_and_their_tests() {
+    let Some(()) = tools::debian(&["prometheus"]) else { return };
+    for (verb, file) in [("check", "alerts.yml"), ("test", "alerts.test.yml")] {
+        let file = source_path("deploy/monitoring").join(file);
+        exits_with(0, Command::new("promtool").args([verb, "rules"]).arg(file));
+    }
+}
+
+#[test]
+#[ignore = "release check"]
+fn every_query_of_the_dashboard_has_data_and_a_switchover_fires_one_alert() {
+    let Some(()) = tools::debian(&["prometheus", "curl"]) else { return };
+    let Some(cluster) = Cluster::builder().with_app().start() else { return };
+    let _ledger = harness::Ledger::start(&cluster);
+    cluster.wait_for(Condition::Healthy);
+    let config = format!(
+        "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: ['{}']\n\
+         scrape_configs: [{{job_name: pg_replica, static_configs: [{{targets: ['{}']}}]}}]\n",
+        source_path("deploy/monitoring/alerts.yml").display(),
+        (1..=3).map(|host| cluster.hosts[host].api).join("', '")
+    );
+    let address = free_address();
+    let mut prometheus = Command::new("prometheus");
+    prometheus.arg(format!("--config.file={}", cluster.directory.write("prometheus.yml", &config)));
+    prometheus.arg(format!("--storage.tsdb.path={}", cluster.directory.path("prometheus")));
+    let _prometheus =
+        cluster.background("prometheus", prometheus.arg(format!("--web.listen-address={address}")));
+    let query = |expression: &str| -> Vec<Value> {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "--silent",
+            "--noproxy",
+            "*",
+            "--data-urlencode",
+            &format!("query={expression}"),
+        ]);
+        let response =
+            outcome(curl.arg(format!("http://{address}/api/v1/query"))).unwrap_or_default();
+        let response: Value = serde_json::from_str(&response).unwrap_or_default();
+        response["data"]["result"].as_array().cloned().unwrap_or_default()
+    };
+    let await_series = |expression: &str, is_expected: &dyn Fn(usize) -> bool| {
+        eventually(LIMIT, expression, || {
+            let count = query(expression).len();
+            if is_expected(count) { Ok(()) } else { Err(format!("{count} series")) }
+        });
+    };
+
+    // A counter needs samples from before the election to show an increase.
+    await_series("count_over_time(pg_replica_epoch[1m]) >= 3", &|count| count == 3);
+    cluster.admin("switchover --yes");
+
+    let dashboard: Value = serde_json::from_str(&read("deploy/monitoring/dashboard.json")).unwrap();
+    for panel in dashboard["panels"].as_array().unwrap() {
+        // This cluster does not archive.
+        let is_empty = panel["title"] == "WAL archive";
+        for target in panel["targets"].as_array().unwrap() {
+            let expression = target["expr"].as_str().unwrap().replace("$scope", "c");
+            let expression =
+                expression.replace("$__rate_interval", "10s").replace("$__range", "1m");
+            await_series(&expression, &|count| (count == 0) == is_empty);
+        }
+    }
+    await_series("pg_replica_disk_free_bytes < pg_replica_disk_size_bytes", &|count| count == 9);
+    await_series("ALERTS{alertstate='firing', alertname='Failover'}", &|count| count == 1);
+    let firing = query("ALERTS{alertstate='firing'}");
+    assert_eq!(firing.len(), 1, "{firing:?}");
+}

@@ -1,0 +1,134 @@
+//! What the applications of `clients::drivers` see with Patroni behind HAProxy, under the same
+//! faults. Patroni is synchronous, with the fastest settings that it accepts, and HAProxy has our
+//! health checks, which are faster than those of Patroni's template. No fault touches etcd or
+//! HAProxy.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::process::Command;
+
+use harness::{Cluster, LIMIT, eventually, exits_with, outcome, source_path, tools, within};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use super::rounds;
+use crate::clients::applications::{self, Applications, DRIVERS, HEADING};
+use crate::clients::{RECOMMENDED_CHECKS, app_url_at, free_address, start_haproxy};
+
+/// Where `ci/install-patroni` puts it.
+const PATRONI: &str = "/var/tmp/pg_replica-patroni/bin/patroni";
+
+fn configuration(cluster: &Cluster, host: usize, etcd: SocketAddr) -> String {
+    let harness::Addresses { api, postgres, .. } = cluster.hosts[host];
+    let home = cluster.path(host, "");
+    let bin_dir = cluster.postgres.bin_dir();
+    format!(
+        "scope: peer
+name: n{host}
+restapi: {{listen: '{api}', connect_address: '{api}'}}
+etcd3: {{host: '{etcd}'}}
+bootstrap:
+  dcs: {{ttl: 20, loop_wait: 1, retry_timeout: 3, synchronous_mode: quorum,
+        postgresql: {{use_pg_rewind: true}}}}
+  initdb: [data-checksums]
+postgresql:
+  listen: {postgres}
+  connect_address: {postgres}
+  data_dir: {home}data
+  bin_dir: {}
+  pgpass: {home}pgpass
+  pg_hba: [host all postgres all trust, 'host all,replication all all scram-sha-256']
+  basebackup: {{checkpoint: fast}}
+  authentication:
+    superuser: {{username: postgres, password: secret}}
+    replication: {{username: streamer, password: secret}}
+  parameters:
+    unix_socket_directories: {home}
+    shared_buffers: 32MB
+    wal_receiver_status_interval: 1s
+    wal_receiver_timeout: 1s
+    wal_sender_timeout: 2500ms
+    wal_retrieve_retry_interval: 200ms
+",
+        bin_dir.display()
+    )
+}
+
+fn start_patroni(cluster: &mut Cluster, host: usize) {
+    let mut patroni = cluster.as_nodes(PATRONI);
+    patroni.arg(cluster.path(host, "patroni.yml"));
+    cluster.spawn(host, patroni);
+}
+
+/// Waits until two standbys are streaming, and returns the number of the primary.
+fn await_health(cluster: &Cluster) -> usize {
+    eventually(LIMIT, "Patroni could fail over", || {
+        let page = cluster.page(1, "/cluster").ok_or("n1 is not responding")?;
+        let view: Value = serde_json::from_str(&page).map_err(|_| "no JSON")?;
+        let members = view["members"].as_array().ok_or("no members")?;
+        let is_standby = |it: &&Value| it["role"] == "quorum_standby" && it["state"] == "streaming";
+        if members.iter().filter(is_standby).count() < 2 {
+            return Err("fewer than two standbys");
+        }
+        let leader = members.iter().find(|it| it["role"] == "leader").ok_or("no leader")?;
+        (1..=3).find(|host| leader["name"] == format!("n{host}")).ok_or("an unknown leader")
+    })
+}
+
+#[test]
+#[ignore = "measurement"]
+fn applications_behind_haproxy() {
+    let Some(()) = tools::debian(&["haproxy", "curl"]) else { return };
+    exits_with(0, &mut Command::new(source_path("ci/install-patroni")));
+    let Some(mut cluster) = Cluster::builder().on_disk().build() else { return };
+    let Some(()) = applications::install(&cluster) else { return };
+    let etcd_address = free_address();
+    let mut etcd = Command::new("etcd");
+    etcd.args(["--data-dir", &cluster.directory.path("etcd")]);
+    etcd.arg(format!("--listen-peer-urls=http://{}", free_address()));
+    etcd.args(
+        ["listen", "advertise"].map(|it| format!("--{it}-client-urls=http://{etcd_address}")),
+    );
+    let _etcd = cluster.background("etcd", &mut etcd);
+    for host in 1..=3 {
+        fs::write(cluster.path(host, "patroni.yml"), configuration(&cluster, host, etcd_address))
+            .unwrap();
+        start_patroni(&mut cluster, host);
+    }
+    let primary = await_health(&cluster);
+    cluster.psql(primary, "create role app login password 'app'");
+    cluster.psql(primary, "create database app owner app");
+    let (_haproxy, address) = start_haproxy(&cluster, RECOMMENDED_CHECKS);
+    let url = app_url_at(address);
+
+    for fault in ["switchover", "crash", "freeze"] {
+        await_health(&cluster);
+        within(LIMIT, "HAProxy leads only to the primary", || {
+            (0..4).all(|_| cluster.try_psql_at(&url, "create temporary table probe ()").is_ok())
+        });
+        let mut applications = Applications::start(&cluster, DRIVERS, &url);
+        for _ in 0..rounds().div_ceil(3) {
+            let primary = await_health(&cluster);
+            match fault {
+                "switchover" => applications.survive(|| switch_over(&cluster, primary)),
+                "crash" => {
+                    applications.survive(|| cluster.kill(primary));
+                    start_patroni(&mut cluster, primary);
+                }
+                _ => {
+                    applications.survive(|| cluster.signal(primary, Signal::STOP));
+                    cluster.signal(primary, Signal::CONT);
+                }
+            }
+        }
+        println!("{fault}:\n{HEADING}");
+        applications.finish(&cluster).iter().for_each(|verdict| println!("{verdict}"));
+    }
+}
+
+fn switch_over(cluster: &Cluster, primary: usize) {
+    let mut curl = Command::new("curl");
+    curl.args(["--fail", "--silent", "--data", &format!("{{\"leader\": \"n{primary}\"}}")]);
+    outcome(curl.arg(format!("http://{}/switchover", cluster.hosts[primary].api)))
+        .expect("a switchover");
+}
