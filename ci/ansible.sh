@@ -6,7 +6,6 @@
 
 use_program --release
 if outside; then
-    ci/install
     need ansible-playbook ansible-core
     need ssh-keygen openssh-client
     deploy/build deb tarball >/dev/null

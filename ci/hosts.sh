@@ -3,6 +3,8 @@
 # need root, and `enter_namespaces` of ci/lib.sh. A host reaches only the other hosts and the script.
 # shellcheck disable=SC2154
 
+! outside || ci/install
+
 # The first process of each host, by its address.
 declare -A process
 

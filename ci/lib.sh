@@ -32,7 +32,7 @@ with_cached_crates() {
         find .cargo/patches -type f -exec touch --date 2020-01-01 {} +
     fi
     "${@:2}" || return
-    own=$(cargo tree --locked --workspace --exclude base2histogram --depth 0 | awk 'NF { print $1 }' | paste -sd '|') || return
+    own=$(cargo tree --locked --workspace --exclude base2histogram --depth 0 --edges normal | awk 'NF { print $1 }' | paste -sd '|') || return
     # A unit's files have the same hash as its entry in .fingerprint.
     find "$directory/.fingerprint" -mindepth 1 -maxdepth 1 -printf '%f\n' | grep -vE "^($own)-[0-9a-f]+$" | sed 's/.*-/-/' | sort >"$directory/crates"
     if [[ ! -e $saved.tar ]] || grep -qvxFf "$saved.list" "$directory/crates"; then
@@ -71,7 +71,7 @@ use_tool() { command -v "$1" >/dev/null || { provide_tools "$1" && PATH=$PATH:$t
 
 # Installs packages of Debian or Ubuntu.
 packages() {
-    local install=(env DEBIAN_FRONTEND=noninteractive apt-get install --quiet --yes --no-install-recommends)
+    local install=(env DEBIAN_FRONTEND=noninteractive apt-get install --quiet --yes --no-install-recommends -o DPkg::Lock::Timeout=600)
     (($# == 0)) || "${install[@]}" "$@" || { apt-get update --quiet && "${install[@]}" "$@"; }
 }
 

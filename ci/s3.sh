@@ -9,7 +9,7 @@ provide_s3() {
     weed=$tools/weed
 }
 
-# Sets $s3 to its process ID. Its certificate is $work/s3/ca.crt.
+# The server's certificate is $work/s3/ca.crt.
 start_s3() {
     mkdir -p "$work"/s3{,-data}
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=10.0.0.254 \
@@ -18,7 +18,6 @@ start_s3() {
         "actions": ["Admin", "Read", "Write", "List"]}]}' >"$work/s3.json"
     "$weed" server -ip 10.0.0.254 -dir "$work/s3-data" -volume.max 100 -s3 -s3.port.https 443 -s3.config "$work/s3.json" \
         -s3.cert.file "$work/s3/ca.crt" -s3.key.file "$work/s3/key" >"$work/s3.log" 2>&1 &
-    s3=$!
     wait_for "S3 has a bucket" curl --fail --noproxy '*' --request POST http://10.0.0.254:8888/buckets/backups/
 }
 

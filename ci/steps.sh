@@ -1,79 +1,103 @@
 # shellcheck shell=bash
-# Runs the steps of ci/check and ci/nightly. Each of them has a function `steps`, with one line for each step:
+# Runs the steps of ci/check, ci/release-check and ci/soak, and has the commands that they share. A script sets $logs
+# to a directory, and defines a function `steps` with one line for each step:
 #
-#   step GROUP NAME COMMAND…
+#   step PART NAME COMMAND…
 #
-# A command that exits with 3 cannot run on this host. The caller sets these variables, and calls `run_steps`:
-#
-#   only, skip   groups or names of steps, separated by spaces; an empty `only` means all steps
-#   logs         a folder for the output of each step; empty: print the output
-#   fail_fast    not empty: run no further step after a failure
-#
-# Afterwards, `results` has "name|verdict|seconds" for each step, and `passed`, `failed` and `not_here` count them.
+# A command that exits with 3 cannot run on this machine. Each step appends "PART NAME VERDICT SECONDS COMMIT" to
+# $logs/results, and writes its output to $logs/NAME.log.
+# shellcheck disable=SC2154
+. ci/lib.sh
 
-# RUSTFLAGS would replace the flags in .cargo/config.toml. The CARGO_BUILD_TARGET variables would move the
-# programs to another folder.
+# RUSTFLAGS would replace the flags in .cargo/config.toml, and the other variables would move the binaries.
 unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS CARGO_BUILD_RUSTFLAGS CARGO_BUILD_TARGET CARGO_BUILD_TARGET_DIR
+# Everything is built once, so incremental builds would only cost time and disk space.
+export CARGO_INCREMENTAL=0
+# Root can install whatever a test needs, so no test has a reason to skip itself.
+((EUID != 0)) || export TESTS_MUST_RUN=1
 
-only='' skip='' logs='' fail_fast='' results=() passed=0 failed=0 not_here=0
+commit=$(git describe --always --dirty --abbrev=10 --exclude '*' 2>/dev/null || echo 0000001)
+jobs=$(nproc)
+chosen=()
+trap 'kill $(jobs -p) 2>/dev/null || true' EXIT
 
-# Exits unless each NAME=VALUE has a number above zero.
-expect_numbers() {
-    local setting
-    for setting; do
-        [[ $setting =~ =[1-9][0-9]{0,17}$ ]] || {
-            echo "expected a number above zero: $setting" >&2
-            exit 2
-        }
-    done
-}
-
-# Prints "GROUP NAME" for each step.
+# Prints "PART NAME" for each step.
 list_steps() (
     step() { echo "$1 $2"; }
+    in_background() { "$@"; }
     steps
 )
 
-# Whether the list of words $1 has one of the other arguments.
-has_word() {
-    local list=" ${1//[[:space:]]/ } " word
-    for word in "${@:2}"; do
-        [[ $list != *" $word "* ]] || return 0
+# Limits the run to the parts and steps with these names.
+choose() {
+    chosen=("$@")
+    for name; do
+        list_steps | tr ' ' '\n' | grep -xF -- "$name" >/dev/null ||
+            { echo "unknown step or part $name; expected one of: $(list_steps | tr ' ' '\n' | sort -u | xargs)" >&2 && exit 2; }
     done
-    return 1
 }
+
+# is_chosen PART NAME
+is_chosen() { ((${#chosen[@]} == 0)) || [[ " ${chosen[*]} " == *" $1 "* || " ${chosen[*]} " == *" $2 "* ]]; }
+should_run() { is_chosen "$@"; }
 
 step() {
-    local group=$1 name=$2 began=$SECONDS code=0 verdict
-    shift 2
-    [[ -z ${only//[[:space:]]/} ]] || has_word "$only" "$group" "$name" || return 0
-    if has_word "$skip" "$group" "$name" || [[ -n $fail_fast && $failed != 0 ]]; then return 0; fi
-    echo "== $name: $*"
-    if [[ -z $logs ]]; then "$@" || code=$?; else "$@" >"$logs/$name.log" 2>&1 || code=$?; fi
+    local part=$1 name=$2 began=$SECONDS code=0 verdict
+    should_run "$part" "$name" || return 0
+    echo "== $name"
+    "${@:3}" >"$logs/$name.log" 2>&1 || code=$?
     case $code in
-        0) verdict=passed passed=$((passed + 1)) ;;
-        3) verdict="skipped: this host cannot run it" not_here=$((not_here + 1)) ;;
-        *)
-            verdict=FAILED failed=$((failed + 1))
-            [[ -z $logs ]] || tail -n 20 "$logs/$name.log"
-            ;;
+        0) verdict=passed && grep -E '^(test result|[0-9]+ (seeds|runs|scenarios|mutants)| +Summary)' "$logs/$name.log" || true ;;
+        3) verdict=impossible && tail -n 3 "$logs/$name.log" ;;
+        *) verdict=FAILED && tail -n 400 "$logs/$name.log" ;;
     esac
     echo "== $name: $verdict, $((SECONDS - began)) s"
-    results+=("$name|$verdict|$((SECONDS - began))")
+    echo "$part $name $verdict $((SECONDS - began)) $commit" >>"$logs/results"
 }
 
-run_steps() {
-    local known word
-    known=$(list_steps | tr ' ' '\n' | awk '!seen[$0]++' | paste -sd ' ')
-    for word in $only $skip; do
-        has_word "$known" "$word" || {
-            echo "unknown step $word; expected one of: $known" >&2
-            exit 2
-        }
-    done
-    steps
-    ((${#results[@]} > 0)) || {
-        echo "every step was skipped: nothing was checked" >&2
-        exit 2
-    }
+# Runs a function with steps that only compute, while the caller continues with steps that mostly wait.
+in_background() { "$@" & }
+
+# Runs a command with the CPU time that nothing else wants, so that it cannot make a test on real servers late. Many
+# kernels share the CPU among sessions first (autogroup), so the command gets a session with a low priority as well.
+when_idle() {
+    setpriv --pdeathsig TERM setsid --wait sh -c '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec nice -n 19 "$@"' idle "$@"
+}
+
+# ---- Commands
+
+# seeds COUNT: a range that begins at $first_seed.
+seeds() { echo "$first_seed..$((first_seed + $1 - 1))"; }
+
+sim() { when_idle "$target/debug/sim" "$@"; }
+
+# sweep PROFILE COUNT OPTION…: two profiles are named after the simulated network that they are for.
+sweep() {
+    local world=()
+    [[ $1 != sockets && $1 != turmoil ]] || world=(--world "$1")
+    sim sweep "chaos/profiles/$1.toml" --seeds "$(seeds "$2")" --jobs "$jobs" "${world[@]}" "${@:3}"
+}
+
+chaos() { "$target/debug/chaos" --node "$CI_PROGRAM" "$@"; }
+
+# Runs scenarios on real servers. With more than one cluster per core, a slow machine misses their time limits.
+run_scenarios() { in_memory chaos run --jobs "$jobs" "$@"; }
+
+# with_postgres VERSION COMMAND…
+with_postgres() {
+    local programs
+    programs=$(.cargo/provide-postgres "$1") || return 3
+    PG_REPLICA_POSTGRES_BIN_DIR=$programs "${@:2}"
+}
+
+deny() { use_tool cargo-deny && cargo-deny --locked check "$@"; }
+
+# Builds all tests, and the debug binaries of `pg_replica`, `sim` and `chaos`.
+build() { use_tool cargo-nextest && with_cached_crates "$target/debug" cargo test "${workspace[@]}" --no-run --tests; }
+
+# Prepares the release check and the soak, which test the optimised binary.
+prepare_release_build() {
+    ci/install --all-versions
+    build
+    use_program --release
 }

@@ -10,13 +10,12 @@ permissions:
 jobs:
   check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
         with:
           persist-credentials: false
       - uses: Swatinem/rust-cache@9d47c6ad4b02e050fd481d890b2ea34778fd09d6 # v2.7.8
-      - run: cargo install cargo-deny --locked
       # Root installs PostgreSQL, and runs the tests with several hosts in network namespaces.
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
@@ -24,5 +23,6 @@ jobs:
         with:
           name: failures
           path: |
+            target/check
             target/sim-failures
             target/chaos-failures

@@ -15,7 +15,7 @@ use crate::topology::link_kind;
 
 /// Added to `writable_within` and `writable_after`, because an election, a promotion and a client's
 /// next attempt may wait for a core. It is the longest delay that was seen with two clusters at the
-/// same time, and is enough for the four clusters of the gate, too.
+/// same time.
 const WRITABLE: Duration = Duration::from_millis(1_500);
 
 /// How late a guard may react after a thaw. The host's processes wake up one after the other, and

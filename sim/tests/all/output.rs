@@ -46,6 +46,7 @@ fn a_sweep_reports_the_seeds_that_its_world_cannot_run() {
 /// Some of these seeds fail because of the mutant. The result must not depend on the number of
 /// jobs.
 #[test]
+#[ignore = "release check"]
 fn a_sweep_stops_at_the_lowest_failing_seed_with_any_number_of_jobs() {
     let ended = |jobs: &str| {
         let arguments = [

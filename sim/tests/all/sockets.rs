@@ -24,6 +24,7 @@ fn the_scenarios_that_need_sockets_are_clean() {
 }
 
 #[test]
+#[ignore = "release check"]
 fn a_seed_always_has_the_same_trace_in_the_sockets_world() {
     assert_repeatable("chaos/profiles/everything.toml", &[41, 42, 43], WorldKind::Sockets);
 }
