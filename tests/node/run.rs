@@ -7,7 +7,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use harness::{
-    Cluster, Directory, LIMIT, Postgres, assert_contains, code_and_text, program, within,
+    Cluster, Directory, LIMIT, Postgres, assert_contains, code_and_text, exits_with, program,
+    tools, within,
 };
 use pg_replica_cli::demo::{kill_member, processes_in};
 use pg_replica_protocol::control::Mode;
@@ -79,6 +80,42 @@ fn nodes_that_shut_down_together_leave_no_postgres_and_no_guard() {
     let folder = cluster.directory.root();
     within(Duration::from_secs(5), "nothing is left", || processes_in(folder).is_empty());
     assert_eq!(service_manager.messages(), ["STOPPING=1"]);
+}
+
+/// The manual runs `members add` as soon as `systemctl start` has returned.
+#[test]
+fn a_new_member_with_a_slow_disk_can_be_added_as_soon_as_it_reports_ready() {
+    let Some(()) = tools::debian(&["strace"]) else { return };
+    let builder = Cluster::builder().members(1).witnesses(&[2]).mode(Mode::Async);
+    let Some(mut cluster) = builder.set("tls.allow_cleartext=true").start() else { return };
+    let service_manager = ServiceManager::new(&cluster.directory);
+    let node = cluster.node("run", 2, &[]);
+    // It takes the node two seconds to open its Raft store.
+    let mut slow_node = Command::new("strace");
+    slow_node.args(["--daemonize", "--follow-forks", "--output=/dev/null"]);
+    slow_node.args(["--trace-path", &cluster.path(2, "state/raft/raft.redb")]);
+    slow_node.arg("--inject=openat:delay_enter=2s:when=1");
+    slow_node.arg(node.get_program()).args(node.get_args());
+    slow_node.env("NOTIFY_SOCKET", cluster.directory.path("notify"));
+
+    cluster.spawn(2, slow_node);
+    within(LIMIT, "n2 reports ready", || service_manager.messages() == ["READY=1"]);
+
+    let add = format!("members add n2 --witness --address {}", cluster.hosts[2].peers);
+    cluster.ask(1, &add).expect("n2 accepts connections");
+}
+
+#[test]
+fn a_node_with_a_damaged_raft_store_does_not_report_ready() {
+    let Some(mut cluster) = Cluster::builder().members(1).mode(Mode::Async).start() else { return };
+    cluster.stop(&[1]);
+    fs::write(cluster.path(1, "state/raft/raft.redb"), [0xff; 8192]).unwrap();
+    let service_manager = ServiceManager::new(&cluster.directory);
+    let mut node = cluster.node("run", 1, &[]);
+    node.env("NOTIFY_SOCKET", cluster.directory.path("notify"));
+
+    assert_contains(&exits_with(1, &mut node), "cannot start");
+    assert_eq!(service_manager.messages(), Vec::<String>::new());
 }
 
 /// What systemd would hear from a service with `Type=notify`.

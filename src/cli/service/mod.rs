@@ -112,8 +112,7 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
 
     log_start(config, instance.as_ref().map(|instance| &instance.installation));
     drop(tokio::spawn(begin_scheduled_switchovers(board.clone(), backend.clone())));
-    // The configuration is valid, and the ports are open. There need not be a primary yet.
-    notify_service_manager(NotifyState::Ready);
+    drop(tokio::spawn(notify_when_ready(network.clone())));
     loaded.keep_as_last_good();
     let env = OsEnv::new(network, disk, postgres.clone(), guard.clone());
     let node = runtime::run(env, node_config, board.clone());
@@ -140,6 +139,14 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
 
 async fn begin_scheduled_switchovers(board: Arc<StatusBoard>, backend: Arc<dyn Backend>) {
     match api::begin_scheduled_switchovers(&board, &*backend, &OsClock).await {}
+}
+
+/// Lets `systemctl start` return once other members can connect, because the operator's next
+/// command may be `members add`. It does not wait for a primary, which may need members that the
+/// operator has yet to start.
+async fn notify_when_ready(network: OsNetwork) {
+    network.wait_until_accepting().await;
+    notify_service_manager(NotifyState::Ready);
 }
 
 /// Does nothing unless systemd started the node.

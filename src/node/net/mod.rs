@@ -17,7 +17,7 @@ mod tls;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -27,7 +27,7 @@ use pg_replica_protocol::control::Release;
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{SetOnce, mpsc};
 
 use crate::env::{Incoming, IsKnown, Network, NetworkError, Peer};
 use crate::runtime::raft::{RaftCall, RaftRequest};
@@ -169,7 +169,7 @@ struct NetworkState<S: Sockets> {
     tls: Certificates,
     connections: Mutex<PeerConnections>,
     arrivals: tokio::sync::Mutex<mpsc::Receiver<IncomingRequest>>,
-    store_id: OnceLock<StoreId>,
+    store_id: SetOnce<StoreId>,
     is_known: Mutex<IsKnown>,
     warnings: PeerWarnings<<S::Rt as AsyncRuntime>::Instant>,
 }
@@ -205,13 +205,19 @@ impl<S: Sockets> OsNetwork<S> {
             tls,
             connections: Mutex::default(),
             arrivals: tokio::sync::Mutex::new(arrivals),
-            store_id: OnceLock::new(),
+            store_id: SetOnce::new(),
             is_known: Mutex::new(Box::new(|_| false)),
             warnings: PeerWarnings::default(),
         }));
         // The task ends when the last clone of the network is dropped.
         drop(S::Rt::spawn(server::listen(listener, Arc::downgrade(&network.0), inbox)));
         network
+    }
+
+    /// Waits until this member accepts connections from other members. The handshake includes the
+    /// store ID, so they are refused until the node has opened its Raft store.
+    pub async fn wait_until_accepting(&self) {
+        self.0.store_id.wait().await;
     }
 
     fn connection(&self, peer: &Peer, kind: ConnectionKind) -> Arc<PeerConnection> {
