@@ -177,6 +177,11 @@ impl World {
                 session = timeout(SIDE_TIMEOUT, opening).await.ok().and_then(Result::ok);
             }
             let Some(open) = &session else { continue };
+            // A crashing host is disconnected some milliseconds before its processes are killed. A
+            // commit in between would reach no standby, and cannot happen in a real crash.
+            if self.lab.switch.faults.lock().silent.contains(&server) {
+                continue;
+            }
             number += 1;
             let row = Row { client, number };
             // No time limit: a commit that waits for standbys would leave a session behind each
