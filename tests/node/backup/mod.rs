@@ -65,10 +65,19 @@ fn stanza_in(printed: &str) -> String {
     stanza.expect(printed).1.trim_end_matches('.').to_owned()
 }
 
-/// Restores on host 4, for a new cluster in which that host takes the place of n3.
+/// Restores on host 4, as the only member of a new cluster. The original cluster keeps running.
 fn restore_on_spare_host(cluster: &Cluster, repository: &str) -> Result<String, String> {
-    let without_n3 = ["join=false", "members.3.peers=", "members.3.postgres="];
-    let mut restore = cluster.node("restore", 4, &without_n3);
+    let alone = [
+        "join=false",
+        "settings.mode=async",
+        "members.1.peers=",
+        "members.1.postgres=",
+        "members.2.peers=",
+        "members.2.postgres=",
+        "members.3.peers=",
+        "members.3.postgres=",
+    ];
+    let mut restore = cluster.node("restore", 4, &alone);
     restore.args(["--yes", "--from", repository]);
     cluster.run_on(4, restore)
 }
