@@ -137,8 +137,11 @@ fn a_restore_refuses_to_overwrite_a_tablespace_that_is_newer_than_the_backup() {
         let descriptions = find_files(&repository, "pg_replica.json");
         descriptions.iter().flat_map(fs::read_to_string).any(|text| text.contains("/mnt/fast"))
     });
-    let in_use = fs::read_dir(cluster.path(cluster.primary(), "mnt/fast")).unwrap().next().unwrap();
-    cluster.directory.create(&format!("n4/mnt/fast/{}", in_use.unwrap().file_name().display()));
+    let in_use = cluster.psql(
+        cluster.primary(),
+        "select name from pg_ls_dir('/mnt/fast') as name where name like 'PG%'",
+    );
+    cluster.directory.create(&format!("n4/mnt/fast/{in_use}"));
 
     assert_contains(&restore_on_spare_host(&cluster, &repository).unwrap_err(), "is in use");
 }
