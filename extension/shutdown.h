@@ -1,4 +1,4 @@
-/* Lets a shutdown end before the kernel has freed shared_buffers. */
+/* Keeps the cost of unmapping shared_buffers from disturbing a switchover. */
 #ifndef PG_REPLICA_SHUTDOWN_H
 #define PG_REPLICA_SHUTDOWN_H
 
