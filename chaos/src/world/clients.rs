@@ -122,7 +122,10 @@ impl World {
                       insert into register select null, null \
                       where not exists (select from register); \
                       grant select, update on register to public";
-        self.superuser_session(primary).await?.ask(tables).await.map(drop)
+        let session = self.superuser_session(primary).await?;
+        session.ask(tables).await?;
+        // Each write reports the state of the walsenders.
+        session.ask(&format!("grant pg_read_all_stats to {}", writer.role)).await.map(drop)
     }
 
     pub(crate) fn start_clients(&self, purpose: Purpose) {
@@ -144,13 +147,19 @@ impl World {
         row: Row,
         commit: &CommitInfo,
     ) {
-        let CommitInfo { timeline, lsn, sync, found: _ } = commit.clone();
+        let CommitInfo { timeline, lsn, sync, has_sync_walsender, found: _ } = commit.clone();
         let mut ack = Ack { at: self.now(), server, timeline, lsn, row, sync };
-        // While the names are cleared, the commit fence holds the statement back, and the session
-        // reads no configuration. Without that wait, they would still be empty now.
         let stays_sync = self.plan.cluster.mode == Mode::QuorumSync && self.plan.events.is_empty();
         if ack.sync.confirmations == 0 && stays_sync {
-            ack.sync = session.sync_standbys().await.unwrap_or(ack.sync);
+            if has_sync_walsender {
+                // The names have just been cleared, but only this session has reloaded them so far.
+                // The rest of the server still makes the commit wait for a standby.
+                ack.sync.confirmations = 1;
+            } else {
+                // The commit fence holds the statement back until the names are restored, and the
+                // session does not reload meanwhile. Without that wait, they would still be empty.
+                ack.sync = session.sync_standbys().await.unwrap_or(ack.sync);
+            }
         }
         self.evidence.lock().note_ack(ack);
     }

@@ -21,7 +21,9 @@ use crate::topology::address;
 
 /// What a write returns about itself, from inside the transaction.
 const RETURNING: &str = "pg_walfile_name(pg_current_wal_insert_lsn()), \
-                         pg_current_wal_insert_lsn(), current_setting('synchronous_standby_names')";
+                         pg_current_wal_insert_lsn(), \
+                         current_setting('synchronous_standby_names'), \
+                         exists (select from pg_stat_get_wal_senders() where sync_priority > 0)";
 
 /// The query of a reader. A server in recovery writes no WAL and returns no WAL segment name.
 const READ_QUERY: &str = "select case when pg_is_in_recovery() then null \
@@ -48,7 +50,11 @@ impl Drop for PostgresSession {
 pub(crate) struct CommitInfo {
     pub(crate) timeline: Timeline,
     pub(crate) lsn: Lsn,
+    /// The synchronous standbys according to the session's own settings.
     pub(crate) sync: SyncStandbys,
+    /// Whether a walsender regarded its standby as synchronous. Each process reloads its settings
+    /// separately, so this can disagree with `sync` for a moment.
+    pub(crate) has_sync_walsender: bool,
     /// The previous content of the register, if it was asked for and there was any.
     pub(crate) found: Option<Row>,
 }
@@ -148,10 +154,16 @@ impl PostgresSession {
         // The answer is complete, and its last part comes after the commit.
         let read = || {
             let (returned, register) = answer.split_last()?;
-            let [wal, lsn, names] = &returned[..] else { return None };
+            let [wal, lsn, names, sync_walsender] = &returned[..] else { return None };
             let (timeline, lsn, sync) = (timeline_of(wal)?, parse_lsn(lsn)?, parse_names(names));
             let found = register.first().and_then(|row| parse_row(row.first()?, row.get(1)?));
-            Some(CommitInfo { timeline, lsn, sync, found })
+            Some(CommitInfo {
+                timeline,
+                lsn,
+                sync,
+                has_sync_walsender: sync_walsender == "t",
+                found,
+            })
         };
         read().ok_or(WriteError::Unknown)
     }
