@@ -8,8 +8,10 @@ use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ids::NodeId;
 
 use super::{Addresses, CLIENTS, Cluster, Condition, HOSTS, Settings};
-use crate::lab::{self, Disks, Lab, LinkKind, Namespace, Visit, host_address};
+use crate::lab::{self, Disk, Disks, Lab, LinkKind, Namespace, Visit, host_address};
 use crate::{Directory, Launcher, Postgres, account, free_ports, program_path, skip};
+
+const SHARED_DISK_BYTES: u64 = 768 << 20;
 
 /// Where the hosts run.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,6 +31,8 @@ pub struct Builder {
     isolation: Isolation,
     is_on_disk: bool,
     has_app: bool,
+    has_shared_disk: bool,
+    has_clocks: bool,
 }
 
 /// The lab of a cluster in namespaces.
@@ -37,6 +41,7 @@ pub(super) struct Namespaces {
     _visit: Visit,
     pub(super) of_members: BTreeMap<usize, Namespace>,
     pub(super) disks: BTreeMap<usize, Disks>,
+    pub(super) shared_disk: Option<Disk>,
     pub(super) lab: Lab,
 }
 
@@ -52,6 +57,8 @@ impl Cluster {
             isolation: Isolation::Loopback,
             is_on_disk: false,
             has_app: false,
+            has_shared_disk: false,
+            has_clocks: false,
         }
     }
 }
@@ -110,6 +117,17 @@ impl Builder {
         Self { isolation: Isolation::NamespacesWithDisks, ..self.in_namespaces() }
     }
 
+    /// Like `in_namespaces`, and also mounts one small disk on all hosts, at the cluster's
+    /// directory `shared`; see [`Cluster::shared_disk`].
+    pub fn with_shared_disk(self) -> Self {
+        Self { has_shared_disk: true, ..self.in_namespaces() }
+    }
+
+    /// Gives each host a wall clock of its own; see [`Cluster::set_clock`].
+    pub fn with_clocks(self) -> Self {
+        Self { has_clocks: true, ..self }
+    }
+
     /// Adds what an application needs: the role and database `app`, and a router. The superuser
     /// can log in without a password.
     pub fn with_app(self) -> Self {
@@ -166,6 +184,12 @@ impl Builder {
         if self.isolation == Isolation::NamespacesWithDisks {
             mount_disks(&mut cluster);
         }
+        if self.has_shared_disk {
+            mount_shared_disk(&mut cluster);
+        }
+        if self.has_clocks {
+            install_clocks(&mut cluster);
+        }
         Some(cluster)
     }
 }
@@ -182,7 +206,7 @@ impl Namespaces {
             of_members.insert(host, lab.host_namespace(NodeId(host as u64))?);
         }
         let visit = lab.client_namespace.visit()?;
-        Ok(Self { _visit: visit, of_members, disks: BTreeMap::new(), lab })
+        Ok(Self { _visit: visit, of_members, disks: BTreeMap::new(), shared_disk: None, lab })
     }
 }
 
@@ -213,6 +237,26 @@ fn prepare_host(
         launcher.mounts.push((mnt.into(), "/mnt".into()));
     }
     launcher
+}
+
+fn mount_shared_disk(cluster: &mut Cluster) {
+    let at = cluster.directory.root().join("shared");
+    let disk = Disk::make(&at, SHARED_DISK_BYTES).expect("loop devices can be mounted");
+    crate::give_to_nodes(&at);
+    cluster.namespaces_mut().shared_disk = Some(disk);
+}
+
+fn install_clocks(cluster: &mut Cluster) {
+    let library = cluster.directory.path("clock_offset.so");
+    let mut compile = std::process::Command::new("cc");
+    compile.args(["-shared", "-fPIC", "-o", &library]);
+    crate::exits_with(0, compile.arg(crate::source_path("tests/harness/clock_offset.c")));
+    for host in 1..HOSTS {
+        let file = cluster.directory.write(&format!("clock-{host}"), "\0\0\0\0\0\0\0\0");
+        let variables = &mut cluster.launchers[host].variables;
+        variables.insert("LD_PRELOAD", Some(library.clone().into()));
+        variables.insert("CLOCK_OFFSET_FILE", Some(file.into()));
+    }
 }
 
 fn mount_disks(cluster: &mut Cluster) {

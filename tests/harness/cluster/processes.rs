@@ -1,6 +1,7 @@
 //! Starting and stopping hosts, and the faults that a test can inject.
 
 use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::builder::Namespaces;
 use super::{CLIENTS, Cluster, HOSTS};
 use crate::command::text_of;
-use crate::lab::{self, Disks, Namespace};
+use crate::lab::{self, Disk, DiskSpeed, Disks, Namespace};
 use crate::{LIMIT, exits_with, holds_within, within};
 
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(40);
@@ -165,10 +166,45 @@ impl Cluster {
     /// namespaces.
     #[track_caller]
     pub fn hide_file(&self, host: usize, file: &Path) {
-        assert!(self.namespaces.is_some(), "this would hide the file from the whole machine");
-        let mut mount = Command::new("nsenter");
-        mount.args(["--mount", "--target", &self.pid(host).to_string()]);
-        exits_with(0, mount.args(["mount", "--bind", "/dev/null"]).arg(file));
+        exits_with(0, self.among_mounts_of(host, "mount").args(["--bind", "/dev/null"]).arg(file));
+    }
+
+    /// The disk that all hosts share. Needs `with_shared_disk`.
+    #[track_caller]
+    pub fn shared_disk(&mut self) -> &mut Disk {
+        self.namespaces_mut().shared_disk.as_mut().expect("the cluster has a shared disk")
+    }
+
+    /// Makes a host see an empty, writable directory in the place of the shared disk, until
+    /// `remount_shared_disk` or until its node restarts.
+    #[track_caller]
+    pub fn unmount_shared_disk(&self, host: usize) {
+        let local = self.directory.create(&format!("n{host}/mount-point"));
+        let shared = self.directory.path("shared");
+        exits_with(0, self.among_mounts_of(host, "mount").args(["--bind", &local, &shared]));
+    }
+
+    /// Undoes `unmount_shared_disk`.
+    #[track_caller]
+    pub fn remount_shared_disk(&self, host: usize) {
+        let shared = self.directory.path("shared");
+        exits_with(0, self.among_mounts_of(host, "umount").args(["--lazy", &shared]));
+    }
+
+    #[track_caller]
+    fn among_mounts_of(&self, host: usize, program: &str) -> Command {
+        assert!(self.namespaces.is_some(), "this would change the mounts of the whole machine");
+        let mut command = Command::new("nsenter");
+        command.args(["--mount", "--target", &self.pid(host).to_string(), program]);
+        command
+    }
+
+    /// Sets the wall clock of a host to so many seconds after the true time. Needs `with_clocks`.
+    #[track_caller]
+    pub fn set_clock(&self, host: usize, seconds_ahead: i64) {
+        let file = File::options().write(true).open(self.directory.path(&format!("clock-{host}")));
+        let file = file.expect("the cluster has clocks");
+        file.write_all_at(&seconds_ahead.to_ne_bytes(), 0).expect("the file can be written");
     }
 
     fn namespace(&self, host: usize) -> Option<&Namespace> {
@@ -183,7 +219,11 @@ impl Cluster {
     pub(super) fn end_all_processes(&mut self) {
         match &mut self.namespaces {
             // A process that waits for a stalled disk cannot be killed.
-            Some(namespaces) => namespaces.disks.values_mut().for_each(|it| drop(it.heal())),
+            Some(namespaces) => {
+                namespaces.disks.values_mut().for_each(|it| drop(it.heal()));
+                let shared = namespaces.shared_disk.iter_mut();
+                shared.for_each(|it| drop(it.set_speed(DiskSpeed::Normal)));
+            }
             // Outside of namespaces, a killed PostgreSQL would leave its shared memory behind.
             None => drop(self.terminate(&Vec::from_iter(self.running.keys().copied()))),
         }

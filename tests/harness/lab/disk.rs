@@ -74,7 +74,8 @@ pub struct Disk {
 }
 
 impl Disk {
-    fn make(at: &Path, bytes: u64) -> io::Result<Self> {
+    /// Creates a disk, and mounts it.
+    pub fn make(at: &Path, bytes: u64) -> io::Result<Self> {
         let image = at.with_extension("disk");
         File::create_new(&image)?.set_len(bytes)?;
         // The file system is complete at once, and reserves no blocks for root.

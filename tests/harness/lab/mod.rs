@@ -24,7 +24,7 @@ use pg_replica_protocol::ids::NodeId;
 use rustix::process::{Pid, getpid};
 
 pub use cleanup::{kill_all, remove_abandoned};
-pub use disk::{DiskSpeed, Disks, probe_disks};
+pub use disk::{Disk, DiskSpeed, Disks, probe_disks};
 pub use link::{LinkFault, LinkKind, probe_links};
 pub use namespace::{Namespace, Visit};
 pub use switch::{NetworkFaults, Port, Switch};
