@@ -138,6 +138,48 @@ tests:
               summary: WAL of main has been waiting for the archive for 10m 0s.
               description: >-
                 The archive is slower than the clients write. A restore can only reach the last archived file.
+  - name: backups with a warning, without a window, and none at all
+    interval: 1m
+    input_series:
+      - series: pg_replica_backup_warnings{scope="main",name="n1"}
+        values: "1x400"
+      - series: pg_replica_last_backup_timestamp_seconds{scope="main",name="n1"}
+        values: "1x400"
+      - series: pg_replica_last_backup_timestamp_seconds{scope="shop",name="n1"}
+        values: "1x400"
+      - series: pg_replica_recovery_window_verified_timestamp_seconds{scope="shop",name="n1"}
+        values: "0+60x400"
+      - series: pg_replica_backups_configured{scope="main",name="n1"}
+        values: "0x400"
+      - series: pg_replica_backups_configured{scope="shop",name="n1"}
+        values: "1x400"
+      - series: pg_replica_backups_configured{scope="shop",name="n2"}
+        values: "0x400"
+    alert_rule_test:
+      - eval_time: 390m
+        alertname: BackupWarning
+        exp_alerts:
+          - exp_labels: {scope: main, name: n1, severity: warning}
+            exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
+              summary: The backups of main have a warning.
+              description: "`pg_replica status` shows it, and `pg_replica backup list` shows what can be restored."
+      - eval_time: 390m
+        alertname: BackupsNotVerified
+        exp_alerts:
+          - exp_labels: {scope: main, severity: warning}
+            exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
+              summary: main has no verified recovery window.
+              description: "`pg_replica status` says why. The first verification of a large backup can take hours."
+      - eval_time: 390m
+        alertname: BackupsNotConfigured
+        exp_alerts:
+          - exp_labels: {scope: main, severity: warning}
+            exp_annotations:
+              runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
+              summary: main makes no backups.
+              description: "Standbys do not protect against a dropped table. Set backup.repository, or silence this alert."
   - name: one certificate expires in 10 days, and one in 40
     interval: 15s
     input_series:

@@ -101,6 +101,8 @@ impl ApiArgs {
 pub enum ClientError {
     /// The cluster refused the request, or the operator did not confirm it.
     Refused(String),
+    /// The cluster accepts the request only if the operator confirms it.
+    Unconfirmed(String),
     /// The arguments are wrong.
     Usage(String),
     /// An order was sent, and its outcome is unknown.
@@ -116,7 +118,7 @@ impl ClientError {
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Refused(_) => 1,
+            Self::Refused(_) | Self::Unconfirmed(_) => 1,
             Self::Usage(_) => 2,
             Self::Unknown(_) => 3,
             Self::Unreachable(_) => 4,
@@ -394,6 +396,7 @@ fn refusal(address: &str, status: u16, body: &[u8]) -> ClientError {
     };
     match status {
         504 => ClientError::Unknown(why),
+        428 => ClientError::Unconfirmed(why),
         401 => ClientError::Refused(format!("{why}; use --cert and --key, or --token-file")),
         _ => ClientError::Refused(why),
     }

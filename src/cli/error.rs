@@ -30,6 +30,12 @@ impl From<ConfigError> for CliError {
     }
 }
 
+impl From<anyhow::Error> for CliError {
+    fn from(error: anyhow::Error) -> Self {
+        Self::failed(format!("{error:#}"))
+    }
+}
+
 impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
         Self { exit_code: error.exit_code(), message: error.to_string() }

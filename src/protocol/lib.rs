@@ -11,6 +11,7 @@
 //! [`rules`] lists the rules of the protocol that a simulation can break on purpose.
 
 pub mod address;
+pub mod backup;
 pub mod certificate_names;
 pub mod control;
 pub mod ha;

@@ -11,10 +11,9 @@ use derive_more::Display;
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
+use crate::backup::BackupState;
 use crate::control::UpgradePlan;
-use crate::ids::{
-    ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Timeline, UnixTime, WalPosition,
-};
+use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Timeline, WalPosition};
 
 /// How long `observe` waits for the server. After that it reports [`Process::Hung`]. The limits of
 /// the other operations are in `ha::agent::decide::remedies`, which ends them with a stop.
@@ -291,19 +290,6 @@ pub struct ArchiveState {
     pub waiting_ms: u64,
     /// The file that could not be archived; `None` if archiving works.
     pub failed_file: Option<String>,
-}
-
-/// What a member knows of the cluster's backups.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupState {
-    /// When the newest backup ended; `None` if there is none, or the repository does not answer.
-    pub last_at: Option<UnixTime>,
-    /// Whether this member is making a backup.
-    pub is_running: bool,
-    /// How many requests for a backup the node has taken up since it started.
-    pub requests: u64,
-    /// Why the last attempt has failed; on a standby, why it cannot use the repository.
-    pub problem: Option<String>,
 }
 
 /// Something that a client or a failover needs. The node tries it regularly, because an

@@ -32,6 +32,7 @@ fn bootstrap_command() -> Command {
         adopts: None,
         waits_for_first_copy: false,
         grants: None,
+        removed_members: std::collections::BTreeSet::new(),
         release: Release::THIS,
     }
 }

@@ -159,6 +159,35 @@ groups:
           runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
           summary: "Backups fail on {{ $labels.name }} ({{ $labels.scope }})."
           description: "`pg_replica status` says why."
+      - alert: BackupWarning
+        expr: pg_replica_backup_warnings > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
+          summary: "The backups of {{ $labels.scope }} have a warning."
+          description: "`pg_replica status` shows it, and `pg_replica backup list` shows what can be restored."
+      - alert: BackupsNotVerified
+        expr: >-
+          max by (scope) (pg_replica_last_backup_timestamp_seconds) > 0
+          unless on (scope) time() - pg_replica_recovery_window_verified_timestamp_seconds < 3600
+        for: 6h
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
+          summary: "{{ $labels.scope }} has no verified recovery window."
+          description: "`pg_replica status` says why. The first verification of a large backup can take hours."
+      - alert: BackupsNotConfigured
+        expr: max by (scope) (pg_replica_backups_configured) == 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html#backups-fail
+          summary: "{{ $labels.scope }} makes no backups."
+          description: "Standbys do not protect against a dropped table. Set backup.repository, or silence this alert."
       - alert: DiskAlmostFull
         expr: min by (scope, name) (pg_replica_disk_free_bytes / pg_replica_disk_size_bytes) < 0.1
         for: 5m

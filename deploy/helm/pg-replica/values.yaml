@@ -77,6 +77,7 @@ monitoring:
   runbookUrl: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html
 
 # A Secret with the keys of the repository, as variables of pgBackRest such as PGBACKREST_REPO1_S3_KEY_SECRET.
+# PGBACKREST_REPO1_CIPHER_PASS encrypts the backups. It must be there before the first one, and must not change.
 backupSecret: ""
 # A PersistentVolumeClaim with the access mode ReadWriteMany, for `repository: /var/lib/pgbackrest`.
 backupClaim: ""

@@ -12,7 +12,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("Change the primary", &["switchover", "failover", "recover", "pause", "resume", "drill"]),
     ("Change the cluster", &["config", "members", "rights", "update", "upgrade"]),
     ("Maintain one member", &["can-stop", "restart", "reload", "reinit", "purge"]),
-    ("Back up and restore", &["backup", "restore"]),
+    ("Back up and restore", &["backup", "restore", "pgbackrest"]),
     ("Set up a member", &["init", "certs", "check", "adopt", "run", "container"]),
     ("Connect an application", &["router"]),
     ("Other commands", &["demo", "event-log", "version", "help"]),

@@ -13,6 +13,7 @@ mod guard;
 mod help;
 mod init;
 mod package_files;
+mod pgbackrest;
 mod restore;
 mod router;
 mod run;
@@ -65,6 +66,9 @@ enum CliCommand {
     Drill(drill::DrillArgs),
     /// Restore a backup, for a new cluster or a standby.
     Restore(restore::RestoreArgs),
+    /// Run pgBackRest on this host, with the cluster's repository, stanza and keys.
+    #[command(name = "pgbackrest")]
+    PgBackRest(pgbackrest::PgBackRestArgs),
     /// Create the TLS certificates of a cluster, for its members and for people.
     Certs(certs::CertsArgs),
     /// Kill PostgreSQL when its lease expires. Started automatically by `pg_replica run`.
@@ -109,6 +113,7 @@ impl CliCommand {
             Self::Adopt(subcommand) => subcommand.run(),
             Self::Drill(subcommand) => subcommand.run(),
             Self::Restore(subcommand) => subcommand.run(),
+            Self::PgBackRest(subcommand) => subcommand.run(),
             Self::Certs(subcommand) => subcommand.run(),
             Self::Guard(subcommand) => subcommand.run(),
             Self::BecomeMember(subcommand) => subcommand.run(),

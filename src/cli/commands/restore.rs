@@ -1,13 +1,17 @@
 //! `pg_replica restore`: recovers a backup, for a new cluster or for a standby.
 
+use anyhow::{Result, ensure};
 use clap::Args;
-use pg_replica_host::postgres::{PostgresInstance, Purpose, adopt, restore};
+use pg_replica_host::postgres::{
+    AccessSource, PostgresInstance, Purpose, RestorePlan, adopt, restore,
+};
 use tokio::runtime::Builder;
 
 use crate::client::ApiClient;
 use crate::config::{ConfigArgs, LoadedConfig};
 use crate::error::{CliError, start_runtime};
 use crate::screen::print_line;
+use crate::screen::restore_plan::{member_names, plan_text};
 use crate::service::restored::{self, BackupChoice};
 
 use super::cluster::confirm;
@@ -17,10 +21,14 @@ use super::cluster::confirm;
 #[command(after_help = PREPARATION)]
 pub(super) struct RestoreArgs {
     #[command(flatten)]
-    backup: BackupChoice,
+    choice: BackupChoice,
+    /// Only show the plan, verify the backup, and list what would block the restore. This changes
+    /// nothing, so the old cluster may keep running.
+    #[arg(long, requires = "from")]
+    check: bool,
     /// Prepare the backup as a standby of the running cluster [default: as the first database of a
     /// new cluster].
-    #[arg(long, conflicts_with_all = ["target_time", "no_backups"])]
+    #[arg(long, conflicts_with_all = ["target", "target_timeline", "no_backups", "config_members"])]
     standby: bool,
     /// For the backup of another tool, which you have copied to the data directory: PostgreSQL's
     /// `restore_command` [default: what that tool has written to postgresql.auto.conf].
@@ -34,8 +42,9 @@ pub(super) struct RestoreArgs {
 }
 
 const PREPARATION: &str = "\
-Set up the hosts of a new cluster, and start no node yet. Run this command on the first member's
-host, and then start all nodes. docs/tasks/restore.md has examples.";
+Run this command with --check first, while the old cluster is still up. Then run it on the first
+member's host, before any node of the new cluster has started, and start all nodes.
+docs/tasks/restore.md has examples.";
 
 impl RestoreArgs {
     pub(super) fn run(self) -> Result<(), CliError> {
@@ -44,55 +53,111 @@ impl RestoreArgs {
             return Err(CliError::usage("this member is a witness, which has no database"));
         };
         let runtime = start_runtime(Builder::new_current_thread())?;
-        let last_commit = match self.backup.from {
-            Some(_) => runtime.block_on(self.fetch(&loaded, instance.clone()))?,
-            None => runtime.block_on(self.recover_in_place(&instance))?,
-        };
-        let last = last_commit.unwrap_or("none after the backup".into());
-        print_line(&format!("Recovered {}. Last commit: {last}.", instance.data.display()));
-        match (self.standby, &self.backup.from) {
-            (true, _) => print_line("Now start the node of this host."),
-            (false, Some(_)) => print_line("Now start the nodes of all members."),
-            (false, None) => return super::adopt::prepare(&loaded, &instance, None, false),
+        if self.choice.from.is_none() {
+            return runtime.block_on(self.recover_in_place(&instance)).and_then(|()| {
+                if self.standby {
+                    Ok(())
+                } else {
+                    super::adopt::prepare(&loaded, &instance, None, false)
+                }
+            });
         }
+        runtime.block_on(async {
+            let planning = self.choice.plan(&loaded.config, &instance, self.purpose(), self.check);
+            let plan = planning.await?;
+            print_line(&plan_text(&plan, &loaded.config, self.purpose()));
+            if self.check {
+                return Ok(self.check(&plan, &loaded, &instance).await?);
+            }
+            self.fetch(&plan, &loaded, instance).await
+        })
+    }
+
+    fn purpose(&self) -> Purpose {
+        if self.standby { Purpose::Standby } else { Purpose::NewCluster }
+    }
+
+    async fn check(
+        &self,
+        plan: &RestorePlan,
+        loaded: &LoadedConfig,
+        instance: &PostgresInstance,
+    ) -> Result<()> {
+        let mut blockers = plan.blockers(instance).await;
+        let mut in_use = plan.occupied_directories(instance);
+        if !self.standby {
+            let members = restored::check_members(&loaded.config, &plan.cluster);
+            blockers.extend(members.err().map(|why| why.to_string()));
+            if loaded.config.store_dir().exists() {
+                in_use.push(loaded.config.state_dir.clone());
+            }
+        }
+        ensure!(blockers.is_empty(), "the restore would fail:\n- {}", blockers.join("\n- "));
+        if in_use.is_empty() {
+            print_line("The restore can begin.");
+            return Ok(());
+        }
+        let hosts = if self.standby { "this host" } else { "every member" };
+        print_line(&format!(
+            "The restore can begin after you have stopped pg_replica on {hosts}, and moved these \
+             directories away there:"
+        ));
+        in_use.iter().for_each(|directory| print_line(&format!("  {}", directory.display())));
         Ok(())
     }
 
     async fn fetch(
         &self,
+        plan: &RestorePlan,
         loaded: &LoadedConfig,
         mut instance: PostgresInstance,
-    ) -> Result<Option<String>, CliError> {
+    ) -> Result<(), CliError> {
         if !self.standby {
-            check_cluster_is_new(loaded).await.map_err(CliError::failed)?;
+            check_cluster_is_new(loaded).await?;
+            restored::check_members(&loaded.config, &plan.cluster)?;
         }
-        let fetch = self.backup.find(&loaded.config, &instance).await.map_err(CliError::failed)?;
-        self.confirm(&format!("of {}", fetch.backups[0].stanza), &instance)?;
+        restored::check_host(plan, &instance).await?;
+        self.confirm(&format!("of {}", plan.stanza()), &instance)?;
+        let data = instance.data.display().to_string();
         if self.standby {
-            return fetch
-                .run(&instance, Purpose::Standby, print_line)
-                .await
-                .map_err(CliError::failed);
+            plan.run(&instance, print_line).await?;
+            print_line(&format!("Restored {data}. Now start pg_replica on this host."));
+            return Ok(());
         }
-        let last_commit = restored::for_new_cluster(&fetch, &loaded.config, &mut instance).await;
-        let last_commit = last_commit.map_err(CliError::failed)?;
-        adopt(&instance, None, false).await.map(|_| last_commit).map_err(CliError::failed)
+        restored::for_new_cluster(plan, &loaded.config, &mut instance).await?;
+        adopt(&instance, None, false).await.map_err(CliError::failed)?;
+        let end = plan.end.time.map_or_else(|| plan.end.lsn.to_string(), |time| time.to_string());
+        let members = member_names(&restored::first_members(&loaded.config, &plan.cluster));
+        print_line(&format!("Restored {data} up to {end}. Now start pg_replica on {members}."));
+        if matches!(plan.access, AccessSource::Unknown { .. }) {
+            print_line(
+                "WARNING: No access rules were restored. Grant access with `pg_replica config set \
+                 hba=RULE` and `pg_replica rights grant`.",
+            );
+        }
+        Ok(())
     }
 
-    async fn recover_in_place(
-        &self,
-        instance: &PostgresInstance,
-    ) -> Result<Option<String>, CliError> {
-        self.confirm(&format!("in {}", instance.data.display()), instance)?;
+    async fn recover_in_place(&self, instance: &PostgresInstance) -> Result<(), CliError> {
+        let data = instance.data.display();
+        self.confirm(&format!("in {data}"), instance)?;
+        let choice = &self.choice;
         let wanted = [
-            ("restore_command", &self.restore_command),
-            ("recovery_target_time", &self.backup.target_time),
+            ("restore_command", self.restore_command.clone()),
+            ("recovery_target_time", choice.target_time.clone()),
+            ("recovery_target_lsn", choice.target_lsn.clone()),
+            ("recovery_target_name", choice.target_name.clone()),
+            ("recovery_target_timeline", choice.target_timeline.map(|it| it.to_string())),
         ];
-        let wanted: Vec<_> =
-            wanted.into_iter().filter_map(|it| Some((it.0, it.1.clone()?))).collect();
-        let purpose = if self.standby { Purpose::Standby } else { Purpose::NewCluster };
-        let recovered = restore(instance, purpose, &wanted, None, print_line).await;
-        recovered.map_err(|why| CliError::failed(why.to_string()))
+        let wanted = wanted.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        let recovered =
+            restore(instance, self.purpose(), &Vec::from_iter(wanted), print_line).await;
+        let last = recovered.map_err(CliError::failed)?.unwrap_or("none after the backup".into());
+        print_line(&format!("Recovered {data}. Last commit: {last}."));
+        if self.standby {
+            print_line("Now start pg_replica on this host.");
+        }
+        Ok(())
     }
 
     fn confirm(&self, which: &str, instance: &PostgresInstance) -> Result<(), CliError> {
@@ -104,23 +169,16 @@ impl RestoreArgs {
 }
 
 /// The members of a cluster that has begun cannot go back in time.
-async fn check_cluster_is_new(loaded: &LoadedConfig) -> Result<(), String> {
+async fn check_cluster_is_new(loaded: &LoadedConfig) -> Result<()> {
     let config = &loaded.config;
     let api = config.api_urls().iter().map(|url| url.replace("http://", "https://")).collect();
     let status =
         ApiClient::with_certificate(api, loaded.credentials.tls.member.pem()).status().await;
-    if config.join || config.store_dir().exists() || status.is_ok_and(|status| status.epoch > 0) {
-        return Err(format!(
-            "the cluster {} exists already; restore on other hosts, or first stop all its nodes \
-             and move their state and data directories away",
-            config.cluster
-        ));
-    }
-    match config.members.iter().find(|(_, member)| !member.no_vote) {
-        Some((first, _)) if *first != config.node => Err(format!(
-            "a new cluster begins on the voter with the lowest number; run this command on {}",
-            config.names().of(*first)
-        )),
-        Some(_) | None => Ok(()),
-    }
+    ensure!(
+        !config.store_dir().exists() && !status.is_ok_and(|status| status.epoch > 0),
+        "the cluster {} exists already; restore on other hosts, or first stop all its nodes and \
+         move their state and data directories away",
+        config.cluster
+    );
+    Ok(())
 }

@@ -14,7 +14,7 @@ use std::{fs, io};
 use clap::Args;
 use itertools::Itertools;
 use pg_replica_host::OsClock;
-use pg_replica_host::postgres::{adopt, leave_until_copied, replace_file, sibling};
+use pg_replica_host::postgres::{Purpose, adopt, leave_until_copied, replace_file, sibling};
 use pg_replica_node::env::Clock;
 use pg_replica_node::http::HttpRequest;
 use pg_replica_node::net::{Certificates, client_config_for_any_member};
@@ -27,6 +27,8 @@ use crate::config::{
     API_PORT, ConfigArgs, ConfigFile, LogConfig, MemberConfig, Overrides, load, read, read_secret,
 };
 use crate::error::{CliError, start_runtime};
+use crate::screen::print_line;
+use crate::screen::restore_plan::plan_text;
 use crate::service;
 use crate::service::restored::{self, BackupChoice};
 
@@ -216,10 +218,12 @@ impl BecomeMemberArgs {
         if let Some(choice) = self.in_container.as_ref().and_then(|it| it.restores.as_ref())
             && !restored::is_complete(&loaded.config, &instance)
         {
-            let fetch = choice.find(&loaded.config, &instance).await.map_err(CliError::failed)?;
-            restored::for_new_cluster(&fetch, &loaded.config, &mut instance)
-                .await
-                .map_err(CliError::failed)?;
+            let config = &loaded.config;
+            let mut plan = choice.plan(config, &instance, Purpose::NewCluster, false).await?;
+            restored::grant_operator(config, &mut plan.cluster);
+            print_line(&plan_text(&plan, config, Purpose::NewCluster));
+            restored::check_host(&plan, &instance).await?;
+            restored::for_new_cluster(&plan, config, &mut instance).await?;
         }
         if self.bootstrap {
             let adopted =

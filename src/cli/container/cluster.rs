@@ -94,6 +94,8 @@ fn backup_choice(environment: &Environment) -> Result<Option<BackupChoice>, CliE
         target_time: Some(time).filter(|time| time != "latest"),
         stanza: environment.text("CLUSTER_RESTORE_STANZA")?,
         no_backups: environment.is_true("CLUSTER_RESTORE_NO_BACKUPS"),
+        config_members: true,
+        ..BackupChoice::default()
     }))
 }
 

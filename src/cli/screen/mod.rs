@@ -6,6 +6,7 @@
 
 mod draw;
 mod event;
+pub(crate) mod restore_plan;
 mod status;
 mod terminal;
 #[cfg(test)]
@@ -19,7 +20,7 @@ use pg_replica_node::api::Status;
 
 pub use draw::draw;
 pub(crate) use event::{cell, event_line, time};
-pub(crate) use status::{status_notes, status_text};
+pub(crate) use status::{backup_notes, recovery_window_line, status_notes, status_text};
 pub use terminal::{Terminal, is_usable};
 pub(crate) use text::{headed_table, print, print_error, print_json, print_line, table};
 

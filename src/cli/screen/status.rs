@@ -86,6 +86,40 @@ fn can_take_over(member: &MemberStatus) -> String {
     }
 }
 
+fn backup_summary(status: &Status) -> Vec<String> {
+    if status.backups_configured {
+        let age = status.backup_age_ms.map(|ms| format!("{} ago", duration_text(ms)));
+        let last = format!("last backup: {}", age.unwrap_or("NONE".into()));
+        return vec![last, recovery_window_line(status)];
+    }
+    // Only a primary that is running shows whether another tool archives its WAL.
+    let primary = status.members.iter().find(|it| it.is_primary && it.accepts_clients);
+    let line = primary.map(|primary| match primary.details.archive {
+        Some(_) => "backups: WAL is archived by your own archive_command, and not verified",
+        None => "backups: not configured; see `pg_replica backup --help`",
+    });
+    line.map(Into::into).into_iter().collect()
+}
+
+pub(crate) fn recovery_window_line(status: &Status) -> String {
+    match &status.recovery_window {
+        Some(window) => format!("backups: {window}"),
+        None => "backups: NO VERIFIED RECOVERY WINDOW".into(),
+    }
+}
+
+pub(crate) fn backup_notes(member: &MemberStatus) -> Vec<String> {
+    let Some(backup) = &member.details.backup else { return Vec::new() };
+    let node = &member.node;
+    let mut lines = Vec::new();
+    if backup.is_running {
+        lines.push(format!("{node}: making a backup, or verifying one"));
+    }
+    lines.extend(backup.problem.iter().map(|why| format!("{node}: backups fail: {why}")));
+    lines.extend(backup.warnings.iter().map(|text| format!("{node}: backup warning: {text}")));
+    lines
+}
+
 /// What needs attention and has no column in the table.
 pub(crate) fn status_notes(status: &Status) -> Vec<String> {
     let mut lines = Vec::new();
@@ -94,10 +128,7 @@ pub(crate) fn status_notes(status: &Status) -> Vec<String> {
     }
     lines.extend(status.failover.iter().map(|forecast| forecast.summary.clone()));
     lines.extend(status.zones.iter().map(|zone| zone.summary.clone()));
-    if status.members.iter().any(|member| member.details.backup.is_some()) {
-        let age = status.backup_age_ms.map(|ms| format!("{} ago", duration_text(ms)));
-        lines.push(format!("last backup: {}", age.unwrap_or("NONE".into())));
-    }
+    lines.extend(backup_summary(status));
     lines.extend(status.raft_voters.iter().filter_map(|voter| leaving_voter_note(status, voter)));
     if let (None, Some(why)) = (&status.primary, &status.epoch_end_reason) {
         lines.push(format!("why epoch {} ended: {why}", status.epoch));
@@ -198,10 +229,7 @@ fn member_notes(member: &MemberStatus) -> Vec<String> {
     }
     let archive = member.details.archive.as_ref().and_then(archive_note);
     lines.extend(archive.map(|why| format!("{node}: {why}")));
-    if let Some(backup) = &member.details.backup {
-        lines.extend(backup.is_running.then(|| format!("{node}: making a backup")));
-        lines.extend(backup.problem.iter().map(|why| format!("{node}: backups fail: {why}")));
-    }
+    lines.extend(backup_notes(member));
     if member.details.moved_aside_bytes > 0 {
         lines.push(format!(
             "{node}: keeps {} that were moved aside; `pg_replica purge {node}` deletes them",

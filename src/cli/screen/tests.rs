@@ -180,6 +180,7 @@ fn the_status_names_the_hosts_whose_votes_still_count() {
     status.raft_voters = ["n2", "n3", "n4"].map(str::to_owned).into();
     (status.members[0].tags.no_vote, status.members[2].tags.no_vote) = (true, true);
     let expected = [
+        "backups: not configured; see `pg_replica backup --help`",
         "n3 has the tag no_vote, but still votes: if its host runs, keep it running",
         "n4 was removed, but still votes: if its host runs, keep it running",
     ];

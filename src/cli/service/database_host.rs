@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use pg_replica_host::postgres::{OsPostgres, Repository};
 use pg_replica_node::api::DatabaseHost;
-use pg_replica_protocol::control::{ControlState, Settings, SettingsChange};
+use pg_replica_protocol::control::{ControlState, Settings, SettingsChange, is_backup_schedule};
 use serde_json::{Value, json};
 
 pub(super) struct ThisHost(pub(super) OsPostgres);
@@ -21,12 +21,13 @@ impl DatabaseHost for ThisHost {
             if let Some(rules) = &change.hba {
                 self.0.check_rules(rules).await?;
             }
-            if change.backup.is_empty() || !next.backup.contains_key("repository") {
+            let is_only_schedule = change.backup.keys().all(|name| is_backup_schedule(name));
+            if is_only_schedule || !next.backup.contains_key("repository") {
                 return Ok(());
             }
             Repository::try_out(self.0.instance(), &next.backup)
                 .await
-                .map_err(|why| format!("cannot write to backup.repository: {why}"))
+                .map_err(|why| format!("cannot write to backup.repository: {why:#}"))
         })
     }
 
@@ -36,9 +37,9 @@ impl DatabaseHost for ThisHost {
 
     fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, String>> {
         Box::pin(async move {
-            let stanza = control.backup_stanza.clone();
-            let repository = Repository::new(self.0.instance(), &control.settings.backup, stanza)?;
-            Ok(json!(repository.backups().await?))
+            let list =
+                async { Repository::of_cluster(self.0.instance(), &control)?.backup_list().await };
+            list.await.map(|list| json!(list)).map_err(|why| format!("{why:#}"))
         })
     }
 }

@@ -99,7 +99,7 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     let backend = Arc::new(backend.with_host(host));
     let router = api::router(board.clone(), backend.clone(), access(&loaded));
     if let (Some(instance), Some(postgres)) = (&instance, &postgres) {
-        spawn_upkeep(postgres, &board);
+        spawn_upkeep(postgres, &board, backend.clone());
         serve_sql_functions(instance, board.clone(), backend.clone())?;
     }
     spawn_watchers(&loaded, &board);
@@ -124,6 +124,7 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
         postgres.retire();
         let limit = Duration::from_millis(board.snapshot().control.settings.timing.stop_ms);
         stop_postgres(&postgres, limit).await.map_err(ServiceError::Host)?;
+        postgres.archive_before_exit(&board).await;
     }
     if let Some(guard) = guard {
         guard.shut_down().await;
@@ -213,10 +214,10 @@ fn log_start(config: &Config, installation: Option<&Installation>) {
 }
 
 /// Starts the tasks that look after PostgreSQL beside the node's loop.
-fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>) {
+fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>, backend: Arc<dyn Backend>) {
     drop(tokio::spawn(logins::update_postgres(board.clone(), postgres.clone())));
     drop(tokio::spawn(logins::update_hba(board.clone(), postgres.clone())));
-    drop(tokio::spawn(postgres.clone().make_backups(board.clone())));
+    drop(tokio::spawn(postgres.clone().make_backups(board.clone(), backend)));
     drop(tokio::spawn(postgres.clone().save_changes(board.clone())));
     drop(tokio::spawn(postgres.clone().watch_user_files()));
     drop(tokio::spawn(postgres.clone().watch_server_log()));

@@ -1,21 +1,29 @@
-//! How a new cluster begins with a backup. A restore leaves the settings and rights of the old
-//! cluster on the first member, whose node bootstraps the new one with them.
+//! How a new cluster begins with a backup. A restore leaves the settings, access rules and members
+//! of the old cluster on the first member, whose node bootstraps the new one with them.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
-use pg_replica_host::postgres::{Fetch, PostgresInstance, Purpose, SavedCluster, replace_file};
+use anyhow::{Context, Result, bail, ensure};
+use itertools::Itertools;
+use pg_replica_host::postgres::{
+    AccessSource, PostgresInstance, Purpose, RestorePlan, RestoreRequest, RestoreTarget,
+    SavedCluster, replace_file,
+};
 use pg_replica_node::api::read_settings;
-use pg_replica_node::runtime::NodeConfig;
-use pg_replica_protocol::certificate_names::DOMAIN;
-use pg_replica_protocol::control::{Mode, Settings, check_parameter};
+use pg_replica_node::runtime::{Addresses, NodeConfig};
+use pg_replica_protocol::certificate_names::operator_name;
+use pg_replica_protocol::control::{
+    AccessRole, Grant, Member, MemberKind, Mode, Settings, check_bootstrap, check_parameter,
+};
+use pg_replica_protocol::ids::{NodeId, StoreId, Timeline};
 
 use crate::config::{Config, read_settings_file};
 use crate::screen::print_line;
 
-/// Which backup to restore.
-#[derive(Clone, Debug, clap::Args)]
+/// What to restore.
+#[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct BackupChoice {
     /// The repository, such as /backup, or a file for `pg_replica config apply` that has its
     /// settings.
@@ -23,65 +31,217 @@ pub(crate) struct BackupChoice {
     pub(crate) from: Option<String>,
     /// Restore the database as it was at this time, such as "2026-12-22 10:00+01" [default: the
     /// end of the archive].
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", group = "target")]
     pub(crate) target_time: Option<String>,
-    /// Whose backup to restore, if the repository has several clusters.
+    /// Stop after the WAL record at this position, such as 0/3000060.
+    #[arg(long, value_name = "LSN", group = "target")]
+    pub(crate) target_lsn: Option<String>,
+    /// Stop at the restore point that `pg_create_restore_point()` has given this name.
+    #[arg(long, value_name = "NAME", group = "target")]
+    pub(crate) target_name: Option<String>,
+    /// Follow this timeline [default: the one that was current at the target time or restore
+    /// point, otherwise the newest].
+    #[arg(long, value_name = "NUMBER")]
+    pub(crate) target_timeline: Option<u32>,
+    /// Use only this backup [default: the newest one that leads to the target, and older ones if
+    /// it is damaged].
+    #[arg(long, value_name = "LABEL", requires = "from")]
+    pub(crate) backup: Option<String>,
+    /// The stanza to restore, if the repository has several.
     #[arg(long, value_name = "NAME", requires = "from")]
     pub(crate) stanza: Option<String>,
+    /// Install the access rules of this stanza [default: the cluster's newest rules, or none if
+    /// they may have been revoked since].
+    #[arg(long, value_name = "STANZA", requires = "from")]
+    pub(crate) access_from: Option<String>,
     /// The new cluster makes no backups, for example because you need only one table of it.
     #[arg(long, requires = "from")]
     pub(crate) no_backups: bool,
+    /// Begin with the members in this host's configuration file [default: if this host was a
+    /// member of the old cluster, with that cluster's last members].
+    #[arg(long, requires = "from")]
+    pub(crate) config_members: bool,
 }
 
 impl BackupChoice {
-    /// Finds the backup, and the settings that it gives to a cluster with this configuration.
-    pub(crate) async fn find(
+    fn target(&self) -> Result<RestoreTarget, String> {
+        match (&self.target_time, &self.target_lsn, &self.target_name) {
+            (Some(time), ..) => time.parse().map(RestoreTarget::Time),
+            (_, Some(lsn), _) => RestoreTarget::lsn(lsn),
+            (.., Some(name)) => Ok(RestoreTarget::Name(name.clone())),
+            (None, None, None) => Ok(RestoreTarget::Latest),
+        }
+    }
+
+    /// The settings that `--from` gives.
+    fn settings(&self) -> Result<Settings, String> {
+        let from = self.from.clone().unwrap_or_default();
+        if Path::new(&from).is_file() {
+            return read_settings(&read_settings_file(from.as_ref())?);
+        }
+        Ok(Settings { backup: [("repository".into(), from)].into(), ..Settings::default() })
+    }
+
+    /// Plans the restore, with the settings that it gives to a cluster with this configuration.
+    pub(crate) async fn plan(
         &self,
         config: &Config,
         instance: &PostgresInstance,
-    ) -> Result<Fetch, String> {
-        let from = self.from.clone().unwrap_or_default();
-        let backup = if Path::new(&from).is_file() {
-            read_settings(&read_settings_file(from.as_ref())?)?.backup
-        } else {
-            BTreeMap::from([("repository".into(), from)])
+        purpose: Purpose,
+        verifies: bool,
+    ) -> Result<RestorePlan> {
+        let given = self.settings().map_err(anyhow::Error::msg)?;
+        let request = RestoreRequest {
+            settings: given.backup.clone(),
+            stanza: self.stanza.clone(),
+            access_from: self.access_from.clone(),
+            backup: self.backup.clone(),
+            timeline: self.target_timeline.map(Timeline),
+            target: self.target().map_err(anyhow::Error::msg)?,
+            purpose,
+            verifies,
         };
-        let mut fetch =
-            Fetch::plan(instance, &backup, self.stanza.clone(), self.target_time.clone()).await?;
-        let SavedCluster { cluster, settings, grants, .. } = &mut fetch.saved;
-        (settings.version, settings.paused) = (0, false);
+        let mut plan = RestorePlan::new(instance, request).await?;
+        if matches!(plan.access, AccessSource::Unknown { .. }) {
+            plan.cluster.settings.hba.clone_from(&given.hba);
+        }
+        self.choose_members(config, instance, &mut plan.cluster);
+        self.adapt_settings(config, given, &mut plan);
+        plan.cluster.rename_grants(&config.cluster);
+        Ok(plan)
+    }
+
+    /// The configuration files list the members with which each host has begun. After a member was
+    /// replaced or added, they disagree, and only the backup knows who belongs to the cluster.
+    /// Leaves `cluster.members` empty if the file decides.
+    fn choose_members(
+        &self,
+        config: &Config,
+        instance: &PostgresInstance,
+        cluster: &mut SavedCluster,
+    ) {
+        if !cluster.shares_identity_with(instance) {
+            cluster.members.clear();
+            cluster.removed_members.clear();
+            return;
+        }
+        let own = cluster.members.get(&config.node);
+        let was_member = own.is_some_and(|it| it.address == config.me().peers.to_string());
+        let has_changed = config.join || !cluster.members.keys().eq(config.members.keys());
+        if self.config_members || !was_member || !has_changed {
+            let left_out = std::mem::take(&mut cluster.members).into_keys();
+            cluster.removed_members.extend(left_out.filter(|it| !config.members.contains_key(it)));
+        }
+    }
+
+    fn adapt_settings(&self, config: &Config, given: Settings, plan: &mut RestorePlan) {
+        let members = first_members(config, &plan.cluster);
+        let settings = &mut plan.cluster.settings;
+        settings.version = 0;
+        settings.paused = false;
         settings.parameters.extend(config.postgres.parameters.clone());
         settings.parameters.retain(|name, _| !Settings::ARCHIVING.contains(&name.as_str()));
         // Another release may have made the backup.
         settings.parameters.retain(|name, value| {
-            let warn = |why| print_line(&format!("leaving out {name} of the backup: {why}"));
+            let warn = |why| plan.warnings.push(format!("leaving out the parameter {name}: {why}"));
             check_parameter(name, value).map_err(warn).is_ok()
         });
-        settings.backup.extend(backup);
-        settings.backup.retain(|_, _| !self.no_backups);
+        settings.backup.extend(given.backup);
+        if self.no_backups {
+            settings.backup.clear();
+        }
         // A single member waits for its first standby instead.
-        if config.candidates() < 2 && config.members.len() > 1 {
+        if members.values().filter(|it| it.is_candidate()).count() < 2 && members.len() > 1 {
             settings.mode = Mode::Async;
         }
-        let [old, new] = [&*cluster, &config.cluster].map(|name| format!(".{name}{DOMAIN}"));
-        *grants = grants.iter().map(|(name, it)| (name.replace(&old, &new), it.clone())).collect();
-        Ok(fetch)
     }
+}
+
+/// The members with which the new cluster begins.
+pub(crate) fn first_members(config: &Config, cluster: &SavedCluster) -> BTreeMap<NodeId, Member> {
+    if cluster.members.is_empty() {
+        config.node_config().initial_members
+    } else {
+        cluster.members.clone()
+    }
+}
+
+/// Fails unless this host can start a cluster with the planned members.
+pub(crate) fn check_members(config: &Config, cluster: &SavedCluster) -> Result<()> {
+    let mut members = first_members(config, cluster);
+    // Each node reports its real store ID when it starts.
+    members.iter_mut().for_each(|(node, member)| member.store_id = StoreId(node.0));
+    ensure!(
+        !members.is_empty(),
+        "this host's configuration has `join = true`, and the host was not a member of the cluster \
+         in the backup; write the files of a new cluster with `pg_replica init`"
+    );
+    if let Err(why) = check_bootstrap(&members, &cluster.settings) {
+        bail!(
+            "the cluster cannot begin with these members: {why}; list the members that you want in \
+             each host's configuration file, and add --config-members"
+        );
+    }
+
+    // Any other first voter would start the cluster without this restore. A witness does so only
+    // if the members before it have not been replaced.
+    let was_replaced = |node: NodeId| {
+        !cluster.members.is_empty() && cluster.removed_members.iter().any(|other| *other < node)
+    };
+    let could_start = |(node, member): &(&NodeId, &Member)| {
+        !member.tags.no_vote && (member.kind == MemberKind::Data || !was_replaced(**node))
+    };
+    if let Some((first, member)) = members.iter().find(could_start) {
+        ensure!(
+            *first == config.node,
+            "a new cluster begins on the voter with the lowest number; run this command on {}",
+            member.name.clone().unwrap_or_else(|| first.to_string())
+        );
+    }
+
+    // With a shared secret, every member has always been able to make any certificate.
+    let reused = members.keys().filter(|node| cluster.removed_members.contains(node)).join(", ");
+    ensure!(
+        reused.is_empty() || config.tls_files().is_none(),
+        "{reused} was removed from the cluster, and its old certificate would become valid again; \
+         give this member a new number, or create a new CA with `pg_replica certs`"
+    );
+    Ok(())
+}
+
+/// Without this grant, no command in a container could reach the cluster. The operator's key
+/// follows from the containers' secret, so this gives nobody access that they would not have.
+pub(crate) fn grant_operator(config: &Config, cluster: &mut SavedCluster) {
+    let admin = Grant { role: AccessRole::Admin, token_hash: None };
+    cluster.grants.entry(operator_name(&config.cluster)).or_insert(admin);
+}
+
+/// Fails if the restore would overwrite a database, or this host lacks something.
+pub(crate) async fn check_host(plan: &RestorePlan, instance: &PostgresInstance) -> Result<()> {
+    let mut problems = plan.blockers(instance).await;
+    for directory in plan.occupied_directories(instance) {
+        problems.push(format!(
+            "{} is in use; stop pg_replica and move that directory away, or use another host",
+            directory.display()
+        ));
+    }
+    ensure!(problems.is_empty(), problems.join("\n"));
+    Ok(())
 }
 
 /// Fills the data directory, and gives the instance the parameters that its database needs.
 pub(crate) async fn for_new_cluster(
-    fetch: &Fetch,
+    plan: &RestorePlan,
     config: &Config,
     instance: &mut PostgresInstance,
-) -> Result<Option<String>, String> {
-    let (file, saved) = (file(config), serde_json::to_vec(&fetch.saved));
+) -> Result<()> {
+    let file = file(config);
     // From here on, a node that starts too early waits for this database, and creates no other.
-    let written = saved.map_err(io::Error::other).and_then(|saved| replace_file(&file, &saved));
-    written.map_err(|why| format!("cannot write {}: {why}", file.display()))?;
-    instance.parameters.clone_from(&fetch.saved.settings.parameters);
-    let restored = fetch.run(instance, Purpose::NewCluster, print_line).await;
-    restored.inspect_err(|_| drop(fs::remove_file(file)))
+    fs::create_dir_all(&config.state_dir)
+        .and_then(|()| replace_file(&file, &serde_json::to_vec(&plan.cluster)?))
+        .with_context(|| format!("cannot write {}", file.display()))?;
+    instance.parameters.clone_from(&plan.cluster.settings.parameters);
+    plan.run(instance, print_line).await.inspect_err(|_| drop(fs::remove_file(file)))
 }
 
 /// Whether an earlier attempt has filled the data directory.
@@ -92,18 +252,26 @@ pub(crate) fn is_complete(config: &Config, instance: &PostgresInstance) -> bool 
 /// The configuration of the runtime, with what a restore has left.
 pub(super) fn node_config(config: &Config) -> Result<NodeConfig, String> {
     let file = file(config);
+    let mut node = config.node_config();
     if !file.exists() {
-        return Ok(config.node_config());
+        return Ok(node);
     }
     let saved = fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-    let SavedCluster { system_id: adopts, settings, grants, .. } =
+    let saved: SavedCluster =
         saved.map_err(|why| format!("cannot read {}: {why}", file.display()))?;
+    for (number, member) in &saved.members {
+        let known = Addresses { node: member.address.clone(), postgres: member.postgres.clone() };
+        node.addresses.entry(*number).or_insert(known);
+    }
     Ok(NodeConfig {
-        adopts,
-        settings,
-        grants: Some(grants),
+        initial_members: first_members(config, &saved),
+        adopts: saved.system_id,
+        settings: saved.settings,
+        grants: Some(saved.grants),
+        removed_members: saved.removed_members,
         waits_for_first_copy: true,
-        ..config.node_config()
+        is_restored: true,
+        ..node
     })
 }
 

@@ -38,19 +38,22 @@ use pg_replica_protocol::postgres::{
     SyncStandbys, TimelineOrigin, UpgradeWork, Upstream,
 };
 
-pub use backup::fetch::Fetch;
-pub use backup::repository::{Backup, Repository, SavedCluster};
+pub use backup::catalog::{BackupList, Integrity, ListedBackup};
+pub use backup::plan::{RecoveryEnd, RestorePlan, RestoreRequest, RestoreTarget};
+pub use backup::repository::{Backup, Repository, pgbackrest_for_operator};
+pub use backup::saved_cluster::{AccessSource, SavedCluster};
 pub use configuration::installation::{Installation, InstallationError};
 pub use configuration::instance::PostgresInstance;
 pub use configuration::names::{DRILL_ROLE, NODE_ROLE};
 pub use configuration::tls::ServerTls;
 pub use data_directory::adopt::{Adopted, adopt};
 pub use data_directory::leave_until_copied;
-pub use data_directory::restore::{Purpose, RecoveryError, restore};
+pub use data_directory::restore::{Purpose, restore};
 pub use data_directory::roles::statements_for_roles;
 pub use data_directory::wal_folder::{check_no_old_wal, new_wal_option};
 pub use files::{remove_file, replace_file, sibling};
 pub use operations::OsPostgres;
+pub use wal::records::Timestamp;
 
 use process::postmaster::postmaster;
 use process::server;

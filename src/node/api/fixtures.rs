@@ -105,6 +105,7 @@ pub fn cluster() -> ControlState {
             adopts: None,
             waits_for_first_copy: false,
             grants: None,
+            removed_members: BTreeSet::new(),
             release: Release::THIS,
         },
     );

@@ -25,6 +25,8 @@ pub(super) enum ErrorCode {
     NoRaftLeader,
     /// The member that the request names as the primary is not the primary.
     NotPrimary,
+    /// The request disables a protection, and has to be repeated with `"confirm": true`.
+    ConfirmationRequired,
     NotSupported,
     /// The node of a new member does not respond yet.
     MemberUnreachable,
@@ -44,6 +46,7 @@ impl ErrorCode {
             Self::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Refused | Self::NoRaftLeader => StatusCode::CONFLICT,
             Self::NotPrimary => StatusCode::PRECONDITION_FAILED,
+            Self::ConfirmationRequired => StatusCode::PRECONDITION_REQUIRED,
             Self::NotSupported => StatusCode::NOT_IMPLEMENTED,
             Self::MemberUnreachable => StatusCode::BAD_GATEWAY,
             Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,

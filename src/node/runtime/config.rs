@@ -1,6 +1,6 @@
 //! The configuration of a node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use pg_replica_protocol::control::{Grant, Member, Release, Settings};
@@ -48,6 +48,11 @@ pub struct NodeConfig {
     pub waits_for_first_copy: bool,
     /// The first rights of a restored cluster; `None` for those of a new one.
     pub grants: Option<BTreeMap<String, Grant>>,
+    /// The members that a restored cluster had removed. Their numbers stay unusable.
+    pub removed_members: BTreeSet<NodeId>,
+    /// Whether this member has restored a backup. It then initialises Raft whatever its number,
+    /// because the members with lower numbers may be witnesses.
+    pub is_restored: bool,
     /// The interval between two heartbeats of the Raft leader, in milliseconds.
     pub raft_heartbeat_ms: u64,
     /// The shortest and the longest Raft election timeout, in milliseconds.
@@ -74,6 +79,8 @@ impl NodeConfig {
             adopts: None,
             waits_for_first_copy: false,
             grants: None,
+            removed_members: BTreeSet::new(),
+            is_restored: false,
             raft_heartbeat_ms: RAFT_HEARTBEAT_MS,
             raft_election_ms: RAFT_ELECTION_MS,
             raft_snapshot_every: SNAPSHOT_EVERY,

@@ -20,6 +20,9 @@ pub trait Observer: Debug + Send + Sync + 'static {
 
     /// Adds what the core does not know to a report that is about to be sent.
     fn complete(&self, _report: &mut Report) {}
+
+    /// Why the first start of the cluster is delayed; `None` once it no longer is.
+    fn awaits_bootstrap(&self, _why: Option<String>) {}
 }
 
 /// An observer that does nothing.

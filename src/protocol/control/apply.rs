@@ -83,11 +83,15 @@ impl ControlState {
                 adopts,
                 waits_for_first_copy,
                 grants,
+                removed_members,
                 release,
-            } => self
-                .bootstrap(cluster, members, settings, *adopts, *waits_for_first_copy)
-                .map(|()| self.grant_first_roles(grants.clone()))
-                .map(|()| self.needs = release.clone()),
+            } => self.bootstrap(cluster, members, settings, *adopts, *waits_for_first_copy).map(
+                |()| {
+                    self.grant_first_roles(grants.clone());
+                    self.removed_members = removed_members - &members.keys().copied().collect();
+                    self.needs = release.clone();
+                },
+            ),
             Command::EndEpoch { epoch, why, down_ms }
             | Command::StepDown { epoch, why, down_ms } => self.end_epoch(*epoch, why, *down_ms),
             Command::Elect { after, primary, sync, sync_version, reports, proof, not_gathered } => {

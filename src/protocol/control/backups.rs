@@ -7,7 +7,8 @@ use itertools::Itertools;
 use crate::ids::UnixTime;
 
 use super::parameters::check_value;
-use super::state::ControlState;
+use super::refusal::{Refusal, refuse};
+use super::state::{ControlState, OrderOutcome};
 
 /// The stanza follows, and each host adds the path of its own configuration file.
 const ARCHIVE_COMMAND: &str = "exec pgbackrest archive-push %p --stanza=";
@@ -53,12 +54,37 @@ pub struct BackupPlan {
     /// When a backup is due each day, in minutes after midnight in UTC.
     minutes: Vec<u64>,
     full_every_days: u64,
+    keep_days: u64,
 }
 
 /// Whether the value of this setting is a password or a key.
 #[must_use]
 pub fn is_backup_secret(name: &str) -> bool {
     ["_key", "_secret", "_token", "_pass"].iter().any(|ending| name.ends_with(ending))
+}
+
+/// Whether this setting only says when backups are made or expired. Changing it needs no access to
+/// the repository, which may be full.
+#[must_use]
+pub fn is_backup_schedule(name: &str) -> bool {
+    OWN.contains(&name) && name != "repository"
+}
+
+/// Describes the protection that is lost if the backup settings `present` become `next`.
+#[must_use]
+pub fn lost_backup_protection(
+    present: &BTreeMap<String, String>,
+    next: &BTreeMap<String, String>,
+) -> Option<&'static str> {
+    if !present.contains_key("repository") {
+        None
+    } else if !next.contains_key("repository") {
+        Some("this change removes backup.repository, which disables backups and WAL archiving")
+    } else if present.contains_key("cipher_pass") && !next.contains_key("cipher_pass") {
+        Some("this change removes backup.cipher_pass, which disables the encryption of backups")
+    } else {
+        None
+    }
 }
 
 /// Whether this parameter is the `archive_command` that follows from `backup.repository`.
@@ -92,7 +118,8 @@ impl BackupPlan {
             days.filter(|days| (1..=3_650).contains(days))
                 .ok_or_else(|| format!("backup.{name} must be a number from 1 to 3650"))
         };
-        options.insert("repo1-retention-full".into(), days("keep_days", 14)?.to_string());
+        let keep_days = days("keep_days", 14)?;
+        options.insert("repo1-retention-full".into(), keep_days.to_string());
         options.insert("repo1-retention-full-type".into(), "time".into());
         if settings.contains_key("cipher_pass") {
             options.insert("repo1-cipher-type".into(), "aes-256-cbc".into());
@@ -107,7 +134,7 @@ impl BackupPlan {
             "backup.repository must be an absolute path, s3://BUCKET/PATH, gcs://BUCKET/PATH or \
              azure://CONTAINER/PATH",
         )?);
-        Ok(Some(Self { options, minutes, full_every_days }))
+        Ok(Some(Self { options, minutes, full_every_days, keep_days }))
     }
 
     /// Whether a time of the schedule has passed since the `last` backup ended. If that is in the
@@ -123,6 +150,12 @@ impl BackupPlan {
     pub fn is_full_due(&self, last: UnixTime, now: UnixTime) -> bool {
         now.0 / DAY_MS >= last.0 / DAY_MS + self.full_every_days
     }
+
+    /// The earliest time that has to remain restorable.
+    #[must_use]
+    pub fn keep_since(&self, now: UnixTime) -> UnixTime {
+        UnixTime(now.0.saturating_sub(self.keep_days * DAY_MS))
+    }
 }
 
 impl ControlState {
@@ -132,6 +165,29 @@ impl ControlState {
         let number = self.id.0.wrapping_add(self.settings.version) & 0xffff_ffff;
         let is_on = self.settings.backup.contains_key("repository");
         self.backup_stanza = is_on.then(|| format!("{}-{number:08x}", self.cluster));
+        self.backup_stanza_exists = false;
+    }
+
+    pub(super) fn record_stanza(&mut self, stanza: &str) -> Result<OrderOutcome, Refusal> {
+        if self.backup_stanza.as_deref() != Some(stanza) {
+            return refuse(format!("the cluster no longer uses stanza {stanza}"));
+        }
+        self.backup_stanza_exists = true;
+        Ok(OrderOutcome::Done(String::new()))
+    }
+
+    /// Tells the operator what to do about a member that has left: every member, even a witness,
+    /// keeps the settings on its disk. Empty if the backup settings contain no secret.
+    pub(super) fn exposed_backup_secrets(&self) -> String {
+        let secrets = self.settings.backup.keys().filter(|name| is_backup_secret(name));
+        let secrets = secrets.map(|name| format!("backup.{name}")).join(", ");
+        if secrets.is_empty() {
+            return String::new();
+        }
+        format!(
+            "; its disk still holds {secrets}, so erase the disk or replace these secrets \
+             (docs/tasks/backup.md)"
+        )
     }
 }
 

@@ -198,6 +198,12 @@ pub enum Order {
         /// Its answer.
         outcome: OrderOutcome,
     },
+    /// Record that the primary has created the cluster's stanza in the backup repository.
+    #[display("begin backups in stanza {stanza}")]
+    RecordStanza {
+        /// The stanza's name.
+        stanza: String,
+    },
 }
 
 /// A change of a member's addresses and tags.
@@ -262,6 +268,9 @@ pub enum Command {
         waits_for_first_copy: bool,
         /// The rights of a restored cluster; `None` for those of a new one.
         grants: Option<BTreeMap<String, Grant>>,
+        /// The members that a restored cluster had removed. Their certificates may still be valid.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        removed_members: BTreeSet<NodeId>,
         /// The oldest release among its members.
         release: Release,
     },

@@ -79,7 +79,7 @@ impl ControlState {
         let mut addresses = self.recovery.as_ref().map(|it| it.lost.clone()).unwrap_or_default();
         for (node, member) in self.members.iter().filter(|(node, _)| lost.contains(node)) {
             addresses.insert(*node, member.address.clone());
-            next.forget_member(*node, format!("{node} was declared lost"));
+            next.forget_member(*node, &format!("{node} was declared lost"));
         }
         next.recovery = Some(Recovery { count, id, epoch, lost: addresses });
         let end_reason = Some(EndReason::MajorityLost);

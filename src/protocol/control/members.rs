@@ -231,17 +231,18 @@ impl ControlState {
         if others == 0 {
             return Err(Refusal::NoCandidateLeft);
         }
-        self.forget_member(node, format!("{node} was removed"));
-        Ok(OrderOutcome::Done(format!("{node} was removed")))
+        self.forget_member(node, &format!("{node} was removed"));
+        Ok(OrderOutcome::Done(format!("{node} was removed{}", self.exposed_backup_secrets())))
     }
 
-    pub(super) fn forget_member(&mut self, node: NodeId, what: String) {
+    pub(super) fn forget_member(&mut self, node: NodeId, what: &str) {
         let name = self.members.remove(&node).and_then(|member| member.name);
         self.former_names.extend(name.map(|name| (node, name)));
         self.join_order.retain(|other| *other != node);
         self.joining.remove(&node);
         self.removed_members.insert(node);
         self.known_wal.remove(&node);
+        let what = format!("{what}{}", self.exposed_backup_secrets());
         self.note(ClusterEvent::MemberRemoved { node: node.to_string() }, what);
     }
 
@@ -365,7 +366,7 @@ impl ControlState {
 }
 
 /// Whether a cluster can be bootstrapped with these members and settings.
-pub(super) fn check_bootstrap(
+pub fn check_bootstrap(
     members: &BTreeMap<NodeId, Member>,
     settings: &Settings,
 ) -> Result<(), Refusal> {

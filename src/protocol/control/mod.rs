@@ -35,11 +35,15 @@ mod upgrade;
 mod zones;
 
 pub use apply::Applied;
-pub use backups::{BackupPlan, is_backup_secret, is_own_archive_command};
+pub use backups::{
+    BackupPlan, is_backup_schedule, is_backup_secret, is_own_archive_command,
+    lost_backup_protection,
+};
 pub use command::{Command, EndReason, FencingProof, LogEntry, MemberChange, MemberOrder, Order};
 pub use evidence::{MissingEvidence, Positions, holds_without, missing_evidence};
 pub use history::{ClusterEvent, HISTORY_MAX, HistoryEntry};
 pub use lost_majority::Recovery;
+pub use members::check_bootstrap;
 pub use names::{MemberNames, check_name, default_name};
 pub use outage::Writes;
 pub use parameters::{

@@ -99,6 +99,7 @@ impl ControlState {
             Order::CancelUpgrade => self.cancel_upgrade(),
             Order::FinishUpdate => Ok(OrderOutcome::Pending),
             Order::RecordMemberOrder { outcome, .. } => Ok(outcome.clone()),
+            Order::RecordStanza { stanza } => self.record_stanza(stanza),
         }
     }
 

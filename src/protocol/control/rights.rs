@@ -137,6 +137,7 @@ impl Order {
             | Self::AddMember { .. }
             | Self::RemoveMember { .. }
             | Self::ChangeMember { .. }
+            | Self::RecordStanza { .. }
             | Self::Grant { .. }
             | Self::Revoke { .. } => AccessRole::Admin,
             // It has happened, also if the role was revoked since.

@@ -315,6 +315,10 @@ pub struct ControlState {
     pub settings: Settings,
     /// This cluster's part of the repository of backups; `None` if it makes no backups.
     pub backup_stanza: Option<String>,
+    /// Whether a primary has created that stanza. If it is missing later, a disk is not mounted or
+    /// the backups are lost, and creating it again would hide that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backup_stanza_exists: bool,
     /// The roles of certificates and tokens, by their names.
     pub grants: BTreeMap<String, Grant>,
     /// The elected primary.

@@ -27,7 +27,7 @@ pub enum Condition {
     Switching,
     /// Neither is in progress.
     NotSwitching,
-    /// At least one backup is complete.
+    /// At least one backup is complete, and none is being made or verified.
     BackedUp,
 }
 
@@ -56,7 +56,11 @@ impl Cluster {
             }
             Condition::Switching => require(status.handover.is_some(), "nothing is in progress"),
             Condition::NotSwitching => status.handover.clone().map_or(Ok(()), Err),
-            Condition::BackedUp => require(status.backup_age_ms.is_some(), "there is no backup"),
+            Condition::BackedUp => {
+                require(status.backup_age_ms.is_some(), "there is no backup")?;
+                let mut backups = status.members.iter().filter_map(|it| it.details.backup.as_ref());
+                require(backups.all(|it| !it.is_running), "a backup is running")
+            }
         }
     }
 

@@ -1,28 +1,62 @@
 //! Backups and point-in-time restores with pgBackRest; see `docs/tasks/backup.md`.
+#![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod repository;
+mod restore;
 mod s3;
+mod storage;
 
-use std::fs;
-use std::path::PathBuf;
+use std::time::SystemTime;
 
 use harness::tools::PgBackRest;
-use harness::{Builder, CLIENTS, Cluster, Condition, LIMIT, Ledger, assert_contains, within};
+use harness::{Builder, CLIENTS, Cluster, Condition, LIMIT, Ledger, eventually, exits_with};
+use pg_replica_protocol::backup::{BackupState, RecoveryWindow};
+use pg_replica_protocol::ids::{UnixTime, millis};
+use rustix::process::{Pid, Signal, kill_process};
+
+use storage::Storage;
+
+/// The host on which tests restore while the original cluster keeps running.
+const SPARE: usize = 5;
+/// What makes the spare host the only member of another cluster.
+const ALONE: [&str; 11] = [
+    "cluster=copy",
+    "join=false",
+    "settings.mode=async",
+    "members.1.peers=",
+    "members.1.postgres=",
+    "members.2.peers=",
+    "members.2.postgres=",
+    "members.3.peers=",
+    "members.3.postgres=",
+    "members.4.peers=",
+    "members.4.postgres=",
+];
 
 /// The description of a cluster with an application, on a PostgreSQL that pgBackRest supports.
 fn builder() -> Option<Builder> {
     let postgres = PgBackRest::install()?.postgres()?;
-    Some(Cluster::builder().postgres(&postgres).in_namespaces().with_app())
+    Some(Cluster::builder().postgres(&postgres).with_shared_disk().with_app())
 }
 
-/// A cluster with the table `t` and a first backup, and the path of its repository.
-fn cluster_with_a_backup() -> Option<(Cluster, String)> {
-    let cluster = builder()?.start()?;
+/// A cluster with the table `t` and a first backup on its shared disk.
+fn cluster_with_a_backup() -> Option<(Cluster, Storage)> {
+    with_a_backup(builder()?)
+}
+
+fn with_a_backup(builder: Builder) -> Option<(Cluster, Storage)> {
+    let cluster = builder.start()?;
+    let storage = Storage::on_shared_disk(&cluster);
+    enable_backups(&cluster, &storage);
+    Some((cluster, storage))
+}
+
+fn enable_backups(cluster: &Cluster, storage: &Storage) {
     cluster.sql(CREATE_TABLE);
-    let repository = cluster.directory.create("repository");
-    cluster.admin(&format!("config set backup.repository={repository} --restart"));
+    let settings = storage.settings.iter().map(|(key, value)| format!("backup.{key}={value}"));
+    exits_with(0, cluster.admin_command("config set --restart").args(settings));
     cluster.wait_for(Condition::BackedUp);
     cluster.wait_for(Condition::Healthy);
-    Some((cluster, repository))
 }
 
 const CREATE_TABLE: &str = "create table t (n serial)";
@@ -65,21 +99,114 @@ fn stanza_in(printed: &str) -> String {
     stanza.expect(printed).1.trim_end_matches('.').to_owned()
 }
 
-/// Restores on host 4, as the only member of a new cluster. The original cluster keeps running.
-fn restore_on_spare_host(cluster: &Cluster, repository: &str) -> Result<String, String> {
-    let alone = [
-        "join=false",
-        "settings.mode=async",
-        "members.1.peers=",
-        "members.1.postgres=",
-        "members.2.peers=",
-        "members.2.postgres=",
-        "members.3.peers=",
-        "members.3.postgres=",
-    ];
-    let mut restore = cluster.node("restore", 4, &alone);
-    restore.args(["--yes", "--from", repository]);
-    cluster.run_on(4, restore)
+fn now() -> UnixTime {
+    UnixTime(millis(SystemTime::UNIX_EPOCH.elapsed().unwrap()))
+}
+
+/// What the primary reports about the backups.
+fn backup_state(cluster: &Cluster) -> BackupState {
+    let members = cluster.current_status().map(|status| status.members).unwrap_or_default();
+    let primary = members.into_iter().find(|member| member.is_primary);
+    primary.and_then(|primary| primary.details.backup).unwrap_or_default()
+}
+
+/// Archives all commits so far, and waits until `status` promises that they can be restored.
+#[track_caller]
+fn await_window(cluster: &Cluster) -> RecoveryWindow {
+    let since = now();
+    eventually(2 * LIMIT, "the recovery window reaches the present", || {
+        // Each new segment makes the primary check the repository soon.
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        let _ = cluster.try_psql(cluster.primary(), "select txid_current()");
+        let _ = cluster.try_psql(cluster.primary(), "select pg_switch_wal()");
+        match backup_state(cluster) {
+            BackupState {
+                recovery_window: Some(window), is_running: false, problem: None, ..
+            } if window.to >= since && window.verified_at >= since => Ok(window),
+            state => Err(format!("{state:?}")),
+        }
+    })
+}
+
+/// Waits until `status` shows this text.
+#[track_caller]
+fn await_status(cluster: &Cluster, text: &str) {
+    eventually(2 * LIMIT, &format!("status shows `{text}`"), || {
+        let status = cluster.try_admin("status").unwrap_or_else(|printed| printed);
+        if status.contains(text) { Ok(()) } else { Err(status) }
+    });
+}
+
+/// Freezes the walsenders of the standbys, so that they get none of the following commits.
+fn cut_off_standbys(cluster: &Cluster) {
+    let senders = "select pid from pg_stat_replication where sent_lsn is not null";
+    for pid in cluster.psql(cluster.primary(), senders).lines() {
+        kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), Signal::STOP).unwrap();
+    }
+}
+
+/// Kills the primary, and promotes a standby however much it lacks.
+fn force_failover(cluster: &mut Cluster) {
+    let former = cluster.primary();
+    cluster.kill(former);
+    eventually(LIMIT, "another primary", || {
+        let status = cluster.current_status().ok_or("no status")?;
+        if status.members.iter().any(|it| it.is_primary && it.number.0 != former as u64) {
+            return Ok(String::new());
+        }
+        let to = cluster.running_members()[0];
+        cluster.try_admin(&format!("failover --to n{to} --accept-data-loss --yes"))
+    });
+    cluster.wait_for(Condition::PrimaryOtherThan(former));
+}
+
+/// Replaces a member with the empty host 4. Returns what the command has printed.
+fn replace_member(cluster: &mut Cluster, old: usize) -> String {
+    if cluster.primary() == old {
+        eventually(LIMIT, "a switchover", || cluster.try_admin("switchover --yes"));
+    }
+    cluster.destroy(old);
+    let asked = cluster.running_members()[0];
+    cluster.start(&[4]);
+    let host = cluster.hosts[4].peers.ip();
+    let replace = format!("members replace n{old} --yes --number 4 --host {host}");
+    let printed = eventually(LIMIT, "the member is replaced", || cluster.ask(asked, &replace));
+    cluster.wait_for(Condition::Healthy);
+    printed
+}
+
+/// Runs `pg_replica restore` on the spare host, as the only member of a new cluster.
+fn restore_on_spare_host(
+    cluster: &Cluster,
+    storage: &Storage,
+    options: &[&str],
+) -> Result<String, String> {
+    let mut restore = cluster.node("restore", SPARE, &ALONE);
+    restore.args(["--yes", "--no-backups", "--from", &storage.file]).args(options);
+    cluster.run_on(SPARE, restore)
+}
+
+/// Restores on the spare host, runs a query there, and empties that host again.
+fn query_restored(
+    cluster: &mut Cluster,
+    storage: &Storage,
+    options: &[&str],
+    query: &str,
+) -> Result<String, String> {
+    restore_on_spare_host(cluster, storage, options)?;
+    cluster.spawn(SPARE, cluster.node("run", SPARE, &ALONE));
+    let url = cluster.superuser_url(SPARE, "app");
+    let rows = eventually(LIMIT, "the copy answers", || cluster.try_psql_at(&url, query));
+    cluster.destroy(SPARE);
+    Ok(rows)
+}
+
+impl RestorePoint {
+    #[track_caller]
+    fn assert_restorable(&self, cluster: &mut Cluster, storage: &Storage) {
+        let restored = query_restored(cluster, storage, &["--target-time", &self.time], CONTENT);
+        assert_eq!(restored.as_ref(), Ok(&self.content), "at {}", self.time);
+    }
 }
 
 /// Destroys all hosts, restores on n1, and starts a new cluster from it.
@@ -96,17 +223,9 @@ fn lose_all_hosts_and_restore(cluster: &mut Cluster, options: &[&str]) {
     cluster.start_router(&[]);
 }
 
-/// The files below a directory whose names begin with `prefix`.
-fn find_files(directory: &str, prefix: &str) -> Vec<PathBuf> {
-    let mut find = std::process::Command::new("find");
-    let found =
-        harness::printed(find.args([directory, "-type", "f", "-name", &format!("{prefix}*")]));
-    found.lines().map(PathBuf::from).collect()
-}
-
 #[test]
 fn a_backup_from_before_a_failover_is_restored_to_a_time_after_it() {
-    let Some((mut cluster, repository)) = cluster_with_a_backup() else { return };
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
     let ledger = Ledger::start(&cluster);
     let former = cluster.primary();
     cluster.kill(former);
@@ -117,60 +236,9 @@ fn a_backup_from_before_a_failover_is_restored_to_a_time_after_it() {
 
     lose_all_hosts_and_restore(
         &mut cluster,
-        &["--from", &repository, "--target-time", &point.time],
+        &["--from", &storage.file, "--target-time", &point.time],
     );
 
     assert_eq!(cluster.sql(CONTENT), point.content);
     written.assert_stored(&cluster);
-}
-
-#[test]
-#[ignore = "release check"]
-fn a_restore_refuses_to_overwrite_a_tablespace_that_is_newer_than_the_backup() {
-    let Some((cluster, repository)) = cluster_with_a_backup() else { return };
-    for host in 1..=4 {
-        cluster.directory.create(&format!("n{host}/mnt/fast"));
-    }
-    cluster.psql(cluster.primary(), "create tablespace fast location '/mnt/fast'");
-    archive_current_segment(&cluster);
-    within(LIMIT, "the repository lists the tablespace", || {
-        let descriptions = find_files(&repository, "pg_replica.json");
-        descriptions.iter().flat_map(fs::read_to_string).any(|text| text.contains("/mnt/fast"))
-    });
-    let in_use = cluster.psql(
-        cluster.primary(),
-        "select name from pg_ls_dir('/mnt/fast') as name where name like 'PG%'",
-    );
-    cluster.directory.create(&format!("n4/mnt/fast/{in_use}"));
-
-    assert_contains(&restore_on_spare_host(&cluster, &repository).unwrap_err(), "is in use");
-}
-
-#[test]
-#[ignore = "release check"]
-fn a_restore_refuses_an_archive_with_a_gap() {
-    let Some((cluster, repository)) = cluster_with_a_backup() else { return };
-    cluster.sql(INSERT);
-    archive_current_segment(&cluster);
-    cluster.sql(INSERT);
-    let missing = archive_current_segment(&cluster);
-    cluster.sql(INSERT);
-    archive_current_segment(&cluster);
-    fs::remove_file(&find_files(&repository, &missing)[0]).unwrap();
-
-    assert_contains(&restore_on_spare_host(&cluster, &repository).unwrap_err(), "has a gap");
-}
-
-#[test]
-#[ignore = "release check"]
-fn a_new_backup_follows_when_archiving_was_overridden() {
-    let Some((cluster, _)) = cluster_with_a_backup() else { return };
-    let count_backups = || cluster.admin("backup list").lines().count();
-    let before = count_backups();
-
-    cluster.psql(cluster.primary(), "alter system set archive_command = true");
-    cluster.psql(cluster.primary(), "select pg_reload_conf()");
-    cluster.sql(INSERT);
-
-    within(2 * LIMIT, "another backup", || count_backups() > before);
 }

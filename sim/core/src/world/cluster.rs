@@ -234,6 +234,8 @@ impl World {
             adopts: self.existing_database(),
             waits_for_first_copy: false,
             grants: None,
+            removed_members: BTreeSet::new(),
+            is_restored: false,
             raft_heartbeat_ms: RAFT_HEARTBEAT_MS,
             raft_election_ms: RAFT_ELECTION_MS,
             raft_snapshot_every: self.plan.cluster.snapshot_every,

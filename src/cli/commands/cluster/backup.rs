@@ -4,31 +4,31 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use pg_replica_host::OsClock;
-use pg_replica_host::postgres::Backup;
+use pg_replica_host::postgres::{BackupList, ListedBackup};
 use pg_replica_node::api::requests::MemberRequest;
 use pg_replica_node::api::{Status, bytes_text};
 use pg_replica_node::env::Clock;
 use pg_replica_protocol::control::MemberOrder;
 
 use crate::client::{ApiClient, ClientError};
-use crate::screen::headed_table;
+use crate::screen::{backup_notes, headed_table, recovery_window_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) const SWITCH_ON: &str = "\
-To switch backups on: pg_replica config set backup.repository=/backup --restart
+pub(super) const HOW_TO_ENABLE: &str = "\
+To enable backups: pg_replica config set backup.repository=/backup --restart
 docs/tasks/backup.md has the settings for S3, the schedule and the retention.";
 
 /// The subcommands of `pg_replica backup`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Make a backup, and wait until it is complete.
+    /// Make a backup, and wait until it is complete and verified.
     Now {
         /// Copy all files [default: those that have changed, unless a full backup is due].
         #[arg(long)]
         full: bool,
     },
-    /// List the backups.
+    /// List the backups, and the times that can be restored.
     List,
 }
 
@@ -36,7 +36,8 @@ pub(super) async fn run(command: BackupCommand, client: &ApiClient) -> Result<()
     if let BackupCommand::Now { full } = command {
         back_up(full, client).await?;
     }
-    client.show("/backups", |backups: &Vec<Backup>| text(backups)).await
+    let status = client.status().await?;
+    client.show("/backups", |list: &BackupList| text(list, &status)).await
 }
 
 async fn back_up(full: bool, client: &ApiClient) -> Result<(), ClientError> {
@@ -60,19 +61,37 @@ async fn back_up(full: bool, client: &ApiClient) -> Result<(), ClientError> {
         };
         has_begun = now.requests > earlier;
         if has_begun && !now.is_running {
-            let failed = |why| Err(ClientError::Refused(format!("the backup has failed: {why}")));
+            let failed =
+                |why| Err(ClientError::Refused(format!("the backup is not usable: {why}")));
             return now.problem.map_or(Ok(()), failed);
         }
     }
 }
 
-fn text(backups: &[Backup]) -> String {
-    let Some(oldest) = backups.first() else { return "There is no backup yet.".into() };
-    let rows = backups.iter().map(|it| {
-        let kind = if it.is_full { "full" } else { "incremental" };
-        let [database, stored] = [it.database_bytes, it.stored_bytes].map(bytes_text);
-        [it.ended_at.to_string(), kind.into(), database, stored, it.label.clone()]
+fn text(list: &BackupList, status: &Status) -> String {
+    if list.backups.is_empty() {
+        return "There is no backup yet.".into();
+    }
+    let rows = list.backups.iter().map(|ListedBackup { backup, integrity, .. }| {
+        let kind = if backup.is_full { "full" } else { "incremental" };
+        let pages = if backup.has_corrupt_pages { ", corrupt pages" } else { "" };
+        [
+            backup.ended_at.to_string(),
+            kind.into(),
+            backup.timeline.0.to_string(),
+            bytes_text(backup.database_bytes),
+            bytes_text(backup.stored_bytes),
+            backup.label.clone(),
+            format!("{integrity}{pages}"),
+        ]
     });
-    let table = headed_table(["ENDED", "TYPE", "DATABASE", "STORED", "LABEL"], rows);
-    format!("{table}\nThe stanza is {}.", oldest.stanza)
+    let headings = ["ENDED", "TYPE", "TIMELINE", "DATABASE", "STORED", "LABEL", "STATE"];
+    let mut lines = vec![headed_table(headings, rows), format!("The stanza is {}.", list.stanza)];
+    lines.push(recovery_window_line(status));
+    let gaps = status.recovery_window.iter().flat_map(|window| &window.gaps);
+    lines.extend(
+        gaps.map(|(from, to)| format!("gap: nothing between {from} and {to} is restorable")),
+    );
+    lines.extend(status.members.iter().flat_map(backup_notes));
+    lines.join("\n")
 }

@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use itertools::Itertools;
 use pg_replica_node::api::flatten_settings;
-use pg_replica_node::api::requests::{ApplySettings, Configure};
+use pg_replica_node::api::requests::{ApiRequest, ApplySettings, Configure};
 use serde_json::{Value, json};
 
 use crate::client::{ApiClient, ClientError};
 use crate::config::read_settings_file;
 use crate::screen::table;
 
+use super::confirm;
 use super::restart::restart_pending;
 
 /// The subcommands of `pg_replica config`.
@@ -29,6 +30,9 @@ pub(crate) enum ConfigCommand {
         /// Then run `pg_replica restart --pending --yes`.
         #[arg(long)]
         restart: bool,
+        /// Confirm a change that disables backups or their encryption.
+        #[arg(long)]
+        yes: bool,
     },
     /// Make the settings equal to a file. A setting that the file lacks gets its default.
     Apply {
@@ -40,28 +44,52 @@ pub(crate) enum ConfigCommand {
         /// Then run `pg_replica restart --pending --yes`.
         #[arg(long)]
         restart: bool,
+        /// Confirm a change that disables backups or their encryption.
+        #[arg(long)]
+        yes: bool,
     },
 }
 
 pub(super) async fn run(command: ConfigCommand, client: &ApiClient) -> Result<(), ClientError> {
     let restart = match command {
         ConfigCommand::Show => return client.show("/config", text).await,
-        ConfigCommand::Set { settings, restart } => {
-            client.order(Configure(patch(&settings).map_err(ClientError::Usage)?)).await?;
+        ConfigCommand::Set { settings, restart, yes } => {
+            let patch = patch(&settings).map_err(ClientError::Usage)?;
+            let response = send_confirmed(Configure, patch, yes, client).await?;
+            client.print_outcome(&response);
             restart
         }
-        ConfigCommand::Apply { file, dry_run, restart } => {
-            apply(&file, dry_run, client).await?;
+        ConfigCommand::Apply { file, dry_run, restart, yes } => {
+            apply(&file, dry_run, yes, client).await?;
             restart
         }
     };
     if restart { restart_pending(true, false, client).await } else { Ok(()) }
 }
 
-async fn apply(file: &Path, dry_run: bool, client: &ApiClient) -> Result<(), ClientError> {
+/// Sends the settings, and asks the operator if the cluster wants a confirmation.
+async fn send_confirmed<R: Into<ApiRequest>>(
+    request: fn(Value) -> R,
+    mut settings: Value,
+    yes: bool,
+    client: &ApiClient,
+) -> Result<Value, ClientError> {
+    let response = client.send_order(request(settings.clone())).await;
+    let Err(ClientError::Unconfirmed(why)) = response else { return response };
+    confirm(&format!("WARNING: {why}. Continue?"), yes)?;
+    settings["confirm"] = true.into();
+    client.send_order(request(settings)).await
+}
+
+async fn apply(
+    file: &Path,
+    dry_run: bool,
+    yes: bool,
+    client: &ApiClient,
+) -> Result<(), ClientError> {
     let mut settings = read_settings_file(file).map_err(ClientError::Usage)?;
     settings.insert("dry_run".into(), dry_run.into());
-    let response = client.send_order(ApplySettings(settings.into())).await?;
+    let response = send_confirmed(ApplySettings, settings.into(), yes, client).await?;
     let lines = response["differences"].as_array().into_iter().flatten().map(plain).join("\n");
     client.print(&response, if lines.is_empty() { "The settings equal the file." } else { &lines });
     Ok(())

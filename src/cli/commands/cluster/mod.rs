@@ -67,7 +67,7 @@ pub(crate) enum ClusterCommand {
     /// Run it before you restart a node or reboot a host. The exit code is 0 for yes.
     CanStop(can_stop::CanStopArgs),
     /// Make a backup now, or list the backups.
-    #[command(after_help = backup::SWITCH_ON)]
+    #[command(after_help = backup::HOW_TO_ENABLE)]
     Backup(WithSubcommand<backup::BackupCommand>),
     /// Restart PostgreSQL on a member, for example to apply changed parameters.
     Restart(restart::RestartArgs),

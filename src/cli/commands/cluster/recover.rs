@@ -35,6 +35,10 @@ pub(super) async fn run(args: &RecoverArgs, client: &ApiClient) -> Result<(), Cl
     let epoch_before = client.status().await.map_or(u64::MAX, |status| status.epoch);
     let kept = send(!args.yes).await?;
     print_error(kept["message"].as_str().unwrap_or_default());
+    print_error(
+        "Settings and access rules may also go back to what the remaining members last knew. \
+         Check `pg_replica rights list` and `pg_replica config show` afterwards.",
+    );
     if !args.yes {
         let question = format!("Are the hosts of {lost} switched off, and shall the rest go on?");
         confirm(&question, false)?;

@@ -58,15 +58,22 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
                 let rest = if is_copying { ", and is copying the database" } else { "" };
                 return Ok(json!({ "message": format!("{name} is now at {host}{rest}") }));
             }
-            ReplacementStep::Send(order) => match client.send_order(order).await {
-                Ok(_) => {}
-                // The old member may be needed until the new one has the data.
-                Err(ClientError::Refused(_)) if is_copying => {}
-                Err(why) => {
-                    print_error("The replacement is not complete; run the command again.");
-                    return Err(why);
+            ReplacementStep::Send(order) => {
+                let is_removal = order.method == "DELETE";
+                match client.send_order(order).await {
+                    // The outcome names the secrets that the old host still holds.
+                    Ok(response) if is_removal => {
+                        print_error(response["message"].as_str().unwrap_or_default());
+                    }
+                    Ok(_) => {}
+                    // The old member may be needed until the new one has the data.
+                    Err(ClientError::Refused(_)) if is_copying => {}
+                    Err(why) => {
+                        print_error("The replacement is not complete; run the command again.");
+                        return Err(why);
+                    }
                 }
-            },
+            }
             ReplacementStep::Wait => {}
         }
         if let Some(news) = new.and_then(news_of).filter(|news| *news != said) {

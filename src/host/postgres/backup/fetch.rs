@@ -1,166 +1,153 @@
-//! From a repository to a recovered data directory. All work is done in a directory beside it, so a
+//! Carries out a [`RestorePlan`]. All work is done in a directory beside the data directory, so a
 //! restore that fails or is interrupted leaves no database behind.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::process::Stdio;
 use std::{fs, io};
 
-use pg_replica_protocol::ids::UnixTime;
+use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use crate::guard::kill_postgres;
 use crate::postgres::configuration::instance::{PostgresInstance, make_folder, shell_word};
 use crate::postgres::configuration::settings;
-use crate::postgres::data_directory::restore::{Purpose, RecoveryError, restore};
+use crate::postgres::data_directory::move_into_place;
+use crate::postgres::data_directory::restore::{Purpose, restore};
 use crate::postgres::data_directory::wal_folder::{new_wal_folder, remove_with_wal};
-use crate::postgres::data_directory::{move_into_place, tablespaces};
-use crate::postgres::files::{is_empty, replace_file, sibling};
+use crate::postgres::files::{remove_file, replace_file};
 use crate::postgres::wal::completeness;
 
-use super::repository::{Backup, Repository, SavedCluster};
+use super::catalog::TAIL_SUFFIX;
+use super::plan::{RestorePlan, tablespace_leftovers};
+use super::repository::{Backup, Repository};
+use super::saved_cluster::ACCESS_FILES;
 
-/// A restore that has found its backup, and has not changed anything yet.
-pub struct Fetch {
-    /// The cluster that has made the backup.
-    pub saved: SavedCluster,
-    /// The last backup before the time, and the one before that. A primary may have completed its
-    /// backup just before it was lost, with WAL that its successor never had.
-    pub backups: Vec<Backup>,
-    repository: Repository,
-    /// The instance, with the directory beside the data directory.
-    beside: PostgresInstance,
-    time: Option<String>,
-    /// Whether the replay has to reach the newest WAL file.
-    wants_all: bool,
-}
-
-impl Fetch {
-    /// Chooses the backup for this `time`; `None` means the end of the archive, and `gap` its
-    /// first missing file.
-    pub async fn plan(
-        instance: &PostgresInstance,
-        settings: &BTreeMap<String, String>,
-        stanza: Option<String>,
-        time: Option<String>,
-    ) -> Result<Self, String> {
-        let (wants_all, time) = (time.is_none(), time.filter(|time| time != "gap"));
-        let target = time.as_deref().map_or(Ok(UnixTime(u64::MAX)), str::parse)?;
-        if !is_empty(&instance.data).map_err(|why| why.to_string())? {
-            let data = instance.data.display();
-            return Err(format!("{data} is not empty; stop its node, and move it away first"));
-        }
-        instance.disks.check()?;
-        instance.prepare().map_err(|why| format!("cannot prepare this host: {why}"))?;
-        let all = Repository::new(instance, settings, stanza)?.backups().await?;
-        let oldest = only_stanza(&all)?;
-        // pgBackRest rounds the end of a backup down to a second.
-        let is_before = |it: &&Backup| it.ended_at.0 + 1_000 <= target.0;
-        let backups: Vec<_> = all.iter().filter(is_before).rev().take(2).cloned().collect();
-        if backups.is_empty() {
-            let first = UnixTime(oldest.ended_at.0 + 1_000);
-            return Err(format!("the oldest backup reaches back to {first}; choose a later time"));
-        }
-        let beside =
-            PostgresInstance { data: sibling(&instance.data, "restoring"), ..instance.clone() };
-        let repository = Repository::new(&beside, settings, Some(oldest.stanza.clone()))?;
-        // PostgreSQL cannot read the zone `Z` in this parameter.
-        let time = time.map(|it| it.replace('Z', "+00"));
-        Ok(Self { saved: repository.saved().await?, backups, repository, beside, time, wants_all })
+impl RestorePlan {
+    /// Fills the data directory. The caller has checked [`Self::occupied_directories`].
+    pub async fn run(&self, instance: &PostgresInstance, report: impl Fn(&str)) -> Result<()> {
+        let installation = instance.installation.of_version(self.major);
+        instance.installation.change_to(&installation.map_err(anyhow::Error::msg)?);
+        instance.prepare().context("cannot prepare this host")?;
+        let work = PostgresInstance { data: Self::work_directory(instance), ..instance.clone() };
+        let repository = Repository::new(&work, &self.settings, self.stanza())?;
+        let restored = async {
+            self.copy_first_intact_backup(&repository, &work, &report).await?;
+            self.recover(&repository, &work, &report).await
+        };
+        restored.await.inspect_err(|_| drop(remove_leftovers(&work)))?;
+        completeness::set_restored(&instance.data)
+            .and_then(|()| completeness::set_complete(&work.data))
+            .and_then(|()| move_into_place(&work.data, &instance.data))
+            .with_context(|| format!("cannot create {}", instance.data.display()))
     }
 
-    /// Fills the data directory. Returns the time of the last commit after the backup, if any.
-    pub async fn run(
+    async fn copy_first_intact_backup(
         &self,
-        instance: &PostgresInstance,
-        purpose: Purpose,
+        repository: &Repository,
+        work: &PostgresInstance,
         report: impl Fn(&str),
-    ) -> Result<Option<String>, String> {
-        self.check_tablespaces()?;
-        let mut recovered = self.recover(&self.backups[0], purpose, &report).await;
-        if let (Err(RecoveryError::OtherTimeline), Some(older)) = (&recovered, self.backups.get(1))
-        {
-            recovered = self.recover(older, purpose, &report).await;
+    ) -> Result<()> {
+        for backup in self.backups.iter().map(|listed| &listed.backup) {
+            report(&format!("copying backup {}", backup.label));
+            let Err(why) = copy(repository, backup, work, &report).await else { return Ok(()) };
+            report(&format!("WARNING: could not restore backup {}: {why:#}", backup.label));
+            // An older backup does not help if the whole repository is unavailable.
+            ensure!(repository.info().await?.is_some(), "the repository has disappeared");
         }
-        let last_commit = recovered.inspect_err(|_| drop(self.remove_leftovers()));
-        let last_commit = last_commit.map_err(|why| why.to_string())?;
-        completeness::set_restored(&instance.data)
-            .and_then(|()| completeness::set_complete(&self.beside.data))
-            .and_then(|()| move_into_place(&self.beside.data, &instance.data))
-            .map_err(|why| format!("cannot create {}: {why}", instance.data.display()))?;
-        Ok(last_commit)
+        bail!(
+            "none of the backups that lead to the target could be restored\n\
+             HINT: The warnings above say why. `pg_replica restore --check` looks for damage."
+        )
     }
 
     async fn recover(
         &self,
-        backup: &Backup,
-        purpose: Purpose,
+        repository: &Repository,
+        work: &PostgresInstance,
         report: impl Fn(&str),
-    ) -> Result<Option<String>, RecoveryError> {
-        let Self { repository, beside, .. } = self;
-        let cannot = |why: io::Error| format!("cannot prepare {}: {why}", beside.data.display());
-        self.remove_leftovers().and_then(|()| make_folder(&beside.data)).map_err(cannot)?;
-        report(&format!("copying the backup {} of {}", backup.label, backup.stanza));
-        let mut command = repository.command(&["restore", "--set", &backup.label]);
-        let wal = beside.wal_parent.as_deref().map(new_wal_folder);
-        command.args(wal.iter().map(|folder| format!("--link-map=pg_wal={}", folder.display())));
-        let copied = repository.run(command).await;
-        copied.inspect_err(|_| drop(wal.map(fs::remove_dir_all)))?;
-        // This host may have less memory than that of the backup.
-        let file = beside.data.join(settings::FILE);
-        let own =
-            beside.parameters.iter().map(|it| format!("{} = {}\n", it.0, settings::quoted(it.1)));
-        let text = fs::read_to_string(&file).unwrap_or_default() + &own.collect::<String>();
-        replace_file(&file, text.as_bytes()).map_err(cannot)?;
-        // PostgreSQL takes each exit code up to 125 for the end of the archive, and only 1 is that.
-        let restore_command = format!(
+    ) -> Result<()> {
+        self.write_configuration(work)
+            .with_context(|| format!("cannot prepare {}", work.data.display()))?;
+        let mut wanted = vec![
+            ("restore_command", self.restore_command(repository)),
+            ("recovery_target_timeline", self.end.timeline.0.to_string()),
+        ];
+        // A standby replays all of the archive, and gets the rest from the primary.
+        if self.purpose == Purpose::NewCluster {
+            wanted.push(("recovery_target_lsn", self.end.lsn.to_string()));
+            wanted.push(("recovery_target_inclusive", self.end.is_inclusive.to_string()));
+            if let Some(tail) = &self.tail {
+                fetch_tail(repository, tail, work).await?;
+            }
+        }
+        restore(work, self.purpose, &wanted, report).await.map(drop).map_err(|why| anyhow!(why))
+    }
+
+    fn restore_command(&self, repository: &Repository) -> String {
+        // PostgreSQL takes each exit code up to 125 for a missing file, and only 1 means that.
+        let get = format!(
             "pgbackrest --config={} --stanza={} archive-get %f %p || exit $(($? == 1 ? 1 : 255))",
             shell_word(repository.config.path()),
-            backup.stanza
+            self.stanza()
         );
-        let mut wanted = vec![("restore_command", restore_command)];
-        wanted.extend(self.time.clone().map(|time| ("recovery_target_time", time)));
-        let last_wal = Some(&*backup.last_wal).filter(|_| self.wants_all);
-        restore(beside, purpose, &wanted, last_wal, report).await
-    }
-
-    /// These folders may still have the tablespaces of the original.
-    fn check_tablespaces(&self) -> Result<(), String> {
-        let is_free = |it: &&PathBuf| tablespaces::contents(it).is_ok_and(|all| all.is_empty());
-        let Some(used) = self.saved.tablespaces.iter().find(|it| !is_free(it)) else {
-            return Ok(());
-        };
-        Err(format!(
-            "the backup needs {} for a tablespace, but that folder is in use; move its content \
-             away, or restore on another host",
-            used.display()
-        ))
-    }
-
-    /// Deletes only tablespaces whose folders were free when this restore began.
-    fn remove_leftovers(&self) -> io::Result<()> {
-        let data = &self.beside.data;
-        kill_postgres(data);
-        let used = tablespaces::used_by(data).unwrap_or_default();
-        for folder in used.into_iter().filter(|it| self.saved.tablespaces.contains(it)) {
-            tablespaces::contents(&folder)?.iter().try_for_each(fs::remove_dir_all)?;
+        if self.purpose == Purpose::Standby {
+            return get;
         }
-        remove_with_wal(&self.beside, data)
+        // PostgreSQL reads ahead, and a damaged file beyond the target must not end the recovery.
+        let (_timeline, number) = self.first_unusable_segment.split_at(8);
+        format!("case %f in *{number}) exit 1;; esac; {get}")
+    }
+
+    fn write_configuration(&self, work: &PostgresInstance) -> io::Result<()> {
+        // This host may have less memory than the one that made the backup.
+        let file = work.data.join(settings::FILE);
+        let mut text = fs::read_to_string(&file).unwrap_or_default();
+        for (name, value) in &work.parameters {
+            text += &format!("{name} = {}\n", settings::quoted(value));
+        }
+        replace_file(&file, text.as_bytes())?;
+
+        for file in ACCESS_FILES {
+            let Some(rules) = self.cluster.access_file(file) else { continue };
+            if file.own_rules(work).as_deref() != Some(rules) {
+                replace_file(&work.data.join(file.name()), rules.as_bytes())?;
+            }
+            // The last good version is also from the time of the backup.
+            remove_file(&file.copy(work))?;
+        }
+        Ok(())
     }
 }
 
-/// The oldest backup, unless the backups are of several clusters. A guess could restore the wrong
-/// database.
-fn only_stanza(all: &[Backup]) -> Result<&Backup, String> {
-    let stanzas: BTreeSet<&str> = all.iter().map(|it| it.stanza.as_str()).collect();
-    if stanzas.len() <= 1 {
-        return all
-            .first()
-            .ok_or("no backup was found; check the repository and the stanza".into());
-    }
-    let newest = stanzas.iter().filter_map(|name| all.iter().rfind(|it| it.stanza == *name));
-    let named: Vec<_> =
-        newest.map(|it| format!("{} (last backup {})", it.stanza, it.ended_at)).collect();
-    Err(format!(
-        "the repository has several clusters; name the stanza of one: {}",
-        named.join(", ")
-    ))
+async fn copy(
+    repository: &Repository,
+    backup: &Backup,
+    work: &PostgresInstance,
+    report: impl Fn(&str),
+) -> Result<()> {
+    let prepared = remove_leftovers(work).and_then(|()| make_folder(&work.data));
+    prepared.with_context(|| format!("cannot prepare {}", work.data.display()))?;
+    // By default, pgBackRest refuses a backup that the newest timeline has abandoned.
+    let mut command = repository.command(&["restore", "--target-timeline=current"]);
+    command.arg(format!("--set={}", backup.label));
+    let wal = work.wal_parent.as_deref().map(new_wal_folder);
+    command.args(wal.iter().map(|directory| format!("--link-map=pg_wal={}", directory.display())));
+    let copied = repository.run(command).await;
+    let output = copied.inspect_err(|_| drop(wal.map(fs::remove_dir_all)))?;
+    output.warnings.iter().for_each(|warning| report(&format!("WARNING: {warning}")));
+    Ok(())
+}
+
+/// PostgreSQL looks in `pg_wal` for a segment that `restore_command` does not find.
+async fn fetch_tail(repository: &Repository, path: &str, work: &PostgresInstance) -> Result<()> {
+    let name = path.rsplit('/').next().unwrap_or(path).trim_end_matches(TAIL_SUFFIX);
+    let file = fs::File::create(work.data.join("pg_wal").join(name))?;
+    let mut command = repository.command(&["repo-get", path]);
+    let status = command.stdout(Stdio::from(file)).kill_on_drop(true).status().await?;
+    ensure!(status.success(), "cannot read {path} from the repository");
+    Ok(())
+}
+
+fn remove_leftovers(work: &PostgresInstance) -> io::Result<()> {
+    kill_postgres(&work.data);
+    tablespace_leftovers(&work.data).iter().try_for_each(fs::remove_dir_all)?;
+    remove_with_wal(work, &work.data)
 }

@@ -1,12 +1,30 @@
-//! Backups. pgBackRest copies the files, and this module tells it when and where.
+//! Backups and restores. pgBackRest copies the files; this module decides when, checks the result,
+//! and plans each restore.
 //!
-//! - `repository`: pgBackRest's configuration, its commands, and their answers
-//! - `schedule`: the task of each node, which makes the backups while its member is the primary
-//! - `fetch`: from a repository to a recovered data directory
+//! Reading the repository:
+//! - `repository`: pgBackRest's configuration, its commands, and their output
+//! - `catalog`: which backups and WAL segments have been verified, and the commit times in them
+//! - `archive_map`: what follows from that: the recovery window, and where a restore must stop
+//!
+//! In a running cluster:
+//! - `tasks`: what each member does, depending on its role
+//! - `schedule`: the primary's loop, which checks the repository, makes backups and expires them
+//! - `saved_cluster`: the settings, access rules and members, which are stored with the backups
+//! - `remaining_wal`: the WAL that a primary had not archived when it stopped
+//!
+//! For a restore:
+//! - `plan`: chooses the backup, the timeline and the last record, and changes nothing
+//! - `fetch`: carries the plan out
 //!
 //! The protocol knows only the settings. It waits for nothing here, so a repository that fails or
 //! hangs cannot delay a failover.
 
-pub(super) mod fetch;
+mod archive_map;
+pub(super) mod catalog;
+mod fetch;
+pub(super) mod plan;
+mod remaining_wal;
 pub(super) mod repository;
+pub(super) mod saved_cluster;
 mod schedule;
+mod tasks;

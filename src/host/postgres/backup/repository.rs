@@ -1,98 +1,160 @@
-//! A repository of pgBackRest. Each cluster has a stanza in it, and a file with its settings.
+//! A pgBackRest repository, and the commands that we run on it. Each cluster has its own stanza.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow, bail};
 use pg_replica_node::env::Clock;
 use pg_replica_node::event_log;
-use pg_replica_protocol::control::{
-    BackupPlan, ControlState, Grant, HIDDEN_VALUE, Settings, is_backup_secret,
-};
-use pg_replica_protocol::ids::{Epoch, SystemId, UnixTime};
+use pg_replica_protocol::control::{BackupPlan, ControlState, HIDDEN_VALUE, is_backup_secret};
+use pg_replica_protocol::ids::{Lsn, Timeline, UnixTime};
+use pg_replica_protocol::postgres::PostgresError;
+use ring::digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tempfile::NamedTempFile;
-use tokio::process::Command;
+use tokio::io::{AsyncRead, AsyncReadExt, BufReader};
+use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::OsClock;
 use crate::postgres::configuration::instance::{PostgresInstance, command_for};
 use crate::postgres::configuration::names::NODE_ROLE;
 use crate::postgres::data_directory::CONTROL_FILE;
-use crate::postgres::programs::run_with;
+use crate::postgres::programs::{run, run_with};
+use crate::postgres::wal::parse_lsn;
+use crate::postgres::wal::records::{PAGE_BYTES, RecordReader};
+use crate::priority::make_program_usual;
 
-/// How long the repository may take for anything but a backup or a restore.
+/// How long the repository may take for a single small file.
 const ANSWER_LIMIT: Duration = Duration::from_secs(25);
-/// The file with a [`SavedCluster`]. It lies among the WAL, because `archive-push` is the only
-/// command with which every version of pgBackRest stores a single file.
-const SAVED_FILE: &str = "pg_replica.json";
+/// The same for a WAL segment, or for a listing of hundreds of thousands of files.
+const TRANSFER_LIMIT: Duration = Duration::from_mins(10);
+/// pgBackRest reads the passphrase from this variable, but ignores it without a cipher type.
+const PASSPHRASE_VARIABLE: &str = "PGBACKREST_REPO1_CIPHER_PASS";
+/// The file name extensions of compressed WAL, and the programs that decompress it.
+const DECOMPRESSORS: [(&str, &str); 4] =
+    [("gz", "gzip"), ("zst", "zstd"), ("lz4", "lz4"), ("bz2", "bzip2")];
 
 /// A repository, with a configuration file that lasts as long as this value.
 pub struct Repository {
     pub(super) plan: BackupPlan,
-    pub(super) stanza: Option<String>,
+    pub(super) stanza: String,
     pub(super) config: NamedTempFile,
     /// The values that no error may show.
     secrets: Vec<String>,
 }
 
+/// An error that pgBackRest has reported.
+#[derive(Debug, thiserror::Error)]
+#[error("pgBackRest: {message}")]
+pub(super) struct PgBackRestError {
+    pub(super) message: String,
+}
+
+impl PgBackRestError {
+    /// Whether another pgBackRest command on this host holds the stanza's lock.
+    pub(super) fn is_locked(&self) -> bool {
+        self.message.starts_with("[050]")
+    }
+
+    /// Whether the label of an earlier backup, even of a deleted one, sorts after the new label.
+    pub(super) fn is_label_too_early(&self) -> bool {
+        self.message.contains("not later than latest backup")
+    }
+}
+
+/// What a successful command has printed.
+pub(super) struct CommandOutput {
+    pub(super) stdout: String,
+    /// Its log, at the level that the command has asked for.
+    pub(super) log: String,
+    pub(super) warnings: Vec<String>,
+}
+
+/// What `pgbackrest info` says about a stanza.
+#[derive(Clone, Debug)]
+pub(super) struct StanzaInfo {
+    pub(super) is_encrypted: bool,
+    /// The major version of PostgreSQL.
+    pub(super) major: u32,
+    /// Oldest first.
+    pub(super) backups: Vec<Backup>,
+}
+
 /// A complete backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the names say it")]
 pub struct Backup {
-    pub stanza: String,
+    /// pgBackRest's name for it.
     pub label: String,
+    /// Whether it depends on no other backup.
     pub is_full: bool,
+    /// The labels of the backups on which it depends.
+    pub references: Vec<String>,
+    /// When it began.
     pub began_at: UnixTime,
+    /// When it ended, rounded down to a second.
     pub ended_at: UnixTime,
+    /// The timeline of the primary that made it.
+    pub timeline: Timeline,
+    /// Where the replay of WAL begins.
+    pub start_lsn: Lsn,
+    /// Where the restored database becomes consistent.
+    pub stop_lsn: Lsn,
+    /// The size of the restored database.
     pub database_bytes: u64,
     /// What it has added to the repository.
     pub stored_bytes: u64,
-    /// The newest WAL file in the archive of its stanza.
-    pub last_wal: String,
+    /// Whether the database had pages with a wrong checksum.
+    pub has_corrupt_pages: bool,
+    /// The version of pgBackRest that has made it.
+    pub pgbackrest_version: String,
 }
 
-/// What a restore needs of the control state. The repository has only the newest version, so a
-/// restore brings back no right that was revoked.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "`ControlState` describes them")]
-pub struct SavedCluster {
-    pub cluster: String,
-    pub epoch: Epoch,
-    pub system_id: Option<SystemId>,
-    pub settings: Settings,
-    pub grants: BTreeMap<String, Grant>,
-    /// The folders that tablespaces have ever had. Replay writes there, whatever they contain.
-    pub tablespaces: BTreeSet<PathBuf>,
+/// The files below a directory of the repository, by their relative paths.
+pub(super) type Listing = BTreeMap<String, ListedFile>;
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+pub(super) struct ListedFile {
+    pub(super) size: u64,
+    /// When the file was last written, in seconds since 1970.
+    pub(super) time: i64,
 }
 
-impl SavedCluster {
-    pub(super) fn of(control: &ControlState, tablespaces: BTreeSet<PathBuf>) -> Self {
-        let ControlState { cluster, system_id, grants, .. } = control.clone();
-        let mut settings = control.configured_settings();
-        settings.backup.retain(|name, _| !is_backup_secret(name));
-        Self { cluster, epoch: control.elected.epoch, system_id, settings, grants, tablespaces }
+impl ListedFile {
+    pub(super) fn modified(&self) -> UnixTime {
+        UnixTime(u64::try_from(self.time).unwrap_or_default() * 1_000)
     }
 }
 
 impl Repository {
-    /// The repository of these settings `backup.*`. Without a stanza, it lists all backups.
-    pub fn new(
+    /// The stanza with this name, in the repository that these settings `backup.*` describe.
+    pub(super) fn new(
         instance: &PostgresInstance,
         settings: &BTreeMap<String, String>,
-        stanza: Option<String>,
-    ) -> Result<Self, String> {
-        let plan = BackupPlan::read(settings)?.ok_or("backups are off; set backup.repository")?;
-        let write = || {
-            let mut file = NamedTempFile::new_in(instance.socket_folder())?;
-            file.write_all(config_text(instance, &plan, stanza.as_deref()).as_bytes())
-                .map(|()| file)
-        };
-        let config = write().map_err(|why| format!("cannot configure pgBackRest: {why}"))?;
+        stanza: &str,
+    ) -> Result<Self> {
+        let plan = BackupPlan::read(settings).map_err(anyhow::Error::msg)?;
+        let plan = plan.context("backups are not configured; set backup.repository")?;
+        // `restore --check` may run before the host has a state directory.
+        let own = instance.socket_folder();
+        let directory = if own.exists() { own } else { std::env::temp_dir() };
+        let mut config = NamedTempFile::new_in(directory).context("cannot configure pgBackRest")?;
+        let text = config_text(instance, &plan, stanza);
+        config.write_all(text.as_bytes()).context("cannot configure pgBackRest")?;
         let secrets = settings.iter().filter(|(name, _)| is_backup_secret(name));
-        Ok(Self { plan, stanza, config, secrets: secrets.map(|it| it.1.clone()).collect() })
+        let secrets = secrets.map(|(_, value)| value.clone()).collect();
+        Ok(Self { plan, stanza: stanza.to_owned(), config, secrets })
+    }
+
+    /// The stanza to which this cluster writes.
+    pub fn of_cluster(instance: &PostgresInstance, control: &ControlState) -> Result<Self> {
+        let stanza = control.backup_stanza.as_deref().unwrap_or_default();
+        Self::new(instance, &control.settings.backup, stanza)
     }
 
     /// Fails unless this host can create a stanza in the repository of these settings. A host that
@@ -100,151 +162,305 @@ impl Repository {
     pub async fn try_out(
         instance: &PostgresInstance,
         settings: &BTreeMap<String, String>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
+        let extension = settings.get("compress_type").map_or("gz", String::as_str);
+        if let Some(mut command) = decompressor(extension) {
+            spawn(command.arg("--help").stdout(Stdio::null()))?;
+        }
         let stanza = format!("probe_{}", OsClock.wall_ms());
-        let probe = Self::new(instance, settings, Some(stanza.clone()))?;
+        let probe = Self::new(instance, settings, &stanza)?;
         if !instance.data.join(CONTROL_FILE).exists() {
-            return probe.ask(probe.command(&["repo-ls"])).await.map(drop);
+            return probe.ask(&["repo-ls"]).await.map(drop);
         }
-        probe.ask(probe.command(&["stanza-create", "--no-online"])).await?;
-        for folder in [format!("backup/{stanza}"), format!("archive/{stanza}")] {
-            probe.ask(probe.command(&["repo-rm", "--recurse", &folder])).await?;
-        }
-        Ok(())
+        probe.ask(&["stanza-create", "--no-online"]).await?;
+        probe.remove(&format!("backup/{stanza}")).await?;
+        probe.remove(&format!("archive/{stanza}")).await
     }
 
-    /// The backups, oldest first within each stanza.
-    pub async fn backups(&self) -> Result<Vec<Backup>, String> {
-        /// Other codes mean that a stanza or a backup is missing.
+    /// `None` if the repository has no such stanza.
+    pub(super) async fn info(&self) -> Result<Option<StanzaInfo>> {
+        const MISSING_PATH: u64 = 1;
+        const MISSING_DATA: u64 = 3;
         const UNREADABLE: u64 = 99;
-        let text = self.ask(self.command(&["info", "--output=json"])).await?;
-        let stanzas: Vec<Value> = serde_json::from_str(&text).map_err(|why| why.to_string())?;
-        let mut backups = Vec::new();
-        for stanza in &stanzas {
-            let status = &stanza["repo"][0]["status"];
-            if status["code"] == UNREADABLE {
-                let why = self.sentence(status["message"].as_str().unwrap_or_default());
-                let names: Vec<_> = stanzas.iter().filter_map(|it| it["name"].as_str()).collect();
-                let advice = format!("; name one of the stanzas {}", names.join(", "));
-                return Err(if names.len() > 1 { why + &advice } else { why });
-            }
-            let own = stanza["backup"].as_array().into_iter().flatten();
-            backups.extend(own.filter_map(|backup| Backup::read(stanza, backup)));
+        let text = self.ask(&["info", "--output=json"]).await?;
+        let stanzas: Value = serde_json::from_str(&text).context("pgBackRest's info is invalid")?;
+        let stanza = &stanzas[0];
+        let status = &stanza["repo"][0]["status"];
+        match status["code"].as_u64() {
+            None | Some(MISSING_PATH | MISSING_DATA) => return Ok(None),
+            Some(UNREADABLE) => bail!(self.error(status["message"].as_str().unwrap_or_default())),
+            Some(_) => {}
         }
-        if let Some(stanza) = &self.stanza {
-            // `info` also lists backups that somebody has deleted. A label begins with that of its
-            // full backup.
-            let folders = self.ask(self.command(&["repo-ls", &format!("backup/{stanza}")])).await?;
-            let exists = |label: &str| folders.lines().any(|folder| folder == label);
-            backups.retain(|it| exists(&it.label) && it.label.split('_').take(1).all(exists));
+        let major = stanza["db"][0]["version"].as_str().and_then(|it| it.parse().ok());
+        let backups = stanza["backup"].as_array().into_iter().flatten();
+        Ok(Some(StanzaInfo {
+            is_encrypted: stanza["cipher"].as_str().is_some_and(|cipher| cipher != "none"),
+            major: major.unwrap_or_default(),
+            backups: backups.filter_map(Backup::read).collect(),
+        }))
+    }
+
+    /// The names in one directory, which is relative to the root of the repository.
+    pub(super) async fn names_in(&self, directory: &str) -> Result<Vec<String>> {
+        let text = self.ask(&["repo-ls", directory]).await?;
+        Ok(text.lines().map(str::to_owned).collect())
+    }
+
+    /// The files in one directory, and with `--recurse` among the `options` also those below it.
+    pub(super) async fn list(&self, directory: &str, options: &[&str]) -> Result<Listing> {
+        #[derive(Deserialize)]
+        struct Entry {
+            size: Option<u64>,
+            time: Option<i64>,
         }
-        Ok(backups)
+        let mut command = self.command(&["repo-ls", "--output=json", directory]);
+        command.args(options);
+        let text = within(TRANSFER_LIMIT, self.run(command)).await?.stdout;
+        let entries: BTreeMap<String, Entry> =
+            serde_json::from_str(&text).context("pgBackRest's listing is invalid")?;
+        let files = entries.into_iter().filter_map(|(path, entry)| {
+            Some((path, ListedFile { size: entry.size?, time: entry.time? }))
+        });
+        Ok(files.collect())
     }
 
-    /// Writes the file with the cluster's settings, unless it is up to date.
-    pub(super) async fn save(&self, mut wanted: SavedCluster) -> Result<(), String> {
-        static ONE_WRITER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-        let _alone = ONE_WRITER.lock().await;
-        let saved = self.saved().await.ok();
-        wanted.tablespaces.extend(saved.iter().flat_map(|it| it.tablespaces.clone()));
-        let text = serde_json::to_vec(&wanted).map_err(|why| why.to_string())?;
-        if saved == Some(wanted) { Ok(()) } else { self.push_saved(&text).await }
+    pub(super) async fn remove(&self, directory: &str) -> Result<()> {
+        let command = self.command(&["repo-rm", "--recurse", directory]);
+        within(TRANSFER_LIMIT, self.run(command)).await.map(drop)
     }
 
-    /// The settings and rights of the stanza's cluster.
-    pub(super) async fn saved(&self) -> Result<SavedCluster, String> {
-        let archive = format!("archive/{}", self.stanza.as_deref().unwrap_or_default());
-        // A stanza belongs to one database, so it has one folder, such as `17-1`.
-        let folder = self.ask(self.command(&["repo-ls", "--filter=^[0-9]+-1$", &archive])).await?;
-        let folder = folder.lines().next().ok_or(format!("{archive} is not in the repository"))?;
-        let file = format!("{archive}/{folder}/{SAVED_FILE}");
-        let text = self.ask(self.command(&["repo-get", &file])).await?;
-        serde_json::from_str(&text).map_err(|_| format!("{file} in the repository is damaged"))
+    /// The stanza's directory for WAL, such as `archive/main-1f2e3d4c/17-1`. A stanza belongs to
+    /// one database, so it has only one. `None` until something has been archived.
+    pub(super) async fn archive_directory(&self) -> Result<Option<String>> {
+        let parent = format!("archive/{}", self.stanza);
+        let names = self.ask(&["repo-ls", "--filter=^[0-9]+-1$", &parent]).await?;
+        Ok(names.lines().next().map(|name| format!("{parent}/{name}")))
     }
 
-    async fn push_saved(&self, bytes: &[u8]) -> Result<(), String> {
-        let failed = |why| format!("cannot prepare {SAVED_FILE}: {why}");
-        let folder = tempfile::tempdir_in(self.config.path().with_file_name("")).map_err(failed)?;
-        let file = folder.path().join(SAVED_FILE);
-        std::fs::write(&file, bytes).map_err(failed)?;
+    /// Reads a text file.
+    pub(super) async fn get(&self, path: &str) -> Result<String> {
+        self.ask(&["repo-get", path]).await
+    }
+
+    /// Stores a file among the WAL. `archive-push` is the only command with which every version of
+    /// pgBackRest stores a single file. It overwrites files other than WAL segments.
+    pub(super) async fn put(&self, name: &str, bytes: &[u8], options: &[&str]) -> Result<()> {
+        let failed = || format!("cannot prepare {name} for the repository");
+        let parent = self.config.path().with_file_name("");
+        let directory = tempfile::tempdir_in(parent).with_context(failed)?;
+        let file = directory.path().join(name);
+        std::fs::write(&file, bytes).with_context(failed)?;
         // With a full queue, pgBackRest would drop the file and report success.
         let mut command = self.command(&["archive-push", "--reset-archive-push-queue-max"]);
-        command.arg("--no-archive-async").arg(file);
-        self.ask(command).await.map(drop)
+        command.args(["--no-archive-async", "--io-timeout=5"]).args(options).arg(file);
+        within(ANSWER_LIMIT, self.run(command)).await.map(drop)
+    }
+
+    /// Passes an archived WAL file to `reader`. Returns whether it could be read, and matches the
+    /// checksum in its name. An error means that this host cannot tell.
+    pub(super) async fn read_wal(&self, path: &str, reader: &mut RecordReader) -> Result<bool> {
+        let file = path.rsplit('/').next().unwrap_or(path);
+        let (stem, extension) = file.split_once('.').unwrap_or((file, ""));
+        let (segment, expected) = stem.split_once('-').unwrap_or((stem, ""));
+
+        let mut download = self.command(&["repo-get", path]);
+        let mut programs = vec![spawn(download.stdout(Stdio::piped()))?];
+        let mut stream = programs[0].stdout.take().context("pgBackRest has no output")?;
+        if let Some(mut command) = decompressor(extension) {
+            let compressed: Stdio = stream.try_into()?;
+            let mut program = spawn(command.stdin(compressed).stdout(Stdio::piped()))?;
+            stream = program.stdout.take().context("the decompression has no output")?;
+            programs.push(program);
+        }
+
+        reader.begin_segment(segment);
+        within(TRANSFER_LIMIT, async {
+            let checksum = read_pages(stream, reader).await?;
+            let mut is_intact = expected.is_empty() || checksum == expected;
+            for mut program in programs {
+                is_intact &= program.wait().await?.success();
+            }
+            Ok(is_intact)
+        })
+        .await
     }
 
     pub(super) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = command_for(Path::new("pgbackrest"));
+        let mut command = pgbackrest();
         command.arg(format!("--config={}", self.config.path().display()));
-        command.args(self.stanza.iter().map(|it| format!("--stanza={it}"))).args(arguments);
-        // The session of a backup is idle for hours.
-        command.env("PGOPTIONS", "-c idle_session_timeout=0 -c statement_timeout=0");
+        command.arg(format!("--stanza={}", self.stanza)).args(arguments);
         command
     }
 
-    /// Runs a command that takes no time if the repository works.
-    pub(super) async fn ask(&self, mut command: Command) -> Result<String, String> {
+    /// Runs a command that takes no time if the repository works, and returns its output.
+    pub(super) async fn ask(&self, arguments: &[&str]) -> Result<String> {
+        let mut command = self.command(arguments);
         // Otherwise pgBackRest retries for minutes before it tells the reason.
         command.arg("--io-timeout=5");
-        let silent = || format!("the repository does not answer within {ANSWER_LIMIT:?}");
-        timeout(ANSWER_LIMIT, self.run(command)).await.map_err(|_| silent())?
+        Ok(within(ANSWER_LIMIT, self.run(command)).await?.stdout)
     }
 
-    pub(super) async fn run(&self, command: Command) -> Result<String, String> {
+    pub(super) async fn run(&self, command: Command) -> Result<CommandOutput> {
         let mut error = None;
+        let mut warnings = Vec::new();
         let note = |line: &str| {
-            error = error.take().or_else(|| Some(line.split_once("ERROR: ")?.1.to_owned()));
-            true
+            if let Some((_, text)) = line.split_once("ERROR: ") {
+                error.get_or_insert_with(|| self.error(text));
+            } else if let Some((_, text)) = line.split_once("WARN: ") {
+                warnings.push(self.error(text).to_string());
+            }
+            false
         };
-        let printed = run_with(command, note).await;
-        printed.map(|it| it.stdout).map_err(|why| match error {
-            Some(error) => self.sentence(&error),
-            None => format!("{why}; is the package pgbackrest installed?"),
-        })
+        match (run_with(command, note).await, error) {
+            (Ok(it), _) => Ok(CommandOutput { stdout: it.stdout, log: it.stderr, warnings }),
+            (Err(_), Some(error)) => Err(error.into()),
+            (Err(why), None) => Err(anyhow!("{why}; is the package pgbackrest installed?")),
+        }
     }
 
-    /// It goes to the log. The lines after the first may have the headers of a request.
-    fn sentence(&self, error: &str) -> String {
-        let first = error.lines().next().unwrap_or_default().trim_end_matches(':');
+    /// The error goes to the log, and the lines after the first may show a request's headers.
+    fn error(&self, text: &str) -> PgBackRestError {
+        let first = text.lines().next().unwrap_or_default().trim_end_matches(':');
         let hide = |text: String, secret: &String| text.replace(secret, HIDDEN_VALUE);
-        format!("pgBackRest: {}", self.secrets.iter().fold(first.to_owned(), hide))
+        PgBackRestError { message: self.secrets.iter().fold(first.to_owned(), hide) }
     }
+}
+
+/// pgBackRest with the configuration that the node has written on this host, for an operator. The
+/// options come from the environment, so that the operator's own arguments take precedence.
+pub fn pgbackrest_for_operator(
+    instance: &PostgresInstance,
+    arguments: &[OsString],
+) -> Result<std::process::Command> {
+    let file = instance.backup_config();
+    let text = instance.read_text(&file)?;
+    let mut sections = text.lines().filter_map(|line| line.strip_prefix('[')?.strip_suffix(']'));
+    let Some(stanza) = sections.next_back() else {
+        bail!(
+            "backups are not configured on this host: {} does not exist\n\
+             HINT: Set backup.repository, and start pg_replica here.",
+            file.display()
+        );
+    };
+    let mut command = pgbackrest();
+    command.env("PGBACKREST_CONFIG", file).env("PGBACKREST_STANZA", stanza);
+    // Standard output is left to commands such as `info` and `repo-get`.
+    command.env("PGBACKREST_LOG_LEVEL_STDERR", "info").args(arguments);
+    Ok(command.into_std())
+}
+
+/// The numbers in a text such as `pgBackRest 2.55.1`, which can be compared.
+pub(in crate::postgres) fn version_numbers(text: &str) -> Vec<u32> {
+    text.split([' ', '.', '\n']).filter_map(|word| word.parse().ok()).collect()
+}
+
+/// The version of this host's pgBackRest; see [`version_numbers`].
+pub(in crate::postgres) async fn installed_version() -> Result<Vec<u32>, PostgresError> {
+    let mut command = pgbackrest();
+    command.arg("version");
+    Ok(version_numbers(&run(command).await?.stdout))
+}
+
+fn pgbackrest() -> Command {
+    let mut command = command_for(Path::new("pgbackrest"));
+    // A backup's label is the local time, and has to be later than the previous label, which
+    // another host may have chosen.
+    command.env("TZ", "UTC");
+    // The session of a backup is idle for hours.
+    command.env("PGOPTIONS", "-c idle_session_timeout=0 -c statement_timeout=0");
+    command
+}
+
+fn decompressor(extension: &str) -> Option<Command> {
+    let (_, program) = DECOMPRESSORS.iter().find(|(known, _)| *known == extension)?;
+    let mut command = command_for(Path::new(program));
+    command.arg("-dc");
+    Some(command)
+}
+
+fn spawn(command: &mut Command) -> Result<Child> {
+    let program = command.as_std().get_program().to_string_lossy().into_owned();
+    let child = command.stderr(Stdio::null()).kill_on_drop(true).spawn();
+    let child = child.map_err(|why| anyhow!("cannot run {program}: {why}; install its package"))?;
+    make_program_usual(child.id());
+    Ok(child)
+}
+
+/// Returns the SHA-1 of the stream, which is what pgBackRest puts into the name of a segment.
+async fn read_pages(stream: impl AsyncRead + Unpin, reader: &mut RecordReader) -> Result<String> {
+    let mut stream = BufReader::with_capacity(16 * PAGE_BYTES, stream);
+    let mut checksum = digest::Context::new(&digest::SHA1_FOR_LEGACY_USE_ONLY);
+    let mut page = Box::new([0; PAGE_BYTES]);
+    loop {
+        match stream.read_exact(&mut *page).await {
+            Ok(_) => {}
+            Err(why) if why.kind() == std::io::ErrorKind::UnexpectedEof => {
+                return Ok(hex(checksum.finish()));
+            }
+            Err(why) => return Err(why.into()),
+        }
+        checksum.update(&*page);
+        reader.read_page(&page);
+    }
+}
+
+pub(super) fn hex(digest: digest::Digest) -> String {
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let silent = |_| anyhow!("the repository does not respond within {} s", limit.as_secs());
+    timeout(limit, work).await.map_err(silent)?
 }
 
 impl Backup {
-    fn read(stanza: &Value, info: &Value) -> Option<Self> {
-        let seconds = |name: &str| info["timestamp"][name].as_u64();
+    /// The labels of all backups whose files a restore of this one needs.
+    pub(super) fn labels(&self) -> impl Iterator<Item = &String> {
+        self.references.iter().chain([&self.label])
+    }
+
+    fn read(info: &Value) -> Option<Self> {
+        let time = |name: &str| Some(UnixTime(info["timestamp"][name].as_u64()? * 1_000));
+        let lsn = |name: &str| parse_lsn(info["lsn"][name].as_str()?);
+        let first_segment = info["archive"]["start"].as_str()?;
         Some(Self {
-            stanza: stanza["name"].as_str()?.into(),
-            last_wal: stanza["archive"][0]["max"].as_str().unwrap_or_default().into(),
             label: info["label"].as_str()?.into(),
             is_full: info["type"] == "full",
-            began_at: UnixTime(seconds("start")?.saturating_mul(1_000)),
-            ended_at: UnixTime(seconds("stop")?.saturating_mul(1_000)),
+            references: serde_json::from_value(info["reference"].clone()).unwrap_or_default(),
+            began_at: time("start")?,
+            ended_at: time("stop")?,
+            timeline: Timeline(u32::from_str_radix(first_segment.get(..8)?, 16).ok()?),
+            start_lsn: lsn("start")?,
+            stop_lsn: lsn("stop")?,
             database_bytes: info["info"]["size"].as_u64()?,
             stored_bytes: info["info"]["repository"]["delta"].as_u64()?,
+            has_corrupt_pages: info["error"] == true,
+            pgbackrest_version: info["backrest"]["version"].as_str()?.into(),
         })
     }
 }
 
-pub(super) fn config_text(
-    instance: &PostgresInstance,
-    plan: &BackupPlan,
-    stanza: Option<&str>,
-) -> String {
-    let options: String = plan.options.iter().map(|(name, it)| format!("{name}={it}\n")).collect();
-    let (own, socket) = (instance.home.join("pgbackrest"), instance.socket_folder());
+/// pgBackRest's configuration file. Two of its defaults are unsafe in a cluster:
+///
+/// - `resume` would let a new primary continue a backup under the same label, while the frozen
+///   former primary can still wake up and overwrite its files.
+/// - `expire-auto` would delete old backups before the new one has been verified.
+pub(super) fn config_text(instance: &PostgresInstance, plan: &BackupPlan, stanza: &str) -> String {
+    let mut options = plan.options.clone();
+    if std::env::var_os(PASSPHRASE_VARIABLE).is_some() {
+        options.insert("repo1-cipher-type".into(), "aes-256-cbc".into());
+    }
+    let options: String = options.iter().map(|(name, it)| format!("{name}={it}\n")).collect();
     format!(
         "# Written by pg_replica, which overwrites changes.\n[global]\n{options}\
-         start-fast=y\nlock-path={own}\nspool-path={own}\n\
+         start-fast=y\nresume=n\nexpire-auto=n\nlock-path={own}\nspool-path={own}\n\
          log-level-console=off\nlog-level-file=off\nlog-level-stderr=warn\n\
-         [{}]\npg1-path={}\npg1-socket-path={}\npg1-port={}\npg1-user={NODE_ROLE}\n\
+         [{stanza}]\npg1-path={}\npg1-socket-path={}\npg1-port={}\npg1-user={NODE_ROLE}\n\
          pg1-database={}\n",
-        stanza.unwrap_or("none"),
         instance.data.display(),
-        socket.display(),
+        instance.socket_folder().display(),
         instance.port,
         event_log::DATABASE,
-        own = own.display(),
+        own = instance.home.join("pgbackrest").display(),
     )
 }

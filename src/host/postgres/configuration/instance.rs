@@ -134,11 +134,6 @@ impl PostgresInstance {
         self.home.join("pgbackrest.conf")
     }
 
-    /// It exists while the archive may lack WAL since the last backup.
-    pub(crate) fn archive_gap_file(&self) -> PathBuf {
-        self.home.join("archive_gap")
-    }
-
     /// While `pg_upgrade --check` runs, this file names the superuser as which it logs in.
     pub(crate) fn upgrade_login_file(&self) -> PathBuf {
         self.home.join("upgrade_login")

@@ -178,12 +178,6 @@ pub(crate) fn fixed(instance: &PostgresInstance) -> impl Iterator<Item = (&str, 
 pub(crate) fn write(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<()> {
     let mut managed = managed_names(instance)?;
     managed.extend(settings.no_apply_delay.then(|| APPLY_DELAY.to_owned()));
-    let diverts_wal = |name: &&str| instance.altered(name).is_some();
-    if managed.contains(ARCHIVE_LIBRARY)
-        && ["archive_command", ARCHIVE_LIBRARY].iter().any(diverts_wal)
-    {
-        drop(fs::write(instance.archive_gap_file(), ""));
-    }
     remove_managed(instance, &managed)?;
     instance.write_tls_files()?;
     hba::write(instance, settings.accepts_clients)?;

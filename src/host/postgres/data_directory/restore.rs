@@ -34,7 +34,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// What PostgreSQL logs if there is no WAL left and the target was not reached.
 const TARGET_NOT_REACHED: &str = "recovery ended before configured recovery target was reached";
 
-/// What it logs for [`RecoveryError::OtherTimeline`].
+/// What it logs if a failover has abandoned WAL that the backup needs.
 const OTHER_TIMELINE: [&str; 3] =
     ["FATAL:  requested timeline", "WAL ends before", "before consistent recovery point"];
 
@@ -76,33 +76,15 @@ pub enum Purpose {
     Standby,
 }
 
-/// Why a backup was not recovered.
-#[derive(Debug, thiserror::Error)]
-pub enum RecoveryError {
-    /// A failover has abandoned WAL that the backup needs.
-    #[error("the newest timeline does not continue this backup; restore an earlier one")]
-    OtherTimeline,
-    /// Any other reason.
-    #[error("{0}")]
-    Other(String),
-}
-
-impl From<String> for RecoveryError {
-    fn from(why: String) -> Self {
-        Self::Other(why)
-    }
-}
-
 /// Recovers the backup in the instance's data directory. `wanted` has settings that replace those
 /// of the backup tool. `report` gets the progress. Returns when the last transaction was committed;
-/// `None` if there was none after the backup. The replay has to reach the file `last_wal`.
+/// `None` if there was none after the backup.
 pub async fn restore(
     instance: &PostgresInstance,
     purpose: Purpose,
     wanted: &[(&'static str, String)],
-    last_wal: Option<&str>,
     mut report: impl FnMut(&str),
-) -> Result<Option<String>, RecoveryError> {
+) -> Result<Option<String>, String> {
     check_stopped(instance)?;
     let data = instance.data.display();
     let [signal, standby_signal, label] =
@@ -111,8 +93,7 @@ pub async fn restore(
         return Err(format!(
             "{data} contains no backup that was just restored: neither backup_label nor \
              recovery.signal exists there. Copy the backup to this directory first, or use --from"
-        )
-        .into());
+        ));
     }
     let arguments = arguments(instance, purpose, wanted)?;
     let cannot_prepare = |why: io::Error| format!("cannot prepare {data}: {why}");
@@ -146,10 +127,7 @@ pub async fn restore(
             replace_file(&standby_signal, b"").map_err(cannot_prepare)?;
             remove_file(&signal).map_err(cannot_prepare)?;
         }
-        Purpose::NewCluster if !ended_itself => {
-            check_no_gap(&text, last_wal)?;
-            cut_ties(instance, &arguments).await?;
-        }
+        Purpose::NewCluster if !ended_itself => cut_ties(instance, &arguments).await?,
         Purpose::NewCluster | Purpose::Standby => {
             return Err(failure(instance, &text, last_commit));
         }
@@ -158,32 +136,18 @@ pub async fn restore(
     Ok(last_commit)
 }
 
-/// PostgreSQL takes the first missing file for the end of the archive.
-fn check_no_gap(log: &str, last_wal: Option<&str>) -> Result<(), String> {
-    let files =
-        log.lines().filter_map(|it| it.split("restored log file \"").nth(1)?.split('"').next());
-    let reached = files.filter(|name| !name.contains('.')).max().unwrap_or_default();
-    last_wal.filter(|last| reached < *last).map_or(Ok(()), |last| {
-        Err(format!(
-            "the archive has a gap after {reached}, and goes on to {last}; to give up all commits \
-             after the gap, restore to the time `gap`"
-        ))
-    })
-}
-
-fn failure(instance: &PostgresInstance, log: &str, last_commit: Option<String>) -> RecoveryError {
+fn failure(instance: &PostgresInstance, log: &str, last_commit: Option<String>) -> String {
     if OTHER_TIMELINE.iter().any(|sign| log.contains(sign)) {
-        return RecoveryError::OtherTimeline;
+        return "the timeline does not continue this backup; restore an earlier one".into();
     }
     if !log.contains(TARGET_NOT_REACHED) {
         let (why, file) = (error_lines(log), instance.server_log());
-        return format!("the recovery has failed: {why}. The log is {}", file.display()).into();
+        return format!("the recovery has failed: {why}. The log is {}", file.display());
     }
     let end = last_commit.map_or("it has no commit after the backup".into(), |last| {
         format!("its last commit is of {last}")
     });
-    format!("the archive ends before that time: {end}; leave the time out to restore all of it")
-        .into()
+    format!("the archive ends before the target: {end}; leave the target out to restore all of it")
 }
 
 /// The original may still run. Its copy must neither write to the original's archive, nor take rows

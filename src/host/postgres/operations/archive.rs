@@ -106,20 +106,11 @@ impl OsPostgres {
             Ok(files) => tracing::info!(
                 "this member archives {files} files that the former primary may not have archived"
             ),
-            Err(why) => {
-                self.note_archive_gap();
-                tracing::warn!(
-                    "WAL files of the former primary may be missing in the archive: {why}. A \
-                     restore to a later time needs a new backup"
-                );
-            }
+            Err(why) => tracing::warn!(
+                "WAL files of the former primary may be missing in the archive: {why}. A restore \
+                 to a later time needs a new backup"
+            ),
         }
-    }
-
-    /// Makes the next backup due at once.
-    fn note_archive_gap(&self) {
-        let file = self.instance().archive_gap_file();
-        drop(tokio::task::spawn_blocking(move || std::fs::write(file, "")));
     }
 
     async fn mark_unarchived(
@@ -132,16 +123,10 @@ impl OsPostgres {
             let mode = client.row("select current_setting('archive_mode')", LOCAL_TIMEOUT).await?;
             // With `always`, this standby has archived its WAL itself.
             if mode.text(0) != Some("on") {
-                if self.backup_state().is_some() {
-                    self.note_archive_gap();
-                }
                 return Ok(0);
             }
             let slot = client.rows(SLOT, LOCAL_TIMEOUT).await?;
             archived_to = slot.first().and_then(|row| lsn(row, 0));
-        }
-        if archived_to.is_none() {
-            self.note_archive_gap();
         }
         let Some((last, flush_lsn)) = seen.history.last().copied().zip(seen.flush_lsn) else {
             return Err(PostgresError::Transient("the end of its WAL is not known".into()));

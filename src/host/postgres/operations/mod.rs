@@ -31,10 +31,11 @@ use std::{fmt, io};
 
 use parking_lot::{Mutex, MutexGuard};
 use pg_replica_node::env::Entropy;
+use pg_replica_protocol::backup::BackupState;
 use pg_replica_protocol::control::runs_programs;
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId};
 use pg_replica_protocol::postgres::{
-    ArchiveState, BackupState, Details, Observation, PostgresError, Process, Side, SyncStandbys,
+    ArchiveState, Details, Observation, PostgresError, Process, Side, SyncStandbys,
 };
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;

@@ -1,7 +1,6 @@
 //! The check before a major upgrade. Each member runs it beside its own server, while clients
 //! write. It leaves an empty database of the new version, which `pg_upgrade` fills on the primary.
 
-use std::path::Path;
 use std::{fs, io};
 
 use pg_replica_protocol::control::UpgradePlan;
@@ -9,7 +8,8 @@ use pg_replica_protocol::postgres::{PostgresError, Side};
 
 use crate::mounts::is_mount_point;
 use crate::postgres::OsPostgres;
-use crate::postgres::configuration::instance::{PostgresInstance, command_for};
+use crate::postgres::backup::repository::installed_version;
+use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::parameters;
 use crate::postgres::configuration::settings::{self, ServerSettings};
 use crate::postgres::configuration::user_files::{self, UserFile};
@@ -163,11 +163,7 @@ async fn create_database(
 
 /// An older pgBackRest would refuse all new WAL, which would then fill the disk.
 async fn check_pgbackrest(to: u32) -> Result<(), PostgresError> {
-    let mut command = command_for(Path::new("pgbackrest"));
-    command.arg("version");
-    let printed = run(command).await?.stdout;
-    let found: Vec<u32> =
-        printed.split([' ', '.', '\n']).filter_map(|it| it.parse().ok()).collect();
+    let found = installed_version().await?;
     let minor = if to == 18 { 55 } else { 59 };
     let why = format!("PostgreSQL {to} needs pgBackRest 2.{minor} or newer; update it first");
     require(found >= vec![2, minor], why)

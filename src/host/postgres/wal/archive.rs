@@ -24,7 +24,7 @@ pub(crate) const SLOT: &str = "pg_replica_archive";
 /// After so long, a file that the archive refuses and no restore needs is given up.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 
-fn status_folder(data: &Path) -> PathBuf {
+pub(crate) fn status_folder(data: &Path) -> PathBuf {
     data.join("pg_wal/archive_status")
 }
 
@@ -53,6 +53,11 @@ fn segment(name: &str, bytes: u64) -> Option<Segment> {
 /// Where the WAL in the file with this name begins; `None` if it is no WAL file.
 pub(crate) fn start_of(name: &str, segment_bytes: u64) -> Option<Lsn> {
     segment(name, segment_bytes).map(|segment| segment.start)
+}
+
+/// The name of the file that holds `lsn`.
+pub(crate) fn segment_name(timeline: Timeline, lsn: Lsn, segment_bytes: u64) -> String {
+    format!("{:08X}{:08X}{:08X}", timeline.0, lsn.0 >> 32, (lsn.0 & 0xffff_ffff) / segment_bytes)
 }
 
 /// What a primary has yet to archive, and the LSN up to which everything is in the archive.

@@ -84,6 +84,8 @@ pub struct HostFacts {
     pub certificate_notice: Option<String>,
     /// Why the node runs with an earlier version of its configuration file, if it does.
     pub config_notice: Option<String>,
+    /// Which members the first start of the cluster is waiting for.
+    pub bootstrap_wait: Option<String>,
     /// The disks for `data`, `wal` and `state`. They may all be the same.
     pub disks: BTreeMap<&'static str, DiskSpace>,
 }
@@ -276,6 +278,10 @@ impl Observer for StatusBoard {
         } else {
             tracing::info!(index, "{command}");
         }
+    }
+
+    fn awaits_bootstrap(&self, why: Option<String>) {
+        self.note(|host| host.bootstrap_wait = why);
     }
 
     fn complete(&self, report: &mut Report) {

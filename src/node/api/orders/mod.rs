@@ -9,7 +9,8 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::{
-    Author, ControlState, MemberChange, Order, OrderOutcome, Refusal, UpgradePlan, default_name,
+    Author, ControlState, MemberChange, Order, OrderOutcome, Refusal, Settings, UpgradePlan,
+    default_name, lost_backup_protection,
 };
 use pg_replica_protocol::ha::{Forecaster, MemberOrder, Report, report_limit};
 use pg_replica_protocol::ids::{NodeId, StoreId, UnixTime};
@@ -308,7 +309,8 @@ async fn record_member_order(
 }
 
 /// `PATCH /config`.
-pub(super) async fn configure(received: Received) -> ApiResult {
+pub(super) async fn configure(mut received: Received) -> ApiResult {
+    let is_confirmed: bool = take(&mut received.fields, "confirm")?.unwrap_or_default();
     let (api, control) = (&received.api, received.api.control());
     let mut present = control.settings.clone();
     // I10: a patch of `timing` is completed from the settings, which have changed if the client
@@ -322,14 +324,26 @@ pub(super) async fn configure(received: Received) -> ApiResult {
     if let Order::Configure(change) = &order {
         // The check starts PostgreSQL with these values.
         rights::require(api, order.needs(), &received.by)?;
+        if !is_confirmed && let Ok(next) = present.after(change) {
+            check_protection(&present, &next)?;
+        }
         api.backend.check_settings(change.clone()).await.map_err(ApiError::bad_request)?;
     }
     received.execute(order).await
 }
 
+/// A line that is missing from a file must not silently disable backups or their encryption.
+fn check_protection(present: &Settings, next: &Settings) -> Result<(), ApiError> {
+    match lost_backup_protection(&present.backup, &next.backup) {
+        Some(why) => Err(ApiError::new(ErrorCode::ConfirmationRequired, why)),
+        None => Ok(()),
+    }
+}
+
 /// `PUT /config`. The response lists the differences.
 pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
     let is_dry_run: bool = take(&mut received.fields, "dry_run")?.unwrap_or_default();
+    let is_confirmed: bool = take(&mut received.fields, "confirm")?.unwrap_or_default();
     if !received.fields.contains_key("mode") {
         // A forgotten line must not change the mode: that could stop writes.
         return Err(ApiError::bad_request("mode is missing; write \"quorum-sync\" or \"async\""));
@@ -344,6 +358,9 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
     let present = &api.control().configured_settings();
     let differences = settings::differences(&wanted, present);
     let change = settings::change_to(&wanted, present);
+    if !is_confirmed && !is_dry_run {
+        check_protection(present, &wanted)?;
+    }
     api.backend.check_settings(change.clone()).await.map_err(ApiError::bad_request)?;
     if !is_dry_run && !differences.is_empty() {
         received.execute(Order::Configure(change)).await?;

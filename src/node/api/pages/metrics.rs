@@ -93,6 +93,7 @@ impl MetricsPage<'_> {
         self.counters(&mut out);
         self.operation_counters(&mut out);
         self.host(&mut out);
+        self.backups(&mut out);
         out.text
     }
 
@@ -107,13 +108,38 @@ impl MetricsPage<'_> {
         let name = "pg_replica_disk_size_bytes";
         out.header(name, "gauge", "The size of these disks.");
         host.disks.iter().for_each(|(disk, it)| out.sample(name, &[("disk", disk)], it.size_bytes));
+    }
+
+    fn backups(&self, out: &mut MetricsWriter) {
+        let archives = self.observed().is_some_and(|seen| seen.details.archive.is_some());
+        let is_configured = archives || self.snapshot.control.backup_stanza.is_some();
+        let help = "1 if backup.repository is set, or this primary archives with another tool.";
+        out.optional("pg_replica_backups_configured", help, Some(u8::from(is_configured)));
         let backup = self.observed().and_then(|seen| seen.details.backup.as_ref());
         let help = "When the newest backup ended, in seconds since 1970; 0 if none is known.";
         let last = backup.map(|it| it.last_at.unwrap_or_default().0 / 1_000);
         out.optional("pg_replica_last_backup_timestamp_seconds", help, last);
-        let help = "1 if the last backup has failed, or this member cannot use the repository.";
+        let help = "1 if the newest data is not safely backed up, or the repository is unusable.";
         let failing = backup.map(|it| u8::from(it.problem.is_some()));
         out.optional("pg_replica_backup_failing", help, failing);
+        let help = "How many warnings about the backups `pg_replica status` shows.";
+        out.optional("pg_replica_backup_warnings", help, backup.map(|it| it.warnings.len()));
+
+        let window = backup.and_then(|it| it.recovery_window.as_ref());
+        let help = "The earliest time that can be restored, in seconds since 1970.";
+        let start = window.map(|it| it.from.0 / 1_000);
+        out.optional("pg_replica_recovery_window_start_timestamp_seconds", help, start);
+        let help = "The latest time that can be restored, in seconds since 1970.";
+        let end = window.map(|it| it.to.0 / 1_000);
+        out.optional("pg_replica_recovery_window_end_timestamp_seconds", help, end);
+        let help = "How many periods inside the recovery window cannot be restored.";
+        out.optional("pg_replica_recovery_window_gaps", help, window.map(|it| it.gaps.len()));
+        let help = "When the recovery window was last verified, in seconds since 1970.";
+        let verified = window.map(|it| it.verified_at.0 / 1_000);
+        out.optional("pg_replica_recovery_window_verified_timestamp_seconds", help, verified);
+        let help = "1 if the backups are encrypted.";
+        let encrypted = window.map(|it| u8::from(it.is_encrypted));
+        out.optional("pg_replica_backups_encrypted", help, encrypted);
     }
 
     fn observed(&self) -> Option<&Observation> {

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use itertools::Itertools;
+use pg_replica_protocol::backup::RecoveryWindow;
 use pg_replica_protocol::control::{ControlState, Member, MemberTags, Mode, Release, Writes};
 use pg_replica_protocol::ha::{Activity, Forecast, Report, Role, ZoneLoss};
 pub(super) use pg_replica_protocol::ids::millis;
@@ -76,6 +77,12 @@ pub struct Status {
     pub zones: Vec<ZoneStatus>,
     /// How long ago the newest backup ended; `None` if no member knows of one.
     pub backup_age_ms: Option<u64>,
+    /// Whether `backup.repository` is set.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backups_configured: bool,
+    /// The times to which the database can be restored; `None` unless the primary has verified any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery_window: Option<RecoveryWindow>,
     /// How often a majority was declared lost.
     pub recoveries: u64,
     /// Why this node cannot do what the cluster state requires.
@@ -303,6 +310,7 @@ pub(super) fn status(
     let control = &snapshot.control;
     let accepts_writes = health::primary(snapshot, now);
     let name = |node: NodeId| node.to_string();
+    let members = members(snapshot, reports, now);
     Status {
         version: env!("CARGO_PKG_VERSION").into(),
         needs: control.needs.clone(),
@@ -332,12 +340,19 @@ pub(super) fn status(
         failover: forecast(snapshot, reports, now),
         zones: zones(snapshot, reports, now),
         backup_age_ms: backups.max().map(|at| wall_ms.saturating_sub(at.0)),
+        backups_configured: control.backup_stanza.is_some(),
+        recovery_window: recovery_window(&members),
         recoveries: control.recoveries(),
-        problem: snapshot.problem.clone(),
+        problem: snapshot.host.bootstrap_wait.clone().or_else(|| snapshot.problem.clone()),
         raft_leader_unreachable: reports.why_outdated(snapshot, now),
-        members: members(snapshot, reports, now),
+        members,
         next_number: next_number(control),
     }
+}
+
+fn recovery_window(members: &[MemberStatus]) -> Option<RecoveryWindow> {
+    let primary = members.iter().find(|member| member.is_primary)?;
+    primary.details.backup.as_ref()?.recovery_window.clone()
 }
 
 /// What would happen if the primary failed now; `None` while there is none.

@@ -11,11 +11,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools;
 use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::control::{Command, ControlState, Member, Release};
 use pg_replica_protocol::ids::{NodeId, StoreId};
 
-use crate::env::{Network, Peer};
+use crate::env::{Clock, Network, Peer};
 use crate::runtime::NodeEnv;
 use crate::runtime::config::NodeConfig;
 use crate::runtime::context::{NodeContext, NodeInput};
@@ -26,6 +27,8 @@ use crate::runtime::wire::{Request, Response};
 const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause before all members are asked again.
 const HELLO_INTERVAL: Duration = Duration::from_millis(250);
+/// Hosts are started one after the other, so a shorter wait for a member is not worth a warning.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
 
 /// Why a node cannot take part in the cluster.
 #[derive(Debug, thiserror::Error)]
@@ -74,6 +77,8 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
     let own = context.config.node;
     let accept_lost_store = !context.config.rules.refuse_wiped_member();
     let mut warned = BTreeMap::new();
+    let began = context.env.clock().now();
+    let mut reported_wait = None;
     while !context.raft.is_initialised().await {
         let mut replies = ask_initial_members(&context).await;
         // Members that are configured for another cluster do not count.
@@ -100,11 +105,36 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
         let is_first = voters(&context).next().is_some_and(|(node, _)| *node == own);
         let all_are_new = replies.len() + 1 == context.config.initial_members.len()
             && replies.values().all(|reply| !reply.initialised);
-        if is_first && all_are_new {
+        if (is_first || context.config.is_restored) && all_are_new {
             start_raft(&context, &replies).await;
+        }
+        if context.env.clock().now().since(began) >= EXPLAIN_AFTER {
+            let wait = describe_wait(&context.config, &replies);
+            if wait != reported_wait {
+                wait.iter().for_each(|wait| tracing::warn!(node = %own, "{wait}"));
+                context.observer.awaits_bootstrap(wait.clone());
+                reported_wait = wait;
+            }
         }
         E::Rt::sleep(HELLO_INTERVAL).await;
     }
+    context.observer.awaits_bootstrap(None);
+}
+
+/// Names the initial members that do not respond; `None` if all of them do.
+fn describe_wait(config: &NodeConfig, replies: &BTreeMap<NodeId, HelloReply>) -> Option<String> {
+    let silent = config
+        .initial_members
+        .iter()
+        .filter(|(node, _)| **node != config.node && !replies.contains_key(node))
+        .map(|(node, member)| format!("{node} at {}", member.address))
+        .join(" and ");
+    (!silent.is_empty()).then(|| {
+        format!(
+            "waiting for {silent}, because the first start of a cluster needs all its members; \
+             start pg_replica there"
+        )
+    })
 }
 
 /// The first voters. The Raft leader adds the other members as learners.
@@ -180,6 +210,7 @@ pub(crate) async fn propose_bootstrap<E: NodeEnv>(context: &NodeContext<E>) -> b
         adopts: context.config.adopts,
         waits_for_first_copy: context.config.waits_for_first_copy,
         grants: context.config.grants.clone(),
+        removed_members: context.config.removed_members.clone(),
         release: releases.min_by_key(|it| it.level).unwrap_or_default(),
     };
     // If another leader has already done it, the command is refused, which is fine.

@@ -38,6 +38,7 @@ pub(super) fn bootstrap(members: &[(u64, Member)], mode: Mode) -> Command {
         adopts: None,
         waits_for_first_copy: false,
         grants: None,
+        removed_members: BTreeSet::new(),
         release: Release::THIS,
     }
 }

@@ -71,6 +71,7 @@ pub(super) fn bootstrapped(nodes: u64, mode: Mode) -> ControlState {
         adopts: None,
         waits_for_first_copy: false,
         grants: None,
+        removed_members: BTreeSet::new(),
         release: Release::THIS,
     };
     do_it(&mut control, &found);

@@ -90,7 +90,7 @@
     - name: Fetch and recover the database
       ansible.builtin.command:
         cmd: >-
-          pg_replica restore --yes --from /etc/pg_replica/restore.json
+          pg_replica restore --yes --config-members --from /etc/pg_replica/restore.json
           {{ '' if pg_replica_restore_time == 'latest' else '--target-time ' ~ pg_replica_restore_time | string | quote }}
           {{ '--stanza ' ~ pg_replica_restore_stanza | quote if pg_replica_restore_stanza else '' }}
           {{ '' if pg_replica_restore_from == pg_replica_backup else '--no-backups' }}

@@ -32,7 +32,7 @@ pub(super) fn text(lines: &[Line]) -> String {
 }
 
 pub(super) fn read(instance: &PostgresInstance, file: UserFile) -> Result<Vec<Line>, BrokenFile> {
-    let (reader, path) = (LineReader { instance, file, depth: 0 }, instance.data.join(file.name()));
+    let reader = LineReader { instance, file, depth: 0 };
     let mut lines = Vec::new();
     if file == UserFile::Hba {
         // PostgreSQL uses the first line that matches.
@@ -43,14 +43,24 @@ pub(super) fn read(instance: &PostgresInstance, file: UserFile) -> Result<Vec<Li
             lines.extend(reader.read(&of_cluster, "hba")?);
         }
     }
-    if path.exists() || matches!(file, UserFile::Parameters | UserFile::Hba) {
-        let of_file = reader.read(&path, file.name())?;
-        // As after a write to a full disk. PostgreSQL alone refuses such a file, too.
-        if file == UserFile::Hba && of_file.is_empty() {
-            let place = path.display().to_string();
-            return Err(BrokenFile { file, place, why: "the file has no rule".into() });
-        }
-        lines.extend(of_file);
+    lines.extend(read_own(instance, file)?);
+    Ok(lines)
+}
+
+/// Only the lines of the file in the data directory.
+pub(super) fn read_own(
+    instance: &PostgresInstance,
+    file: UserFile,
+) -> Result<Vec<Line>, BrokenFile> {
+    let path = instance.data.join(file.name());
+    if !path.exists() && !matches!(file, UserFile::Parameters | UserFile::Hba) {
+        return Ok(Vec::new());
+    }
+    let lines = LineReader { instance, file, depth: 0 }.read(&path, file.name())?;
+    // As after a write to a full disk. PostgreSQL alone refuses such a file, too.
+    if file == UserFile::Hba && lines.is_empty() {
+        let place = path.display().to_string();
+        return Err(BrokenFile { file, place, why: "the file has no rule".into() });
     }
     Ok(lines)
 }

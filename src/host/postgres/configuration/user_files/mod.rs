@@ -66,6 +66,12 @@ impl UserFile {
         lines::text(&lines::read(instance, self).unwrap_or_default())
     }
 
+    /// The lines of the file and of those that it includes, without the rules that the node adds;
+    /// `None` if it cannot be read.
+    pub(crate) fn own_rules(self, instance: &PostgresInstance) -> Option<String> {
+        lines::read_own(instance, self).ok().map(|lines| lines::text(&lines))
+    }
+
     fn has_parameters(self) -> bool {
         matches!(self, Self::Parameters | Self::AlterSystem)
     }

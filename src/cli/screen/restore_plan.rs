@@ -1,0 +1,107 @@
+//! The plan of a restore, as `pg_replica restore` prints it.
+
+use std::collections::BTreeMap;
+
+use itertools::Itertools;
+use pg_replica_host::postgres::{
+    AccessSource, ListedBackup, Purpose, RecoveryEnd, RestorePlan, SavedCluster,
+};
+use pg_replica_node::api::bytes_text;
+use pg_replica_protocol::control::{HIDDEN_VALUE, Member, MemberKind};
+use pg_replica_protocol::ids::NodeId;
+
+use crate::config::Config;
+use crate::service::restored::first_members;
+
+use super::table;
+
+pub(crate) fn plan_text(plan: &RestorePlan, config: &Config, purpose: Purpose) -> String {
+    let mut rows = Vec::new();
+    let mut add = |heading: &str, lines: Vec<String>| {
+        let headings = [heading].into_iter().chain(std::iter::repeat(""));
+        rows.extend(headings.zip(lines).map(|(heading, line)| [heading.to_owned(), line]));
+    };
+    let cluster = &plan.cluster;
+    let stanza =
+        format!("{} (cluster {}, PostgreSQL {})", plan.stanza(), cluster.cluster, plan.major);
+    add("stanza", vec![stanza]);
+    add("backup", plan.backups.iter().take(1).map(backup_line).collect());
+    add("fallback", plan.backups.iter().skip(1).take(1).map(backup_line).collect());
+    add("timeline", vec![plan.end.timeline.0.to_string()]);
+    if purpose == Purpose::NewCluster {
+        add("stops", end_lines(&plan.end));
+        add("members", first_members(config, cluster).iter().map(member_line).collect());
+        add("settings", settings_lines(cluster));
+        add("access", access_lines(plan));
+    }
+    let warnings = plan.warnings.iter().map(|warning| format!("WARNING: {warning}"));
+    [table(rows)].into_iter().chain(warnings).join("\n")
+}
+
+pub(crate) fn member_names(members: &BTreeMap<NodeId, Member>) -> String {
+    members.iter().map(|(node, member)| name_of(*node, member)).join(", ")
+}
+
+fn name_of(node: NodeId, member: &Member) -> String {
+    member.name.clone().unwrap_or_else(|| node.to_string())
+}
+
+fn member_line((node, member): (&NodeId, &Member)) -> String {
+    let kind = if member.kind == MemberKind::Witness { ", witness" } else { "" };
+    format!("{} at {} (number {}{kind})", name_of(*node, member), member.address, node.0)
+}
+
+fn backup_line(ListedBackup { backup, integrity, .. }: &ListedBackup) -> String {
+    let size = bytes_text(backup.database_bytes);
+    format!("{}, ended {}, {size}, {integrity}", backup.label, backup.ended_at)
+}
+
+fn end_lines(end: &RecoveryEnd) -> Vec<String> {
+    let time = end.time.map(|time| format!(", written at {time}")).unwrap_or_default();
+    let mut lines = vec![format!("at LSN {}{time}", end.lsn)];
+    lines.extend(end.next_commit.map(|next| format!("before the commit of {next}")));
+    lines
+}
+
+fn settings_lines(cluster: &SavedCluster) -> Vec<String> {
+    let settings = &cluster.settings;
+    let mut lines = vec![format!("mode = {}", settings.mode)];
+    for (name, value) in &settings.parameters {
+        // The plan ends up in logs, and a longer value may be a command with a password.
+        let is_word = value.chars().all(|it| it.is_alphanumeric() || "._-,".contains(it));
+        let is_shown = is_word && !name.contains('.');
+        lines.push(format!("parameters.{name} = {}", if is_shown { value } else { HIDDEN_VALUE }));
+    }
+    let repository = settings.backup.get("repository").map_or("(no backups)", String::as_str);
+    lines.push(format!("backup.repository = {repository}"));
+    lines
+}
+
+fn access_lines(plan: &RestorePlan) -> Vec<String> {
+    let mut lines = match &plan.access {
+        AccessSource::Stanza { name, saved_at } => {
+            vec![format!("as saved in stanza {name} at {saved_at}")]
+        }
+        AccessSource::Unknown { known, reason } => vec![
+            format!("NOT RESTORED, because {reason}"),
+            format!("to install the rules of a stanza anyway, add --access-from {known}"),
+        ],
+    };
+    let cluster = &plan.cluster;
+    for (name, grant) in &cluster.grants {
+        let kind = if grant.token_hash.is_some() { "token " } else { "" };
+        lines.push(format!("{kind}{name}: {}", grant.role));
+    }
+    lines.extend(cluster.settings.hba.iter().map(|rule| format!("hba: {}", without_options(rule))));
+    for (file, rules) in &cluster.access_files {
+        lines.extend(rules.lines().map(|rule| format!("{file}: {}", without_options(rule))));
+    }
+    lines
+}
+
+/// The options of an authentication method may contain a password, such as `ldapbindpasswd`.
+fn without_options(rule: &str) -> String {
+    let rule = rule.split('#').next().unwrap_or_default();
+    let words = rule.split_whitespace().take_while(|word| !word.contains('=')).join(" ");
+    if rule.contains('=') { format!("{words} {HIDDEN_VALUE}") } else { words }
+}

@@ -1,0 +1,206 @@
+//! What the files of a stanza allow: which times can be restored, and from which backups.
+//!
+//! `status` and `restore` both ask this map, so they cannot disagree. It does no input or output.
+//! This file knows which WAL is present, and `intervals` relates times to positions in the WAL.
+
+mod intervals;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pg_replica_protocol::ids::{Lsn, Timeline};
+
+use crate::postgres::wal::archive::{segment_name, start_of};
+use crate::postgres::wal::records::Timestamp;
+use crate::postgres::wal::timeline_history::TimelineHistory;
+
+use super::catalog::{Catalog, Integrity, Inventory, ListedBackup, timeline_of};
+
+use intervals::Interval;
+pub(super) use intervals::{Point, Uncertainty};
+
+/// An intact file of the archive.
+struct ArchivedSegment<'a> {
+    path: &'a str,
+    is_tail: bool,
+    /// The number of the first segment from which this timeline has all files up to this one.
+    unbroken_since: u64,
+}
+
+pub(super) struct ArchiveMap<'a> {
+    catalog: &'a Catalog,
+    inventory: &'a Inventory,
+    /// The timelines whose promotion may have lost acknowledged commits.
+    lossy_timelines: &'a BTreeSet<Timeline>,
+    now: Timestamp,
+    histories: BTreeMap<Timeline, TimelineHistory>,
+    /// By timeline and segment number.
+    segments: BTreeMap<(Timeline, u64), ArchivedSegment<'a>>,
+    /// In the order in which the primaries wrote them.
+    intervals: Vec<Interval>,
+}
+
+impl<'a> ArchiveMap<'a> {
+    pub(super) fn new(
+        catalog: &'a Catalog,
+        inventory: &'a Inventory,
+        lossy_timelines: &'a BTreeSet<Timeline>,
+        now: Timestamp,
+    ) -> Self {
+        let texts = catalog.histories.iter().map(|(timeline, it)| (*timeline, it.text.as_str()));
+        let histories = texts
+            .chain([(Timeline(1), "")])
+            .filter_map(|(timeline, text)| TimelineHistory::parse(timeline, text))
+            .filter(|history| !history.is_placeholder());
+        let mut map = Self {
+            catalog,
+            inventory,
+            lossy_timelines,
+            now,
+            histories: histories.map(|history| (history.timeline, history)).collect(),
+            segments: BTreeMap::new(),
+            intervals: Vec::new(),
+        };
+        map.add_segments();
+        map.intervals = map.find_intervals();
+        map
+    }
+
+    fn add_segments(&mut self) {
+        let directories = self.catalog.directories.values();
+        let damaged: BTreeSet<_> = directories.flat_map(|directory| &directory.damaged).collect();
+        for (name, file) in &self.inventory.segments {
+            if damaged.contains(&file.path) {
+                continue;
+            }
+            let timeline = timeline_of(name);
+            let number = self.number_of(name);
+            let previous = self.segments.get(&(timeline, number.wrapping_sub(1)));
+            let unbroken_since = match previous {
+                Some(previous) if !previous.is_tail => previous.unbroken_since,
+                _ => number,
+            };
+            let segment =
+                ArchivedSegment { path: &file.path, is_tail: file.is_tail(), unbroken_since };
+            self.segments.insert((timeline, number), segment);
+        }
+    }
+
+    /// `None` if the timeline has no WAL in the archive, or its history file is missing.
+    pub(super) fn history(&self, timeline: Timeline) -> Option<&TimelineHistory> {
+        self.histories.get(&timeline)
+    }
+
+    /// The newest timeline of which the archive has any WAL.
+    pub(super) fn newest_timeline(&self) -> Option<Timeline> {
+        self.inventory.segments.keys().next_back().map(|name| timeline_of(name))
+    }
+
+    /// Where the last file of this timeline begins, even if it is damaged.
+    pub(super) fn last_segment(&self, timeline: Timeline) -> Option<Lsn> {
+        let name = self.inventory.segments.keys().rfind(|name| timeline_of(name) == timeline)?;
+        start_of(name, self.catalog.segment_bytes())
+    }
+
+    fn number_at(&self, lsn: Lsn) -> u64 {
+        lsn.0 / self.catalog.segment_bytes()
+    }
+
+    fn number_of(&self, name: &str) -> u64 {
+        self.number_at(start_of(name, self.catalog.segment_bytes()).unwrap_or_default())
+    }
+
+    /// The timeline whose file a recovery reads for a segment, and that timeline's first segment.
+    /// The first file of a timeline begins with a copy of its parent's last WAL.
+    fn timeline_at(&self, history: &TimelineHistory, number: u64) -> (Timeline, u64) {
+        let mut timeline = history.timeline;
+        for switch in history.switches.iter().rev() {
+            if self.number_at(switch.lsn) <= number {
+                return (timeline, self.number_at(switch.lsn));
+            }
+            timeline = switch.timeline;
+        }
+        (timeline, 0)
+    }
+
+    /// Whether a recovery along `history` finds intact WAL from `from` to `to`.
+    pub(super) fn has_wal(&self, history: &TimelineHistory, from: Lsn, to: Lsn) -> bool {
+        let last = self.number_at(to);
+        let mut number = last;
+        loop {
+            let (timeline, first_of_timeline) = self.timeline_at(history, number);
+            let Some(segment) = self.segments.get(&(timeline, number)) else { return false };
+            if segment.is_tail && number != last {
+                return false;
+            }
+            let first = segment.unbroken_since.max(first_of_timeline);
+            if first <= self.number_at(from) {
+                return true;
+            }
+            number = first - 1;
+        }
+    }
+
+    /// The paths of the consecutive files along `history`, beginning with the one that holds `lsn`.
+    pub(super) fn files_from(
+        &self,
+        history: &TimelineHistory,
+        lsn: Lsn,
+    ) -> impl Iterator<Item = &'a str> {
+        let mut has_ended = false;
+        (self.number_at(lsn)..).map_while(move |number| {
+            let (timeline, _) = self.timeline_at(history, number);
+            let segment = self.segments.get(&(timeline, number))?;
+            let was_last = std::mem::replace(&mut has_ended, segment.is_tail);
+            (!was_last).then_some(segment.path)
+        })
+    }
+
+    /// The name of the first segment after `lsn` that is missing or damaged.
+    pub(super) fn first_unusable_segment(&self, history: &TimelineHistory, lsn: Lsn) -> String {
+        let number = self.number_at(lsn) + self.files_from(history, lsn).count() as u64;
+        let segment_bytes = self.catalog.segment_bytes();
+        segment_name(history.timeline, Lsn(number * segment_bytes), segment_bytes)
+    }
+
+    /// The backups from which a recovery along `history` reaches `lsn`, newest first. Those that
+    /// are known to be damaged are left out.
+    pub(super) fn backups_for(&self, history: &TimelineHistory, lsn: Lsn) -> Vec<&'a ListedBackup> {
+        let reaches = |listed: &&ListedBackup| {
+            let backup = &listed.backup;
+            listed.integrity != Integrity::Damaged
+                && backup.stop_lsn <= lsn
+                && history.contains((backup.timeline, backup.stop_lsn))
+                && self.has_wal(history, backup.start_lsn, lsn)
+        };
+        self.inventory.backups.iter().rev().filter(reaches).collect()
+    }
+
+    /// The backups from which a recovery reaches all the WAL that the primary has archived.
+    pub(super) fn backups_for_present(
+        &self,
+        history: &TimelineHistory,
+        archived_to: Lsn,
+    ) -> Vec<&'a ListedBackup> {
+        // A backup may have ended since the primary was asked, and a new primary archives some
+        // segments a second time.
+        let own = self.inventory.backups.iter().map(|listed| &listed.backup);
+        let own = own.filter(|backup| history.contains((backup.timeline, backup.stop_lsn)));
+        let last_archived = Lsn(archived_to.0.saturating_sub(1));
+        let end = own.map(|backup| backup.stop_lsn).fold(last_archived, Lsn::max);
+        self.backups_for(history, end)
+    }
+
+    /// The restore points with this name.
+    pub(super) fn restore_points(&self, name: &str) -> Vec<Point> {
+        let mut found = BTreeMap::new();
+        for (directory, verified) in &self.catalog.directories {
+            let named = verified.restore_points.iter().filter(|(other, _)| other == name);
+            for point in named.filter_map(|(_, at)| self.point(timeline_of(directory), *at)) {
+                found.insert((point.written_on, point.lsn), point);
+            }
+        }
+        found.into_values().collect()
+    }
+}

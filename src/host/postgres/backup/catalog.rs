@@ -1,0 +1,536 @@
+//! The record of what has been verified in a stanza.
+//!
+//! Reading a terabyte again and again would be too expensive, so each result is stored with a
+//! *fingerprint* of the files that it is about: their names, sizes and modification times. A check
+//! lists the repository, and reads only what is new or has a different fingerprint. The primary
+//! stores the catalog in the repository, for its successors and for restores. A catalog that is
+//! lost or outdated costs only time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use anyhow::{Context, Result, ensure};
+use derive_more::Display;
+use itertools::Itertools;
+use pg_replica_protocol::ids::{Lsn, Timeline, UnixTime, millis};
+use ring::digest;
+use serde::{Deserialize, Serialize};
+
+use crate::postgres::wal::archive::start_of;
+use crate::postgres::wal::records::{RecordKind, RecordReader, Timestamp, WalRecord};
+
+use super::repository::{Backup, ListedFile, Listing, Repository, StanzaInfo, hex};
+
+const FILE: &str = "pg_replica.catalog.json";
+/// The suffix of an incomplete segment; see `remaining_wal`.
+pub(super) const TAIL_SUFFIX: &str = ".tail";
+const SEGMENT_NAME_LENGTH: usize = 24;
+const DEFAULT_SEGMENT_BYTES: u64 = 16 << 20;
+/// Commit times may go back by this much without being taken for a wrong clock. A session reads
+/// the clock before it writes its commit, and the clocks of two members differ slightly.
+pub(super) const CLOCK_TOLERANCE: i64 = 10 * Timestamp::SECOND;
+/// A stanza up to this size is verified as a whole after every backup.
+const SMALL_STANZA_BYTES: u64 = 10 << 30;
+
+/// What has been verified.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Catalog {
+    segment_bytes: Option<u64>,
+    /// By pgBackRest's directories, each of which holds up to 4 GB of one timeline's WAL.
+    pub(super) directories: BTreeMap<String, VerifiedDirectory>,
+    /// The history files of the timelines that have WAL.
+    pub(super) histories: BTreeMap<Timeline, VerifiedHistory>,
+    backups: BTreeMap<String, VerifiedBackup>,
+    /// The primary's last statement about the WAL that it had not archived yet.
+    pub(super) complete_until: Option<CompleteUntil>,
+    /// The newest commit that the archive has ever held. It shows that the last files were lost.
+    pub(super) newest_commit: Option<(Timeline, TimedLsn)>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct VerifiedDirectory {
+    /// The fingerprint covers the first `files` files.
+    files: usize,
+    fingerprint: String,
+    /// The paths of the files that are unreadable or fail their checksum.
+    pub(super) damaged: BTreeSet<String>,
+    pub(super) runs: Vec<CommitRun>,
+    /// Whether the next commit may extend the last run.
+    is_run_open: bool,
+    pub(super) restore_points: Vec<(String, TimedLsn)>,
+}
+
+/// A record of the WAL, and the time that the primary's clock showed when it was written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct TimedLsn {
+    pub(super) lsn: Lsn,
+    pub(super) time: Timestamp,
+}
+
+/// Consecutive commits in intact WAL. A new run begins at a promotion, at the end of a backup,
+/// after a gap, and where the time goes back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct CommitRun {
+    pub(super) first: TimedLsn,
+    pub(super) last: TimedLsn,
+    /// The two neighbouring commits that are furthest apart in time. If the clock has jumped
+    /// ahead during this run, it did so here.
+    pub(super) longest_pause: Option<(TimedLsn, TimedLsn)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct VerifiedHistory {
+    fingerprint: String,
+    pub(super) text: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct VerifiedBackup {
+    fingerprint: String,
+    is_intact: bool,
+}
+
+/// All commits up to `time` are in the WAL before `archived_to`. This extends the recovery window
+/// of an idle database beyond its last commit.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct CompleteUntil {
+    pub(super) timeline: Timeline,
+    pub(super) archived_to: Lsn,
+    pub(super) time: Timestamp,
+}
+
+/// What is known about the files of a backup, including those of the backups that it depends on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
+pub enum Integrity {
+    /// `pgbackrest verify` has accepted them, and they have not changed since.
+    Verified,
+    /// They have not been verified yet.
+    Unverified,
+    /// They have changed since they were verified.
+    Changed,
+    /// A file is missing or fails its checksum.
+    Damaged,
+}
+
+/// A backup, and what is known about its files.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ListedBackup {
+    /// What pgBackRest says about it.
+    #[serde(flatten)]
+    pub backup: Backup,
+    /// The result of its verification.
+    pub integrity: Integrity,
+    #[serde(skip)]
+    fingerprint: String,
+}
+
+/// The backups of the cluster's stanza, for `pg_replica backup list`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BackupList {
+    /// The stanza's name.
+    pub stanza: String,
+    /// Oldest first.
+    pub backups: Vec<ListedBackup>,
+}
+
+/// What the stanza holds at the moment.
+pub(super) struct Inventory {
+    pub(super) is_encrypted: bool,
+    /// Oldest first.
+    pub(super) backups: Vec<ListedBackup>,
+    /// One file for each WAL segment, by the segment's name.
+    pub(super) segments: BTreeMap<String, SegmentFile>,
+    /// How many files were listed, and their total size.
+    pub(super) files: usize,
+    bytes: u64,
+}
+
+pub(super) struct SegmentFile {
+    pub(super) path: String,
+    listed: ListedFile,
+}
+
+impl SegmentFile {
+    pub(super) fn is_tail(&self) -> bool {
+        self.path.ends_with(TAIL_SUFFIX)
+    }
+}
+
+impl Inventory {
+    /// Whether it is cheap to read all of it.
+    pub(super) fn is_small(&self) -> bool {
+        self.bytes <= SMALL_STANZA_BYTES
+    }
+
+    fn count(&mut self, listing: &Listing) {
+        self.files += listing.len();
+        self.bytes += listing.values().map(|file| file.size).sum::<u64>();
+    }
+}
+
+impl Catalog {
+    /// Reads the stored catalog. If there is none, or it is damaged, verification starts over.
+    pub(super) async fn load(repository: &Repository) -> Result<Self> {
+        let Some(directory) = repository.archive_directory().await? else {
+            return Ok(Self::default());
+        };
+        let path = format!("{directory}/{FILE}");
+        let mut text = repository.get(&path).await;
+        if text.is_err() {
+            // An outage must not be mistaken for damage: all WAL would be read again.
+            repository.info().await?;
+            text = repository.get(&path).await;
+        }
+        let catalog = text.ok().and_then(|text| serde_json::from_str(&text).ok());
+        Ok(catalog.unwrap_or_default())
+    }
+
+    pub(super) async fn store(&self, repository: &Repository) -> Result<()> {
+        repository.put(FILE, &serde_json::to_vec(self)?, &[]).await
+    }
+
+    pub(super) fn segment_bytes(&self) -> u64 {
+        self.segment_bytes.unwrap_or(DEFAULT_SEGMENT_BYTES)
+    }
+
+    /// The timelines that have WAL, in order.
+    pub(super) fn timelines(&self) -> impl Iterator<Item = Timeline> {
+        self.directories.keys().map(|name| timeline_of(name)).dedup()
+    }
+
+    /// Lists the stanza, and verifies all WAL that is new or has changed.
+    pub(super) async fn refresh(
+        &mut self,
+        repository: &Repository,
+        info: &StanzaInfo,
+    ) -> Result<Inventory> {
+        let mut inventory = Inventory {
+            is_encrypted: info.is_encrypted,
+            backups: Vec::new(),
+            segments: BTreeMap::new(),
+            files: 0,
+            bytes: 0,
+        };
+        self.list_backups(repository, info, &mut inventory).await?;
+        let Some(archive) = repository.archive_directory().await? else { return Ok(inventory) };
+        let listing = repository.list(&archive, &["--recurse"]).await?;
+        inventory.count(&listing);
+        inventory.segments = segments_in(&archive, &listing);
+
+        let by_directory = inventory.segments.iter().into_group_map_by(|(name, _)| &name[..16]);
+        let by_directory: BTreeMap<_, _> = by_directory.into_iter().collect();
+        self.directories.retain(|name, _| by_directory.contains_key(name.as_str()));
+        for (name, files) in by_directory {
+            self.verify_directory(repository, name, &files).await?;
+        }
+        self.read_histories(repository, &archive, &listing).await?;
+        Ok(inventory)
+    }
+
+    async fn list_backups(
+        &mut self,
+        repository: &Repository,
+        info: &StanzaInfo,
+        inventory: &mut Inventory,
+    ) -> Result<()> {
+        // `info` also lists backups that somebody has deleted. They get no fingerprint.
+        let mut fingerprints = BTreeMap::new();
+        for Backup { label, .. } in &info.backups {
+            let directory = format!("backup/{}/{label}", repository.stanza);
+            let listing = repository.list(&directory, &["--recurse"]).await?;
+            inventory.count(&listing);
+            if listing.contains_key("backup.manifest") {
+                fingerprints.insert(label, fingerprint(listing.iter()));
+            }
+        }
+        for backup in &info.backups {
+            let parts: Option<String> =
+                backup.labels().map(|label| fingerprints.get(label).map(String::as_str)).collect();
+            let fingerprint = parts.as_deref().map(hash).unwrap_or_default();
+            let integrity = match self.backups.get(&backup.label) {
+                _ if parts.is_none() => Integrity::Damaged,
+                None => Integrity::Unverified,
+                Some(verified) if verified.fingerprint != fingerprint => Integrity::Changed,
+                Some(verified) => verified.integrity(),
+            };
+            inventory.backups.push(ListedBackup { backup: backup.clone(), integrity, fingerprint });
+        }
+        self.backups.retain(|label, _| info.backups.iter().any(|it| it.label == *label));
+        Ok(())
+    }
+
+    async fn verify_directory(
+        &mut self,
+        repository: &Repository,
+        name: &str,
+        files: &[(&String, &SegmentFile)],
+    ) -> Result<()> {
+        let fingerprint_of = |count: usize| {
+            fingerprint(files.iter().take(count).map(|(_, file)| (&file.path, &file.listed)))
+        };
+        let directory = self.directories.entry(name.to_owned()).or_default();
+        let mut has_changed = directory.fingerprint != fingerprint_of(directory.files);
+        if !has_changed && let Some(damaged) = directory.damaged.first() {
+            // The cause may have been temporary, such as wrong permissions.
+            has_changed = repository.read_wal(damaged, &mut RecordReader::default()).await?;
+        }
+        if has_changed {
+            *directory = VerifiedDirectory::default();
+        }
+
+        let mut reader = RecordReader::default();
+        for (index, (segment, file)) in files.iter().enumerate().skip(directory.files) {
+            let is_intact = read_segment(repository, &file.path, &mut reader).await?;
+            self.segment_bytes = reader.segment_bytes.or(self.segment_bytes);
+            let segment_bytes = self.segment_bytes.unwrap_or(DEFAULT_SEGMENT_BYTES);
+            let follows = |(previous, file): &(&String, &SegmentFile)| {
+                let end = start_of(previous, segment_bytes).map(|it| Lsn(it.0 + segment_bytes));
+                end == start_of(segment, segment_bytes) && !file.is_tail()
+            };
+            directory.is_run_open &= is_intact && files[..index].last().is_some_and(follows);
+            if is_intact {
+                reader.records.drain(..).for_each(|record| directory.add(record));
+            } else {
+                directory.damaged.insert(file.path.clone());
+            }
+            directory.files = index + 1;
+            directory.fingerprint = fingerprint_of(directory.files);
+        }
+        let newest = directory.runs.last().map(|run| (timeline_of(name), run.last));
+        let known = [self.newest_commit, newest].into_iter().flatten();
+        self.newest_commit = known.max_by_key(|(timeline, commit)| (*timeline, commit.lsn));
+        Ok(())
+    }
+
+    async fn read_histories(
+        &mut self,
+        repository: &Repository,
+        archive: &str,
+        listing: &Listing,
+    ) -> Result<()> {
+        let mut histories = BTreeMap::new();
+        for timeline in self.timelines() {
+            let name = format!("{:08X}.history", timeline.0);
+            let Some(file) = listing.get_key_value(&name) else { continue };
+            let fingerprint = fingerprint([file].into_iter());
+            let known = self.histories.get(&timeline).filter(|it| it.fingerprint == fingerprint);
+            if let Some(known) = known {
+                histories.insert(timeline, known.clone());
+            } else if let Ok(text) = repository.get(&format!("{archive}/{name}")).await {
+                histories.insert(timeline, VerifiedHistory { fingerprint, text });
+            }
+        }
+        self.histories = histories;
+        Ok(())
+    }
+
+    /// Adds the result of [`verify_backups`].
+    pub(super) fn note(&mut self, verification: Verification) {
+        self.backups.extend(verification.backups);
+        for segment in verification.suspect_segments {
+            let is_known = |it: &VerifiedDirectory| it.damaged.iter().any(|p| p.contains(&segment));
+            if !self.directories.get(&segment[..16]).is_some_and(is_known) {
+                self.directories.remove(&segment[..16]);
+            }
+        }
+    }
+}
+
+impl VerifiedBackup {
+    fn integrity(&self) -> Integrity {
+        if self.is_intact { Integrity::Verified } else { Integrity::Damaged }
+    }
+}
+
+impl VerifiedDirectory {
+    pub(super) fn add(&mut self, record: WalRecord) {
+        let Some(time) = record.time() else {
+            self.is_run_open = false;
+            return;
+        };
+        let commit = TimedLsn { lsn: record.lsn, time };
+        match record.kind {
+            RecordKind::Promotion(_) => self.is_run_open = false,
+            RecordKind::RestorePoint(_, name) => self.restore_points.push((name, commit)),
+            RecordKind::Commit(_) | RecordKind::BackupEnd => {}
+        }
+        match self.runs.last_mut() {
+            Some(run) if self.is_run_open && run.last.time.since(time) <= CLOCK_TOLERANCE => {
+                let longest = run.longest_pause.map_or(0, |(from, to)| to.time.since(from.time));
+                if time.since(run.last.time) > longest {
+                    run.longest_pause = Some((run.last, commit));
+                }
+                // A recovery stops before the first commit that is too late, so a commit is
+                // reached only at the latest time before it.
+                run.last = TimedLsn { lsn: commit.lsn, time: time.max(run.last.time) };
+            }
+            _ => self.runs.push(CommitRun { first: commit, last: commit, longest_pause: None }),
+        }
+        self.is_run_open = true;
+    }
+}
+
+/// Returns whether the file is intact. It fails instead if the whole repository is unavailable.
+pub(super) async fn read_segment(
+    repository: &Repository,
+    path: &str,
+    reader: &mut RecordReader,
+) -> Result<bool> {
+    if repository.read_wal(path, reader).await? {
+        return Ok(true);
+    }
+    *reader = RecordReader::default();
+    ensure!(repository.info().await?.is_some(), "the repository has disappeared");
+    Ok(false)
+}
+
+/// What `pgbackrest verify` has found.
+pub(super) struct Verification {
+    backups: BTreeMap<String, VerifiedBackup>,
+    /// The names of the WAL segments about which it has complained.
+    suspect_segments: Vec<String>,
+}
+
+/// Runs `pgbackrest verify`. It reads only the backup `only`, if one is given and this version of
+/// pgBackRest has the option for that. Otherwise it reads the whole stanza.
+pub(super) async fn verify_backups(
+    repository: &Repository,
+    backups: &[ListedBackup],
+    only: Option<&str>,
+) -> Result<Verification> {
+    let first = verify_once(repository, backups, only).await?;
+    let is_news = |listed: &ListedBackup| {
+        let result = first.backups.get(&listed.backup.label);
+        result.is_some_and(|it| !it.is_intact) && listed.integrity != Integrity::Damaged
+    };
+    if backups.iter().any(is_news) {
+        // pgBackRest also calls a file invalid if a network error kept it from being read.
+        return verify_once(repository, backups, only).await;
+    }
+    Ok(first)
+}
+
+async fn verify_once(
+    repository: &Repository,
+    backups: &[ListedBackup],
+    only: Option<&str>,
+) -> Result<Verification> {
+    let mut command = repository.command(&["verify", "--output=text", "--verbose"]);
+    command.arg("--log-level-stderr=info");
+    let help = repository.run(repository.command(&["help", "verify"])).await?.stdout;
+    let only = only.filter(|_| help.contains("--set "));
+    command.args(only.map(|label| format!("--set={label}")));
+    // The exit code is 0 even if files are damaged.
+    let output = repository.run(command).await?;
+
+    let mut verified = BTreeMap::new();
+    for ListedBackup { backup, fingerprint, .. } in backups {
+        let heading = format!("backup: {}, status: ", backup.label);
+        if let Some((_, status)) = output.stdout.split_once(&heading) {
+            let is_intact = status.starts_with("valid");
+            let result = VerifiedBackup { fingerprint: fingerprint.clone(), is_intact };
+            verified.insert(backup.label.clone(), result);
+        }
+    }
+    let summary = || output.stdout.lines().map(str::trim).join("; ");
+    ensure!(!verified.is_empty(), "pgBackRest has verified no backup: {}", summary());
+    let words = output.log.split(['/', '\'']);
+    let suspects = words.filter_map(|word| segment_name(word).map(str::to_owned));
+    Ok(Verification { backups: verified, suspect_segments: suspects.collect() })
+}
+
+impl Repository {
+    /// The backups, with the results of their last verification. It does not list their files.
+    pub async fn backup_list(&self) -> Result<BackupList> {
+        let missing = || format!("the repository has no stanza {}", self.stanza);
+        let info = self.info().await?.with_context(missing)?;
+        let catalog = Catalog::load(self).await?;
+        let present = self.names_in(&format!("backup/{}", self.stanza)).await?;
+        let backups = info.backups.into_iter().map(|backup| {
+            let is_complete = backup.labels().all(|label| present.contains(label));
+            let integrity = match catalog.backups.get(&backup.label) {
+                _ if !is_complete => Integrity::Damaged,
+                Some(verified) => verified.integrity(),
+                None => Integrity::Unverified,
+            };
+            ListedBackup { backup, integrity, fingerprint: String::new() }
+        });
+        Ok(BackupList { stanza: self.stanza.clone(), backups: backups.collect() })
+    }
+}
+
+/// The complete file of each segment, or else its tail.
+fn segments_in(archive: &str, listing: &Listing) -> BTreeMap<String, SegmentFile> {
+    let mut segments = BTreeMap::new();
+    for (path, listed) in listing {
+        let Some(name) = path.split_once('/').and_then(|(_, file)| segment_name(file)) else {
+            continue;
+        };
+        // `NAME-CHECKSUM` sorts before `NAME.tail`.
+        let file = SegmentFile { path: format!("{archive}/{path}"), listed: *listed };
+        segments.entry(name.to_owned()).or_insert(file);
+    }
+    segments
+}
+
+/// The segment that a file of the archive holds; `None` for any other file.
+fn segment_name(file: &str) -> Option<&str> {
+    let (name, rest) = file.split_at_checked(SEGMENT_NAME_LENGTH)?;
+    let is_complete = rest.starts_with('-') && !rest.ends_with(".tmp");
+    let is_name = name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    (is_name && (is_complete || rest == TAIL_SUFFIX)).then_some(name)
+}
+
+/// The timeline in the name of a segment, or of one of pgBackRest's directories.
+pub(super) fn timeline_of(name: &str) -> Timeline {
+    let digits = name.get(..8).unwrap_or_default();
+    Timeline(u32::from_str_radix(digits, 16).unwrap_or_default())
+}
+
+fn fingerprint<'a>(files: impl Iterator<Item = (&'a String, &'a ListedFile)>) -> String {
+    hash(&files.map(|(path, file)| format!("{path} {} {}\n", file.size, file.time)).join(""))
+}
+
+pub(super) fn hash(text: &str) -> String {
+    hex(digest::digest(&digest::SHA256, text.as_bytes()))
+}
+
+/// The present time, read through the C library as PostgreSQL and pgBackRest do.
+pub(super) fn now() -> UnixTime {
+    UnixTime(millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()))
+}
+
+#[cfg(test)]
+pub(super) mod fixtures {
+    use super::*;
+
+    /// A stanza with these verified backups, and the complete segments with these names.
+    pub(in super::super) fn inventory(backups: Vec<Backup>, segments: &[String]) -> Inventory {
+        let listed = |backup| ListedBackup {
+            backup,
+            integrity: Integrity::Verified,
+            fingerprint: String::new(),
+        };
+        let file = |name: &String| SegmentFile {
+            path: format!("{name}-checksum.gz"),
+            listed: ListedFile { size: 1, time: 1 },
+        };
+        Inventory {
+            is_encrypted: false,
+            backups: backups.into_iter().map(listed).collect(),
+            segments: segments.iter().map(|name| (name.clone(), file(name))).collect(),
+            files: 0,
+            bytes: 0,
+        }
+    }
+
+    pub(in super::super) fn history(text: &str) -> VerifiedHistory {
+        VerifiedHistory { fingerprint: String::new(), text: text.into() }
+    }
+
+    pub(in super::super) fn note_gap(directory: &mut VerifiedDirectory) {
+        directory.is_run_open = false;
+    }
+}

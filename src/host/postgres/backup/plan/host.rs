@@ -1,0 +1,106 @@
+//! What the host has to provide for a restore.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use pg_replica_node::api::bytes_text;
+use rustix::fs::{Access, access};
+
+use crate::postgres::backup::repository::{installed_version, version_numbers};
+use crate::postgres::configuration::instance::{PostgresInstance, free_bytes};
+use crate::postgres::configuration::parameters::check_libraries;
+use crate::postgres::data_directory::tablespaces;
+use crate::postgres::files::{is_empty, sibling};
+
+use super::RestorePlan;
+
+impl RestorePlan {
+    /// Where the restore does its work. An interrupted one leaves no database at `instance.data`.
+    pub(in crate::postgres::backup) fn work_directory(instance: &PostgresInstance) -> PathBuf {
+        sibling(&instance.data, "restoring")
+    }
+
+    /// What this host lacks. Each entry says what to do.
+    pub async fn blockers(&self, instance: &PostgresInstance) -> Vec<String> {
+        let mut blockers = Vec::from_iter(instance.disks.check().err());
+        match instance.installation.of_version(self.major) {
+            Ok(installation) => {
+                let instance = PostgresInstance { installation, ..instance.clone() };
+                let parameters = &self.cluster.settings.parameters;
+                blockers.extend(check_libraries(&instance, parameters).await.err());
+            }
+            Err(why) => blockers.push(format!("the backup is of PostgreSQL {}: {why}", self.major)),
+        }
+        blockers.extend(self.check_pgbackrest().await);
+        let parent = instance.data.parent().unwrap_or(&instance.data);
+        let tablespaces = self.cluster.tablespaces.iter().map(PathBuf::as_path);
+        for directory in tablespaces.chain([parent, &instance.home]) {
+            if access(nearest_existing(directory), Access::WRITE_OK).is_err() {
+                blockers.push(format!(
+                    "the restore has to write to {}; create it, and give it to the user {}",
+                    directory.display(),
+                    instance.user
+                ));
+            }
+        }
+        // With tablespaces, the size of the backup says nothing about a single disk. The files of
+        // an interrupted restore are deleted first.
+        let needed = self.backups[0].backup.database_bytes;
+        let free = free_bytes(nearest_existing(parent));
+        if needed > free
+            && self.cluster.tablespaces.is_empty()
+            && !Self::work_directory(instance).exists()
+        {
+            blockers.push(format!(
+                "the database needs {}, but {} has only {} free; enlarge that disk, or restore on \
+                 another host",
+                bytes_text(needed),
+                parent.display(),
+                bytes_text(free)
+            ));
+        }
+        blockers
+    }
+
+    /// An older pgBackRest lists and verifies a block incremental backup, but cannot restore it.
+    async fn check_pgbackrest(&self) -> Option<String> {
+        let made_by = &self.backups[0].backup.pgbackrest_version;
+        let installed = installed_version().await.ok()?;
+        let has_blocks = self.cluster.settings.backup.get("block").is_some_and(|it| it == "y");
+        let is_older = installed.iter().take(2).lt(version_numbers(made_by).iter().take(2));
+        (has_blocks && is_older).then(|| {
+            format!(
+                "the backup uses backup.block of pgBackRest {made_by}; install that version here"
+            )
+        })
+    }
+
+    /// The directories that hold another database, and have to be moved away before the restore.
+    #[must_use]
+    pub fn occupied_directories(&self, instance: &PostgresInstance) -> Vec<PathBuf> {
+        let mut occupied = Vec::new();
+        if !is_empty(&instance.data).unwrap_or(false) {
+            occupied.push(instance.data.clone());
+        }
+        let leftovers = tablespace_leftovers(&Self::work_directory(instance));
+        for tablespace in &self.cluster.tablespaces {
+            let contents = tablespaces::contents(tablespace).unwrap_or(vec![tablespace.clone()]);
+            occupied.extend(contents.into_iter().filter(|it| !leftovers.contains(it)));
+        }
+        occupied
+    }
+}
+
+/// What an interrupted restore into `work` has written to its tablespaces. A directory that is
+/// older than `work` belongs to the original database, which somebody has moved back.
+pub(in crate::postgres::backup) fn tablespace_leftovers(work: &Path) -> Vec<PathBuf> {
+    let created = |path: &Path| fs::metadata(path).and_then(|it| it.created()).ok();
+    let Some(began) = created(work) else { return Vec::new() };
+    let linked = tablespaces::used_by(work).unwrap_or_default();
+    let contents = linked.iter().flat_map(|it| tablespaces::contents(it).unwrap_or_default());
+    contents.filter(|path| created(path).is_some_and(|at| at >= began)).collect()
+}
+
+fn nearest_existing(path: &Path) -> &Path {
+    path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(path)
+}

@@ -1,0 +1,255 @@
+//! Plans a restore: the stanza, the backups to try, and the exact record at which the recovery
+//! stops. Planning only reads, so it can run while the original cluster is still up.
+//!
+//! An error here has a first line that says what is wrong, and a line `HINT:` with what to do.
+
+mod host;
+mod target;
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, bail, ensure};
+use itertools::Itertools;
+use pg_replica_protocol::ids::Timeline;
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::data_directory::restore::Purpose;
+
+use super::archive_map::ArchiveMap;
+use super::catalog::{
+    Catalog, Integrity, Inventory, ListedBackup, TAIL_SUFFIX, now, verify_backups,
+};
+use super::repository::{Repository, StanzaInfo};
+use super::saved_cluster::{AccessSource, SavedCluster};
+
+pub(super) use host::tablespace_leftovers;
+use target::Locator;
+pub use target::{RecoveryEnd, RestoreTarget};
+
+/// What the operator wants to restore.
+#[derive(Clone, Debug)]
+pub struct RestoreRequest {
+    /// The settings `backup.*` that lead to the repository.
+    pub settings: BTreeMap<String, String>,
+    /// `None` if the repository has only one.
+    pub stanza: Option<String>,
+    /// The stanza whose access rules to install; `None` for the newest ones.
+    pub access_from: Option<String>,
+    /// The label of the only backup to use.
+    pub backup: Option<String>,
+    /// `None` for the timeline that was current at the target.
+    pub timeline: Option<Timeline>,
+    /// Where to stop.
+    pub target: RestoreTarget,
+    /// What the restored directory is for.
+    pub purpose: Purpose,
+    /// Whether to run `pgbackrest verify` first. A restore checks each file as it copies it.
+    pub verifies: bool,
+}
+
+/// A restore that has not changed anything yet.
+pub struct RestorePlan {
+    /// The settings, access rules and members to install.
+    pub cluster: SavedCluster,
+    /// Where these access rules come from.
+    pub access: AccessSource,
+    /// The backup to restore, followed by those to fall back to.
+    pub backups: Vec<ListedBackup>,
+    /// Where the recovery stops.
+    pub end: RecoveryEnd,
+    /// What the operator should know, although it does not block the restore.
+    pub warnings: Vec<String>,
+    /// The major version of PostgreSQL that has made the backups.
+    pub major: u32,
+    pub(super) purpose: Purpose,
+    pub(super) repository: Repository,
+    pub(super) settings: BTreeMap<String, String>,
+    /// The path of the incomplete last segment, if there is one.
+    pub(super) tail: Option<String>,
+    /// The name of the segment at which the intact WAL after the target ends.
+    pub(super) first_unusable_segment: String,
+}
+
+impl RestorePlan {
+    /// Reads the repository, and verifies the WAL that the cluster has not verified yet.
+    pub async fn new(instance: &PostgresInstance, request: RestoreRequest) -> Result<Self> {
+        let (repository, others) = choose_stanza(instance, &request).await?;
+        let info = repository.info().await.map_err(with_passphrase_hint)?;
+        let info = info.filter(|info| !info.backups.is_empty()).with_context(|| {
+            format!(
+                "stanza {} has no backup\nHINT: Choose another one with --stanza.",
+                repository.stanza
+            )
+        })?;
+        let access_from = request.access_from.as_deref();
+        let (mut cluster, access) =
+            repository.cluster_to_restore(&others, access_from, instance).await?;
+        let mut catalog = Catalog::load(&repository).await?;
+        let mut inventory = catalog.refresh(&repository, &info).await?;
+        // The primary of a later timeline could not save whether its failover has lost commits.
+        let known = cluster.timeline.unwrap_or_default();
+        cluster.lossy_timelines.extend(catalog.timelines().filter(|timeline| *timeline > known));
+
+        let mut verified = Vec::new();
+        loop {
+            let map = ArchiveMap::new(&catalog, &inventory, &cluster.lossy_timelines, now().into());
+            let locator = Locator { map: &map, catalog: &catalog, repository: &repository };
+            let end = locator.find(&request.target, request.timeline).await?;
+            let backups = choose_backups(&locator, &inventory, &end, request.backup.as_deref())?;
+            let first = &backups[0];
+            let is_worthwhile = first.integrity != Integrity::Verified || inventory.is_small();
+            if request.verifies && is_worthwhile && !verified.contains(&first.backup.label) {
+                let only = Some(first.backup.label.as_str());
+                catalog.note(verify_backups(&repository, &inventory.backups, only).await?);
+                verified.push(first.backup.label.clone());
+                inventory = catalog.refresh(&repository, &info).await?;
+                continue;
+            }
+
+            let history = locator.history(end.timeline)?;
+            let tail = map.files_from(history, end.lsn).find(|path| path.ends_with(TAIL_SUFFIX));
+            return Ok(Self {
+                warnings: warnings(&request, &cluster, &inventory, first, &end),
+                tail: tail.map(str::to_owned),
+                first_unusable_segment: map.first_unusable_segment(history, end.lsn),
+                cluster,
+                access,
+                backups,
+                end,
+                major: info.major,
+                purpose: request.purpose,
+                repository,
+                settings: request.settings,
+            });
+        }
+    }
+
+    /// The name of the stanza to restore from.
+    #[must_use]
+    pub fn stanza(&self) -> &str {
+        &self.repository.stanza
+    }
+}
+
+/// The stanza to restore, and all others. A guess could restore the wrong database.
+async fn choose_stanza(
+    instance: &PostgresInstance,
+    request: &RestoreRequest,
+) -> Result<(Repository, Vec<Repository>)> {
+    let open = |name: &str| Repository::new(instance, &request.settings, name);
+    let mut names = open("none")?.names_in("backup").await?;
+    names.retain(|name| !name.starts_with("probe_"));
+    let mut all: Vec<_> = names.iter().map(|name| open(name)).try_collect()?;
+    ensure!(
+        !all.is_empty(),
+        "the repository has no backups\nHINT: Check --from, and that its disk is mounted here."
+    );
+    if let Some(index) = names.iter().position(|name| Some(name) == request.stanza.as_ref()) {
+        return Ok((all.remove(index), all));
+    }
+
+    let mut lines = Vec::new();
+    let mut candidates = Vec::new();
+    for (index, repository) in all.iter().enumerate() {
+        let content = match repository.info().await {
+            Ok(Some(StanzaInfo { major, backups, .. })) => {
+                let Some((oldest, newest)) = backups.first().zip(backups.last()) else { continue };
+                format!(
+                    "PostgreSQL {major}, backups from {} to {}",
+                    oldest.ended_at, newest.ended_at
+                )
+            }
+            Ok(None) => continue,
+            Err(why) => format!("cannot be read ({why:#})"),
+        };
+        lines.push(format!("  {}: {content}", repository.stanza));
+        candidates.push(index);
+    }
+    let problem = match (&request.stanza, &candidates[..]) {
+        (None, [index]) => return Ok((all.remove(*index), all)),
+        (_, []) => bail!("the repository has no complete backup\nHINT: Check --from."),
+        (None, _) => "the repository has several stanzas".into(),
+        (Some(name), _) => format!("the repository has no stanza {name}"),
+    };
+    bail!("{problem}\n{}\nHINT: Choose one of these with --stanza.", lines.join("\n"))
+}
+
+fn with_passphrase_hint(error: anyhow::Error) -> anyhow::Error {
+    anyhow::anyhow!(
+        "{error:#}\nHINT: If the stanza is encrypted, give --from a file of settings with its \
+         backup.cipher_pass."
+    )
+}
+
+/// The backups that lead to `end`, best first.
+fn choose_backups(
+    locator: &Locator<'_>,
+    inventory: &Inventory,
+    end: &RecoveryEnd,
+    label: Option<&str>,
+) -> Result<Vec<ListedBackup>> {
+    let history = locator.history(end.timeline)?;
+    let mut backups = locator.map.backups_for(history, end.lsn).into_iter().cloned().collect_vec();
+    backups.sort_by_key(|it| (it.integrity == Integrity::Changed, it.backup.has_corrupt_pages));
+    let Some(label) = label else {
+        ensure!(
+            !backups.is_empty(),
+            "no intact backup and unbroken WAL lead to the target\n{}",
+            locator.hint()
+        );
+        return Ok(backups);
+    };
+    backups.retain(|listed| listed.backup.label == label);
+    if !backups.is_empty() {
+        return Ok(backups);
+    }
+
+    let Some(listed) = inventory.backups.iter().find(|listed| listed.backup.label == label) else {
+        let labels = inventory.backups.iter().map(|listed| &listed.backup.label).join(", ");
+        bail!("there is no backup {label}\nHINT: Choose one of {labels}.");
+    };
+    let backup = &listed.backup;
+    let reason = if listed.integrity == Integrity::Damaged {
+        "is damaged".into()
+    } else if !history.contains((backup.timeline, backup.stop_lsn)) {
+        format!("belongs to timeline {}, which does not lead to the target", backup.timeline.0)
+    } else if backup.stop_lsn > end.lsn {
+        format!("ended at {}, after the target", backup.ended_at)
+    } else {
+        "is followed by missing or damaged WAL".into()
+    };
+    bail!("backup {label} {reason}\nHINT: Leave out --backup, or choose another target.")
+}
+
+fn warnings(
+    request: &RestoreRequest,
+    cluster: &SavedCluster,
+    inventory: &Inventory,
+    chosen: &ListedBackup,
+    end: &RecoveryEnd,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let label = &chosen.backup.label;
+    let later = inventory.backups.iter().filter(|listed| listed.backup.label > *label);
+    for ListedBackup { backup, integrity, .. } in later.filter(|it| it.backup.stop_lsn <= end.lsn) {
+        if matches!(integrity, Integrity::Damaged | Integrity::Changed) {
+            warnings
+                .push(format!("skipping backup {}, which has lost or changed files", backup.label));
+        } else if backup.has_corrupt_pages {
+            warnings.push(format!("skipping backup {}, which has corrupt pages", backup.label));
+        }
+    }
+    if chosen.backup.has_corrupt_pages {
+        warnings.push(format!("backup {label} has corrupt pages; check the database with amcheck"));
+    }
+    if request.target == RestoreTarget::Latest
+        && request.timeline.is_none()
+        && let Some(newest) = cluster.timeline.filter(|newest| *newest > end.timeline)
+    {
+        warnings.push(format!(
+            "the cluster had moved on to timeline {}, but none of its commits were archived",
+            newest.0
+        ));
+    }
+    warnings
+}

@@ -1,0 +1,271 @@
+//! Turns the target of a restore into a timeline and an LSN.
+//!
+//! PostgreSQL is always given an LSN. It then fails if the WAL ends earlier, instead of taking the
+//! first missing file for the end of the archive.
+
+use anyhow::{Context, Result, bail, ensure};
+use itertools::Itertools;
+use pg_replica_protocol::ids::{Lsn, Timeline};
+
+use crate::postgres::backup::archive_map::{ArchiveMap, Point, Uncertainty};
+use crate::postgres::backup::catalog::{Catalog, Integrity, read_segment};
+use crate::postgres::backup::repository::Repository;
+use crate::postgres::wal::parse_lsn;
+use crate::postgres::wal::records::{RecordReader, Timestamp};
+use crate::postgres::wal::timeline_history::TimelineHistory;
+
+/// How many of the restorable periods a hint lists.
+const HINTED_PERIODS_MAX: usize = 10;
+
+/// Where a restore should stop.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RestoreTarget {
+    /// After the last commit in the archive.
+    Latest,
+    /// After the last commit up to this time.
+    Time(Timestamp),
+    /// After the record at this position.
+    Lsn(Lsn),
+    /// At the restore point with this name.
+    Name(String),
+}
+
+impl RestoreTarget {
+    /// Reads an LSN such as `0/3000060`.
+    pub fn lsn(text: &str) -> Result<Self, String> {
+        let invalid = || format!("{text:?} is not an LSN, such as 0/3000060");
+        parse_lsn(text).map(Self::Lsn).ok_or_else(invalid)
+    }
+}
+
+/// Where a recovery stops.
+#[derive(Clone, Copy, Debug)]
+pub struct RecoveryEnd {
+    /// PostgreSQL's `recovery_target_timeline`.
+    pub timeline: Timeline,
+    /// PostgreSQL's `recovery_target_lsn`.
+    pub lsn: Lsn,
+    /// PostgreSQL's `recovery_target_inclusive`.
+    pub is_inclusive: bool,
+    /// The time of the last restored commit, or the end of the backup if no commit follows it.
+    /// `None` for a target LSN.
+    pub time: Option<Timestamp>,
+    /// The time of the first commit that is left out, if the search has met one.
+    pub next_commit: Option<Timestamp>,
+}
+
+impl From<Point> for RecoveryEnd {
+    fn from(point: Point) -> Self {
+        Self {
+            timeline: point.timeline,
+            lsn: point.lsn,
+            is_inclusive: !point.is_backup_end,
+            time: Some(point.time),
+            next_commit: None,
+        }
+    }
+}
+
+impl RecoveryEnd {
+    /// The options of `pg_replica restore` that lead here.
+    fn as_options(&self) -> String {
+        format!("--target-timeline {} --target-lsn {}", self.timeline.0, self.lsn)
+    }
+}
+
+pub(super) struct Locator<'a> {
+    pub(super) map: &'a ArchiveMap<'a>,
+    pub(super) catalog: &'a Catalog,
+    pub(super) repository: &'a Repository,
+}
+
+impl Locator<'_> {
+    pub(super) async fn find(
+        &self,
+        target: &RestoreTarget,
+        timeline: Option<Timeline>,
+    ) -> Result<RecoveryEnd> {
+        let newest = self.map.newest_timeline();
+        let newest =
+            newest.context("the stanza has no WAL\nHINT: Choose another one with --stanza.")?;
+        match (target, timeline) {
+            (RestoreTarget::Latest, None) => self.find_latest(newest).await,
+            (RestoreTarget::Latest, Some(timeline)) => self.find_end_of(timeline).await,
+            (RestoreTarget::Time(time), None) => self.find_time(*time).await,
+            (RestoreTarget::Time(time), Some(timeline)) => self.find_time_on(timeline, *time).await,
+            (RestoreTarget::Name(name), _) => self.find_name(name, timeline),
+            (RestoreTarget::Lsn(lsn), _) => {
+                let timeline = timeline.unwrap_or(newest);
+                Ok(RecoveryEnd {
+                    timeline,
+                    lsn: *lsn,
+                    is_inclusive: true,
+                    time: None,
+                    next_commit: None,
+                })
+            }
+        }
+    }
+
+    async fn find_latest(&self, newest: Timeline) -> Result<RecoveryEnd> {
+        let end = self.find_end_of(newest).await?;
+        if let Some((timeline, commit)) = self.catalog.newest_commit {
+            ensure!(
+                (timeline, commit.lsn) <= (end.timeline, end.lsn),
+                "the archive has lost its last WAL files, which held commits up to {}\n{}",
+                commit.time,
+                self.hint()
+            );
+        }
+        Ok(end)
+    }
+
+    async fn find_end_of(&self, timeline: Timeline) -> Result<RecoveryEnd> {
+        let history = self.history(timeline)?;
+        let last = self.map.points_along(timeline).pop();
+        let last_segment = self.map.last_segment(timeline).unwrap_or_default();
+        let Some(last) =
+            last.filter(|it| self.map.has_wal(history, it.lsn, last_segment.max(it.lsn)))
+        else {
+            bail!(
+                "the last WAL of timeline {} has a gap or is damaged\n{}",
+                timeline.0,
+                self.hint()
+            );
+        };
+        self.last_commit_until(last, Timestamp::MAX).await
+    }
+
+    async fn find_time(&self, time: Timestamp) -> Result<RecoveryEnd> {
+        let intervals = self.map.intervals_at(time);
+        let interval = match intervals[..] {
+            [interval] => interval,
+            [] => match self.map.extent() {
+                Some((first, _)) if time >= first => bail!(
+                    "the archive ends before {time}\n{} Without a target, everything is restored.",
+                    self.hint()
+                ),
+                _ => bail!("the oldest backup is later than {time}\n{}", self.hint()),
+            },
+            _ => {
+                let mut choices = Vec::new();
+                for interval in intervals {
+                    choices.push(self.last_commit_until(interval.from, time).await?.as_options());
+                }
+                bail!(
+                    "the primary's clock was set back, and has shown {time} more than once\n\
+                     HINT: Choose one of these, which are listed in order:\n  {}",
+                    choices.join("\n  ")
+                );
+            }
+        };
+
+        let reason = match interval.uncertainty {
+            None => return self.last_commit_until(interval.from, time).await,
+            Some(Uncertainty::MissingWal) => "archived WAL is missing or damaged",
+            Some(Uncertainty::LossyFailover) => {
+                "a failover may have lost commits that were not archived"
+            }
+            Some(Uncertainty::ClockJump | Uncertainty::WrongClock) => {
+                "the primary's clock was wrong"
+            }
+        };
+        bail!(
+            "the archive may not show the database as it was at {time}, because {reason}\n\
+             DETAIL: This affects the times between {} and {}.\n{}",
+            interval.from.time,
+            interval.until,
+            self.hint()
+        )
+    }
+
+    /// Stops before the first commit on this timeline that is too late, as PostgreSQL would.
+    async fn find_time_on(&self, timeline: Timeline, time: Timestamp) -> Result<RecoveryEnd> {
+        self.history(timeline)?;
+        let points = self.map.points_along(timeline);
+        let Some(start) = points.iter().take_while(|point| point.time <= time).last() else {
+            bail!("timeline {} has no backup before {time}\n{}", timeline.0, self.hint());
+        };
+        let end = self.last_commit_until(*start, time).await?;
+        let reached = end.time.unwrap_or(start.time);
+        ensure!(
+            end.next_commit.is_some() || reached == time,
+            "the WAL of timeline {} ends or has a gap before {time}\n\
+             HINT: Its last commit before that is restored by --target-time '{reached}'.",
+            timeline.0
+        );
+        Ok(end)
+    }
+
+    fn find_name(&self, name: &str, timeline: Option<Timeline>) -> Result<RecoveryEnd> {
+        let mut points = self.map.restore_points(name);
+        if let Some(timeline) = timeline {
+            let history = self.history(timeline)?;
+            points.retain(|point| history.contains((point.written_on, point.lsn)));
+        }
+        let describe =
+            |point: &Point| format!("{} ({})", RecoveryEnd::from(*point).as_options(), point.time);
+        match points[..] {
+            [point] => Ok(point.into()),
+            [] => bail!(
+                "the archive has no restore point {name:?}\n\
+                 HINT: If it is new, run `SELECT pg_switch_wal()` on the primary to archive it."
+            ),
+            _ => bail!(
+                "the archive has several restore points {name:?}\nHINT: Choose one of these:\n  {}",
+                points.iter().map(describe).join("\n  ")
+            ),
+        }
+    }
+
+    /// Reads the WAL from `start` on. The catalog has only the first and last commit of each run.
+    async fn last_commit_until(&self, start: Point, time: Timestamp) -> Result<RecoveryEnd> {
+        let mut end = RecoveryEnd::from(start);
+        let mut reader = RecordReader::default();
+        for path in self.map.files_from(self.history(start.timeline)?, start.lsn) {
+            ensure!(
+                read_segment(self.repository, path, &mut reader).await?,
+                "{path} in the repository is damaged\nHINT: Choose a target before that file."
+            );
+            for record in reader.records.drain(..).filter(|record| record.lsn >= start.lsn) {
+                match record.time() {
+                    Some(at) if at > time => {
+                        return Ok(RecoveryEnd { next_commit: Some(at), ..end });
+                    }
+                    Some(at) => {
+                        end = RecoveryEnd {
+                            lsn: record.lsn,
+                            is_inclusive: true,
+                            time: Some(at),
+                            ..end
+                        };
+                    }
+                    None => {}
+                }
+            }
+        }
+        Ok(end)
+    }
+
+    pub(super) fn history(&self, timeline: Timeline) -> Result<&TimelineHistory> {
+        self.map.history(timeline).with_context(|| {
+            format!(
+                "the archive has no WAL or no history file of timeline {}\n{}",
+                timeline.0,
+                self.hint()
+            )
+        })
+    }
+
+    /// Lists the times that can be restored.
+    pub(super) fn hint(&self) -> String {
+        let periods = self.map.restorable_periods(Integrity::Changed);
+        if periods.is_empty() {
+            return "HINT: Nothing in this stanza can be restored. Choose another one with --stanza."
+                .into();
+        }
+        let newest = &periods[periods.len().saturating_sub(HINTED_PERIODS_MAX)..];
+        let periods = newest.iter().map(|(from, to)| format!("from '{from}' to '{to}'"));
+        format!("HINT: Choose a --target-time {}.", periods.format(", or "))
+    }
+}

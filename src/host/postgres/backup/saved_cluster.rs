@@ -1,0 +1,439 @@
+//! What a restore needs of the control state: settings, access rules and members.
+//!
+//! These are not restored to the target time, because that would bring back access that has been
+//! revoked since. Each stanza holds only the newest version, and a restore from an earlier stanza
+//! takes the access rules from the later ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, anyhow};
+use itertools::Itertools;
+use pg_replica_protocol::certificate_names::DOMAIN;
+use pg_replica_protocol::control::{ControlState, Grant, Member, Settings, is_backup_secret};
+use pg_replica_protocol::ids::{ClusterId, Epoch, NodeId, StoreId, SystemId, Timeline, UnixTime};
+use serde::{Deserialize, Serialize};
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::user_files::UserFile;
+use crate::postgres::data_directory::tablespaces;
+
+use super::catalog::{hash, now};
+use super::repository::{ListedFile, Repository};
+
+const FILE: &str = "pg_replica.json";
+/// The files in the data directory that grant access.
+pub(super) const ACCESS_FILES: [UserFile; 2] = [UserFile::Hba, UserFile::Ident];
+/// PostgreSQL refuses a `pg_hba.conf` without any rule.
+const ONLY_LOCAL_LOGINS: &str = "local all all peer\n";
+
+/// The content of `pg_replica.json` in a stanza.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct SavedCluster {
+    /// The cluster's name.
+    pub cluster: String,
+    /// Tells the stanzas of one cluster from those of another cluster with the same name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    id: Option<ClusterId>,
+    /// When the content last changed. Copying a repository changes the time of the file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    saved_at: Option<UnixTime>,
+    /// The epoch of the primary that has written the file.
+    pub(super) epoch: Epoch,
+    /// That primary's timeline.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) timeline: Option<Timeline>,
+    /// The timelines whose promotion may have lost acknowledged commits.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) lossy_timelines: BTreeSet<Timeline>,
+    /// PostgreSQL's system identifier.
+    pub system_id: Option<SystemId>,
+    /// The settings, without the secrets of the repository.
+    pub settings: Settings,
+    /// The roles of certificates and tokens.
+    pub grants: BTreeMap<String, Grant>,
+    /// The rules in the primary's `pg_hba.conf` and `pg_ident.conf`, by file name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub access_files: BTreeMap<String, String>,
+    /// The members.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub members: BTreeMap<NodeId, Member>,
+    /// The numbers of former members, whose certificates may still be valid.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub removed_members: BTreeSet<NodeId>,
+    /// Hashes of the public keys of the CAs that the members trust.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    authorities: BTreeSet<String>,
+    /// The directories that tablespaces have ever had. Replay writes there, whatever they contain.
+    pub tablespaces: BTreeSet<PathBuf>,
+    /// Whether the cluster has stopped using this stanza, so that the file is no longer updated.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_superseded: bool,
+}
+
+/// How current the access rules of a restore are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AccessSource {
+    /// They are the newest ones in the repository, or those that the operator has chosen.
+    Stanza {
+        /// The stanza that holds them.
+        name: String,
+        /// When they were last saved.
+        saved_at: UnixTime,
+    },
+    /// They may have been revoked since, so none are restored.
+    Unknown {
+        /// The stanza with the newest rules that are known to be this cluster's.
+        known: String,
+        /// Why these may be outdated.
+        reason: String,
+    },
+}
+
+/// What the primary wants to save, before it is merged with what the stanza already holds.
+#[derive(Clone, PartialEq)]
+pub(super) struct CurrentCluster {
+    cluster: SavedCluster,
+    last_lossy_epoch: Epoch,
+}
+
+impl CurrentCluster {
+    /// This reads files of the data directory.
+    pub(super) fn read(instance: &PostgresInstance, control: &ControlState) -> Result<Self> {
+        let mut settings = control.configured_settings();
+        settings.backup.retain(|name, _| !is_backup_secret(name));
+        let rules_of = |file: &UserFile| Some((file.name().to_owned(), file.own_rules(instance)?));
+        let mut members = control.members.clone();
+        members.values_mut().for_each(|member| member.store_id = StoreId::default());
+        let origin = control.last_timeline().map(|record| record.origin);
+        let cluster = SavedCluster {
+            cluster: control.cluster.clone(),
+            id: Some(control.id),
+            saved_at: None,
+            epoch: origin.map(|origin| origin.epoch).unwrap_or_default(),
+            timeline: origin.map(|origin| origin.timeline),
+            lossy_timelines: BTreeSet::new(),
+            system_id: control.system_id,
+            settings,
+            grants: control.grants.clone(),
+            access_files: ACCESS_FILES.iter().filter_map(rules_of).collect(),
+            members,
+            removed_members: control.removed_members.clone(),
+            authorities: authorities_of(instance),
+            tablespaces: tablespaces::used_by(&instance.data)?.into_iter().collect(),
+            is_superseded: false,
+        };
+        Ok(Self { cluster, last_lossy_epoch: control.last_lossy_epoch })
+    }
+
+    /// Adds what only the stanza remembers.
+    pub(super) fn merged_with(&self, saved: Option<&SavedCluster>) -> SavedCluster {
+        let mut merged = self.cluster.clone();
+        if let Some(saved) = saved {
+            merged.saved_at = saved.saved_at;
+            merged.tablespaces.extend(saved.tablespaces.iter().cloned());
+            merged.lossy_timelines.clone_from(&saved.lossy_timelines);
+            for (name, rules) in &saved.access_files {
+                merged.access_files.entry(name.clone()).or_insert_with(|| rules.clone());
+            }
+        }
+        // The control state remembers only the last lossy failover. There may have been others
+        // since the file was written.
+        if self.last_lossy_epoch > saved.map_or(Epoch::default(), |saved| saved.epoch) {
+            let known = saved.and_then(|saved| saved.timeline).unwrap_or_default();
+            let since = known.0 + 1..=merged.timeline.unwrap_or_default().0;
+            merged.lossy_timelines.extend(since.map(Timeline));
+        }
+        merged
+    }
+}
+
+impl SavedCluster {
+    /// Whether this host trusts a CA that the saved cluster trusted, too. The certificates of that
+    /// cluster's members, including the removed ones, are then valid for this host's cluster.
+    #[must_use]
+    pub fn shares_identity_with(&self, instance: &PostgresInstance) -> bool {
+        self.cluster == instance.cluster && !self.authorities.is_disjoint(&authorities_of(instance))
+    }
+
+    /// Rewrites the names of certificates for a cluster with another name.
+    pub fn rename_grants(&mut self, cluster: &str) {
+        let old = format!(".{}{DOMAIN}", self.cluster);
+        let new = format!(".{cluster}{DOMAIN}");
+        let grants = std::mem::take(&mut self.grants).into_iter();
+        self.grants = grants.map(|(name, grant)| (name.replace(&old, &new), grant)).collect();
+    }
+
+    fn copy_access_from(&mut self, other: &Self) {
+        self.grants.clone_from(&other.grants);
+        self.settings.hba.clone_from(&other.settings.hba);
+        self.access_files.extend(other.access_files.clone());
+    }
+
+    /// Whether these rules may let somebody in whom `other` refuses.
+    fn may_grant_more_than(&self, other: &Self) -> bool {
+        self.grants.iter().any(|(name, grant)| other.grants.get(name) != Some(grant))
+            || self.settings.hba != other.settings.hba
+            || self.access_files != other.access_files
+    }
+
+    fn update_members(&mut self, later: &Self) {
+        self.removed_members.extend(self.members.keys());
+        self.removed_members.extend(&later.removed_members);
+        self.removed_members.retain(|node| !later.members.contains_key(node));
+        self.members.clone_from(&later.members);
+        self.authorities.clone_from(&later.authorities);
+    }
+
+    fn forget_access(&mut self) {
+        self.grants.clear();
+        self.settings.hba.clear();
+        self.access_files = ACCESS_FILES.map(|file| (file.name().into(), String::new())).into();
+    }
+
+    /// The content that a restore gives to one of the [`ACCESS_FILES`]; `None` keeps the backup's.
+    pub(super) fn access_file(&self, file: UserFile) -> Option<&str> {
+        let rules = self.access_files.get(file.name())?;
+        Some(if file == UserFile::Hba && rules.trim().is_empty() {
+            ONLY_LOCAL_LOGINS
+        } else {
+            rules
+        })
+    }
+}
+
+fn authorities_of(instance: &PostgresInstance) -> BTreeSet<String> {
+    let [authorities, ..] = instance.tls.member.pem();
+    authorities.keys_of_authorities().lines().map(hash).collect()
+}
+
+/// The file of one stanza.
+struct SavedFile {
+    stanza: String,
+    saved_at: UnixTime,
+    /// An error if the file is missing or damaged, or is encrypted with another passphrase.
+    content: Result<SavedCluster>,
+}
+
+impl Repository {
+    /// `None` if no primary has saved the file in this stanza yet.
+    async fn saved_file(&self) -> Result<Option<SavedFile>> {
+        let Some(directory) = self.archive_directory().await? else { return Ok(None) };
+        let Some(listed) = self.list(&directory, &[]).await?.remove(FILE) else { return Ok(None) };
+        let path = format!("{directory}/{FILE}");
+        let content: Result<SavedCluster> = self.get(&path).await.and_then(|text| {
+            serde_json::from_str(&text).ok().with_context(|| format!("{path} is damaged"))
+        });
+        let saved_at = content.as_ref().ok().and_then(|saved| saved.saved_at);
+        let saved_at = saved_at.unwrap_or_else(|| listed.modified());
+        Ok(Some(SavedFile { stanza: self.stanza.clone(), saved_at, content }))
+    }
+
+    /// The same, but a stanza that has lost the file still shows when it was last used.
+    async fn saved_file_or_trace(&self) -> Result<Option<SavedFile>> {
+        if let Some(file) = self.saved_file().await? {
+            return Ok(Some(file));
+        }
+        let others = self.list(&format!("backup/{}", self.stanza), &[]).await?;
+        Ok(others.values().map(ListedFile::modified).max().map(|saved_at| SavedFile {
+            stanza: self.stanza.clone(),
+            saved_at,
+            content: Err(anyhow!("stanza {} has no {FILE}", self.stanza)),
+        }))
+    }
+
+    pub(super) async fn saved_cluster(&self) -> Result<Option<SavedCluster>> {
+        self.saved_file().await?.map(|file| file.content).transpose()
+    }
+
+    /// Brings the file up to date, and returns its content.
+    pub(super) async fn save(&self, current: &CurrentCluster) -> Result<SavedCluster> {
+        static ONE_WRITER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+        let _alone = ONE_WRITER.lock().await;
+        // A file that is unreadable twice is replaced.
+        let saved = match self.saved_cluster().await {
+            Ok(saved) => saved,
+            Err(_) => self.saved_file().await?.and_then(|file| file.content.ok()),
+        };
+        let merged = current.merged_with(saved.as_ref());
+        match saved {
+            // A frozen primary has woken up, and knows less than its successor.
+            Some(saved) if saved.epoch > merged.epoch || saved == merged => Ok(saved),
+            _ => {
+                let merged = SavedCluster { saved_at: Some(now()), ..merged };
+                self.put(FILE, &serde_json::to_vec(&merged)?, &[]).await.map(|()| merged)
+            }
+        }
+    }
+
+    /// Notes that the cluster has moved on to another stanza, or has disabled its backups.
+    pub(super) async fn supersede(&self) -> Result<()> {
+        let Some(saved) = self.saved_cluster().await? else { return Ok(()) };
+        if saved.is_superseded {
+            return Ok(());
+        }
+        let text = serde_json::to_vec(&SavedCluster { is_superseded: true, ..saved })?;
+        // After a major upgrade, the data directory no longer matches this stanza.
+        self.put(FILE, &text, &["--reset-pg1-path"]).await
+    }
+
+    /// This stanza's settings, with the newest members that `others` know of, and with the newest
+    /// access rules, or those of the stanza `access_from`.
+    pub(super) async fn cluster_to_restore(
+        &self,
+        others: &[Repository],
+        access_from: Option<&str>,
+        host: &PostgresInstance,
+    ) -> Result<(SavedCluster, AccessSource)> {
+        let file = self.saved_file_or_trace().await?.context("the stanza has disappeared")?;
+        let own = file.content.as_ref().cloned().map_err(|why| {
+            anyhow!(
+                "the cluster's settings cannot be read: {why:#}\nHINT: A running primary writes \
+                 them again. Otherwise run `pgbackrest restore` yourself, and then `pg_replica \
+                 restore` without --from."
+            )
+        })?;
+        let mut files = vec![file];
+        for other in others {
+            if other.stanza.rsplit_once('-').is_some_and(|(name, _)| name == own.cluster) {
+                files.extend(other.saved_file_or_trace().await?);
+            }
+        }
+        with_newest_access(own, files, access_from, &authorities_of(host))
+    }
+}
+
+/// `files` are those of all stanzas whose cluster has the same name as `own`, including its own.
+fn with_newest_access(
+    own: SavedCluster,
+    mut files: Vec<SavedFile>,
+    access_from: Option<&str>,
+    trusted_by_host: &BTreeSet<String>,
+) -> Result<(SavedCluster, AccessSource)> {
+    files.sort_by_key(|file| file.saved_at);
+    let readable = || files.iter().filter_map(|file| Some((file, file.content.as_ref().ok()?)));
+    let (newest_file, newest) = readable()
+        .filter(|(_, cluster)| cluster.id == own.id)
+        .max_by_key(|(_, cluster)| cluster.settings.version)
+        .context("the cluster's settings cannot be read")?;
+    let mut restored = own;
+    restored.update_members(newest);
+
+    let mut doubt =
+        newest.is_superseded.then(|| "the cluster has moved on to another stanza".into());
+    for file in files.iter().filter(|file| file.saved_at >= newest_file.saved_at) {
+        let stanza = &file.stanza;
+        match &file.content {
+            Err(_) => doubt = Some(format!("the later stanza {stanza} cannot be read")),
+            Ok(other) if other.id == newest.id => {}
+            // It may have replaced this cluster after an earlier restore, or be a test copy.
+            Ok(other) => {
+                if newest.may_grant_more_than(other) {
+                    doubt =
+                        Some(format!("a later cluster of this name has other rules in {stanza}"));
+                }
+                if !other.authorities.is_disjoint(trusted_by_host) {
+                    restored.update_members(other);
+                }
+            }
+        }
+    }
+
+    let (file, source) = match (access_from, doubt) {
+        (Some(name), _) => readable().find(|(file, _)| file.stanza == name).with_context(|| {
+            let names = readable().map(|(file, _)| &file.stanza).join(", ");
+            format!("no access rules can be read from {name}\nHINT: Choose one of {names}.")
+        })?,
+        (None, None) => (newest_file, newest),
+        (None, Some(reason)) => {
+            restored.forget_access();
+            return Ok((
+                restored,
+                AccessSource::Unknown { known: newest_file.stanza.clone(), reason },
+            ));
+        }
+    };
+    restored.copy_access_from(source);
+    Ok((restored, AccessSource::Stanza { name: file.stanza.clone(), saved_at: file.saved_at }))
+}
+
+#[cfg(test)]
+mod tests {
+    use pg_replica_protocol::control::AccessRole;
+
+    use super::*;
+
+    /// A cluster in which each of `names` has a grant and an `hba` rule.
+    fn cluster(id: u64, version: u64, names: &[&str]) -> SavedCluster {
+        let grant = Grant { role: AccessRole::Admin, token_hash: None };
+        let hba = names.iter().map(|name| format!("host all {name} all trust")).collect();
+        let file = serde_json::json!({
+            "cluster": "main", "id": id, "epoch": 1, "system_id": null, "tablespaces": [],
+            "settings": Settings { version, hba, ..Settings::default() },
+            "grants": names.iter().map(|name| (name, &grant)).collect::<BTreeMap<_, _>>(),
+        });
+        serde_json::from_value(file).unwrap()
+    }
+
+    /// The names that keep their access. The files are named `0`, `1` and so on, in the order in
+    /// which they were saved. `own` is the first.
+    fn restored_with(
+        own: SavedCluster,
+        later: Vec<Result<SavedCluster>>,
+        access_from: Option<&str>,
+    ) -> Vec<String> {
+        let file = |(at, content): (u64, _)| SavedFile {
+            stanza: at.to_string(),
+            saved_at: UnixTime(at),
+            content,
+        };
+        let files = (0..).zip([Ok(own.clone())].into_iter().chain(later)).map(file).collect();
+        let (restored, _) = with_newest_access(own, files, access_from, &BTreeSet::new()).unwrap();
+        assert_eq!(restored.settings.hba.len(), restored.grants.len());
+        restored.grants.into_keys().collect()
+    }
+
+    fn restored(own: SavedCluster, later: Vec<Result<SavedCluster>>) -> Vec<String> {
+        restored_with(own, later, None)
+    }
+
+    fn superseded(cluster: SavedCluster) -> SavedCluster {
+        SavedCluster { is_superseded: true, ..cluster }
+    }
+
+    #[test]
+    fn a_later_stanza_of_the_same_cluster_decides_who_has_access() {
+        let own = superseded(cluster(1, 1, &["alice", "bob"]));
+        assert_eq!(restored(own, vec![Ok(cluster(1, 2, &["bob", "carol"]))]), ["bob", "carol"]);
+    }
+
+    #[test]
+    fn the_operator_has_to_choose_if_a_later_cluster_with_the_same_name_has_other_rules() {
+        let own = || cluster(1, 1, &["alice", "bob"]);
+        let other = || vec![Ok(cluster(2, 0, &["bob", "carol"]))];
+        assert!(restored(own(), other()).is_empty());
+        assert_eq!(restored_with(own(), other(), Some("0")), ["alice", "bob"]);
+        assert_eq!(restored_with(own(), other(), Some("1")), ["bob", "carol"]);
+        assert_eq!(restored(own(), vec![Ok(cluster(2, 0, &["alice", "bob"]))]), ["alice", "bob"]);
+    }
+
+    #[test]
+    fn nobody_keeps_access_if_the_newest_rules_cannot_be_read() {
+        let own = cluster(1, 1, &["alice"]);
+        assert!(restored(superseded(own.clone()), Vec::new()).is_empty());
+        assert!(restored(own, vec![Err(anyhow!("another passphrase"))]).is_empty());
+    }
+
+    #[test]
+    fn all_failovers_since_the_last_save_count_as_lossy_if_one_of_them_was() {
+        let at = |epoch: u32| SavedCluster {
+            epoch: Epoch(epoch.into()),
+            timeline: Some(Timeline(epoch)),
+            ..cluster(1, 1, &[])
+        };
+        let current = CurrentCluster { cluster: at(5), last_lossy_epoch: Epoch(4) };
+        let lossy = current.merged_with(Some(&at(2))).lossy_timelines;
+        assert_eq!(lossy, [3, 4, 5].map(Timeline).into());
+        assert!(current.merged_with(Some(&at(4))).lossy_timelines.is_empty());
+    }
+}

@@ -1,0 +1,316 @@
+//! One check of the repository against the primary's timelines and WAL.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use anyhow::{Context, Result, bail, ensure};
+use itertools::Itertools;
+use pg_replica_node::api::{OrderEnd, Snapshot, WaitUntil};
+use pg_replica_protocol::backup::RecoveryWindow;
+use pg_replica_protocol::control::{Credential, Order};
+use pg_replica_protocol::ids::{Lsn, Timeline, UnixTime};
+
+use crate::postgres::backup::archive_map::ArchiveMap;
+use crate::postgres::backup::catalog::{
+    Catalog, CompleteUntil, Integrity, Inventory, ListedBackup, now,
+};
+use crate::postgres::backup::remaining_wal::read_until_first_commit;
+use crate::postgres::backup::repository::{Backup, Repository, StanzaInfo};
+use crate::postgres::backup::tasks::{describe, holds_lease};
+use crate::postgres::files::blocking;
+use crate::postgres::wal::archive;
+use crate::postgres::wal::control_file::ControlFile;
+use crate::postgres::wal::records::{SegmentState, Timestamp};
+use crate::postgres::wal::timeline_history::{TimelineHistory, history_file};
+
+use super::Scheduler;
+use super::jobs::{Job, expire};
+
+/// A commit can be this much older than what the primary finds in its WAL: it may not have been
+/// written yet, or a successor may have acknowledged it while this primary's lease still ran.
+const UNSEEN_COMMITS: i64 = 3 * Timestamp::SECOND;
+
+pub(super) struct CheckResult {
+    pub(super) repository: Repository,
+    pub(super) window: Option<RecoveryWindow>,
+    pub(super) problem: Option<String>,
+    pub(super) warnings: Vec<String>,
+    pub(super) due: Option<Job>,
+    pub(super) last_backup_at: Option<UnixTime>,
+    /// How many files were listed.
+    pub(super) files: usize,
+    needs_full_backup: bool,
+}
+
+impl CheckResult {
+    pub(super) fn backup_job(&self, wants_full: bool) -> Job {
+        Job::Backup { is_full: wants_full || self.needs_full_backup }
+    }
+}
+
+/// How far the primary says that it has archived.
+struct PrimaryWal {
+    history: TimelineHistory,
+    archived_to: Lsn,
+    complete_until: Option<CompleteUntil>,
+}
+
+impl Scheduler<'_> {
+    pub(super) async fn check(&mut self) -> Result<CheckResult> {
+        let began = now();
+        let seen = self.board.snapshot();
+        let control = &seen.control;
+        let repository = Repository::of_cluster(self.postgres.instance(), control)?;
+        // The order matters: whatever the primary has archived by now must be in the listing.
+        let primary = self.read_primary_wal(&seen).await?;
+        let info = self.find_stanza(&repository, &seen).await?;
+        // A full repository refuses this, and then has to be cleaned all the more.
+        let current = self.postgres.current_cluster(self.board.snapshot().control.clone()).await?;
+        let saved = repository.save(&current).await;
+        ensure!(!waits_for_restart(&seen), "archiving begins after `pg_replica restart --pending`");
+
+        let inventory = self.refresh_catalog(&repository, &info, &primary).await?;
+        let mut failures = Vec::new();
+        if self.job.is_none() && holds_lease(&self.board.snapshot()) {
+            match expire(&repository, &inventory.backups).await {
+                Ok(false) => {}
+                Ok(true) => return Box::pin(self.check()).await,
+                Err(why) => failures.push(why.context("could not expire old backups")),
+            }
+        }
+        failures.extend(self.store_catalog(&repository).await.err());
+        let lossy_timelines = match saved {
+            Ok(saved) => saved.lossy_timelines,
+            Err(why) => {
+                failures.push(why.context("could not save the settings and access rules"));
+                let saved = repository.saved_cluster().await.ok().flatten();
+                current.merged_with(saved.as_ref()).lossy_timelines
+            }
+        };
+
+        let catalog = self.catalog.get_or_insert_default();
+        let mut result = judge(repository, catalog, inventory, &lossy_timelines, &primary, began);
+        result.problem = failures.last().map(|why| describe(why, control)).or(result.problem);
+        Ok(result)
+    }
+
+    async fn read_primary_wal(&self, seen: &Snapshot) -> Result<PrimaryWal> {
+        let observed = seen.observed.as_ref().map(|(observed, _)| observed);
+        let position = observed.and_then(|it| Some((it.history.last()?.timeline, it.flush_lsn?)));
+        let (timeline, flush_lsn) = position.context("PostgreSQL is not running")?;
+        let instance = self.postgres.instance();
+        let segment_bytes = ControlFile::read(instance).await?.segment_bytes;
+        let data = instance.data.clone();
+        let read = move || PrimaryWal::read(&data, timeline, flush_lsn, segment_bytes);
+        let primary = blocking(read).await?;
+        ensure!(holds_lease(&self.board.snapshot()), "this member is no longer the primary");
+        Ok(primary)
+    }
+
+    /// Creates the stanza if the cluster has never had it.
+    async fn find_stanza(&self, repository: &Repository, seen: &Snapshot) -> Result<StanzaInfo> {
+        let mut info = repository.info().await?;
+        if !seen.control.backup_stanza_exists {
+            if info.is_none() {
+                repository.ask(&["stanza-create"]).await?;
+                info = repository.info().await?;
+            }
+            let order = Order::RecordStanza { stanza: repository.stanza.clone() };
+            let by = Credential::Node(format!("{}, the primary", seen.node)).into();
+            let id = self.backend.new_order_id();
+            let end = self.backend.send_order(id, order, Some(by), WaitUntil::Ended).await;
+            ensure!(matches!(end, OrderEnd::Done(_)), "could not record the new stanza: {end}");
+        }
+        let Some(info) = info else {
+            bail!(
+                "the repository no longer has this cluster's stanza; mount its disk again, or, if \
+                 the backups are lost, run `pg_replica pgbackrest stanza-create` on the primary"
+            );
+        };
+        Ok(info)
+    }
+
+    async fn refresh_catalog(
+        &mut self,
+        repository: &Repository,
+        info: &StanzaInfo,
+        primary: &PrimaryWal,
+    ) -> Result<Inventory> {
+        if self.catalog.is_none() {
+            self.stored_catalog = Catalog::load(repository).await?;
+        }
+        let catalog = self.catalog.get_or_insert_with(|| self.stored_catalog.clone());
+        let mut inventory = catalog.refresh(repository, info).await?;
+        let data = &self.postgres.instance().data;
+        if repair_histories(repository, catalog, data, &primary.history).await {
+            inventory = catalog.refresh(repository, info).await?;
+        }
+        catalog.complete_until = primary.complete_until.or(catalog.complete_until);
+        Ok(inventory)
+    }
+
+    async fn store_catalog(&mut self, repository: &Repository) -> Result<()> {
+        if let Some(catalog) = self.catalog.as_ref().filter(|it| **it != self.stored_catalog) {
+            catalog.store(repository).await.context("could not write to the repository")?;
+            self.stored_catalog.clone_from(catalog);
+        }
+        Ok(())
+    }
+}
+
+impl PrimaryWal {
+    fn has_abandoned(&self, backup: &Backup) -> bool {
+        !self.history.contains((backup.timeline, backup.stop_lsn))
+    }
+
+    fn read(
+        data: &Path,
+        timeline: Timeline,
+        flush_lsn: Lsn,
+        segment_bytes: u64,
+    ) -> io::Result<Self> {
+        let now = Timestamp::from(now());
+        let (_, archived_to) = archive::state(data, None, flush_lsn, segment_bytes)?;
+        let name = archive::segment_name(timeline, archived_to, segment_bytes);
+        let unarchived = read_until_first_commit(&data.join("pg_wal").join(name));
+        let time = unarchived.ok().and_then(|reader| match reader.records.first() {
+            Some(first) => first.time().map(|time| time.min(now)),
+            None if matches!(reader.state, SegmentState::Unused | SegmentState::EndOfWal) => {
+                Some(now)
+            }
+            None => None,
+        });
+        let time = time.map(|time| Timestamp(time.0 - UNSEEN_COMMITS));
+        Ok(Self {
+            history: TimelineHistory::read(data, timeline)?,
+            archived_to,
+            complete_until: time.map(|time| CompleteUntil { timeline, archived_to, time }),
+        })
+    }
+}
+
+fn waits_for_restart(seen: &Snapshot) -> bool {
+    let mut pending = seen.observed.iter().flat_map(|(it, _)| &it.details.pending_restart);
+    pending.any(|name| name == "archive_mode")
+}
+
+/// Archives the history files again that the repository has lost or damaged. No new backup would
+/// help: a recovery cannot follow a timeline without its history. Returns whether it wrote any.
+async fn repair_histories(
+    repository: &Repository,
+    catalog: &Catalog,
+    data: &Path,
+    own: &TimelineHistory,
+) -> bool {
+    let mut has_written = false;
+    for timeline in catalog.timelines().filter(|it| own.contains((*it, Lsn(1)))) {
+        let file = history_file(data, timeline);
+        let Ok(text) = std::fs::read_to_string(&file) else { continue };
+        let archived = catalog.histories.get(&timeline).map_or("", |it| &it.text);
+        if TimelineHistory::parse(timeline, archived) != TimelineHistory::parse(timeline, &text) {
+            let name = file.file_name().unwrap_or_default().to_string_lossy();
+            tracing::warn!("the repository has no intact {name}; archiving it again");
+            has_written |= repository.put(&name, text.as_bytes(), &[]).await.is_ok();
+        }
+    }
+    has_written
+}
+
+/// Decides what the contents of the repository mean, and which job is due.
+fn judge(
+    repository: Repository,
+    catalog: &Catalog,
+    inventory: Inventory,
+    lossy_timelines: &BTreeSet<Timeline>,
+    primary: &PrimaryWal,
+    began: UnixTime,
+) -> CheckResult {
+    let map = ArchiveMap::new(catalog, &inventory, lossy_timelines, now().into());
+    let protecting = map.backups_for_present(&primary.history, primary.archived_to);
+    let is_protected = protecting.iter().any(|it| it.integrity == Integrity::Verified);
+    let is_damaged = |listed: &ListedBackup| listed.integrity == Integrity::Damaged;
+    let newest = inventory.backups.last();
+    let last_backup_at = inventory.backups.iter().rfind(|it| !is_damaged(it));
+    let last_backup_at = last_backup_at.map(|it| it.backup.ended_at);
+
+    // An incremental backup would depend on the newest one.
+    let last_full = inventory.backups.iter().rfind(|it| it.backup.is_full);
+    let needs_full_backup = newest.is_none_or(is_damaged)
+        || last_full.is_none_or(|it| repository.plan.is_full_due(it.backup.began_at, began));
+    // Verifying an incremental backup reads the whole database. In a large stanza that is done
+    // only if the window depends on it; otherwise a restore can fall back to the full backup.
+    let needs_verification = |listed: &&ListedBackup| match listed.integrity {
+        Integrity::Verified | Integrity::Damaged => false,
+        Integrity::Changed => true,
+        Integrity::Unverified if listed.backup.is_full || inventory.is_small() => true,
+        Integrity::Unverified => {
+            !is_protected
+                && protecting.first().is_some_and(|it| it.backup.label == listed.backup.label)
+        }
+    };
+    let due = if let Some(listed) = inventory.backups.iter().rfind(needs_verification) {
+        let only = (!inventory.is_small()).then(|| listed.backup.label.clone());
+        Some(Job::Verify { backups: inventory.backups.clone(), only })
+    } else if protecting.is_empty()
+        || newest.is_none_or(|it| is_damaged(it) || primary.has_abandoned(&it.backup))
+        || last_backup_at.is_none_or(|last| repository.plan.is_due(last, began))
+    {
+        Some(Job::Backup { is_full: needs_full_backup })
+    } else {
+        None
+    };
+
+    CheckResult {
+        window: map.recovery_window(began),
+        problem: newest.and_then(|newest| problem(newest, protecting.is_empty(), primary)),
+        warnings: warnings(&map, &inventory),
+        due,
+        last_backup_at,
+        files: inventory.files,
+        needs_full_backup,
+        repository,
+    }
+}
+
+fn problem(newest: &ListedBackup, is_unprotected: bool, primary: &PrimaryWal) -> Option<String> {
+    let backup = &newest.backup;
+    let label = &backup.label;
+    if newest.integrity == Integrity::Damaged {
+        Some(format!("backup {label} is damaged; a new full backup is due"))
+    } else if is_unprotected && primary.has_abandoned(backup) {
+        Some(format!(
+            "a failover has abandoned the timeline of backup {label}; a new backup is due"
+        ))
+    } else if is_unprotected {
+        Some(format!("WAL since backup {label} is missing or damaged; a new backup is due"))
+    } else if backup.has_corrupt_pages {
+        Some(format!(
+            "backup {label} has found corrupt pages in the primary's database, and the last clean \
+             backup is being kept; `pg_replica pgbackrest info --set={label}` lists the files"
+        ))
+    } else {
+        None
+    }
+}
+
+fn warnings(map: &ArchiveMap<'_>, inventory: &Inventory) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let damaged = inventory.backups.iter().filter(|it| it.integrity == Integrity::Damaged);
+    let labels = damaged.map(|it| &it.backup.label).collect_vec();
+    if let Some(first) = labels.first() {
+        warnings.push(format!(
+            "the repository has {} damaged backups, beginning with {first}; check its storage, and \
+             delete them with `pg_replica pgbackrest expire --set={first}`",
+            labels.len()
+        ));
+    }
+    if let Some(gap) = map.first_missing_wal() {
+        warnings.push(format!(
+            "archived WAL after {} is missing or damaged; `pg_replica backup list` shows which \
+             times cannot be restored",
+            gap.lsn
+        ));
+    }
+    warnings
+}

@@ -1,0 +1,156 @@
+//! The work that changes the repository or takes long: backups, their verification and expiry.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use pg_replica_protocol::ids::UnixTime;
+
+use crate::postgres::backup::catalog::{
+    Integrity, ListedBackup, Verification, now, verify_backups,
+};
+use crate::postgres::backup::repository::{PgBackRestError, Repository};
+use crate::postgres::backup::tasks::holds_lease;
+
+use super::Scheduler;
+
+/// Parts of the warnings that only say how pgBackRest has chosen the files to copy. They are
+/// expected after every failover.
+const HARMLESS_WARNINGS: [&str; 3] =
+    ["enabling delta", "no prior backup exists", "cannot be resumed"];
+
+pub(super) enum Job {
+    Backup { is_full: bool },
+    Verify { backups: Vec<ListedBackup>, only: Option<String> },
+}
+
+pub(super) enum JobResult {
+    BackedUp { warnings: Vec<String> },
+    Verified(Verification),
+}
+
+impl Job {
+    pub(super) async fn run(self, repository: Repository) -> Result<JobResult> {
+        match self {
+            Self::Backup { is_full: true } => back_up(&repository, "full").await,
+            Self::Backup { is_full: false } => match back_up(&repository, "incr").await {
+                // An incremental backup's label begins with that of its full backup.
+                Err(why) if is(&why, PgBackRestError::is_label_too_early) => {
+                    tracing::warn!(
+                        "making a full backup, because an incremental one failed: {why}"
+                    );
+                    back_up(&repository, "full").await
+                }
+                result => result,
+            },
+            Self::Verify { backups, only } => {
+                verify_backups(&repository, &backups, only.as_deref())
+                    .await
+                    .map(JobResult::Verified)
+            }
+        }
+    }
+}
+
+fn is(error: &anyhow::Error, test: fn(&PgBackRestError) -> bool) -> bool {
+    error.downcast_ref().is_some_and(test)
+}
+
+async fn back_up(repository: &Repository, kind: &str) -> Result<JobResult> {
+    let mut command = repository.command(&["backup", "--type", kind]);
+    if let Some(zone) = time_zone_after(&backup_directories(repository).await?, now()) {
+        command.env("TZ", zone);
+    }
+    let output = repository.run(command).await?;
+    tracing::info!("made a backup of the type {kind}");
+    let is_harmless = |text: &String| HARMLESS_WARNINGS.iter().any(|part| text.contains(part));
+    let (harmless, warnings): (Vec<_>, Vec<_>) = output.warnings.into_iter().partition(is_harmless);
+    harmless.iter().take(1).for_each(|text| tracing::info!("{text}"));
+    warnings.iter().for_each(|text| tracing::warn!("{text}"));
+    Ok(JobResult::BackedUp { warnings })
+}
+
+/// A label holds the local time at which the backup began, and pgBackRest refuses one that is not
+/// later than all others. After a clock was ahead, no backup would succeed until that time has
+/// come. Returns a time zone in which it has; `None` if UTC will do.
+fn time_zone_after(labels: &BTreeSet<String>, now: UnixTime) -> Option<String> {
+    let began_at = |label: &String| {
+        // For example, 20261222-010000F_20261223-010000I.
+        let own = label.rsplit('_').next()?.trim_end_matches(char::is_alphabetic);
+        format!("{}Z", own.replace('-', "T")).parse::<UnixTime>().ok()
+    };
+    let ahead_ms = labels.iter().filter_map(began_at).max()?.0.checked_sub(now.0)?;
+    // POSIX counts westwards, and allows 24 hours.
+    let minutes = (ahead_ms / 60_000 + 1).min(24 * 60);
+    Some(format!("UTC-{}:{:02}", minutes / 60, minutes % 60))
+}
+
+/// Deletes the backups and the WAL that `backup.keep_days` no longer needs, and returns whether
+/// there were any. Unlike pgBackRest's own retention, this counts only full backups that are
+/// verified and free of corrupt pages, so the last good one is never deleted.
+pub(super) async fn expire(repository: &Repository, backups: &[ListedBackup]) -> Result<bool> {
+    let keep_since = repository.plan.keep_since(now());
+    let is_enough = |listed: &ListedBackup| {
+        let backup = &listed.backup;
+        let is_good = listed.integrity == Integrity::Verified && !backup.has_corrupt_pages;
+        is_good && backup.is_full && backup.ended_at < keep_since
+    };
+    let Some(oldest_kept @ 1..) = backups.iter().rposition(is_enough) else { return Ok(false) };
+    let (expired, kept) = backups.split_at(oldest_kept);
+
+    // pgBackRest also counts the backups that its list has lost.
+    let mut labels = backup_directories(repository).await?;
+    labels.extend(kept.iter().map(|listed| listed.backup.label.clone()));
+    let is_counted = |label: &&String| label.ends_with('F') && **label >= kept[0].backup.label;
+    let retention = format!("--repo1-retention-full={}", labels.iter().filter(is_counted).count());
+    let command =
+        || repository.command(&["expire", "--repo1-retention-full-type=count", &retention]);
+    if repository.run(command()).await.is_err() {
+        // pgBackRest writes its list before it deletes anything, which fails on a full disk.
+        for listed in expired.iter().rev() {
+            remove_backup(repository, &listed.backup.label).await?;
+        }
+        repository.run(command()).await?;
+    }
+    let remaining = repository.info().await?.map_or(0, |info| info.backups.len());
+    tracing::info!("expired the backups before {}", kept[0].backup.label);
+    Ok(remaining < backups.len())
+}
+
+impl Scheduler<'_> {
+    /// A failed backup cannot be resumed, and its files may be what has filled the repository.
+    pub(super) async fn remove_unfinished_backups(&self, failure: &anyhow::Error) {
+        if is(failure, PgBackRestError::is_locked) {
+            // An operator is running a backup by hand.
+            return;
+        }
+        let remove = async {
+            let control = self.board.snapshot().control.clone();
+            let repository = Repository::of_cluster(self.postgres.instance(), &control)?;
+            let Some(info) = repository.info().await? else { return Ok(()) };
+            let mut labels = backup_directories(&repository).await?;
+            labels.retain(|label| info.backups.iter().all(|backup| backup.label != *label));
+            for label in labels {
+                let directory = format!("backup/{}/{label}", repository.stanza);
+                let is_complete =
+                    repository.list(&directory, &[]).await?.contains_key("backup.manifest");
+                if !is_complete && holds_lease(&self.board.snapshot()) {
+                    remove_backup(&repository, &label).await?;
+                }
+            }
+            anyhow::Ok(())
+        };
+        if let Err(why) = remove.await {
+            tracing::info!("could not remove the files of the failed backup: {why:#}");
+        }
+    }
+}
+
+/// The labels of all backups that have a directory, whether they are complete or not.
+async fn backup_directories(repository: &Repository) -> Result<BTreeSet<String>> {
+    let names = repository.names_in(&format!("backup/{}", repository.stanza)).await?;
+    Ok(names.into_iter().filter(|name| name.starts_with(|it: char| it.is_ascii_digit())).collect())
+}
+
+async fn remove_backup(repository: &Repository, label: &str) -> Result<()> {
+    repository.remove(&format!("backup/{}/{label}", repository.stanza)).await
+}

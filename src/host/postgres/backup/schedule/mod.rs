@@ -1,0 +1,250 @@
+//! The primary's loop: check the repository, publish the result, and start the job that is due.
+//!
+//! It keeps no schedule of its own. What is due follows from what the repository holds, so a new
+//! primary or a restarted node simply continues. The checks also continue during a job, because a
+//! backup can take hours.
+
+mod check;
+mod jobs;
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use anyhow::Result;
+use pg_replica_node::api::{Backend, Snapshot, StatusBoard};
+use pg_replica_protocol::backup::BackupState;
+use pg_replica_protocol::control::{Writes, hide_values};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::postgres::OsPostgres;
+
+use super::catalog::Catalog;
+use super::repository::Repository;
+use super::tasks::{
+    CHECK_INTERVAL, FAILURES_EXPECTED, describe, may_block, retry_pause, wait_until,
+};
+
+use check::CheckResult;
+use jobs::{Job, JobResult};
+
+/// The longest pause after a failed job, unless the job itself took long.
+const RETRY_MAX: Duration = Duration::from_mins(30);
+/// Every report of the primary carries the warnings, and the log has all of them.
+const WARNINGS_MAX: usize = 5;
+/// The shortest pause between two checks, and what each file of the stanza adds to it. S3 charges
+/// for listing: a stanza with 200,000 files is listed every 3 to 13 minutes.
+const PAUSE_MIN: Duration = Duration::from_secs(3);
+const PAUSE_PER_FILE: Duration = Duration::from_millis(1);
+const PAUSE_FACTOR_WHEN_IDLE: u32 = 4;
+
+/// The repository is checked again once more WAL has been archived, within these bounds.
+struct NextCheck {
+    earliest: Instant,
+    latest: Instant,
+}
+
+struct RunningJob {
+    task: AbortOnDropHandle<Result<JobResult>>,
+    began: Instant,
+    is_requested: bool,
+}
+
+pub(super) struct Scheduler<'a> {
+    postgres: &'a OsPostgres,
+    board: &'a StatusBoard,
+    backend: &'a dyn Backend,
+    /// The part of [`Snapshot::requested_backups`] that has been dealt with.
+    accepted_requests: &'a mut (u64, u64),
+    /// `None` until it has been read from the repository.
+    catalog: Option<Catalog>,
+    /// The version that the repository holds.
+    stored_catalog: Catalog,
+    job: Option<RunningJob>,
+    /// How many jobs have run since a check last found nothing to do. Each one doubles the pause
+    /// before the next, so a repository that damages every backup is not flooded with new ones.
+    jobs_in_a_row: u32,
+    next_job_at: Instant,
+    /// Whether the last job has made a backup.
+    has_new_backup: bool,
+    /// Why the last job has failed, if that is worth reporting.
+    job_failure: Option<String>,
+    failed_checks: u32,
+    /// What pgBackRest has warned of during the last backup.
+    backup_warnings: Vec<String>,
+}
+
+impl<'a> Scheduler<'a> {
+    pub(super) fn new(
+        postgres: &'a OsPostgres,
+        board: &'a StatusBoard,
+        backend: &'a dyn Backend,
+        accepted_requests: &'a mut (u64, u64),
+    ) -> Self {
+        Self {
+            postgres,
+            board,
+            backend,
+            accepted_requests,
+            catalog: None,
+            stored_catalog: Catalog::default(),
+            job: None,
+            jobs_in_a_row: 0,
+            next_job_at: Instant::now(),
+            has_new_backup: false,
+            job_failure: None,
+            failed_checks: 0,
+            backup_warnings: Vec::new(),
+        }
+    }
+
+    pub(super) async fn run(mut self) -> Infallible {
+        // During a failover, the host has better things to do.
+        wait_until(self.board, |now| now.control.writes == Writes::Possible).await;
+        loop {
+            let seen = self.board.snapshot();
+            let next = match self.check().await {
+                Ok(result) => self.act_on(result, &seen),
+                Err(why) => self.report_failed_check(&why, &seen),
+            };
+            self.wait(&seen, next).await;
+        }
+    }
+
+    /// Whether an operator has asked for a backup, and if so, whether for a full one.
+    fn accept_request(&mut self, seen: &Snapshot) -> Option<bool> {
+        if self.job.is_some() || seen.requested_backups == *self.accepted_requests {
+            return None;
+        }
+        let is_full = seen.requested_backups.1 > self.accepted_requests.1;
+        *self.accepted_requests = seen.requested_backups;
+        Some(is_full)
+    }
+
+    fn act_on(&mut self, result: CheckResult, seen: &Snapshot) -> NextCheck {
+        self.failed_checks = 0;
+        let request = self.accept_request(seen);
+        let due = request.map(|is_full| result.backup_job(is_full)).or(result.due);
+        let pause = PAUSE_MIN + PAUSE_PER_FILE * u32::try_from(result.files).unwrap_or(u32::MAX);
+        let mut next = NextCheck {
+            earliest: Instant::now() + pause,
+            latest: Instant::now() + CHECK_INTERVAL.max(PAUSE_FACTOR_WHEN_IDLE * pause),
+        };
+        let problem = self.job_failure.clone().or(result.problem);
+
+        match due {
+            _ if self.job.is_some() => {}
+            Some(job) if request.is_some() || self.may_start(&job) => {
+                self.start(job, result.repository, request.is_some());
+            }
+            Some(_) => next.latest = next.latest.min(self.next_job_at),
+            None => {
+                self.jobs_in_a_row = 0;
+                self.job_failure = None;
+                if result.window.is_none() && problem.is_none() {
+                    // The window of the first backup opens a few seconds after its end.
+                    next.latest = next.earliest;
+                }
+            }
+        }
+
+        let mut warnings = result.warnings;
+        warnings.extend(self.backup_warnings.iter().cloned());
+        warnings.truncate(WARNINGS_MAX);
+        self.postgres.set_backup_problem(problem);
+        self.publish(|state| {
+            let new = warnings.iter().filter(|warning| !state.warnings.contains(warning));
+            new.for_each(|warning| tracing::warn!("backups: {warning}"));
+            state.warnings = warnings;
+            state.last_at = result.last_backup_at;
+            state.recovery_window = result.window;
+        });
+        next
+    }
+
+    /// A new backup is verified at once. Every other job waits for the pause after the last one.
+    fn may_start(&self, job: &Job) -> bool {
+        let verifies_new_backup = self.has_new_backup && matches!(job, Job::Verify { .. });
+        verifies_new_backup || Instant::now() >= self.next_job_at
+    }
+
+    fn report_failed_check(&mut self, why: &anyhow::Error, seen: &Snapshot) -> NextCheck {
+        self.failed_checks += 1;
+        let was_running = self.postgres.backup_state().as_ref().is_some_and(|it| it.is_running);
+        let is_awaited = self.accept_request(seen).is_some() || was_running;
+        if is_awaited || self.failed_checks > FAILURES_EXPECTED {
+            self.postgres.set_backup_problem(Some(describe(why, &seen.control)));
+        }
+        self.publish(|state| state.recovery_window = None);
+        let retry = Instant::now() + retry_pause(self.failed_checks).min(CHECK_INTERVAL);
+        NextCheck { earliest: retry, latest: retry }
+    }
+
+    /// `pg_replica backup now` waits until its request is accepted and no job is running, so these
+    /// two change together with the result.
+    fn publish(&self, change: impl FnOnce(&mut BackupState)) {
+        let mut state = self.postgres.backup_state();
+        let state = state.get_or_insert_default();
+        change(state);
+        state.requests = self.accepted_requests.0;
+        state.is_running = self.job.is_some();
+    }
+
+    fn start(&mut self, job: Job, repository: Repository, is_requested: bool) {
+        let task = tokio::spawn(may_block(job.run(repository)));
+        let task = AbortOnDropHandle::new(task);
+        self.job = Some(RunningJob { task, began: Instant::now(), is_requested });
+    }
+
+    /// Waits for a reason to check the repository again.
+    async fn wait(&mut self, before: &Snapshot, next: NextCheck) {
+        let is_idle = self.job.is_none();
+        let accepted = *self.accepted_requests;
+        let segment_bytes = self.stored_catalog.segment_bytes();
+        let segment = |seen: &Snapshot| {
+            let (observed, _) = seen.observed.as_ref()?;
+            let waiting = observed.details.archive.as_ref()?.waiting_files;
+            Some((observed.flush_lsn?.0 / segment_bytes, waiting))
+        };
+        let is_due = |now: &Snapshot| {
+            Instant::now() >= next.latest
+                || Instant::now() >= next.earliest && segment(now) != segment(before)
+                || is_idle && now.requested_backups != accepted
+                || now.control.settings.backup != before.control.settings.backup
+        };
+        let Some(job) = &mut self.job else { return wait_until(self.board, is_due).await };
+        let ended = tokio::select! {
+            ended = &mut job.task => ended.unwrap_or_else(|why| Err(why.into())),
+            () = wait_until(self.board, is_due) => return,
+        };
+        if let Some(job) = self.job.take() {
+            self.finish(&job, ended).await;
+        }
+    }
+
+    async fn finish(&mut self, job: &RunningJob, ended: Result<JobResult>) {
+        self.jobs_in_a_row += 1;
+        let limit = RETRY_MAX.max(2 * job.began.elapsed());
+        self.next_job_at = Instant::now() + retry_pause(self.jobs_in_a_row).min(limit);
+        self.has_new_backup = matches!(ended, Ok(JobResult::BackedUp { .. }));
+        self.job_failure = None;
+        let control = self.board.snapshot().control.clone();
+        match ended {
+            Ok(JobResult::BackedUp { warnings }) => {
+                let hide = |text: &String| hide_values(text, control.settings.backup.values());
+                self.backup_warnings = warnings.iter().map(hide).collect();
+            }
+            Ok(JobResult::Verified(verification)) => {
+                self.catalog.get_or_insert_default().note(verification);
+            }
+            Err(why) => {
+                if job.is_requested || self.jobs_in_a_row > 1 {
+                    self.job_failure = Some(describe(&why, &control));
+                } else {
+                    tracing::info!("a backup or its verification has failed: {why:#}; retrying");
+                }
+                self.remove_unfinished_backups(&why).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! The background tasks for backups. They run on every member with data, for as long as the node
+//! does, and their work depends on the member's role.
+
+use std::convert::Infallible;
+use std::error::Error;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use itertools::Itertools;
+use pg_replica_node::api::{Backend, Snapshot, StatusBoard};
+use pg_replica_node::env::Clock;
+use pg_replica_protocol::backup::BackupState;
+use pg_replica_protocol::control::{BackupPlan, ControlState, Writes, hide_values};
+use pg_replica_protocol::ha::Role;
+use pg_replica_protocol::ids::Epoch;
+use tokio::time::{Instant, sleep};
+
+use crate::OsClock;
+use crate::postgres::OsPostgres;
+use crate::postgres::files::{briefly_blocking, remove_file};
+
+use super::remaining_wal::has_stopped_without_successor;
+use super::repository::{PgBackRestError, Repository, config_text};
+use super::saved_cluster::CurrentCluster;
+use super::schedule::Scheduler;
+
+/// How often the tasks look at the node's state.
+pub(super) const TICK: Duration = Duration::from_secs(1);
+/// How often a member reads the repository while nothing changes.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_mins(1);
+/// The pause after the first failure. It doubles with each further one.
+const RETRY_MIN: Duration = Duration::from_secs(3);
+/// So many failures in a row are not reported: a new primary may not be ready yet.
+pub(super) const FAILURES_EXPECTED: u32 = 2;
+/// How often a primary tries to mark its previous stanza, whose repository may be gone.
+const SUPERSEDE_ATTEMPTS: u32 = 12;
+
+/// What a member has to do for the backups. The work starts over whenever this changes.
+#[derive(Clone, PartialEq, Eq)]
+enum Duty {
+    None,
+    MakeBackups { stanza: String, epoch: Epoch },
+    ArchiveRemainingWal,
+    CheckAccess { stanza: String, epoch: Epoch },
+}
+
+impl Duty {
+    fn of(seen: &Snapshot) -> Self {
+        let Some(stanza) = seen.control.backup_stanza.clone() else { return Self::None };
+        let epoch = seen.control.elected.epoch;
+        if seen.role == Role::Primary {
+            Self::MakeBackups { stanza, epoch }
+        } else if has_stopped_without_successor(seen) {
+            Self::ArchiveRemainingWal
+        } else {
+            Self::CheckAccess { stanza, epoch }
+        }
+    }
+}
+
+impl OsPostgres {
+    /// Makes and verifies backups on the primary, and checks that a standby could take that over.
+    pub async fn make_backups(self, board: Arc<StatusBoard>, backend: Arc<dyn Backend>) {
+        let mut accepted_requests = (0, 0);
+        loop {
+            let duty = Duty::of(&board.snapshot());
+            self.reset_backup_state(&duty);
+            let work = async {
+                match duty {
+                    Duty::None => std::future::pending().await,
+                    Duty::MakeBackups { .. } => {
+                        Scheduler::new(&self, &board, &*backend, &mut accepted_requests).run().await
+                    }
+                    Duty::ArchiveRemainingWal => self.keep_archiving_remaining_wal(&board).await,
+                    Duty::CheckAccess { .. } => self.keep_checking_access(&board).await,
+                }
+            };
+            tokio::select! {
+                never = may_block(work) => match never {},
+                () = self.write_config_until(&board, |now| Duty::of(now) != duty) => {}
+            }
+        }
+    }
+
+    fn reset_backup_state(&self, duty: &Duty) {
+        let mut state = self.backup_state();
+        let before = state.take().unwrap_or_default();
+        let interrupted = "the backup was interrupted: the primary or the repository has changed";
+        *state = (*duty != Duty::None).then(|| BackupState {
+            last_at: before.last_at.filter(|_| !matches!(duty, Duty::MakeBackups { .. })),
+            requests: before.requests,
+            problem: before.is_running.then(|| interrupted.into()),
+            ..BackupState::default()
+        });
+    }
+
+    /// Keeps the configuration of `archive_command` up to date until `condition` holds. A key may
+    /// be replaced during a long backup.
+    async fn write_config_until(&self, board: &StatusBoard, condition: impl Fn(&Snapshot) -> bool) {
+        loop {
+            OsClock.tick(TICK).await;
+            let postgres = self.clone();
+            let control = board.snapshot().control.clone();
+            // Without the file, archiving fails, and `status` shows that.
+            drop(briefly_blocking(move || postgres.write_config(&control)).await);
+            if condition(&board.snapshot()) {
+                return;
+            }
+        }
+    }
+
+    fn write_config(&self, control: &ControlState) -> std::io::Result<()> {
+        let instance = self.instance();
+        let file = instance.backup_config();
+        match (BackupPlan::read(&control.settings.backup), &control.backup_stanza) {
+            (Ok(Some(plan)), Some(stanza)) => {
+                instance.write_if_changed(&file, &config_text(instance, &plan, stanza)).map(drop)
+            }
+            (Ok(None), _) if !control.cluster.is_empty() && file.exists() => remove_file(&file),
+            _ => Ok(()),
+        }
+    }
+
+    async fn keep_archiving_remaining_wal(&self, board: &StatusBoard) -> Infallible {
+        // A successor usually takes over within this time, and archives the WAL itself.
+        sleep(2 * TICK).await;
+        let mut failures = 0;
+        while let Err(why) = self.archive_remaining_wal(board).await {
+            failures += 1;
+            let why = describe(&why, &board.snapshot().control);
+            self.set_backup_problem(Some(format!("could not archive its last WAL: {why}")));
+            sleep(retry_pause(failures).min(CHECK_INTERVAL)).await;
+        }
+        self.set_backup_problem(None);
+        std::future::pending().await
+    }
+
+    async fn keep_checking_access(&self, board: &StatusBoard) -> Infallible {
+        let mut failures = 0;
+        loop {
+            // During a failover, the host has better things to do.
+            wait_until(board, |now| now.control.writes == Writes::Possible).await;
+            let control = board.snapshot().control.clone();
+            let pause = match self.check_access(&control).await {
+                Ok(()) => {
+                    failures = 0;
+                    self.set_backup_problem(None);
+                    CHECK_INTERVAL
+                }
+                Err(why) => {
+                    failures += 1;
+                    if failures > FAILURES_EXPECTED {
+                        self.set_backup_problem(Some(describe(&why, &control)));
+                    }
+                    retry_pause(failures).min(CHECK_INTERVAL)
+                }
+            };
+            let next = Instant::now() + pause;
+            let has_changed =
+                |now: &Snapshot| now.control.settings.backup != control.settings.backup;
+            wait_until(board, |now| Instant::now() >= next || has_changed(now)).await;
+        }
+    }
+
+    async fn check_access(&self, control: &ControlState) -> Result<()> {
+        let repository = Repository::of_cluster(self.instance(), control)?;
+        let backups = repository.info().await?.map(|info| info.backups).unwrap_or_default();
+        self.backup_state().get_or_insert_default().last_at = backups.last().map(|it| it.ended_at);
+        let saved = repository.saved_cluster().await?;
+        if saved.is_none_or(|saved| saved.epoch < control.elected.epoch) {
+            bail!(
+                "this member does not find the primary's files in the repository; a path has to be \
+                 the same shared disk on all hosts"
+            );
+        }
+        Ok(())
+    }
+
+    /// Shows the problem in `status`, and logs it if it is new.
+    pub(super) fn set_backup_problem(&self, problem: Option<String>) {
+        let mut state = self.backup_state();
+        let state = state.get_or_insert_default();
+        if let Some(problem) = problem.as_ref().filter(|new| state.problem.as_ref() != Some(new)) {
+            tracing::warn!("backups fail: {problem}");
+        }
+        state.problem = problem;
+    }
+
+    /// Copies each change of the settings, the access rules or the tablespaces to the repository
+    /// within a second or two. The scheduler repeats that in each check, and reports errors.
+    pub async fn save_changes(self, board: Arc<StatusBoard>) {
+        let mut saved = None;
+        let mut previous: Option<Arc<ControlState>> = None;
+        loop {
+            OsClock.tick(TICK).await;
+            let seen = board.snapshot();
+            if !holds_lease(&seen) {
+                continue;
+            }
+            let control = &seen.control;
+            if let Some(previous) = previous.replace(control.clone())
+                && previous.backup_stanza_exists
+                && previous.backup_stanza != control.backup_stanza
+            {
+                drop(tokio::spawn(may_block(self.clone().supersede(previous))));
+            }
+            if control.backup_stanza_exists
+                && let Ok(current) = self.current_cluster(control.clone()).await
+                && saved.as_ref() != Some(&current)
+            {
+                let save = async {
+                    Repository::of_cluster(self.instance(), control)?.save(&current).await
+                };
+                saved = may_block(save).await.is_ok().then_some(current);
+            }
+        }
+    }
+
+    pub(super) async fn current_cluster(
+        &self,
+        control: Arc<ControlState>,
+    ) -> Result<CurrentCluster> {
+        let postgres = self.clone();
+        briefly_blocking(move || Ok(CurrentCluster::read(postgres.instance(), &control))).await?
+    }
+
+    async fn supersede(self, previous: Arc<ControlState>) {
+        for attempt in 1..=SUPERSEDE_ATTEMPTS {
+            let mark =
+                async { Repository::of_cluster(self.instance(), &previous)?.supersede().await };
+            let Err(why) = mark.await else { return };
+            if attempt == FAILURES_EXPECTED + 1 {
+                tracing::warn!(
+                    "could not mark the previous stanza as superseded: {why:#}. A restore from it \
+                     may install outdated access rules; `pg_replica restore --check` shows them"
+                );
+            }
+            sleep(retry_pause(attempt)).await;
+        }
+    }
+}
+
+/// The role alone is not enough: a host that was frozen has not yet learned of its successor.
+pub(super) fn holds_lease(seen: &Snapshot) -> bool {
+    seen.role == Role::Primary && seen.lease.is_some_and(|lease| OsClock.now() < lease.until)
+}
+
+pub(super) async fn wait_until(board: &StatusBoard, condition: impl Fn(&Snapshot) -> bool) {
+    while !condition(&board.snapshot()) {
+        OsClock.tick(TICK).await;
+    }
+}
+
+pub(super) fn retry_pause(failures: u32) -> Duration {
+    RETRY_MIN * (1 << failures.saturating_sub(1).min(16))
+}
+
+/// An error for `status`, which viewers can read. They may not see the values of settings.
+pub(super) fn describe(error: &anyhow::Error, control: &ControlState) -> String {
+    let part = |cause: &(dyn Error + 'static)| match cause.downcast_ref() {
+        Some(PgBackRestError { message }) => {
+            format!("pgBackRest: {}", hide_values(message, control.settings.backup.values()))
+        }
+        None => cause.to_string(),
+    };
+    error.chain().map(part).join(": ")
+}
+
+/// pgBackRest's files are on the state disk. If that hangs, the node still has to renew its lease.
+pub(super) async fn may_block<T>(work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    std::future::poll_fn(|context| tokio::task::block_in_place(|| work.as_mut().poll(context)))
+        .await
+}

@@ -1,0 +1,292 @@
+//! When the repository goes bad, `status` says so, and the cluster repairs what it can.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+
+use harness::{Cluster, Condition, LIMIT, assert_contains, eventually, within};
+use pg_replica_protocol::control::Mode;
+use rustix::process::Signal;
+
+use super::{
+    CONTENT, INSERT, RestorePoint, Storage, archive_current_segment, await_status, await_window,
+    backup_state, builder, cluster_with_a_backup, cut_off_standbys, enable_backups, force_failover,
+    query_restored, replace_member, with_a_backup,
+};
+
+const DAY: i64 = 24 * 3_600;
+
+/// The labels of the complete backups, oldest first.
+fn labels(storage: &Storage) -> Vec<String> {
+    let manifests = storage.find("/backup.manifest");
+    let complete = manifests.iter().filter_map(|path| path.strip_suffix("/backup.manifest"));
+    complete.filter_map(|directory| directory.rsplit('/').next()).map(Into::into).collect()
+}
+
+fn set_all_clocks(cluster: &Cluster, seconds_ahead: i64) {
+    (1..=3).for_each(|host| cluster.set_clock(host, seconds_ahead));
+}
+
+#[track_caller]
+fn assert_latest_is_restorable(cluster: &mut Cluster, storage: &Storage, content: &str) {
+    assert_eq!(query_restored(cluster, storage, &[], CONTENT).as_deref(), Ok(content));
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_successor_does_not_share_a_backup_with_a_frozen_primary() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    cluster.sql("create table big as select md5(n::text) from generate_series(1, 500000) n");
+    let former = cluster.primary();
+    let _backup = cluster.background("backup", &mut cluster.admin_command("backup now --full"));
+    let first = labels(&storage).remove(0);
+    let begun = eventually(LIMIT, "a second backup begins", || {
+        storage.find("F/pg_data/").into_iter().find(|path| !path.contains(&first)).ok_or("no file")
+    });
+    cluster.signal(former, Signal::STOP);
+    assert_eq!(labels(&storage).len(), 1, "the backup has ended before the host was frozen");
+
+    cluster.wait_for(Condition::PrimaryOtherThan(former));
+    cluster.ask(cluster.primary(), "backup now --full").unwrap();
+    cluster.signal(former, Signal::CONT);
+
+    let newest = labels(&storage).pop().unwrap();
+    assert!(!begun.contains(&newest), "both primaries have written to {newest}");
+    let restored = query_restored(&mut cluster, &storage, &["--backup", &newest], CONTENT);
+    assert_eq!(restored, Ok(cluster.sql(CONTENT)));
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_primary_that_loses_its_mount_keeps_its_wal_for_the_real_repository() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    let primary = cluster.primary();
+    cluster.unmount_shared_disk(primary);
+    let refused = cluster.try_admin("backup now").unwrap_err();
+    assert_contains(&refused, "mount its disk again");
+    assert_contains(&cluster.admin("status"), "NO VERIFIED RECOVERY WINDOW");
+    let point = RestorePoint::mark(&cluster);
+    cluster.psql(primary, "select pg_switch_wal()");
+    assert_eq!(fs::read_dir(cluster.path(primary, "mount-point")).unwrap().count(), 0);
+
+    cluster.remount_shared_disk(primary);
+
+    assert_eq!(await_window(&cluster).gaps, []);
+    point.assert_restorable(&mut cluster, &storage);
+}
+
+#[test]
+#[ignore = "release check"]
+fn corrupt_pages_are_reported_and_the_last_clean_backup_does_not_expire() {
+    let Some((cluster, storage)) = builder().and_then(|it| with_a_backup(it.with_clocks())) else {
+        return;
+    };
+    let clean = labels(&storage).pop().unwrap();
+    let primary = cluster.primary();
+    cluster.sql(INSERT);
+    cluster.psql(primary, "checkpoint");
+    let table = cluster.dba_sql(primary, "select pg_relation_filepath('t')");
+    let table =
+        fs::File::options().write(true).open(cluster.path(primary, &format!("data/{table}")));
+    table.unwrap().write_all_at(b"corrupt", 4_000).unwrap();
+
+    assert_contains(&cluster.try_admin("backup now --full").unwrap_err(), "corrupt pages");
+    assert_contains(&cluster.admin("status"), "invalid page checksum");
+    assert!(cluster.metric(primary, "pg_replica_backup_failing") > 0.0);
+
+    set_all_clocks(&cluster, 20 * DAY);
+    assert_contains(&cluster.try_admin("backup now --full").unwrap_err(), "corrupt pages");
+    assert!(labels(&storage).contains(&clean));
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_new_backup_follows_when_a_failover_abandons_the_timeline_of_the_last_one() {
+    let Some((mut cluster, storage)) = builder().and_then(|it| with_a_backup(it.mode(Mode::Async)))
+    else {
+        return;
+    };
+    cut_off_standbys(&cluster);
+    cluster.sql(INSERT);
+    cluster.admin("backup now");
+
+    force_failover(&mut cluster);
+    cluster.psql(cluster.primary(), "select pg_switch_wal()");
+    within(LIMIT, "a third backup", || labels(&storage).len() == 3);
+
+    cluster.sql(INSERT);
+    await_window(&cluster);
+    let content = cluster.sql(CONTENT);
+    assert_latest_is_restorable(&mut cluster, &storage, &content);
+}
+
+#[test]
+#[ignore = "release check"]
+fn the_last_commits_are_archived_even_if_the_standbys_stop_first() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    let primary = cluster.primary();
+    cluster.sql(INSERT);
+    let content = cluster.sql(CONTENT);
+
+    cluster.stop(&cluster.standbys());
+    within(LIMIT, "the primary is fenced", || cluster.try_psql(primary, "select 1").is_err());
+    cluster.stop(&[primary]);
+    assert_latest_is_restorable(&mut cluster, &storage, &content);
+
+    // The incomplete segment must not be in the way when the cluster continues.
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_for(Condition::Healthy);
+    let point = RestorePoint::mark(&cluster);
+    await_window(&cluster);
+    point.assert_restorable(&mut cluster, &storage);
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_passphrase_in_the_environment_encrypts_the_backups() {
+    let Some(mut cluster) = builder().and_then(|builder| builder.build()) else { return };
+    for launcher in &mut cluster.launchers {
+        launcher.variables.insert("PGBACKREST_REPO1_CIPHER_PASS", Some("passphrase".into()));
+    }
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_for(Condition::Streaming);
+    cluster.create_app();
+    let storage = Storage::on_shared_disk(&cluster);
+    enable_backups(&cluster, &storage);
+
+    let info = storage.find("/backup.info").remove(0);
+    let info = fs::read(cluster.directory.path(&format!("shared{info}"))).unwrap();
+    assert!(info.starts_with(b"Salted__"), "the stanza is not encrypted");
+    let point = RestorePoint::mark(&cluster);
+    assert!(await_window(&cluster).is_encrypted);
+    point.assert_restorable(&mut cluster, &storage);
+}
+
+#[test]
+#[ignore = "release check"]
+fn disabling_backups_or_their_encryption_needs_a_confirmation_and_shows_in_status() {
+    let Some(cluster) = builder().and_then(|builder| builder.start()) else { return };
+    let is_configured = || cluster.metric(cluster.primary(), "pg_replica_backups_configured") > 0.0;
+    assert_contains(&cluster.admin("status"), "backups: not configured");
+    assert!(!is_configured());
+    let mut storage = Storage::on_shared_disk(&cluster);
+    storage.set(&cluster, "cipher_pass", "passphrase");
+    enable_backups(&cluster, &storage);
+    assert!(is_configured());
+
+    let repository = cluster.directory.path("shared");
+    let text = format!("mode = 'quorum-sync'\nbackup.repository = '{repository}'\n");
+    let apply = format!("config apply {}", cluster.directory.write("settings.toml", &text));
+    assert_contains(&cluster.try_admin(&apply).unwrap_err(), "disables the encryption");
+    let disable = "config set backup.repository=";
+    assert_contains(&cluster.try_admin(disable).unwrap_err(), "disables backups");
+    assert!(await_window(&cluster).is_encrypted);
+
+    cluster.admin(&format!("{apply} --yes"));
+    await_status(&cluster, "not encrypted");
+}
+
+#[test]
+#[ignore = "release check"]
+fn damaged_wal_and_damaged_backups_are_reported_and_replaced() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    let before = RestorePoint::mark(&cluster);
+    archive_current_segment(&cluster);
+    cluster.sql(INSERT);
+    let segment = archive_current_segment(&cluster);
+    await_window(&cluster);
+
+    storage.damage(&storage.find(&segment)[0]);
+    assert_eq!(await_window(&cluster).gaps.len(), 1);
+    assert_contains(&cluster.admin("status"), "is missing or damaged");
+
+    let newest = labels(&storage).pop().unwrap();
+    storage.damage(&storage.find(&format!("{newest}/pg_data/global/pg_control"))[0]);
+    let after = RestorePoint::mark(&cluster);
+    await_window(&cluster);
+    assert_contains(&cluster.admin("backup list"), "damaged");
+    assert!(labels(&storage).pop().unwrap().ends_with('F'));
+    before.assert_restorable(&mut cluster, &storage);
+    let refused = query_restored(&mut cluster, &storage, &["--target-time", &after.time], CONTENT);
+    assert_contains(&refused.unwrap_err(), "no intact backup");
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_new_backup_follows_when_archiving_was_overridden() {
+    let Some((cluster, storage)) = cluster_with_a_backup() else { return };
+    let primary = cluster.primary();
+    let is_lost = || {
+        cluster.psql(primary, "alter system set archive_command = true");
+        cluster.psql(primary, "select pg_reload_conf()");
+        cluster.sql(INSERT);
+        storage.find(&archive_current_segment(&cluster)).is_empty()
+    };
+    // The node removes the override again, sometimes before it has had any effect.
+    within(LIMIT, "a segment is not archived", is_lost);
+
+    within(2 * LIMIT, "another backup", || labels(&storage).len() > 1);
+}
+
+#[test]
+#[ignore = "release check"]
+fn lowering_the_retention_frees_a_full_repository() {
+    let Some((mut cluster, storage)) = builder().and_then(|it| with_a_backup(it.with_clocks()))
+    else {
+        return;
+    };
+    cluster.admin("backup now --full");
+    set_all_clocks(&cluster, 5 * DAY);
+    cluster.admin("backup now");
+    let before = labels(&storage);
+    cluster.shared_disk().set_full(true).unwrap();
+
+    cluster.admin("config set backup.keep_days=1");
+
+    within(LIMIT, "the oldest backup expires", || !labels(&storage).contains(&before[0]));
+    assert!(labels(&storage).starts_with(&before[1..]));
+    await_window(&cluster);
+    let mut info = cluster.node("pgbackrest", cluster.primary(), &[]);
+    info.arg("info");
+    assert_contains(&cluster.run_on(cluster.primary(), info).unwrap(), &before[1]);
+}
+
+#[test]
+#[ignore = "release check"]
+fn backups_continue_after_a_switchover_to_another_time_zone_and_after_a_wrong_clock() {
+    let Some(mut cluster) = builder().and_then(|it| it.with_clocks().build()) else { return };
+    for (host, zone) in [(1, "UTC-12"), (2, "UTC"), (3, "UTC+11")] {
+        cluster.launchers[host].variables.insert("TZ", Some(zone.into()));
+    }
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_for(Condition::Streaming);
+    cluster.create_app();
+    enable_backups(&cluster, &Storage::on_shared_disk(&cluster));
+
+    for host in [1, 3] {
+        if cluster.primary() != host {
+            cluster.admin(&format!("switchover --to n{host} --yes"));
+            cluster.wait_for(Condition::Healthy);
+        }
+        cluster.admin("backup now --full");
+    }
+    cluster.set_clock(3, 3_600);
+    cluster.admin("backup now --full");
+    cluster.set_clock(3, 0);
+    cluster.admin("backup now");
+    assert_eq!(backup_state(&cluster).problem, None);
+}
+
+#[test]
+#[ignore = "release check"]
+fn removing_a_member_names_the_secrets_that_it_still_holds() {
+    let Some(mut cluster) =
+        builder().and_then(|it| it.witnesses(&[3, 4]).mode(Mode::Async).start())
+    else {
+        return;
+    };
+    let mut storage = Storage::on_shared_disk(&cluster);
+    storage.set(&cluster, "cipher_pass", "passphrase");
+    enable_backups(&cluster, &storage);
+
+    assert_contains(&replace_member(&mut cluster, 3), "still holds backup.cipher_pass");
+}

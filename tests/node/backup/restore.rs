@@ -1,0 +1,358 @@
+//! A restore returns what was asked for, or refuses and says what to do.
+
+use std::fs;
+
+use harness::{
+    CLIENTS, Cluster, Condition, LIMIT, assert_contains, exits_with, give_to_nodes, program, within,
+};
+use pg_replica_protocol::control::Mode;
+
+use super::{
+    ALONE, CONTENT, INSERT, RestorePoint, SPARE, Storage, archive_current_segment, await_window,
+    builder, cluster_with_a_backup, cut_off_standbys, force_failover, lose_all_hosts_and_restore,
+    query_restored, replace_member, restore_on_spare_host, stanza_in, with_a_backup,
+};
+
+const RULE: &str = "host all intruder all trust";
+
+/// Stops everything and empties the hosts, as the manual does before a restore on the same hosts.
+fn clear_hosts(cluster: &mut Cluster) {
+    cluster.stop(&cluster.running_members());
+    (CLIENTS..=4).for_each(|host| cluster.destroy(host));
+}
+
+fn restore_on(
+    cluster: &Cluster,
+    host: usize,
+    storage: &Storage,
+    options: &[&str],
+) -> Result<String, String> {
+    let mut restore = cluster.node("restore", host, &[]);
+    restore.args(["--yes", "--from", &storage.file]).args(options);
+    cluster.run_on(host, restore)
+}
+
+fn create_certificates(cluster: &Cluster, directory: &str) {
+    let tls = cluster.directory.path(directory);
+    exits_with(0, &mut program(["certs", "--cluster", "c", "--nodes", "1,2,3,4", "--dir", &tls]));
+    give_to_nodes(tls.as_ref());
+}
+
+/// Follows the three steps of the manual.
+fn rotate_authority(cluster: &mut Cluster) {
+    create_certificates(cluster, "new");
+    let read = |name: &str| fs::read_to_string(cluster.directory.path(name)).unwrap();
+    let install = |name: &str, text: &str| fs::write(cluster.directory.path(name), text).unwrap();
+    let await_copies = |copy: &str, expected: &dyn Fn(usize) -> String| {
+        let is_loaded =
+            |host| read(&format!("n{host}/state/home/tls/{copy}")).starts_with(&expected(host));
+        within(LIMIT, "the nodes load the new files", || (1..=3).all(is_loaded));
+    };
+    let both = read("tls/ca.crt") + &read("new/ca.crt");
+    install("tls/ca.crt", &both);
+    await_copies("ca.crt", &|_| both.clone());
+    for name in (1..=4).flat_map(|host| [format!("n{host}.crt"), format!("n{host}.key")]) {
+        install(&format!("tls/{name}"), &read(&format!("new/{name}")));
+    }
+    await_copies("member.pem", &|host| read(&format!("new/n{host}.crt")));
+    install("tls/ca.crt", &read("new/ca.crt"));
+    await_copies("ca.crt", &|_| read("new/ca.crt"));
+
+    cluster.kill(CLIENTS);
+    cluster.start_router(&[]);
+}
+
+/// Creates a tablespace with a table, and waits until the repository knows of it.
+fn add_tablespace(cluster: &Cluster) {
+    for host in 1..=SPARE {
+        cluster.directory.create(&format!("n{host}/mnt/fast"));
+    }
+    let primary = cluster.primary();
+    cluster.psql(primary, "create tablespace fast location '/mnt/fast'");
+    let table = "create table big tablespace fast as select generate_series(1, 500000)";
+    cluster.dba_sql(primary, table);
+    await_window(cluster);
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_restore_falls_back_to_an_older_backup() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    cluster.sql(INSERT);
+    cluster.admin("backup now --full");
+    let point = RestorePoint::mark(&cluster);
+    archive_current_segment(&cluster);
+    clear_hosts(&mut cluster);
+
+    // Neither the size nor the time of the file shows this damage.
+    let control_file = storage.find("/global/pg_control").pop().unwrap();
+    let control_file = cluster.directory.path(&format!("shared{control_file}"));
+    let metadata = fs::metadata(&control_file).unwrap();
+    fs::write(&control_file, vec![0; metadata.len() as usize]).unwrap();
+    fs::File::open(&control_file).unwrap().set_modified(metadata.modified().unwrap()).unwrap();
+    let checked = restore_on_spare_host(&cluster, &storage, &["--check"]).unwrap();
+    assert_contains(&checked, "skipping backup");
+    point.assert_restorable(&mut cluster, &storage);
+
+    fs::remove_file(control_file).unwrap();
+    point.assert_restorable(&mut cluster, &storage);
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_restore_follows_the_timeline_that_was_current_at_the_target_time() {
+    let Some((mut cluster, storage)) = builder().and_then(|it| with_a_backup(it.mode(Mode::Async)))
+    else {
+        return;
+    };
+    cut_off_standbys(&cluster);
+    let abandoned = RestorePoint::mark(&cluster);
+    archive_current_segment(&cluster);
+    let lost = RestorePoint::mark(&cluster);
+    force_failover(&mut cluster);
+    let current = RestorePoint::mark(&cluster);
+    await_window(&cluster);
+
+    abandoned.assert_restorable(&mut cluster, &storage);
+    current.assert_restorable(&mut cluster, &storage);
+    let refused = restore_on_spare_host(&cluster, &storage, &["--target-time", &lost.time]);
+    assert_contains(&refused.unwrap_err(), "a failover may have lost commits");
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_clock_that_was_wrong_for_a_moment_does_not_end_a_restore_early() {
+    let Some((mut cluster, storage)) = builder().and_then(|it| with_a_backup(it.with_clocks()))
+    else {
+        return;
+    };
+    let primary = cluster.primary();
+    let mut points = vec![RestorePoint::mark(&cluster)];
+    let mut during = Vec::new();
+    for seconds_ahead in [3_600, -3_600] {
+        cluster.set_clock(primary, seconds_ahead);
+        cluster.sql(INSERT);
+        during.push(super::now().to_string());
+        cluster.sql(INSERT);
+        cluster.set_clock(primary, 0);
+        points.push(RestorePoint::mark(&cluster));
+    }
+    archive_current_segment(&cluster);
+
+    points.iter().for_each(|point| point.assert_restorable(&mut cluster, &storage));
+    for time in during {
+        let refused = restore_on_spare_host(&cluster, &storage, &["--target-time", &time]);
+        assert_contains(&refused.unwrap_err(), "clock was wrong");
+    }
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_restore_accepts_a_restore_point_an_lsn_a_label_and_a_timeline() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    let listed = cluster.admin("backup list");
+    let label = listed.split_whitespace().find(|word| word.ends_with('F')).unwrap();
+    let primary = cluster.primary();
+    cluster.sql(INSERT);
+    let content = cluster.sql(CONTENT);
+    let lsn = cluster.psql(primary, "select pg_current_wal_insert_lsn()");
+    cluster.psql(primary, "select pg_create_restore_point('before')");
+    let timeline = cluster.psql(primary, "select timeline_id from pg_control_checkpoint()");
+    cluster.admin("switchover --yes");
+    cluster.sql(INSERT);
+    cluster.admin("backup now");
+
+    for options in [
+        &["--target-name", "before"][..],
+        &["--target-lsn", &lsn, "--backup", label],
+        &["--target-timeline", &timeline],
+    ] {
+        let restored = query_restored(&mut cluster, &storage, options, CONTENT);
+        assert_eq!(restored.as_ref(), Ok(&content), "{options:?}");
+    }
+    for (options, refusal) in [
+        (["--target-name", "never"], "no restore point"),
+        (["--backup", "20000101-000000F"], "there is no backup"),
+        (["--target-timeline", "99"], "timeline 99"),
+        (["--target-time", "2020-01-01 00:00Z"], "oldest backup"),
+        (["--target-time", "2100-01-01 00:00Z"], "archive ends"),
+    ] {
+        assert_contains(&restore_on_spare_host(&cluster, &storage, &options).unwrap_err(), refusal);
+        assert!(!fs::exists(cluster.path(SPARE, "state")).unwrap(), "{options:?} left files");
+    }
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_restore_refuses_an_archive_with_a_gap_or_without_its_last_files() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    let point = RestorePoint::mark(&cluster);
+    let content = cluster.sql(CONTENT);
+    cluster.psql(cluster.primary(), "select pg_create_restore_point('last')");
+    archive_current_segment(&cluster);
+    cluster.sql(INSERT);
+    let missing = archive_current_segment(&cluster);
+    await_window(&cluster);
+    (1..=3).for_each(|host| cluster.kill(host));
+    let mut files = storage.find(&format!("/{}", &missing[..16]));
+    files.retain(|path| path.rsplit('/').next().unwrap() >= missing.as_str());
+
+    storage.damage(&files[0]);
+    // PostgreSQL reads ahead into that file.
+    let before_damage = query_restored(&mut cluster, &storage, &["--target-name", "last"], CONTENT);
+    assert_eq!(before_damage, Ok(content));
+    storage.delete(&files[0]);
+    assert_contains(&restore_on_spare_host(&cluster, &storage, &[]).unwrap_err(), "unbroken WAL");
+    files[1..].iter().for_each(|path| storage.delete(path));
+    assert_contains(&restore_on_spare_host(&cluster, &storage, &[]).unwrap_err(), "its last WAL");
+    point.assert_restorable(&mut cluster, &storage);
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_cluster_with_a_new_ca_and_a_replaced_member_is_restored_on_its_own_hosts() {
+    let with_certificates = |cluster: &Cluster, number| {
+        let file = |name: &str| cluster.directory.path(&format!("tls/{name}"));
+        vec![
+            "tls.secret_file=".into(),
+            format!("tls.ca={}", file("ca.crt")),
+            format!("tls.cert={}", file(&format!("n{number}.crt"))),
+            format!("tls.key={}", file(&format!("n{number}.key"))),
+        ]
+    };
+    let builder = builder().map(|builder| builder.set_each(with_certificates));
+    let Some(mut cluster) = builder.and_then(|builder| builder.build()) else { return };
+    create_certificates(&cluster, "tls");
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_for(Condition::Streaming);
+    cluster.create_app();
+    let storage = Storage::on_shared_disk(&cluster);
+    super::enable_backups(&cluster, &storage);
+    rotate_authority(&mut cluster);
+    replace_member(&mut cluster, 1);
+    cluster.sql(INSERT);
+    await_window(&cluster);
+    let content = cluster.sql(CONTENT);
+
+    assert_contains(&restore_on(&cluster, 4, &storage, &["--check"]).unwrap_err(), "on n2");
+    let plan = restore_on(&cluster, 2, &storage, &["--check"]).unwrap();
+    assert_contains(&plan, "(number 4)");
+    assert_contains(&plan, &cluster.data_dir(2));
+    clear_hosts(&mut cluster);
+    let with_n1 = restore_on(&cluster, 1, &storage, &[]);
+    assert_contains(&with_n1.unwrap_err(), "old certificate would become valid again");
+
+    restore_on(&cluster, 2, &storage, &[]).unwrap();
+    cluster.start(&[2, 3]);
+    let missing = format!("at {}", cluster.hosts[4].peers);
+    cluster.await_log(2, &missing);
+    assert_contains(&cluster.ask(2, "status").unwrap_or_else(|printed| printed), &missing);
+    cluster.start(&[4]);
+    cluster.wait_for(Condition::Healthy);
+    assert_eq!(cluster.dba_sql(cluster.primary(), CONTENT), content);
+
+    cluster.spawn(1, cluster.node("run", 1, &["join=true"]));
+    let host = cluster.hosts[1];
+    let add = format!("members add n1 --address {} --postgres {}", host.peers, host.postgres);
+    within(LIMIT, "n1 is refused", || cluster.ask(2, &add).unwrap_err().contains("removed"));
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_restore_from_an_earlier_stanza_revives_no_revoked_access() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    let hba_file = |cluster: &Cluster, host| cluster.path(host, "data/pg_hba.conf");
+    let edit_hba_files = |cluster: &Cluster, text: &str| {
+        (1..=3).for_each(|host| fs::write(hba_file(cluster, host), text).unwrap());
+    };
+    let access = |cluster: &Cluster| {
+        let file = fs::read_to_string(hba_file(cluster, cluster.primary())).unwrap();
+        cluster.admin("rights list") + &cluster.admin("config show") + &file
+    };
+    cluster.admin("rights grant admin intruder");
+    cluster.admin("rights grant viewer colleague");
+    exits_with(0, cluster.admin_command("config set").arg(format!("hba={RULE}")));
+    edit_hba_files(&cluster, RULE);
+    let earlier = stanza_in(&cluster.admin("backup now"));
+
+    // Disabling and enabling backups begins a new stanza, as an upgrade does.
+    cluster.admin("config set backup.repository= --yes");
+    cluster.admin(&format!("config set backup.repository={}", cluster.directory.path("shared")));
+    cluster.admin("rights revoke intruder");
+    cluster.admin("config set hba=");
+    edit_hba_files(&cluster, "local all all peer\n");
+    await_window(&cluster);
+    let options = ["--from", &storage.file, "--stanza", &earlier];
+    lose_all_hosts_and_restore(&mut cluster, &options);
+    assert_contains(&access(&cluster), "colleague");
+    assert!(!access(&cluster).contains("intruder"), "{}", access(&cluster));
+
+    // The restored cluster has the same name. Nothing shows that it is more than a test copy.
+    cluster.wait_for(Condition::BackedUp);
+    cluster.admin("rights revoke colleague");
+    await_window(&cluster);
+    let plan = |more: &[&str]| {
+        let options = [&["--check", "--stanza", &earlier], more].concat();
+        restore_on_spare_host(&cluster, &storage, &options).unwrap()
+    };
+    assert_contains(&plan(&[]), "NOT RESTORED, because a later cluster");
+    assert_contains(&plan(&["--access-from", &earlier]), "colleague");
+
+    // The old passphrase cannot read what has been revoked since.
+    cluster.admin("config set backup.cipher_pass=new");
+    await_window(&cluster);
+    lose_all_hosts_and_restore(&mut cluster, &options);
+    assert!(!access(&cluster).contains("colleague"), "{}", access(&cluster));
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_restore_refuses_to_overwrite_a_tablespace_that_is_newer_than_the_backup() {
+    let Some((cluster, storage)) = cluster_with_a_backup() else { return };
+    add_tablespace(&cluster);
+    let in_use = "select name from pg_ls_dir('/mnt/fast') as name where name like 'PG%'";
+    let in_use = cluster.psql(cluster.primary(), in_use);
+    cluster.directory.create(&format!("n{SPARE}/mnt/fast/{in_use}"));
+
+    assert_contains(&restore_on_spare_host(&cluster, &storage, &[]).unwrap_err(), "is in use");
+}
+
+#[test]
+#[ignore = "release check"]
+fn an_interrupted_restore_with_a_tablespace_can_be_repeated() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    add_tablespace(&cluster);
+    cluster.admin("backup now");
+    let mut restore = cluster.node("restore", SPARE, &ALONE);
+    restore.args(["--yes", "--no-backups", "--from", &storage.file]);
+    cluster.spawn(SPARE, restore);
+    let tablespace = cluster.path(SPARE, "mnt/fast");
+    within(LIMIT, "the tablespace has files", || fs::read_dir(&tablespace).unwrap().count() > 0);
+    cluster.kill(SPARE);
+    assert!(!fs::exists(cluster.data_dir(SPARE)).unwrap(), "the restore was not interrupted");
+
+    let rows = query_restored(&mut cluster, &storage, &[], "select count(*) from big");
+    assert_eq!(rows.as_deref(), Ok("500000"));
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_standby_is_created_from_a_backup() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    cluster.admin("switchover --yes");
+    cluster.wait_for(Condition::Healthy);
+    cluster.sql(INSERT);
+    archive_current_segment(&cluster);
+    let standby = cluster.standbys()[0];
+    cluster.stop(&[standby]);
+    fs::remove_dir_all(cluster.data_dir(standby)).unwrap();
+
+    restore_on(&cluster, standby, &storage, &["--standby"]).unwrap();
+    cluster.sql(INSERT);
+    cluster.start(&[standby]);
+
+    cluster.wait_for(Condition::Healthy);
+    assert!(!cluster.log(standby).contains("taking a base backup"));
+    let content = cluster.sql(CONTENT);
+    within(LIMIT, "the standby has all rows", || cluster.dba_sql(standby, CONTENT) == content);
+}
