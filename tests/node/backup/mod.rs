@@ -1,6 +1,7 @@
 //! Backups and point-in-time restores with pgBackRest; see `docs/tasks/backup.md`.
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod random;
 mod repository;
 mod restore;
 mod s3;
