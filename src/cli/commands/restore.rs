@@ -54,13 +54,11 @@ impl RestoreArgs {
         };
         let runtime = start_runtime(Builder::new_current_thread())?;
         if self.choice.from.is_none() {
-            return runtime.block_on(self.recover_in_place(&instance)).and_then(|()| {
-                if self.standby {
-                    Ok(())
-                } else {
-                    super::adopt::prepare(&loaded, &instance, None, false)
-                }
-            });
+            runtime.block_on(self.recover_in_place(&instance))?;
+            if !self.standby {
+                super::adopt::prepare(&loaded, &instance, None, false)?;
+            }
+            return Ok(());
         }
         runtime.block_on(async {
             let planning = self.choice.plan(&loaded.config, &instance, self.purpose(), self.check);

@@ -64,9 +64,9 @@ pub(crate) struct BackupChoice {
 }
 
 impl BackupChoice {
-    fn target(&self) -> Result<RestoreTarget, String> {
+    fn target(&self) -> Result<RestoreTarget> {
         match (&self.target_time, &self.target_lsn, &self.target_name) {
-            (Some(time), ..) => time.parse().map(RestoreTarget::Time),
+            (Some(time), ..) => time.parse().map(RestoreTarget::Time).map_err(anyhow::Error::msg),
             (_, Some(lsn), _) => RestoreTarget::lsn(lsn),
             (.., Some(name)) => Ok(RestoreTarget::Name(name.clone())),
             (None, None, None) => Ok(RestoreTarget::Latest),
@@ -74,10 +74,11 @@ impl BackupChoice {
     }
 
     /// The settings that `--from` gives.
-    fn settings(&self) -> Result<Settings, String> {
+    fn settings(&self) -> Result<Settings> {
         let from = self.from.clone().unwrap_or_default();
         if Path::new(&from).is_file() {
-            return read_settings(&read_settings_file(from.as_ref())?);
+            let file = read_settings_file(from.as_ref()).map_err(anyhow::Error::msg)?;
+            return read_settings(&file).map_err(anyhow::Error::msg);
         }
         Ok(Settings { backup: [("repository".into(), from)].into(), ..Settings::default() })
     }
@@ -90,14 +91,14 @@ impl BackupChoice {
         purpose: Purpose,
         verifies: bool,
     ) -> Result<RestorePlan> {
-        let given = self.settings().map_err(anyhow::Error::msg)?;
+        let given = self.settings()?;
         let request = RestoreRequest {
             settings: given.backup.clone(),
             stanza: self.stanza.clone(),
             access_from: self.access_from.clone(),
             backup: self.backup.clone(),
             timeline: self.target_timeline.map(Timeline),
-            target: self.target().map_err(anyhow::Error::msg)?,
+            target: self.target()?,
             purpose,
             verifies,
         };

@@ -28,8 +28,8 @@ use super::{
     now, query_restored, replace_member,
 };
 
-/// Each row names the newest row that its primary had, so a restored table shows by itself whether
-/// it is a state that ever existed.
+/// Each row points to the newest row that its primary had. A missing row breaks that chain, so a
+/// restored table can be checked without the client's records.
 const CREATE: &str = "create table chain (n bigint primary key, parent bigint)";
 const APPEND: &str = "insert into chain select $1, coalesce(max(n), 0) from chain returning parent";
 const CHAIN: &str = "select parent, n from chain order by n";

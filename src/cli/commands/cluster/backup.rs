@@ -22,7 +22,7 @@ docs/tasks/backup.md has the settings for S3, the schedule and the retention.";
 /// The subcommands of `pg_replica backup`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Make a backup, and wait until it is complete and verified.
+    /// Make a backup, and wait until it is complete.
     Now {
         /// Copy all files [default: those that have changed, unless a full backup is due].
         #[arg(long)]

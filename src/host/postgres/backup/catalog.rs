@@ -3,8 +3,9 @@
 //! Reading a terabyte again and again would be too expensive, so each result is stored with a
 //! *fingerprint* of the files that it is about: their names, sizes and modification times. A check
 //! lists the repository, and reads only what is new or has a different fingerprint. The primary
-//! stores the catalog in the repository, for its successors and for restores. A catalog that is
-//! lost or outdated costs only time.
+//! stores the catalog in the repository, for its successors and for restores. If the catalog is
+//! lost, everything is verified again, but the loss of the newest WAL files can no longer be
+//! detected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -25,6 +26,8 @@ const FILE: &str = "pg_replica.catalog.json";
 /// The suffix of an incomplete segment; see `remaining_wal`.
 pub(super) const TAIL_SUFFIX: &str = ".tail";
 const SEGMENT_NAME_LENGTH: usize = 24;
+/// pgBackRest names a segment's directory after the first characters of the segment's name.
+const DIRECTORY_NAME_LENGTH: usize = 16;
 const DEFAULT_SEGMENT_BYTES: u64 = 16 << 20;
 /// Commit times may go back by this much without being taken for a wrong clock. A session reads
 /// the clock before it writes its commit, and the clocks of two members differ slightly.
@@ -219,7 +222,8 @@ impl Catalog {
         inventory.count(&listing);
         inventory.segments = segments_in(&archive, &listing);
 
-        let by_directory = inventory.segments.iter().into_group_map_by(|(name, _)| &name[..16]);
+        let by_directory =
+            inventory.segments.iter().into_group_map_by(|(name, _)| directory_of(name));
         let by_directory: BTreeMap<_, _> = by_directory.into_iter().collect();
         self.directories.retain(|name, _| by_directory.contains_key(name.as_str()));
         for (name, files) in by_directory {
@@ -330,9 +334,12 @@ impl Catalog {
     pub(super) fn note(&mut self, verification: Verification) {
         self.backups.extend(verification.backups);
         for segment in verification.suspect_segments {
-            let is_known = |it: &VerifiedDirectory| it.damaged.iter().any(|p| p.contains(&segment));
-            if !self.directories.get(&segment[..16]).is_some_and(is_known) {
-                self.directories.remove(&segment[..16]);
+            let directory = directory_of(&segment);
+            let mut damaged =
+                self.directories.get(directory).into_iter().flat_map(|it| &it.damaged);
+            if !damaged.any(|path| path.contains(&segment)) {
+                // The next check reads the whole directory again.
+                self.directories.remove(directory);
             }
         }
     }
@@ -401,11 +408,11 @@ pub(super) async fn verify_backups(
     only: Option<&str>,
 ) -> Result<Verification> {
     let first = verify_once(repository, backups, only).await?;
-    let is_news = |listed: &ListedBackup| {
+    let is_newly_damaged = |listed: &ListedBackup| {
         let result = first.backups.get(&listed.backup.label);
         result.is_some_and(|it| !it.is_intact) && listed.integrity != Integrity::Damaged
     };
-    if backups.iter().any(is_news) {
+    if backups.iter().any(is_newly_damaged) {
         // pgBackRest also calls a file invalid if a network error kept it from being read.
         return verify_once(repository, backups, only).await;
     }
@@ -420,8 +427,11 @@ async fn verify_once(
     let mut command = repository.command(&["verify", "--output=text", "--verbose"]);
     command.arg("--log-level-stderr=info");
     let help = repository.run(repository.command(&["help", "verify"])).await?.stdout;
-    let only = only.filter(|_| help.contains("--set "));
-    command.args(only.map(|label| format!("--set={label}")));
+    if let Some(label) = only
+        && help.contains("--set ")
+    {
+        command.arg(format!("--set={label}"));
+    }
     // The exit code is 0 even if files are damaged.
     let output = repository.run(command).await?;
 
@@ -437,7 +447,7 @@ async fn verify_once(
     let summary = || output.stdout.lines().map(str::trim).join("; ");
     ensure!(!verified.is_empty(), "pgBackRest has verified no backup: {}", summary());
     let words = output.log.split(['/', '\'']);
-    let suspects = words.filter_map(|word| segment_name(word).map(str::to_owned));
+    let suspects = words.filter_map(|word| segment_held_by(word).map(str::to_owned));
     Ok(Verification { backups: verified, suspect_segments: suspects.collect() })
 }
 
@@ -465,7 +475,7 @@ impl Repository {
 fn segments_in(archive: &str, listing: &Listing) -> BTreeMap<String, SegmentFile> {
     let mut segments = BTreeMap::new();
     for (path, listed) in listing {
-        let Some(name) = path.split_once('/').and_then(|(_, file)| segment_name(file)) else {
+        let Some(name) = path.split_once('/').and_then(|(_, file)| segment_held_by(file)) else {
             continue;
         };
         // `NAME-CHECKSUM` sorts before `NAME.tail`.
@@ -476,11 +486,15 @@ fn segments_in(archive: &str, listing: &Listing) -> BTreeMap<String, SegmentFile
 }
 
 /// The segment that a file of the archive holds; `None` for any other file.
-fn segment_name(file: &str) -> Option<&str> {
+fn segment_held_by(file: &str) -> Option<&str> {
     let (name, rest) = file.split_at_checked(SEGMENT_NAME_LENGTH)?;
     let is_complete = rest.starts_with('-') && !rest.ends_with(".tmp");
     let is_name = name.bytes().all(|byte| byte.is_ascii_hexdigit());
     (is_name && (is_complete || rest == TAIL_SUFFIX)).then_some(name)
+}
+
+fn directory_of(segment: &str) -> &str {
+    &segment[..DIRECTORY_NAME_LENGTH]
 }
 
 /// The timeline in the name of a segment, or of one of pgBackRest's directories.

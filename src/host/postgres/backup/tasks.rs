@@ -88,8 +88,10 @@ impl OsPostgres {
         let mut state = self.backup_state();
         let before = state.take().unwrap_or_default();
         let interrupted = "the backup was interrupted: the primary or the repository has changed";
+        // A primary reports the last backup only after its own check of the repository.
+        let is_primary = matches!(duty, Duty::MakeBackups { .. });
         *state = (*duty != Duty::None).then(|| BackupState {
-            last_at: before.last_at.filter(|_| !matches!(duty, Duty::MakeBackups { .. })),
+            last_at: if is_primary { None } else { before.last_at },
             requests: before.requests,
             problem: before.is_running.then(|| interrupted.into()),
             ..BackupState::default()
@@ -140,7 +142,7 @@ impl OsPostgres {
     async fn keep_checking_access(&self, board: &StatusBoard) -> Infallible {
         let mut failures = 0;
         loop {
-            // During a failover, the host has better things to do.
+            // Do not compete with a failover for the CPU and the disk.
             wait_until(board, |now| now.control.writes == Writes::Possible).await;
             let control = board.snapshot().control.clone();
             let pause = match self.check_access(&control).await {

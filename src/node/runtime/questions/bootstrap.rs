@@ -27,7 +27,7 @@ use crate::runtime::wire::{Request, Response};
 const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause before all members are asked again.
 const HELLO_INTERVAL: Duration = Duration::from_millis(250);
-/// Hosts are started one after the other, so a shorter wait for a member is not worth a warning.
+/// Operators start the hosts sequentially, so a shorter wait for a member is not worth a warning.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
 
 /// Why a node cannot take part in the cluster.

@@ -32,9 +32,9 @@ pub enum RestoreTarget {
 
 impl RestoreTarget {
     /// Reads an LSN such as `0/3000060`.
-    pub fn lsn(text: &str) -> Result<Self, String> {
+    pub fn lsn(text: &str) -> Result<Self> {
         let invalid = || format!("{text:?} is not an LSN, such as 0/3000060");
-        parse_lsn(text).map(Self::Lsn).ok_or_else(invalid)
+        parse_lsn(text).map(Self::Lsn).with_context(invalid)
     }
 }
 

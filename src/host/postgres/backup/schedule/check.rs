@@ -65,8 +65,8 @@ impl Scheduler<'_> {
         // The order matters: whatever the primary has archived by now must be in the listing.
         let primary = self.read_primary_wal(&seen).await?;
         let info = self.find_stanza(&repository, &seen).await?;
-        // A full repository refuses this, and then has to be cleaned all the more.
         let current = self.postgres.current_cluster(self.board.snapshot().control.clone()).await?;
+        // A failure is only reported below, because a full repository still has to be expired.
         let saved = repository.save(&current).await;
         ensure!(!waits_for_restart(&seen), "archiving begins after `pg_replica restart --pending`");
 
@@ -300,8 +300,8 @@ fn warnings(map: &ArchiveMap<'_>, inventory: &Inventory) -> Vec<String> {
     let labels = damaged.map(|it| &it.backup.label).collect_vec();
     if let Some(first) = labels.first() {
         warnings.push(format!(
-            "the repository has {} damaged backups, beginning with {first}; check its storage, and \
-             delete them with `pg_replica pgbackrest expire --set={first}`",
+            "backup {first} is damaged ({} in total); check the repository's storage, and delete \
+             it with `pg_replica pgbackrest expire --set={first}`",
             labels.len()
         ));
     }

@@ -34,7 +34,7 @@ impl Job {
             Self::Backup { is_full: true } => back_up(&repository, "full").await,
             Self::Backup { is_full: false } => match back_up(&repository, "incr").await {
                 // An incremental backup's label begins with that of its full backup.
-                Err(why) if is(&why, PgBackRestError::is_label_too_early) => {
+                Err(why) if is_pgbackrest_error(&why, PgBackRestError::is_label_too_early) => {
                     tracing::warn!(
                         "making a full backup, because an incremental one failed: {why}"
                     );
@@ -51,7 +51,7 @@ impl Job {
     }
 }
 
-fn is(error: &anyhow::Error, test: fn(&PgBackRestError) -> bool) -> bool {
+fn is_pgbackrest_error(error: &anyhow::Error, test: fn(&PgBackRestError) -> bool) -> bool {
     error.downcast_ref().is_some_and(test)
 }
 
@@ -89,12 +89,14 @@ fn time_zone_after(labels: &BTreeSet<String>, now: UnixTime) -> Option<String> {
 /// verified and free of corrupt pages, so the last good one is never deleted.
 pub(super) async fn expire(repository: &Repository, backups: &[ListedBackup]) -> Result<bool> {
     let keep_since = repository.plan.keep_since(now());
-    let is_enough = |listed: &ListedBackup| {
+    let covers_retention = |listed: &ListedBackup| {
         let backup = &listed.backup;
         let is_good = listed.integrity == Integrity::Verified && !backup.has_corrupt_pages;
         is_good && backup.is_full && backup.ended_at < keep_since
     };
-    let Some(oldest_kept @ 1..) = backups.iter().rposition(is_enough) else { return Ok(false) };
+    let Some(oldest_kept @ 1..) = backups.iter().rposition(covers_retention) else {
+        return Ok(false);
+    };
     let (expired, kept) = backups.split_at(oldest_kept);
 
     // pgBackRest also counts the backups that its list has lost.
@@ -119,7 +121,7 @@ pub(super) async fn expire(repository: &Repository, backups: &[ListedBackup]) ->
 impl Scheduler<'_> {
     /// A failed backup cannot be resumed, and its files may be what has filled the repository.
     pub(super) async fn remove_unfinished_backups(&self, failure: &anyhow::Error) {
-        if is(failure, PgBackRestError::is_locked) {
+        if is_pgbackrest_error(failure, PgBackRestError::is_locked) {
             // An operator is running a backup by hand.
             return;
         }

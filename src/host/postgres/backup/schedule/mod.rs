@@ -99,7 +99,7 @@ impl<'a> Scheduler<'a> {
     }
 
     pub(super) async fn run(mut self) -> Infallible {
-        // During a failover, the host has better things to do.
+        // Do not compete with a failover for the CPU and the disk.
         wait_until(self.board, |now| now.control.writes == Writes::Possible).await;
         loop {
             let seen = self.board.snapshot();
