@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use super::{
     CONTENT, INSERT, RestorePoint, Storage, archive_current_segment, await_status, await_window,
     backup_state, builder, cluster_with_a_backup, cut_off_standbys, enable_backups, force_failover,
-    query_restored, replace_member, with_a_backup,
+    now, query_restored, replace_member, with_a_backup,
 };
 
 const DAY: i64 = 24 * 3_600;
@@ -138,6 +138,40 @@ fn the_last_commits_are_archived_even_if_the_standbys_stop_first() {
     let point = RestorePoint::mark(&cluster);
     await_window(&cluster);
     point.assert_restorable(&mut cluster, &storage);
+}
+
+/// Its subtransactions make the commit record 12 kB long, and the messages fill the segment until
+/// only a part of that record fits.
+const COMMIT_ACROSS_SEGMENTS: &str = "do $$ begin
+    for i in 1..3000 loop
+        begin insert into t default values; exception when others then raise; end;
+    end loop;
+    while (pg_walfile_name_offset(pg_current_wal_insert_lsn())).file_offset < 2^24 - 6000 loop
+        perform pg_logical_emit_message(false, 'filler', repeat('x', 2000));
+    end loop;
+end $$";
+
+#[test]
+#[ignore = "release check"]
+fn a_commit_that_ends_in_an_unarchived_segment_is_not_overlooked() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    cluster.admin("config set parameters.archive_timeout=1h parameters.autovacuum=off");
+    await_window(&cluster);
+    let primary = cluster.primary();
+    cluster.dba_sql(primary, COMMIT_ACROSS_SEGMENTS);
+    let committed_at = now();
+    let content = cluster.sql(CONTENT);
+
+    let window = eventually(2 * LIMIT, "a check well after the commit", || {
+        let window = backup_state(&cluster).recovery_window;
+        window.filter(|it| it.verified_at.0 > committed_at.0 + 5_000).ok_or("no such check")
+    });
+    assert!(window.to < committed_at, "{window}, but the commit of {committed_at} is not archived");
+
+    cluster.stop(&cluster.standbys());
+    within(LIMIT, "the primary is fenced", || cluster.try_psql(primary, "select 1").is_err());
+    cluster.stop(&[primary]);
+    assert_latest_is_restorable(&mut cluster, &storage, &content);
 }
 
 #[test]

@@ -111,7 +111,8 @@ fn unarchived_files(data: &Path) -> io::Result<Vec<String>> {
         }
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         let has_status = |suffix| status.join(format!("{name}.{suffix}")).exists();
-        if !has_status("ready") && !has_status("done") && !reader.records.is_empty() {
+        let may_have_commits = reader.has_skipped_record || !reader.records.is_empty();
+        if !has_status("ready") && !has_status("done") && may_have_commits {
             names.push(format!("{name}{TAIL_SUFFIX}"));
         }
         break;

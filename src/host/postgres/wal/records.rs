@@ -129,6 +129,8 @@ pub(crate) struct RecordReader {
     /// The size of a segment, once a valid one has been read.
     pub(crate) segment_bytes: Option<u64>,
     pub(crate) state: SegmentState,
+    /// Whether reading began in the middle of a record. That record may have been a commit.
+    pub(crate) has_skipped_record: bool,
     /// The name of the segment whose first page comes next.
     new_segment: Option<String>,
     next_page: u64,
@@ -193,6 +195,7 @@ impl RecordReader {
             return Some(header);
         }
         self.missing_bytes = 0;
+        self.has_skipped_record |= is_continued;
         Some(header + rest.next_multiple_of(RECORD_ALIGNMENT))
     }
 

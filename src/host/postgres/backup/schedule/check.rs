@@ -175,6 +175,7 @@ impl PrimaryWal {
         let name = archive::segment_name(timeline, archived_to, segment_bytes);
         let unarchived = read_until_first_commit(&data.join("pg_wal").join(name));
         let time = unarchived.ok().and_then(|reader| match reader.records.first() {
+            _ if reader.has_skipped_record => None,
             Some(first) => first.time().map(|time| time.min(now)),
             None if matches!(reader.state, SegmentState::Unused | SegmentState::EndOfWal) => {
                 Some(now)
