@@ -116,10 +116,11 @@ fn backup_state(cluster: &Cluster) -> BackupState {
 fn await_window(cluster: &Cluster) -> RecoveryWindow {
     let since = now();
     eventually(2 * LIMIT, "the recovery window reaches the present", || {
-        // Each new segment makes the primary check the repository soon.
-        std::thread::sleep(std::time::Duration::from_secs(1));
+        // A new segment makes the primary check the repository, but at most every three seconds.
+        // More segments would only give a busy machine more to verify.
         let _ = cluster.try_psql(cluster.primary(), "select txid_current()");
         let _ = cluster.try_psql(cluster.primary(), "select pg_switch_wal()");
+        std::thread::sleep(std::time::Duration::from_secs(3));
         match backup_state(cluster) {
             BackupState {
                 recovery_window: Some(window), is_running: false, problem: None, ..
@@ -210,16 +211,18 @@ impl RestorePoint {
     }
 }
 
-/// Destroys all hosts, restores on n1, and starts a new cluster from it.
+/// Destroys all hosts, restores on n1, and starts a new cluster with the same members.
 #[track_caller]
 fn lose_all_hosts_and_restore(cluster: &mut Cluster, options: &[&str]) {
+    let members = cluster.current_status().expect("a status").members;
+    let members: Vec<_> = members.iter().map(|member| member.number.0 as usize).collect();
     for host in CLIENTS..=4 {
         cluster.destroy(host);
     }
     let mut restore = cluster.node("restore", 1, &[]);
     restore.arg("--yes").args(options);
     cluster.run_on(1, restore).expect("the restore succeeds");
-    cluster.start(&[1, 2, 3]);
+    cluster.start(&members);
     cluster.wait_for(Condition::Streaming);
     cluster.start_router(&[]);
 }
