@@ -22,8 +22,13 @@ pub(crate) fn plan_text(plan: &RestorePlan, config: &Config, purpose: Purpose) -
         rows.extend(headings.zip(lines).map(|(heading, line)| [heading.to_owned(), line]));
     };
     let cluster = &plan.cluster;
-    let stanza =
-        format!("{} (cluster {}, PostgreSQL {})", plan.stanza(), cluster.cluster, plan.major);
+    let encryption = if plan.is_encrypted { "encrypted" } else { "not encrypted" };
+    let stanza = format!(
+        "{} (cluster {}, PostgreSQL {}, {encryption})",
+        plan.stanza(),
+        cluster.cluster,
+        plan.major
+    );
     add("stanza", vec![stanza]);
     add("backup", plan.backups.iter().take(1).map(backup_line).collect());
     add("fallback", plan.backups.iter().skip(1).take(1).map(backup_line).collect());

@@ -103,6 +103,19 @@ impl BackupChoice {
             verifies,
         };
         let mut plan = RestorePlan::new(instance, request).await?;
+        // Otherwise the first backup would be unencrypted, or use a passphrase that has leaked.
+        let makes_backups = purpose == Purpose::NewCluster && !self.no_backups;
+        if makes_backups && plan.cluster.has_outdated_backup_settings {
+            bail!(
+                "the new cluster's backups would use a repository or passphrase that may be \
+                 outdated\n\
+                 DETAIL: Stanza {} has been superseded, and these settings cannot read its \
+                 successor.\n\
+                 HINT: Add --no-backups. After the restore, enable backups with the current \
+                 settings.",
+                plan.stanza()
+            );
+        }
         if matches!(plan.access, AccessSource::Unknown { .. }) {
             plan.cluster.settings.hba.clone_from(&given.hba);
         }

@@ -1,6 +1,7 @@
 //! A restore returns what was asked for, or refuses and says what to do.
 
 use std::fs;
+use std::io::Write;
 
 use harness::{
     CLIENTS, Cluster, Condition, LIMIT, assert_contains, exits_with, give_to_nodes, program, within,
@@ -8,9 +9,10 @@ use harness::{
 use pg_replica_protocol::control::Mode;
 
 use super::{
-    ALONE, CONTENT, INSERT, RestorePoint, SPARE, Storage, archive_current_segment, await_window,
-    builder, cluster_with_a_backup, cut_off_standbys, force_failover, lose_all_hosts_and_restore,
-    query_restored, replace_member, restore_on_spare_host, stanza_in, with_a_backup,
+    ALONE, CONTENT, INSERT, RestorePoint, SPARE, Storage, archive_current_segment, await_status,
+    await_window, builder, cluster_with_a_backup, cut_off_standbys, force_failover,
+    lose_all_hosts_and_restore, query_restored, replace_member, restore_on_spare_host, stanza_in,
+    with_a_backup,
 };
 
 const RULE: &str = "host all intruder all trust";
@@ -301,8 +303,63 @@ fn a_restore_from_an_earlier_stanza_revives_no_revoked_access() {
     // The old passphrase cannot read what has been revoked since.
     cluster.admin("config set backup.cipher_pass=new");
     await_window(&cluster);
-    lose_all_hosts_and_restore(&mut cluster, &options);
+    let unencrypted = restore_on(&cluster, 1, &storage, &["--check", "--stanza", &earlier]);
+    assert_contains(&unencrypted.unwrap_err(), "Add --no-backups");
+    lose_all_hosts_and_restore(&mut cluster, &[&options[..], &["--no-backups"]].concat());
     assert!(!access(&cluster).contains("colleague"), "{}", access(&cluster));
+}
+
+#[test]
+#[ignore = "release check"]
+fn broken_configuration_files_and_missing_includes_do_not_block_a_restore() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    let data = cluster.data_dir(cluster.primary());
+    let append = |name: &str, line: &str| {
+        let mut file = fs::File::options().append(true).open(format!("{data}/{name}")).unwrap();
+        writeln!(file, "{line}").unwrap();
+    };
+    let included = cluster.directory.write("tuning.conf", "work_mem = 9MB\n");
+    append("postgresql.conf", &format!("include '{included}'"));
+    append("pg_hba.conf", "host all all all typo");
+    await_status(&cluster, "last good version of pg_hba.conf");
+    cluster.admin("backup now");
+    fs::remove_file(included).unwrap();
+
+    let restored = query_restored(&mut cluster, &storage, &[], "show work_mem");
+    assert_eq!(restored.as_deref(), Ok("9MB"));
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_restore_replays_a_tablespace_and_a_prepared_transaction_that_are_long_gone() {
+    let Some((mut cluster, storage)) = cluster_with_a_backup() else { return };
+    cluster.admin("config set parameters.max_prepared_transactions=5 --restart");
+    add_tablespace(&cluster);
+    let primary = cluster.primary();
+    cluster.psql(primary, "begin; prepare transaction 'open'");
+    let point = RestorePoint::mark(&cluster);
+    cluster.psql(primary, "commit prepared 'open'");
+    cluster.dba_sql(primary, "drop table big");
+    cluster.psql(primary, "drop tablespace fast");
+    cluster.admin("config set parameters.max_prepared_transactions=0");
+    await_window(&cluster);
+    fs::remove_dir(cluster.path(SPARE, "mnt/fast")).unwrap();
+
+    point.assert_restorable(&mut cluster, &storage);
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_restore_warns_of_a_database_that_was_being_dropped() {
+    let Some((cluster, storage)) = cluster_with_a_backup() else { return };
+    let primary = cluster.primary();
+    cluster.psql(primary, "create database doomed");
+    // This is the first step of `DROP DATABASE`.
+    cluster.psql(primary, "update pg_database set datconnlimit = -2 where datname = 'doomed'");
+    archive_current_segment(&cluster);
+
+    let printed = restore_on_spare_host(&cluster, &storage, &[]).unwrap();
+    assert_contains(&printed, "WARNING: database doomed is unusable");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use crate::guard::kill_postgres;
 use crate::postgres::configuration::instance::{PostgresInstance, make_folder, shell_word};
-use crate::postgres::configuration::settings;
+use crate::postgres::configuration::{settings, user_files};
 use crate::postgres::data_directory::move_into_place;
 use crate::postgres::data_directory::restore::{Purpose, restore};
 use crate::postgres::data_directory::wal_folder::{new_wal_folder, remove_with_wal};
@@ -64,8 +64,15 @@ impl RestorePlan {
         work: &PostgresInstance,
         report: impl Fn(&str),
     ) -> Result<()> {
-        self.write_configuration(work)
-            .with_context(|| format!("cannot prepare {}", work.data.display()))?;
+        let cannot_prepare = || format!("cannot prepare {}", work.data.display());
+        self.write_configuration(work).with_context(cannot_prepare)?;
+        revert_broken_parameters(work, &report).await.with_context(cannot_prepare)?;
+        // The replay of `CREATE TABLESPACE` fails if its directory does not exist.
+        for directory in &self.cluster.tablespaces {
+            make_folder(directory)
+                .with_context(|| format!("cannot create {}", directory.display()))?;
+        }
+
         let mut wanted = vec![
             ("restore_command", self.restore_command(repository)),
             ("recovery_target_timeline", self.end.timeline.0.to_string()),
@@ -133,6 +140,23 @@ async fn copy(
     let copied = repository.run(command).await;
     let output = copied.inspect_err(|_| drop(wal.map(fs::remove_dir_all)))?;
     output.warnings.iter().for_each(|warning| report(&format!("WARNING: {warning}")));
+    Ok(())
+}
+
+/// The backup's `postgresql.conf` may have a typo, which the running cluster has tolerated, or may
+/// include a file that this host does not have. The last good version has its includes expanded.
+async fn revert_broken_parameters(
+    work: &PostgresInstance,
+    report: impl Fn(&str),
+) -> io::Result<()> {
+    for broken in user_files::check(work).await? {
+        if broken.file.has_parameters()
+            && let Some(warning) = user_files::revert(work, broken.file)?
+        {
+            report(&format!("WARNING: {warning}\nDETAIL: {}", broken.without_quotations()));
+        }
+    }
+    user_files::include_for_start_by_hand(work);
     Ok(())
 }
 

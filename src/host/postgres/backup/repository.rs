@@ -183,7 +183,10 @@ impl Repository {
         const MISSING_DATA: u64 = 3;
         const UNREADABLE: u64 = 99;
         let text = self.ask(&["info", "--output=json"]).await?;
-        let stanzas: Value = serde_json::from_str(&text).context("pgBackRest's info is invalid")?;
+        // Without the passphrase, pgBackRest may quote the encrypted file in its JSON.
+        let Ok(stanzas) = serde_json::from_str::<Value>(&text) else {
+            bail!("the stanza is damaged, or is encrypted with another passphrase");
+        };
         let stanza = &stanzas[0];
         let status = &stanza["repo"][0]["status"];
         match status["code"].as_u64() {

@@ -26,6 +26,9 @@ const FILE: &str = "pg_replica.json";
 pub(super) const ACCESS_FILES: [UserFile; 2] = [UserFile::Hba, UserFile::Ident];
 /// PostgreSQL refuses a `pg_hba.conf` without any rule.
 const ONLY_LOCAL_LOGINS: &str = "local all all peer\n";
+/// A recovery fails if this parameter is lower than it was when the WAL was written, so a stanza
+/// keeps its highest value.
+const MAX_PREPARED: &str = "max_prepared_transactions";
 
 /// The content of `pg_replica.json` in a stanza.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -68,7 +71,10 @@ pub struct SavedCluster {
     pub tablespaces: BTreeSet<PathBuf>,
     /// Whether the cluster has stopped using this stanza, so that the file is no longer updated.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    is_superseded: bool,
+    pub(super) is_superseded: bool,
+    /// Whether a restore has found that the cluster later gave up this repository or passphrase.
+    #[serde(skip)]
+    pub has_outdated_backup_settings: bool,
 }
 
 /// How current the access rules of a restore are.
@@ -103,6 +109,8 @@ impl CurrentCluster {
         let mut settings = control.configured_settings();
         settings.backup.retain(|name, _| !is_backup_secret(name));
         let rules_of = |file: &UserFile| Some((file.name().to_owned(), file.own_rules(instance)?));
+        // PostgreSQL has not loaded a broken file, and it would block a restore.
+        let good_files = ACCESS_FILES.iter().filter(|file| file.is_good(instance));
         let mut members = control.members.clone();
         members.values_mut().for_each(|member| member.store_id = StoreId::default());
         let origin = control.last_timeline().map(|record| record.origin);
@@ -116,12 +124,13 @@ impl CurrentCluster {
             system_id: control.system_id,
             settings,
             grants: control.grants.clone(),
-            access_files: ACCESS_FILES.iter().filter_map(rules_of).collect(),
+            access_files: good_files.filter_map(rules_of).collect(),
             members,
             removed_members: control.removed_members.clone(),
             authorities: authorities_of(instance),
             tablespaces: tablespaces::used_by(&instance.data)?.into_iter().collect(),
             is_superseded: false,
+            has_outdated_backup_settings: false,
         };
         Ok(Self { cluster, last_lossy_epoch: control.last_lossy_epoch })
     }
@@ -133,6 +142,10 @@ impl CurrentCluster {
             merged.saved_at = saved.saved_at;
             merged.tablespaces.extend(saved.tablespaces.iter().cloned());
             merged.lossy_timelines.clone_from(&saved.lossy_timelines);
+            let highest = saved.max_prepared_transactions();
+            if highest > merged.max_prepared_transactions() {
+                merged.settings.parameters.insert(MAX_PREPARED.into(), highest.to_string());
+            }
             for (name, rules) in &saved.access_files {
                 merged.access_files.entry(name.clone()).or_insert_with(|| rules.clone());
             }
@@ -162,6 +175,10 @@ impl SavedCluster {
         let new = format!(".{cluster}{DOMAIN}");
         let grants = std::mem::take(&mut self.grants).into_iter();
         self.grants = grants.map(|(name, grant)| (name.replace(&old, &new), grant)).collect();
+    }
+
+    fn max_prepared_transactions(&self) -> u32 {
+        self.settings.parameters.get(MAX_PREPARED).and_then(|it| it.parse().ok()).unwrap_or(0)
     }
 
     fn copy_access_from(&mut self, other: &Self) {
@@ -215,6 +232,10 @@ struct SavedFile {
     content: Result<SavedCluster>,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("stanza {0} has no {FILE}")]
+struct MissingFile(String);
+
 impl Repository {
     /// `None` if no primary has saved the file in this stanza yet.
     async fn saved_file(&self) -> Result<Option<SavedFile>> {
@@ -238,7 +259,7 @@ impl Repository {
         Ok(others.values().map(ListedFile::modified).max().map(|saved_at| SavedFile {
             stanza: self.stanza.clone(),
             saved_at,
-            content: Err(anyhow!("stanza {} has no {FILE}", self.stanza)),
+            content: Err(MissingFile(self.stanza.clone()).into()),
         }))
     }
 
@@ -318,13 +339,17 @@ fn with_newest_access(
         .context("the cluster's settings cannot be read")?;
     let mut restored = own;
     restored.update_members(newest);
+    restored.has_outdated_backup_settings = newest.is_superseded;
 
     let mut doubt =
         newest.is_superseded.then(|| "the cluster has moved on to another stanza".into());
     for file in files.iter().filter(|file| file.saved_at >= newest_file.saved_at) {
         let stanza = &file.stanza;
         match &file.content {
-            Err(_) => doubt = Some(format!("the later stanza {stanza} cannot be read")),
+            Err(why) => {
+                doubt = Some(format!("the later stanza {stanza} cannot be read"));
+                restored.has_outdated_backup_settings |= !why.is::<MissingFile>();
+            }
             Ok(other) if other.id == newest.id => {}
             // It may have replaced this cluster after an earlier restore, or be a test copy.
             Ok(other) => {

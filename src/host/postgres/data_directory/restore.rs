@@ -67,6 +67,15 @@ const OVERRIDES: [(&str, &str); 12] = [
     ("log_destination", "stderr"),
 ];
 
+const DISABLE_SUBSCRIPTIONS: &str = "update pg_subscription set subenabled = false;\n";
+/// `DROP DATABASE` marks the database as invalid and deletes its files before it commits, so a
+/// target just before that commit is already too late.
+const WARN_OF_INVALID_DATABASES: &str = "do $$ declare dropped name; begin \
+    for dropped in select datname from pg_database where datconnlimit = -2 loop \
+        raise warning 'database % is unusable, because DROP DATABASE had already begun; \
+            to get it back, restore to an earlier time', quote_ident(dropped); \
+    end loop; end $$;\n";
+
 /// What to recover a backup for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
@@ -127,7 +136,12 @@ pub async fn restore(
             replace_file(&standby_signal, b"").map_err(cannot_prepare)?;
             remove_file(&signal).map_err(cannot_prepare)?;
         }
-        Purpose::NewCluster if !ended_itself => cut_ties(instance, &arguments).await?,
+        Purpose::NewCluster if !ended_itself => {
+            let finished = finish_new_database(instance, &arguments).await;
+            for warning in finished.map_err(|why| why.to_string())? {
+                report(&format!("WARNING: {warning}"));
+            }
+        }
         Purpose::NewCluster | Purpose::Standby => {
             return Err(failure(instance, &text, last_commit));
         }
@@ -151,20 +165,20 @@ fn failure(instance: &PostgresInstance, log: &str, last_commit: Option<String>) 
 }
 
 /// The original may still run. Its copy must neither write to the original's archive, nor take rows
-/// from the replication slots of the original's subscriptions.
-async fn cut_ties(instance: &PostgresInstance, arguments: &[String]) -> Result<(), String> {
-    const DISABLE: &str = "update pg_catalog.pg_subscription set subenabled = false;\n";
+/// from the replication slots of the original's subscriptions. Returns PostgreSQL's warnings.
+async fn finish_new_database(
+    instance: &PostgresInstance,
+    arguments: &[String],
+) -> anyhow::Result<Vec<String>> {
     let file = instance.data.join(SETTINGS_FILE);
-    let text = instance
-        .read_text(&file)
-        .map(|text| text + "\narchive_mode = 'off'\narchive_command = ''\n");
-    text.and_then(|text| replace_file(&file, text.as_bytes())).map_err(|why| why.to_string())?;
+    let text = instance.read_text(&file)? + "\narchive_mode = 'off'\narchive_command = ''\n";
+    replace_file(&file, text.as_bytes())?;
+
     let mut single_user = instance.command("postgres");
     single_user.args(["--single", "-D"]).arg(&instance.data).args(arguments);
-    single_user.arg("--default_transaction_read_only=off");
-    run_alone(single_user, DISABLE, "disable the subscriptions")
-        .await
-        .map_err(|why| why.to_string())
+    single_user.args(["--default_transaction_read_only=off", "--search_path=pg_catalog"]);
+    let sql = [DISABLE_SUBSCRIPTIONS, WARN_OF_INVALID_DATABASES].concat();
+    Ok(run_alone(single_user, &sql, "prepare the recovered database").await?)
 }
 
 fn add_epochs(instance: &PostgresInstance) -> io::Result<()> {

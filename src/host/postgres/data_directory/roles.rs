@@ -194,15 +194,19 @@ pub(super) async fn create_roles(
     single_user: Command,
 ) -> Result<(), PostgresError> {
     let what = format!("create the roles {NODE_ROLE}, {SPARE_ROLE} and {REPLICATION_ROLE}");
-    run_alone(single_user, &statements_for_roles(instance), &what).await
+    let warnings = run_alone(single_user, &statements_for_roles(instance), &what).await?;
+    for warning in warnings.iter().filter(|warning| warning.starts_with("renaming")) {
+        tracing::warn!("{warning}");
+    }
+    Ok(())
 }
 
-/// Gives these statements to `postgres --single`.
+/// Gives these statements to `postgres --single`, and returns its warnings.
 pub(super) async fn run_alone(
     mut single_user: Command,
     sql: &str,
     what: &str,
-) -> Result<(), PostgresError> {
+) -> Result<Vec<String>, PostgresError> {
     single_user
         .arg("-j")
         .arg(DATABASES[0])
@@ -222,10 +226,8 @@ pub(super) async fn run_alone(
         let why = error_lines(&stderr);
         return Err(PostgresError::Transient(format!("cannot {what}: {why}")));
     }
-    for (_, warning) in stderr.lines().filter_map(|line| line.split_once("WARNING:  renaming")) {
-        tracing::warn!("renaming{warning}");
-    }
-    Ok(())
+    let warnings = stderr.lines().filter_map(|line| line.split_once("WARNING:  "));
+    Ok(warnings.map(|(_, warning)| warning.to_owned()).collect())
 }
 
 /// The SQL that creates the roles, for a superuser in the database `postgres`.

@@ -108,7 +108,11 @@ impl OsPostgres {
     /// Makes sure that no file of the user's prevents the next start or reload.
     pub(super) async fn use_good_files(&self) -> Result<(), PostgresError> {
         if self.check_user_files().await?.iter().any(|it| it.file == UserFile::AlterSystem) {
-            user_files::restore_alter_system(self.instance()).map_err(transient)?;
+            // PostgreSQL always reads this file, so the good copy has to take its place.
+            let reverted = user_files::revert(self.instance(), UserFile::AlterSystem);
+            if let Some(warning) = reverted.map_err(transient)? {
+                tracing::warn!("{warning}");
+            }
         }
         Ok(())
     }

@@ -61,6 +61,8 @@ pub struct RestorePlan {
     pub warnings: Vec<String>,
     /// The major version of PostgreSQL that has made the backups.
     pub major: u32,
+    /// Whether the stanza is encrypted. The new cluster's backups get the same passphrase.
+    pub is_encrypted: bool,
     pub(super) purpose: Purpose,
     pub(super) repository: Repository,
     pub(super) settings: BTreeMap<String, String>,
@@ -117,6 +119,7 @@ impl RestorePlan {
                 backups,
                 end,
                 major: info.major,
+                is_encrypted: info.is_encrypted,
                 purpose: request.purpose,
                 repository,
                 settings: request.settings,
@@ -176,8 +179,8 @@ async fn choose_stanza(
 
 fn with_passphrase_hint(error: anyhow::Error) -> anyhow::Error {
     anyhow::anyhow!(
-        "{error:#}\nHINT: If the stanza is encrypted, give --from a file of settings with its \
-         backup.cipher_pass."
+        "{error:#}\nHINT: Give --from a file of settings with the backup.cipher_pass that this \
+         stanza was created with. If the stanza is not encrypted, leave that setting out."
     )
 }
 
@@ -241,6 +244,11 @@ fn warnings(
     }
     if chosen.backup.has_corrupt_pages {
         warnings.push(format!("backup {label} has corrupt pages; check the database with amcheck"));
+    }
+    if request.target == RestoreTarget::Latest && cluster.is_superseded {
+        warnings.push(
+            "the cluster stopped archiving to this stanza, so its later commits are missing".into(),
+        );
     }
     if request.target == RestoreTarget::Latest
         && request.timeline.is_none()

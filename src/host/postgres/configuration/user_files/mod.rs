@@ -72,7 +72,12 @@ impl UserFile {
         lines::read_own(instance, self).ok().map(|lines| lines::text(&lines))
     }
 
-    fn has_parameters(self) -> bool {
+    /// Whether the present version has passed its trial.
+    pub(crate) fn is_good(self, instance: &PostgresInstance) -> bool {
+        self.last_good(instance) == Some(self.present(instance))
+    }
+
+    pub(crate) fn has_parameters(self) -> bool {
         matches!(self, Self::Parameters | Self::AlterSystem)
     }
 
@@ -143,19 +148,19 @@ pub(crate) fn write_config_file(
     instance.write_if_changed(&instance.config_file(), &text)
 }
 
-/// PostgreSQL always reads `postgresql.auto.conf`, so the good copy has to take its place.
-pub(crate) fn restore_alter_system(instance: &PostgresInstance) -> io::Result<()> {
-    let Some(good) = UserFile::AlterSystem.last_good(instance) else { return Ok(()) };
-    let file = instance.data.join(UserFile::AlterSystem.name());
-    let refused = sibling(&file, "refused");
-    replace_file(&refused, instance.read_text(&file).unwrap_or_default().as_bytes())?;
-    replace_file(&file, good.as_bytes())?;
-    tracing::warn!(
-        "restored the last good postgresql.auto.conf, because PostgreSQL refuses the present one; \
-         that is now {}",
-        refused.display()
-    );
-    Ok(())
+/// Replaces a broken file of parameters with its last good version, and keeps the broken one beside
+/// it. Returns a warning for the operator; `None` if there is no good version.
+pub(crate) fn revert(instance: &PostgresInstance, file: UserFile) -> io::Result<Option<String>> {
+    let Some(good) = file.last_good(instance) else { return Ok(None) };
+    let name = file.name();
+    let path = instance.data.join(name);
+    let broken = instance.read_text(&path).unwrap_or_default();
+    replace_file(&sibling(&path, "refused"), broken.as_bytes())?;
+    replace_file(&path, good.as_bytes())?;
+    Ok(Some(format!(
+        "reverted {name} to its last good version; the version that PostgreSQL refuses is now \
+         {name}.refused in the data directory"
+    )))
 }
 
 /// Makes a server that somebody starts by hand read the node's settings, too: its commits then wait
