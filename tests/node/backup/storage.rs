@@ -20,7 +20,14 @@ pub(super) struct Storage {
     pub(super) file: String,
     /// The repository's directory, or its URL at the S3 server's own file interface.
     root: String,
-    s3: Option<Background>,
+    s3: Option<S3Server>,
+}
+
+struct S3Server {
+    process: Background,
+    /// SeaweedFS connects its parts through sockets with fixed names in `/tmp`, so two servers
+    /// would mix up their data even in separate network namespaces.
+    _lock: fs::File,
 }
 
 impl Storage {
@@ -40,7 +47,7 @@ impl Storage {
         cluster: &Cluster,
         settings: Vec<(&'static str, String)>,
         root: String,
-        s3: Option<Background>,
+        s3: Option<S3Server>,
     ) -> Self {
         let mut storage = Self { settings, file: cluster.directory.path("backup.toml"), root, s3 };
         // Compression takes most of the time of these tests.
@@ -119,7 +126,9 @@ impl Storage {
     /// Makes writes wait, and on S3 also reads.
     pub(super) fn set_stalled(&mut self, cluster: &mut Cluster, is_stalled: bool) {
         match &mut self.s3 {
-            Some(server) => server.signal(if is_stalled { Signal::STOP } else { Signal::CONT }),
+            Some(server) => {
+                server.process.signal(if is_stalled { Signal::STOP } else { Signal::CONT })
+            }
             None => {
                 let speed = if is_stalled { DiskSpeed::Stalled } else { DiskSpeed::Normal };
                 cluster.shared_disk().set_speed(speed).unwrap();
@@ -129,7 +138,10 @@ impl Storage {
 }
 
 /// Returns the server, which has the bucket `backups`, and the settings that lead to it.
-fn start_s3(cluster: &Cluster, seaweedfs: &Path) -> (Background, Vec<(&'static str, String)>) {
+fn start_s3(cluster: &Cluster, seaweedfs: &Path) -> (S3Server, Vec<(&'static str, String)>) {
+    let lock = fs::File::open(seaweedfs).unwrap();
+    lock.lock().unwrap();
+
     let address = OPERATOR_ADDRESS.to_string();
     let key = cluster.directory.path("s3.key");
     let certificate = cluster.directory.path("s3.crt");
@@ -143,7 +155,8 @@ fn start_s3(cluster: &Cluster, seaweedfs: &Path) -> (Background, Vec<(&'static s
     weed.args(["-volume.max", "100", "-s3", "-s3.port.https", "443"]);
     weed.args(["-s3.config", &cluster.directory.write("s3.json", IDENTITIES)]);
     weed.args(["-s3.cert.file", &certificate, "-s3.key.file", &key]);
-    let server = cluster.background("s3", &mut weed);
+    weed.env("TMPDIR", cluster.directory.create("s3-logs"));
+    let server = S3Server { process: cluster.background("s3", &mut weed), _lock: lock };
     let mut create_bucket = Command::new("curl");
     create_bucket.args(["--fail", "--noproxy", "*", "--request", "POST"]);
     create_bucket.arg(format!("http://{address}:8888/buckets/backups/"));
