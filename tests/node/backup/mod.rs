@@ -125,9 +125,24 @@ fn await_window(cluster: &Cluster) -> RecoveryWindow {
             BackupState {
                 recovery_window: Some(window), is_running: false, problem: None, ..
             } if window.to >= since && window.verified_at >= since => Ok(window),
-            state => Err(format!("{state:?}")),
+            state => {
+                follow_advice(cluster, &state);
+                Err(format!("{state:?}"))
+            }
         }
     })
+}
+
+/// The cluster never deletes damaged WAL itself. If it names the command for that, run it (R2).
+fn follow_advice(cluster: &Cluster, state: &BackupState) {
+    let mut quotations = state.problem.iter().flat_map(|problem| problem.split('`'));
+    if let Some(path) = quotations.find_map(|it| it.strip_prefix("pg_replica pgbackrest repo-rm "))
+    {
+        let primary = cluster.primary();
+        let mut remove = cluster.node("pgbackrest", primary, &[]);
+        remove.args(["repo-rm", path]);
+        cluster.run_on(primary, remove).expect("the suggested command works");
+    }
 }
 
 /// Waits until `status` shows this text.

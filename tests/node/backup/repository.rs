@@ -246,6 +246,24 @@ fn damaged_wal_and_damaged_backups_are_reported_and_replaced() {
 
 #[test]
 #[ignore = "release check"]
+fn backups_continue_while_a_damaged_first_segment_makes_the_verification_fail() {
+    let Some((cluster, storage)) = builder().and_then(|it| with_a_backup(it.with_clocks())) else {
+        return;
+    };
+    let first = storage.find("/archive/").into_iter().find(|path| path.ends_with(".gz")).unwrap();
+    storage.damage(&first);
+    let refused = cluster.try_admin("backup now").unwrap_err();
+
+    let before = labels(&storage).len();
+    set_all_clocks(&cluster, DAY);
+    within(2 * LIMIT, "the next day's backup", || labels(&storage).len() > before);
+
+    assert_contains(&refused, &format!("repo-rm {}", first.trim_start_matches('/')));
+    await_window(&cluster);
+}
+
+#[test]
+#[ignore = "release check"]
 fn a_new_backup_follows_when_archiving_was_overridden() {
     let Some((cluster, storage)) = cluster_with_a_backup() else { return };
     let primary = cluster.primary();

@@ -330,7 +330,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Adds the result of [`verify_backups`].
+    /// Adds the result of a [`VerifyRequest`].
     pub(super) fn note(&mut self, verification: Verification) {
         self.backups.extend(verification.backups);
         for segment in verification.suspect_segments {
@@ -400,23 +400,50 @@ pub(super) struct Verification {
     suspect_segments: Vec<String>,
 }
 
-/// Runs `pgbackrest verify`. It reads only the backup `only`, if one is given and this version of
-/// pgBackRest has the option for that. Otherwise it reads the whole stanza.
-pub(super) async fn verify_backups(
-    repository: &Repository,
-    backups: &[ListedBackup],
-    only: Option<&str>,
-) -> Result<Verification> {
-    let first = verify_once(repository, backups, only).await?;
-    let is_newly_damaged = |listed: &ListedBackup| {
-        let result = first.backups.get(&listed.backup.label);
-        result.is_some_and(|it| !it.is_intact) && listed.integrity != Integrity::Damaged
-    };
-    if backups.iter().any(is_newly_damaged) {
-        // pgBackRest also calls a file invalid if a network error kept it from being read.
-        return verify_once(repository, backups, only).await;
+/// A run of `pgbackrest verify` that has not begun yet.
+pub(super) struct VerifyRequest {
+    backups: Vec<ListedBackup>,
+    only: Option<String>,
+    first_damaged_segment: Option<String>,
+}
+
+impl VerifyRequest {
+    /// The run reads only the backup `only`, if one is given and this version of pgBackRest has
+    /// the option for that. Otherwise it reads the whole stanza.
+    pub(super) fn new(catalog: &Catalog, inventory: &Inventory, only: Option<String>) -> Self {
+        let mut damaged = catalog.directories.values().flat_map(|directory| &directory.damaged);
+        Self {
+            backups: inventory.backups.clone(),
+            only,
+            first_damaged_segment: damaged.next().cloned(),
+        }
     }
-    Ok(first)
+
+    pub(super) async fn run(&self, repository: &Repository) -> Result<Verification> {
+        let verify = || verify_once(repository, &self.backups, self.only.as_deref());
+        let first = verify().await.map_err(|why| self.explain(why))?;
+        let is_newly_damaged = |listed: &ListedBackup| {
+            let result = first.backups.get(&listed.backup.label);
+            result.is_some_and(|it| !it.is_intact) && listed.integrity != Integrity::Damaged
+        };
+        if self.backups.iter().any(is_newly_damaged) {
+            // pgBackRest also calls a file invalid if a network error kept it from being read.
+            return verify().await;
+        }
+        Ok(first)
+    }
+
+    /// pgBackRest aborts without naming the file if the first segment that it reads is damaged.
+    /// Deleting that file is left to the operator, because it may be unreadable only on this host.
+    fn explain(&self, error: anyhow::Error) -> anyhow::Error {
+        let Some(path) = &self.first_damaged_segment else {
+            return error.context("could not verify the backups");
+        };
+        error.context(format!(
+            "could not verify the backups, probably because of a damaged WAL segment (repair it, \
+             or delete it with `pg_replica pgbackrest repo-rm {path}`)"
+        ))
+    }
 }
 
 async fn verify_once(

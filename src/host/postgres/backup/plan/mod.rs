@@ -17,7 +17,7 @@ use crate::postgres::data_directory::restore::Purpose;
 
 use super::archive_map::ArchiveMap;
 use super::catalog::{
-    Catalog, Integrity, Inventory, ListedBackup, TAIL_SUFFIX, now, verify_backups,
+    Catalog, Integrity, Inventory, ListedBackup, TAIL_SUFFIX, VerifyRequest, now,
 };
 use super::repository::{Repository, StanzaInfo};
 use super::saved_cluster::{AccessSource, SavedCluster};
@@ -101,8 +101,9 @@ impl RestorePlan {
             let first = &backups[0];
             let is_worthwhile = first.integrity != Integrity::Verified || inventory.is_small();
             if request.verifies && is_worthwhile && !verified.contains(&first.backup.label) {
-                let only = Some(first.backup.label.as_str());
-                catalog.note(verify_backups(&repository, &inventory.backups, only).await?);
+                let verify =
+                    VerifyRequest::new(&catalog, &inventory, Some(first.backup.label.clone()));
+                catalog.note(verify.run(&repository).await?);
                 verified.push(first.backup.label.clone());
                 inventory = catalog.refresh(&repository, &info).await?;
                 continue;

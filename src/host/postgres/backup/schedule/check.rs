@@ -13,7 +13,7 @@ use pg_replica_protocol::ids::{Lsn, Timeline, UnixTime};
 
 use crate::postgres::backup::archive_map::ArchiveMap;
 use crate::postgres::backup::catalog::{
-    Catalog, CompleteUntil, Integrity, Inventory, ListedBackup, now,
+    Catalog, CompleteUntil, Integrity, Inventory, ListedBackup, VerifyRequest, now,
 };
 use crate::postgres::backup::remaining_wal::read_until_first_commit;
 use crate::postgres::backup::repository::{Backup, Repository, StanzaInfo};
@@ -36,7 +36,8 @@ pub(super) struct CheckResult {
     pub(super) window: Option<RecoveryWindow>,
     pub(super) problem: Option<String>,
     pub(super) warnings: Vec<String>,
-    pub(super) due: Option<Job>,
+    pub(super) due_verification: Option<VerifyRequest>,
+    pub(super) is_backup_due: bool,
     pub(super) last_backup_at: Option<UnixTime>,
     /// How many files were listed.
     pub(super) files: usize,
@@ -237,7 +238,8 @@ fn judge(
 
     // An incremental backup would depend on the newest one.
     let last_full = inventory.backups.iter().rfind(|it| it.backup.is_full);
-    let needs_full_backup = newest.is_none_or(is_damaged)
+    let needs_full_backup = newest
+        .is_none_or(|it| is_damaged(it) || it.integrity == Integrity::Changed)
         || last_full.is_none_or(|it| repository.plan.is_full_due(it.backup.began_at, began));
     // Verifying an incremental backup reads the whole database. In a large stanza that is done
     // only if the window depends on it; otherwise a restore can fall back to the full backup.
@@ -250,23 +252,20 @@ fn judge(
                 && protecting.first().is_some_and(|it| it.backup.label == listed.backup.label)
         }
     };
-    let due = if let Some(listed) = inventory.backups.iter().rfind(needs_verification) {
+    let due_verification = inventory.backups.iter().rfind(needs_verification).map(|listed| {
         let only = (!inventory.is_small()).then(|| listed.backup.label.clone());
-        Some(Job::Verify { backups: inventory.backups.clone(), only })
-    } else if protecting.is_empty()
+        VerifyRequest::new(catalog, &inventory, only)
+    });
+    let is_backup_due = protecting.is_empty()
         || newest.is_none_or(|it| is_damaged(it) || primary.has_abandoned(&it.backup))
-        || last_backup_at.is_none_or(|last| repository.plan.is_due(last, began))
-    {
-        Some(Job::Backup { is_full: needs_full_backup })
-    } else {
-        None
-    };
+        || last_backup_at.is_none_or(|last| repository.plan.is_due(last, began));
 
     CheckResult {
         window: map.recovery_window(began),
         problem: newest.and_then(|newest| problem(newest, protecting.is_empty(), primary)),
         warnings: warnings(&map, &inventory),
-        due,
+        due_verification,
+        is_backup_due,
         last_backup_at,
         files: inventory.files,
         needs_full_backup,

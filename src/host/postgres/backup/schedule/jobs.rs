@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 use pg_replica_protocol::ids::UnixTime;
 
-use crate::postgres::backup::catalog::{
-    Integrity, ListedBackup, Verification, now, verify_backups,
-};
+use crate::postgres::backup::catalog::{Integrity, ListedBackup, Verification, VerifyRequest, now};
 use crate::postgres::backup::repository::{PgBackRestError, Repository};
 use crate::postgres::backup::tasks::holds_lease;
 
@@ -20,7 +18,7 @@ const HARMLESS_WARNINGS: [&str; 3] =
 
 pub(super) enum Job {
     Backup { is_full: bool },
-    Verify { backups: Vec<ListedBackup>, only: Option<String> },
+    Verify(VerifyRequest),
 }
 
 pub(super) enum JobResult {
@@ -42,11 +40,7 @@ impl Job {
                 }
                 result => result,
             },
-            Self::Verify { backups, only } => {
-                verify_backups(&repository, &backups, only.as_deref())
-                    .await
-                    .map(JobResult::Verified)
-            }
+            Self::Verify(request) => request.run(&repository).await.map(JobResult::Verified),
         }
     }
 }

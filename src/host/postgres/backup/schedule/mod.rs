@@ -48,6 +48,15 @@ struct RunningJob {
     task: AbortOnDropHandle<Result<JobResult>>,
     began: Instant,
     is_requested: bool,
+    is_verification: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LastJob {
+    Backup,
+    FailedBackup,
+    /// Whether it has succeeded or not.
+    Verification,
 }
 
 pub(super) struct Scheduler<'a> {
@@ -65,8 +74,7 @@ pub(super) struct Scheduler<'a> {
     /// before the next, so a repository that damages every backup is not flooded with new ones.
     jobs_in_a_row: u32,
     next_job_at: Instant,
-    /// Whether the last job has made a backup.
-    has_new_backup: bool,
+    last_job: Option<LastJob>,
     /// Why the last job has failed, if that is worth reporting.
     job_failure: Option<String>,
     failed_checks: u32,
@@ -91,7 +99,7 @@ impl<'a> Scheduler<'a> {
             job: None,
             jobs_in_a_row: 0,
             next_job_at: Instant::now(),
-            has_new_backup: false,
+            last_job: None,
             job_failure: None,
             failed_checks: 0,
             backup_warnings: Vec::new(),
@@ -121,10 +129,13 @@ impl<'a> Scheduler<'a> {
         Some(is_full)
     }
 
-    fn act_on(&mut self, result: CheckResult, seen: &Snapshot) -> NextCheck {
+    fn act_on(&mut self, mut result: CheckResult, seen: &Snapshot) -> NextCheck {
         self.failed_checks = 0;
         let request = self.accept_request(seen);
-        let due = request.map(|is_full| result.backup_job(is_full)).or(result.due);
+        let due = match request {
+            Some(is_full) => Some(result.backup_job(is_full)),
+            None => self.due_job(&mut result),
+        };
         let pause = PAUSE_MIN + PAUSE_PER_FILE * u32::try_from(result.files).unwrap_or(u32::MAX);
         let mut next = NextCheck {
             earliest: Instant::now() + pause,
@@ -162,9 +173,21 @@ impl<'a> Scheduler<'a> {
         next
     }
 
+    /// If both jobs are due, they take turns, so that a failing one cannot starve the other.
+    fn due_job(&self, result: &mut CheckResult) -> Option<Job> {
+        let backup = result.is_backup_due.then(|| result.backup_job(false));
+        let verification = result.due_verification.take().map(Job::Verify);
+        if self.last_job == Some(LastJob::Verification) {
+            backup.or(verification)
+        } else {
+            verification.or(backup)
+        }
+    }
+
     /// A new backup is verified at once. Every other job waits for the pause after the last one.
     fn may_start(&self, job: &Job) -> bool {
-        let verifies_new_backup = self.has_new_backup && matches!(job, Job::Verify { .. });
+        let verifies_new_backup =
+            self.last_job == Some(LastJob::Backup) && matches!(job, Job::Verify(_));
         verifies_new_backup || Instant::now() >= self.next_job_at
     }
 
@@ -191,9 +214,10 @@ impl<'a> Scheduler<'a> {
     }
 
     fn start(&mut self, job: Job, repository: Repository, is_requested: bool) {
+        let is_verification = matches!(job, Job::Verify(_));
         let task = tokio::spawn(may_block(job.run(repository)));
         let task = AbortOnDropHandle::new(task);
-        self.job = Some(RunningJob { task, began: Instant::now(), is_requested });
+        self.job = Some(RunningJob { task, began: Instant::now(), is_requested, is_verification });
     }
 
     /// Waits for a reason to check the repository again.
@@ -226,7 +250,11 @@ impl<'a> Scheduler<'a> {
         self.jobs_in_a_row += 1;
         let limit = RETRY_MAX.max(2 * job.began.elapsed());
         self.next_job_at = Instant::now() + retry_pause(self.jobs_in_a_row).min(limit);
-        self.has_new_backup = matches!(ended, Ok(JobResult::BackedUp { .. }));
+        self.last_job = Some(match ended {
+            _ if job.is_verification => LastJob::Verification,
+            Ok(_) => LastJob::Backup,
+            Err(_) => LastJob::FailedBackup,
+        });
         self.job_failure = None;
         let control = self.board.snapshot().control.clone();
         match ended {
@@ -243,7 +271,9 @@ impl<'a> Scheduler<'a> {
                 } else {
                     tracing::info!("a backup or its verification has failed: {why:#}; retrying");
                 }
-                self.remove_unfinished_backups(&why).await;
+                if !job.is_verification {
+                    self.remove_unfinished_backups(&why).await;
+                }
             }
         }
     }
