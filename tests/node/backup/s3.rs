@@ -89,3 +89,21 @@ fn backups_survive_five_failovers_and_a_replaced_member_and_restore_to_three_tim
     written.assert_stored(&cluster);
     assert_ne!(stanza_in(&cluster.admin("backup now")), stanza);
 }
+
+#[test]
+#[ignore = "release check"]
+fn a_backup_with_a_truncated_bundle_is_replaced_promptly() {
+    let Some(seaweedfs) = tools::conda("seaweedfs") else { return };
+    let Some(mut cluster) = builder().and_then(|builder| builder.start()) else { return };
+    let mut storage = Storage::on_s3(&cluster, &seaweedfs);
+    storage.set(&cluster, "bundle", "y");
+    enable_backups(&cluster, &storage);
+
+    storage.damage(&storage.find("/bundle/1")[0]);
+
+    await_window(&cluster);
+    assert_contains(&cluster.admin("backup list"), "damaged");
+    let point = RestorePoint::mark(&cluster);
+    await_window(&cluster);
+    point.assert_restorable(&mut cluster, &storage);
+}

@@ -453,6 +453,9 @@ async fn verify_once(
 ) -> Result<Verification> {
     let mut command = repository.command(&["verify", "--output=text", "--verbose"]);
     command.arg("--log-level-stderr=info");
+    // Only the first retry is immediate. The second waits 15 s for each unreadable file, which adds
+    // up to hours for one truncated bundle on S3.
+    command.arg("--job-retry=1");
     let help = repository.run(repository.command(&["help", "verify"])).await?.stdout;
     if let Some(label) = only
         && help.contains("--set ")
