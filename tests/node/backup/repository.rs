@@ -264,6 +264,23 @@ fn backups_continue_while_a_damaged_first_segment_makes_the_verification_fail() 
 
 #[test]
 #[ignore = "release check"]
+fn an_incremental_backup_does_not_count_if_its_full_backup_has_lost_a_bundle() {
+    let Some(mut cluster) = builder().and_then(|builder| builder.start()) else { return };
+    let mut storage = Storage::on_shared_disk(&cluster);
+    storage.set(&cluster, "bundle", "y");
+    enable_backups(&cluster, &storage);
+    cluster.sql(INSERT);
+    let content = cluster.sql(CONTENT);
+    cluster.admin("backup now");
+
+    storage.delete(&storage.find("F/bundle/1")[0]);
+
+    await_window(&cluster);
+    assert_latest_is_restorable(&mut cluster, &storage, &content);
+}
+
+#[test]
+#[ignore = "release check"]
 fn a_new_backup_follows_when_archiving_was_overridden() {
     let Some((cluster, storage)) = cluster_with_a_backup() else { return };
     let primary = cluster.primary();

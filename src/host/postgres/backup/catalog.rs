@@ -91,6 +91,7 @@ pub(super) struct VerifiedHistory {
 pub(super) struct VerifiedBackup {
     fingerprint: String,
     is_intact: bool,
+    has_bundles: bool,
 }
 
 /// All commits up to `time` are in the WAL before `archived_to`. This extends the recovery window
@@ -127,6 +128,9 @@ pub struct ListedBackup {
     pub integrity: Integrity,
     #[serde(skip)]
     fingerprint: String,
+    /// Whether `backup.bundle` has combined its small files.
+    #[serde(skip)]
+    has_bundles: bool,
 }
 
 /// The backups of the cluster's stanza, for `pg_replica backup list`.
@@ -241,12 +245,17 @@ impl Catalog {
     ) -> Result<()> {
         // `info` also lists backups that somebody has deleted. They get no fingerprint.
         let mut fingerprints = BTreeMap::new();
+        let mut unbundled = BTreeSet::new();
         for Backup { label, .. } in &info.backups {
             let directory = format!("backup/{}/{label}", repository.stanza);
             let listing = repository.list(&directory, &["--recurse"]).await?;
             inventory.count(&listing);
             if listing.contains_key("backup.manifest") {
                 fingerprints.insert(label, fingerprint(listing.iter()));
+            }
+            // The bundles themselves may be lost, so look for a small file outside them.
+            if listing.keys().any(|path| path.starts_with("pg_data/global/pg_control")) {
+                unbundled.insert(label);
             }
         }
         for backup in &info.backups {
@@ -255,14 +264,32 @@ impl Catalog {
             let fingerprint = parts.as_deref().map(hash).unwrap_or_default();
             let integrity = match self.backups.get(&backup.label) {
                 _ if parts.is_none() => Integrity::Damaged,
-                None => Integrity::Unverified,
                 Some(verified) if verified.fingerprint != fingerprint => Integrity::Changed,
-                Some(verified) => verified.integrity(),
+                _ => self.last_result(backup),
             };
-            inventory.backups.push(ListedBackup { backup: backup.clone(), integrity, fingerprint });
+            inventory.backups.push(ListedBackup {
+                backup: backup.clone(),
+                integrity,
+                fingerprint,
+                has_bundles: !unbundled.contains(&backup.label),
+            });
         }
         self.backups.retain(|label, _| info.backups.iter().any(|it| it.label == *label));
         Ok(())
+    }
+
+    /// `pgbackrest verify` calls an incremental backup valid even if it needs a damaged bundle of
+    /// an earlier backup. So such damage counts against all backups that depend on that one.
+    fn last_result(&self, backup: &Backup) -> Integrity {
+        let mut references = backup.references.iter().filter_map(|label| self.backups.get(label));
+        if references.any(|it| it.has_bundles && !it.is_intact) {
+            return Integrity::Damaged;
+        }
+        match self.backups.get(&backup.label) {
+            Some(verified) if verified.is_intact => Integrity::Verified,
+            Some(_) => Integrity::Damaged,
+            None => Integrity::Unverified,
+        }
     }
 
     async fn verify_directory(
@@ -342,12 +369,6 @@ impl Catalog {
                 self.directories.remove(directory);
             }
         }
-    }
-}
-
-impl VerifiedBackup {
-    fn integrity(&self) -> Integrity {
-        if self.is_intact { Integrity::Verified } else { Integrity::Damaged }
     }
 }
 
@@ -466,11 +487,15 @@ async fn verify_once(
     let output = repository.run(command).await?;
 
     let mut verified = BTreeMap::new();
-    for ListedBackup { backup, fingerprint, .. } in backups {
+    for ListedBackup { backup, fingerprint, has_bundles, .. } in backups {
         let heading = format!("backup: {}, status: ", backup.label);
         if let Some((_, status)) = output.stdout.split_once(&heading) {
             let is_intact = status.starts_with("valid");
-            let result = VerifiedBackup { fingerprint: fingerprint.clone(), is_intact };
+            let result = VerifiedBackup {
+                fingerprint: fingerprint.clone(),
+                is_intact,
+                has_bundles: *has_bundles,
+            };
             verified.insert(backup.label.clone(), result);
         }
     }
@@ -490,12 +515,9 @@ impl Repository {
         let present = self.names_in(&format!("backup/{}", self.stanza)).await?;
         let backups = info.backups.into_iter().map(|backup| {
             let is_complete = backup.labels().all(|label| present.contains(label));
-            let integrity = match catalog.backups.get(&backup.label) {
-                _ if !is_complete => Integrity::Damaged,
-                Some(verified) => verified.integrity(),
-                None => Integrity::Unverified,
-            };
-            ListedBackup { backup, integrity, fingerprint: String::new() }
+            let integrity =
+                if is_complete { catalog.last_result(&backup) } else { Integrity::Damaged };
+            ListedBackup { backup, integrity, fingerprint: String::new(), has_bundles: false }
         });
         Ok(BackupList { stanza: self.stanza.clone(), backups: backups.collect() })
     }
@@ -556,6 +578,7 @@ pub(super) mod fixtures {
             backup,
             integrity: Integrity::Verified,
             fingerprint: String::new(),
+            has_bundles: false,
         };
         let file = |name: &String| SegmentFile {
             path: format!("{name}-checksum.gz"),
