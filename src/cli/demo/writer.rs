@@ -111,9 +111,11 @@ impl Writers {
     /// Stops writing, and compares the rows in the database with the acknowledged ones.
     pub(crate) async fn stop_and_count(&self) -> Result<WriteResults, String> {
         self.tasks.iter().for_each(AbortOnDropHandle::abort);
+        // Counting takes a while, which must not be reported as a pause between commits.
+        let results = self.results();
         let lost =
             self.count_lost().await.map_err(|why| format!("cannot count the rows: {why}"))?;
-        Ok(WriteResults { lost: Some(lost), ..self.results() })
+        Ok(WriteResults { lost: Some(lost), ..results })
     }
 
     /// How many acknowledged rows the database lacks. The writers may go on.
