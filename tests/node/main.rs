@@ -4,6 +4,7 @@
 //! The gate runs the tests here that are not `#[ignore]`d, and the release check runs all of them.
 #![allow(clippy::disallowed_methods, reason = "the tests wait for real processes")]
 
+mod access_rules;
 mod addresses;
 mod adopt;
 mod backup;

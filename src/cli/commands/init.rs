@@ -38,7 +38,9 @@ pub(super) struct InitArgs {
     #[arg(requires = "hosts", conflicts_with = "dir")]
     members: Vec<(u64, String)>,
     /// Networks from which clients may connect, such as 10.0.0.0/24. They need TLS and a password.
+    /// This is the initial value of the cluster's setting `hba`.
     #[arg(long, value_delimiter = ',', value_name = "NETWORK,...", requires = "hosts")]
+    #[arg(conflicts_with = "members")]
     clients: Vec<String>,
     /// Whether commits wait for standbys: quorum-sync (the default) or async.
     #[arg(long)]

@@ -81,7 +81,8 @@ pub(super) fn all(config: &Config) -> Checked {
     directories(config, &|path: &Path| path.to_owned())?;
     socket(config)?;
     timings(config)?;
-    hba(config)?;
+    hba(config, "postgres.hba", &config.postgres.hba)?;
+    hba(config, "settings.hba", &config.settings.hba)?;
     initdb_options(config)?;
     superuser(config)?;
     parameters(config)?;
@@ -296,12 +297,12 @@ fn timings(config: &Config) -> Checked {
     Ok(())
 }
 
-fn hba(config: &Config) -> Checked {
-    for line in &config.postgres.hba {
+fn hba(config: &Config, key: &str, rules: &[String]) -> Checked {
+    for line in rules {
         let start = line.split_whitespace().next().unwrap_or_default();
         if !HBA_STARTS.contains(&start) && !start.starts_with('#') {
             return Err(config.error(
-                "postgres.hba",
+                key,
                 format!(
                     "a line of pg_hba.conf cannot begin with `{start}`; write for example \
                      `hostssl all all 10.0.0.0/8 scram-sha-256`"
@@ -373,7 +374,7 @@ fn parameters(config: &Config) -> Checked {
         "synchronous_commit" => {
             "set `mode` in `[settings]` instead, or set the parameter for a single role"
         }
-        "hba_file" => "set `hba` in `[postgres]` instead",
+        "hba_file" => "set `hba` in `[settings]` instead",
         _ => "remove the line",
     };
     Err(config.error(
@@ -403,6 +404,13 @@ impl Config {
         let has_postgres = self.entries.sources().keys().any(is_of_server);
         if self.me().kind == MemberKind::Witness && has_postgres {
             warnings.push("this member is a witness, so [postgres] is ignored".into());
+        }
+        if self.postgres.lock_programs && !self.settings.hba.is_empty() {
+            warnings.push(
+                "this host ignores settings.hba because of postgres.lock_programs; move the rules \
+                 to postgres.hba"
+                    .into(),
+            );
         }
         if self.members.len() == 1 && !self.join {
             warnings.push(

@@ -48,7 +48,8 @@ impl Config {
 
     /// The settings for the first start of the cluster.
     fn initial_settings(&self) -> Settings {
-        let SettingsConfig { mode, max_lag_bytes, wait_for_all, timing } = self.settings.clone();
+        let SettingsConfig { mode, max_lag_bytes, wait_for_all, hba, timing } =
+            self.settings.clone();
         let (longest_lease_ms, parameters) = (timing.lease_ms, self.postgres.parameters.clone());
         Settings {
             mode,
@@ -57,6 +58,7 @@ impl Config {
             timing,
             longest_lease_ms,
             parameters,
+            hba,
             ..Settings::default()
         }
     }

@@ -112,6 +112,7 @@ pub struct SettingsConfig {
     pub mode: Mode,
     pub max_lag_bytes: u64,
     pub wait_for_all: bool,
+    pub hba: Vec<String>,
     #[serde(flatten)]
     pub timing: Timing,
 }
@@ -191,8 +192,8 @@ impl Default for PostgresConfig {
 
 impl Default for SettingsConfig {
     fn default() -> Self {
-        let Settings { mode, max_lag_bytes, wait_for_all, timing, .. } = Settings::default();
-        Self { mode, max_lag_bytes, wait_for_all, timing }
+        let Settings { mode, max_lag_bytes, wait_for_all, hba, timing, .. } = Settings::default();
+        Self { mode, max_lag_bytes, wait_for_all, hba, timing }
     }
 }
 

@@ -103,7 +103,10 @@ impl TemplateInput {
             }
             values.insert("tls.key".into(), format!("\"/etc/pg_replica/tls/n{node}.key\""));
             values.insert("postgres.socket_dir".into(), "\"/var/run/postgresql\"".into());
-            values.insert("postgres.hba".into(), self.hba());
+            // A member that joins gets the rules from the cluster.
+            if !self.joins() {
+                values.insert("settings.hba".into(), self.hba());
+            }
         }
         for number in self.listed_members() {
             if let Some((Some(name), _)) = self.host_of(number) {

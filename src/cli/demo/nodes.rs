@@ -160,7 +160,7 @@ impl DemoCluster {
         config.tls.allow_cleartext = true;
         config.tls.secret_file = Some(self.folder.join("secret"));
         config.postgres.data_dir = Some(config.state_dir.join("data"));
-        config.postgres.hba = vec![format!("host {0} {0} samenet scram-sha-256", self.user.role)];
+        config.settings.hba = vec![format!("host {0} {0} samenet scram-sha-256", self.user.role)];
         for (name, value) in [("shared_buffers", "32MB"), ("dynamic_shared_memory_type", "mmap")] {
             config.postgres.parameters.insert(name.into(), value.into());
         }

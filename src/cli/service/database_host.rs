@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use pg_replica_host::postgres::{OsPostgres, Repository};
-use pg_replica_node::api::DatabaseHost;
+use pg_replica_node::api::{DatabaseHost, HbaRule};
 use pg_replica_protocol::control::{ControlState, Settings, SettingsChange, is_backup_schedule};
 use serde_json::{Value, json};
 
@@ -29,6 +29,10 @@ impl DatabaseHost for ThisHost {
                 .await
                 .map_err(|why| format!("cannot write to backup.repository: {why:#}"))
         })
+    }
+
+    fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<HbaRule>, String>> {
+        Box::pin(self.0.hba_rules())
     }
 
     fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>> {

@@ -119,6 +119,9 @@ impl BackupChoice {
         if matches!(plan.access, AccessSource::Unknown { .. }) {
             plan.cluster.settings.hba.clone_from(&given.hba);
         }
+        if plan.cluster.cluster != config.cluster {
+            restrict_copy(&config.settings.hba, &mut plan.cluster.settings.hba);
+        }
         self.choose_members(config, instance, &mut plan.cluster);
         self.adapt_settings(config, given, &mut plan);
         plan.cluster.rename_grants(&config.cluster);
@@ -169,6 +172,18 @@ impl BackupChoice {
             settings.mode = Mode::Async;
         }
     }
+}
+
+/// A copy under another name, for example for staging, accepts only the clients that `init
+/// --clients` named for it. Under the same name, the configuration file is ignored instead, because
+/// its rules date from the first start and may have been revoked since.
+fn restrict_copy(configured: &[String], restored: &mut Vec<String>) {
+    if configured.is_empty() {
+        return;
+    }
+    // The restored rules still apply to Unix-domain sockets and to physical replication.
+    let reject_others = ["host all all all reject".to_owned()];
+    *restored = [configured, &reject_others, restored].concat();
 }
 
 /// The members with which the new cluster begins.
@@ -291,4 +306,20 @@ pub(super) fn node_config(config: &Config) -> Result<NodeConfig, String> {
 
 fn file(config: &Config) -> PathBuf {
     config.state_dir.join("restored.json")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_with_its_own_clients_rejects_those_of_the_original() {
+        let original = "hostssl all all 10.0.0.0/24 scram-sha-256";
+        let own = "hostssl all all 127.0.0.1/32 scram-sha-256";
+        let mut rules = vec![original.to_owned()];
+        restrict_copy(&[], &mut rules);
+        assert_eq!(rules, [original]);
+        restrict_copy(&[own.to_owned()], &mut rules);
+        assert_eq!(rules, [own, "host all all all reject", original]);
+    }
 }

@@ -22,6 +22,7 @@ use crate::env::{Clock, Entropy, Network, NetworkError, Peer};
 use crate::runtime::RecoverRequest;
 use crate::runtime::wire::{MemberReport, Request, Response};
 
+use super::HbaRule;
 use super::board::StatusBoard;
 
 /// How long one request to another member may take. Raft commits an entry in far less; there is no
@@ -115,6 +116,8 @@ pub trait Backend: Send + Sync + 'static {
     /// The cluster's history from the event log of this host's PostgreSQL: the last `limit` events,
     /// and what is derived from them.
     fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>>;
+    /// The client access rules in force on this member.
+    fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<HbaRule>, String>>;
     /// The cluster's backups, oldest first.
     fn backups(&self) -> BoxFuture<'_, Result<Value, String>>;
     /// Asks the node at `address`, which is about to become a member, for its store ID.
@@ -140,6 +143,7 @@ pub trait DatabaseHost: Send + Sync {
         next: Settings,
     ) -> BoxFuture<'_, Result<(), String>>;
     fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>>;
+    fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<HbaRule>, String>>;
     fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, String>>;
 }
 
@@ -407,6 +411,13 @@ where
         match (&self.host, self.board.snapshot().control.settings.after(&change)) {
             (Some(host), Ok(next)) => host.check_settings(change, next),
             (None, _) | (_, Err(_)) => Box::pin(async { Ok(()) }),
+        }
+    }
+
+    fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<HbaRule>, String>> {
+        match &self.host {
+            Some(host) => host.hba_rules(),
+            None => Box::pin(async { Err("a witness has no access rules".into()) }),
         }
     }
 

@@ -383,6 +383,10 @@ impl Backend for FakeBackend {
         async move { end.unwrap_or(OrderEnd::Done("executed".into())) }.boxed()
     }
 
+    fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<super::HbaRule>, String>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
     fn backups(&self) -> BoxFuture<'_, Result<Value, String>> {
         Box::pin(async { Ok(Value::Array(Vec::new())) })
     }

@@ -43,6 +43,7 @@ pub use cluster_client::{
 };
 pub use orders::begin_scheduled_switchovers;
 pub use orders::settings::{flatten_settings, read_settings};
+pub use pages::hba::{HbaPage, HbaRule};
 pub use pages::route::RoutePage;
 pub use pages::status::{
     ASYNC_WITHOUT_FENCE, FailoverForecast, MemberRole, MemberStatus, PostgresState, Status,
@@ -151,6 +152,7 @@ fn routes() -> Vec<EndpointRow> {
         route(Method::GET, "/status", Viewer, pages::status_page),
         route(Method::PATCH, "/config", Operator, orders::configure),
         route(Method::PUT, "/config", Admin, orders::apply_settings),
+        route(Method::GET, "/config/hba", Admin, pages::hba::page),
         route(Method::GET, "/backups", Operator, pages::backups_page),
         route(Method::POST, "/switchover", Operator, orders::switchover),
         route(Method::DELETE, "/switchover", Operator, orders::cancel_switchover),

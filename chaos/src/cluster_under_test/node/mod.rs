@@ -111,6 +111,7 @@ impl NodeCluster {
         if !joining {
             let (mode, max_lag_bytes) = (cluster.mode, cluster.max_lag_bytes);
             config.settings = SettingsConfig {
+                hba: Vec::new(),
                 mode,
                 max_lag_bytes,
                 wait_for_all: cluster.wait_for_all,

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use itertools::Itertools;
-use pg_replica_node::api::flatten_settings;
 use pg_replica_node::api::requests::{ApiRequest, ApplySettings, Configure};
+use pg_replica_node::api::{HbaPage, flatten_settings};
 use serde_json::{Value, json};
 
 use crate::client::{ApiClient, ClientError};
@@ -20,6 +20,8 @@ use super::restart::restart_pending;
 pub(crate) enum ConfigCommand {
     /// Show all settings.
     Show,
+    /// Show the client access rules in force on a member, and where each one comes from.
+    Hba,
     /// Change settings, for example: mode=quorum-sync max_lag_bytes=10MB timing.lease_ms=3000
     /// parameters.jit=off backup.repository=/backup
     Set {
@@ -53,6 +55,7 @@ pub(crate) enum ConfigCommand {
 pub(super) async fn run(command: ConfigCommand, client: &ApiClient) -> Result<(), ClientError> {
     let restart = match command {
         ConfigCommand::Show => return client.show("/config", text).await,
+        ConfigCommand::Hba => return client.show("/config/hba", hba_text).await,
         ConfigCommand::Set { settings, restart, yes } => {
             let patch = patch(&settings).map_err(ClientError::Usage)?;
             let response = send_confirmed(Configure, patch, yes, client).await?;
@@ -103,6 +106,15 @@ pub(super) fn text(settings: &Value) -> String {
         rows.extend(values.iter().map(|value| [key.clone(), plain(value)]));
     }
     table(rows)
+}
+
+fn hba_text(page: &HbaPage) -> String {
+    let rows = page.rules.iter().map(|rule| {
+        let source = rule.source.as_deref().unwrap_or("an earlier version of the rules");
+        // `pg_hba.conf` pads its columns, which would make the table too wide.
+        [rule.rule.split_whitespace().join(" "), format!("# {source}")]
+    });
+    format!("# Access rules on {}. The first matching rule applies.\n{}", page.member, table(rows))
 }
 
 fn plain(value: &Value) -> String {

@@ -78,7 +78,7 @@ fn an_unknown_key_is_refused_with_a_suggestion() {
         .replace("[postgres]", "[postgress]")
         .replace("[postgres]", "[etcd]")
         .replace("data_dir", "state_dir = \"/s\"\ndata_dir")
-        .replace("[settings]\n", "[settings]\nhba = []\n")
+        .replace("[settings]\n", "[settings]\ninitdb_options = []\n")
         .replace("node = 1\n", "[node]\n")
         .replace("state_dir", "log = \"json\"\nstate_dir")
         .replace("[members.1]", "[[members]]");

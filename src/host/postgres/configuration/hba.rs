@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::{fs, io};
 
+use pg_replica_node::api::HbaRule;
 use pg_replica_protocol::certificate_names::member_name;
 use pg_replica_protocol::ids::NodeId;
 
@@ -64,6 +65,22 @@ pub(super) fn member_count(instance: &PostgresInstance) -> usize {
 /// Whether the file that was written last accepts clients.
 pub(crate) fn accepts_clients(instance: &PostgresInstance) -> bool {
     fs::read_to_string(instance.hba_file()).is_ok_and(|text| !text.contains(CLIENTS_REJECTED))
+}
+
+/// The rules for clients in the file that PostgreSQL reads. They can differ from their sources,
+/// because an edit takes effect only at a reload, and an invalid edit never does.
+pub(crate) fn client_rules(instance: &PostgresInstance) -> io::Result<Vec<HbaRule>> {
+    let written = fs::read_to_string(instance.hba_file())?;
+    let Some(clients) = written.strip_prefix(&text("", true)) else {
+        return Err(io::Error::other("this member is not accepting clients yet"));
+    };
+    let mut sources = UserFile::Hba.present_lines(instance);
+    let with_source = |rule: &str| {
+        let position = sources.iter().position(|line| line.text == rule);
+        let source = position.map(|position| sources.remove(position).place);
+        HbaRule { rule: rule.to_owned(), source }
+    };
+    Ok(clients.lines().map(with_source).collect())
 }
 
 /// No login needs a password: the node is known by its Linux user, and a member by its certificate.

@@ -66,8 +66,7 @@ impl OsPostgres {
         let [line, why] = [0, 1].map(|column| first.text(column).unwrap_or_default());
         Err(PostgresError::Transient(format!(
             "PostgreSQL still rejects clients, because line {line} of {} is invalid ({why}): \
-             correct postgres.hba in the node's configuration, or pg_hba.conf in the data \
-             directory",
+             correct the rule at its source, which `pg_replica config hba` shows",
             self.instance().hba_file().display()
         )))
     }

@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use pg_replica_node::api::HbaRule;
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use crate::OsClock;
-use crate::postgres::configuration::settings;
 use crate::postgres::configuration::user_files::{self, BrokenFile, UserFile};
+use crate::postgres::configuration::{hba, settings};
 use crate::postgres::files::{blocking, briefly_blocking, transient};
 use crate::postgres::process::postmaster::{Postmaster, postmaster};
 use crate::postgres::process::{server, server_log};
@@ -73,6 +74,13 @@ impl OsPostgres {
                 .into());
         }
         user_files::check_rules(self.instance(), rules).await
+    }
+
+    /// The client access rules that this member's server was last given.
+    pub async fn hba_rules(&self) -> Result<Vec<HbaRule>, String> {
+        let own = self.clone();
+        let rules = blocking(move || hba::client_rules(own.instance())).await;
+        rules.map_err(|why| format!("cannot read the access rules: {why}"))
     }
 
     /// Whether these rules differ from those that [`Self::use_hba`] has kept.

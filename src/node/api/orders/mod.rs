@@ -356,6 +356,13 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
         return Err(ApiError::new(ErrorCode::NoRaftLeader, why));
     }
     let present = &api.control().configured_settings();
+    if !present.hba.is_empty() && !received.fields.contains_key("hba") {
+        // A forgotten line must not lock out all applications.
+        return Err(ApiError::bad_request(
+            "hba is missing, but the cluster has access rules; copy them from `pg_replica config \
+             show`, or write `hba = []` to remove them",
+        ));
+    }
     let differences = settings::differences(&wanted, present);
     let change = settings::change_to(&wanted, present);
     if !is_confirmed && !is_dry_run {

@@ -4,6 +4,7 @@
 
 pub(super) mod browser;
 mod explain;
+pub(super) mod hba;
 pub(super) mod health;
 pub(super) mod history;
 mod metrics;

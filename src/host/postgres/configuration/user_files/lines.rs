@@ -14,10 +14,10 @@ const DEPTH_MAX: u8 = 10;
 
 /// A line that is more than a comment.
 #[derive(Debug)]
-pub(super) struct Line {
-    pub(super) text: String,
+pub(crate) struct Line {
+    pub(crate) text: String,
     /// Its file and its number there.
-    pub(super) place: String,
+    pub(crate) place: String,
 }
 
 #[derive(Clone, Copy)]
@@ -40,7 +40,9 @@ pub(super) fn read(instance: &PostgresInstance, file: UserFile) -> Result<Vec<Li
         let of_cluster = instance.cluster_hba_file();
         // With a rule of its own, an admin could log in as a superuser, and run programs.
         if of_cluster.exists() && !instance.locks_programs {
-            lines.extend(reader.read(&of_cluster, "hba")?);
+            let rules = instance.read_text(&of_cluster);
+            let rules = rules.map_err(|why| reader.cannot_read(&of_cluster, "hba", &why))?;
+            lines.extend(reader.expand(&rules, "cluster setting hba", &instance.home)?);
         }
     }
     lines.extend(read_own(instance, file)?);

@@ -63,7 +63,12 @@ impl UserFile {
 
     /// The present version, whether it is valid or not; empty if it cannot be read.
     pub(crate) fn present(self, instance: &PostgresInstance) -> String {
-        lines::text(&lines::read(instance, self).unwrap_or_default())
+        lines::text(&self.present_lines(instance))
+    }
+
+    /// The same, with the origin of each line.
+    pub(super) fn present_lines(self, instance: &PostgresInstance) -> Vec<Line> {
+        lines::read(instance, self).unwrap_or_default()
     }
 
     /// The lines of the file and of those that it includes, without the rules that the node adds;
