@@ -162,6 +162,20 @@ impl ApiClient {
         Self { in_memory: Some(pem), ..Self::new(&ApiArgs { api, ..ApiArgs::default() }) }
     }
 
+    /// The same client, which uses TLS even for addresses without `https://`.
+    pub(crate) fn requiring_tls(mut self) -> Self {
+        self.endpoints.iter_mut().for_each(|endpoint| endpoint.tls = true);
+        self
+    }
+
+    /// Requests `/liveness` from any member, to see its certificate. No token is sent.
+    pub(crate) async fn probe(&self, url: &str) -> Result<HttpResponse, ClientError> {
+        let tls = self.tls()?;
+        let address = endpoint(url).address;
+        let response = HttpRequest::get("/liveness").send(&address, tls.as_ref(), PAGE_TIMEOUT);
+        response.await.map_err(|why| ClientError::Unreachable(why.to_string()))
+    }
+
     /// Whether the output must be JSON.
     #[must_use]
     pub fn json(&self) -> bool {

@@ -305,6 +305,12 @@ fn dns(name: &str) -> Result<SanType, AuthorityError> {
     Ok(SanType::DnsName(name.try_into()?))
 }
 
+/// Whether this CA can write the host name or address into a certificate.
+#[must_use]
+pub fn is_certifiable(host: &str) -> bool {
+    host_name(host).is_ok()
+}
+
 /// A host name or address as it is written in a certificate. Names in the members' domain are
 /// refused: with such a certificate, one member could pretend to be another.
 fn host_name(host: &str) -> Result<SanType, AuthorityError> {

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use derive_more::{Deref, DerefMut};
 use harness::{
-    Cluster, Directory, LIMIT, exits_with, give_to_nodes, outcome, printed, program, within,
+    Cluster, Directory, LIMIT, assert_contains, eventually, exits_with, give_to_nodes, outcome,
+    printed, program, within,
 };
 use pg_replica_cli::demo::processes_in;
 use pg_replica_node::api::{PostgresState, Status};
@@ -62,7 +63,8 @@ impl SecureCluster {
     fn create_authority(&self, name: &str) {
         let out = self.directory.path(name);
         let certs = ["certs", "--cluster", "c", "--nodes", "1,2,3,4,5", "--users", "alice,printer"];
-        exits_with(0, program(certs).args(["--dir", &out]));
+        let hosts = "2=db.example.org,2=192.0.2.7,2=2001:db8::7";
+        exits_with(0, program(certs).args(["--dir", &out, "--hosts", hosts]));
         give_to_nodes(out.as_ref());
     }
 
@@ -265,9 +267,42 @@ fn values_of_parameters_are_for_administrators(cluster: &SecureCluster) {
     within(LIMIT, "pages need a role", || cluster.run("printer", "status").is_err());
 }
 
+#[test]
+fn renewal_covers_the_current_members_and_keeps_their_names_and_addresses() {
+    let Some(mut cluster) = SecureCluster::start() else { return };
+    // This address is known to the cluster, but missing from the member's certificate.
+    cluster.hosts[5].peers.set_ip([127, 0, 0, 5].into());
+    cluster.start(&[5]);
+    let address = cluster.hosts[5].peers;
+    cluster.must("operator", &format!("members add n5 --witness --address {address}"));
+    cluster.kill(3);
+    let new = cluster.directory.path("new");
+
+    let refusal = cluster.run("operator", &format!("renew --dir {new}")).unwrap_err();
+    assert_contains(&refusal, "cannot read the current certificate");
+    assert!(!Path::new(&new).exists());
+    let renew = format!("renew --dir {new} --skip n3");
+    eventually(LIMIT, "the renewal", || cluster.run("operator", &renew));
+
+    let members = fs::read_to_string(format!("{new}/members")).unwrap();
+    assert_eq!(members, "n1 n1 127.0.0.1\nn2 n2 127.0.0.1\nn5 n5 127.0.0.5\n");
+    let names_of = |member: &str| {
+        let mut openssl = std::process::Command::new("openssl");
+        openssl.args(["x509", "-noout", "-ext", "subjectAltName", "-in"]);
+        printed(openssl.arg(format!("{new}/{member}.crt")))
+    };
+    for name in ["db.example.org", "192.0.2.7", "2001:DB8:0:0:0:0:0:7"] {
+        assert_contains(&names_of("n2"), name);
+        assert!(!names_of("n1").contains(name));
+    }
+    assert_contains(&names_of("n5"), "127.0.0.5");
+    assert_contains(&cluster.run("operator", &renew).unwrap_err(), "already exists");
+}
+
 /// The three steps of docs/tasks/certificates.md. Each waits until the nodes have noticed it.
 fn replace_the_ca(cluster: &SecureCluster) {
-    cluster.create_authority("new");
+    let renew = format!("renew --dir {}", cluster.directory.path("new"));
+    cluster.must("operator", &renew);
     let read = |name: &str| fs::read(cluster.directory.path(name)).expect("it exists");
     let own = ["n1", "n2", "n3", "operator"].into_iter();
     let own = own.flat_map(|who| [format!("{who}.crt"), format!("{who}.key")]);

@@ -58,16 +58,7 @@ impl CertsArgs {
         };
         let secret =
             self.secret_file.as_deref().map(read_secret).transpose().map_err(CliError::usage)?;
-        let files = provide_with(&wanted, secret.as_ref()).map_err(|error| match &error {
-            AuthorityError::File { .. } | AuthorityError::Making(_) => {
-                CliError::failed(error.to_string())
-            }
-            AuthorityError::Half { .. }
-            | AuthorityError::Foreign(_)
-            | AuthorityError::ForeignAuthority { .. }
-            | AuthorityError::User(_)
-            | AuthorityError::Host(_) => CliError::usage(error.to_string()),
-        })?;
+        let files = provide_with(&wanted, secret.as_ref())?;
         for provided in files {
             let action = if provided.kept { "kept   " } else { "created" };
             print(&format!("{action}  {}\n", provided.file.display()));
@@ -93,5 +84,20 @@ impl CertsArgs {
             ))
         })?;
         Ok((Some(NodeId(number)), host.to_owned()))
+    }
+}
+
+impl From<AuthorityError> for CliError {
+    fn from(error: AuthorityError) -> Self {
+        match &error {
+            AuthorityError::File { .. } | AuthorityError::Making(_) => {
+                Self::failed(error.to_string())
+            }
+            AuthorityError::Half { .. }
+            | AuthorityError::Foreign(_)
+            | AuthorityError::ForeignAuthority { .. }
+            | AuthorityError::User(_)
+            | AuthorityError::Host(_) => Self::usage(error.to_string()),
+        }
     }
 }

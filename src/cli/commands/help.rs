@@ -10,7 +10,7 @@ use super::Cli;
 pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("See what the cluster does", &["status", "explain", "history"]),
     ("Change the primary", &["switchover", "failover", "recover", "pause", "resume", "drill"]),
-    ("Change the cluster", &["config", "members", "rights", "update", "upgrade"]),
+    ("Change the cluster", &["config", "members", "rights", "renew", "update", "upgrade"]),
     ("Maintain one member", &["can-stop", "restart", "reload", "reinit", "purge"]),
     ("Back up and restore", &["backup", "restore", "pgbackrest"]),
     ("Set up a member", &["init", "certs", "check", "adopt", "run", "container"]),

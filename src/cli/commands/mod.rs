@@ -14,6 +14,7 @@ mod help;
 mod init;
 mod package_files;
 mod pgbackrest;
+mod renew;
 mod restore;
 mod router;
 mod run;
@@ -71,6 +72,12 @@ enum CliCommand {
     PgBackRest(pgbackrest::PgBackRestArgs),
     /// Create the TLS certificates of a cluster, for its members and for people.
     Certs(certs::CertsArgs),
+    /// Create new certificates for all members of a running cluster.
+    ///
+    /// Each certificate contains the member's addresses, and all host names and addresses of the
+    /// certificate that the member is using now. The command only writes files. To install them,
+    /// see docs/tasks/certificates.md.
+    Renew(renew::RenewArgs),
     /// Kill PostgreSQL when its lease expires. Started automatically by `pg_replica run`.
     #[command(hide = true)]
     Guard(guard::GuardArgs),
@@ -115,6 +122,7 @@ impl CliCommand {
             Self::Restore(subcommand) => subcommand.run(),
             Self::PgBackRest(subcommand) => subcommand.run(),
             Self::Certs(subcommand) => subcommand.run(),
+            Self::Renew(subcommand) => subcommand.run(),
             Self::Guard(subcommand) => subcommand.run(),
             Self::BecomeMember(subcommand) => subcommand.run(),
             Self::Container(subcommand) => subcommand.run(),

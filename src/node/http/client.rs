@@ -8,7 +8,7 @@ use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use openraft_rt::AsyncRuntime;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
@@ -40,6 +40,8 @@ pub struct HttpResponse {
     pub body: Vec<u8>,
     /// The names in the server's certificate; none without TLS.
     pub names: Vec<String>,
+    /// The server's certificate; `None` without TLS.
+    pub certificate: Option<CertificateDer<'static>>,
 }
 
 /// An HTTP request.
@@ -96,8 +98,11 @@ impl<'a> HttpRequest<'a> {
         let secured = with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, connector.connect(name, stream));
         let secured = secured.await.map_err(|_| not_sent("no TLS handshake in time".into()))?;
         let stream = secured.map_err(|error| not_sent(format!("TLS handshake failed: {error}")))?;
-        let names = names_in(stream.get_ref().1.peer_certificates().unwrap_or_default());
-        Ok(HttpResponse { names, ..send_on::<S::Rt>(stream, request, address, deadline).await? })
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let names = names_in(chain);
+        let certificate = chain.first().cloned();
+        let response = send_on::<S::Rt>(stream, request, address, deadline).await?;
+        Ok(HttpResponse { names, certificate, ..response })
     }
 
     fn build(self, address: &str) -> Result<Request<Full<Bytes>>, String> {
@@ -137,7 +142,7 @@ async fn send_on<Rt: AsyncRuntime>(
         let status = response.status().as_u16();
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         let body = body.map_err(|error| error.to_string())?.to_bytes().to_vec();
-        Ok::<_, String>(HttpResponse { status, body, names: Vec::new() })
+        Ok::<_, String>(HttpResponse { status, body, names: Vec::new(), certificate: None })
     };
     match with_timeout::<Rt, _>(deadline, answer).await {
         Ok(Ok(answer)) => Ok(answer),
