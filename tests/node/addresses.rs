@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use harness::{Cluster, Condition, LIMIT, assert_contains, give_to_nodes, within};
+use harness::{Cluster, Condition, LIMIT, assert_contains, eventually, give_to_nodes, within};
 use pg_replica_host::guard::kill_postgres;
 use pg_replica_node::api::PostgresState;
 use pg_replica_protocol::control::Mode;
@@ -43,10 +43,28 @@ fn a_replaced_member_keeps_its_name_and_its_tags() {
     cluster.stop(&[3]);
     cluster.hosts[4] = cluster.hosts[3];
     cluster.start(&[4]);
-    until_done(&cluster, replace);
+    // A directory in place of its temporary file keeps the primary from admitting the new member,
+    // so that the member always wins the race and its first login fails.
+    cluster.wait_for(Condition::PrimaryOtherThan(3));
+    let home = cluster.path(cluster.primary(), "state/home");
+    let blocker = format!("{home}/members.ident.new");
+    fs::create_dir(&blocker).unwrap();
+    let printed = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            within(LIMIT, "a failed login", || {
+                let log = fs::read_to_string(format!("{home}/postgres.log")).unwrap();
+                log.contains("certificate authentication failed")
+            });
+            fs::remove_dir(&blocker).unwrap();
+        });
+        eventually(LIMIT, replace, || cluster.ask(1, replace))
+    });
     let voters = cluster.status(1).expect("it answers").raft_voters;
     assert!(voters.iter().all(|voter| voter != "db3.old-3"), "its host may be switched off now");
     cluster.wait_for(Condition::Streaming);
+    for text in [printed, cluster.log(4)] {
+        assert!(!text.contains("authentication failed"), "{text}");
+    }
     let members = cluster.status(1).expect("it answers").members;
     let new = members.last().expect("there are members");
     assert_eq!((members.len(), &*new.node, new.number.0), (3, "db3", 4));

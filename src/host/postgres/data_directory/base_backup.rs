@@ -6,7 +6,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use pg_replica_protocol::postgres::{PostgresError, Upstream};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_postgres::error::SqlState;
 
 use crate::guard::kill_copy_tools;
 use crate::postgres::configuration::conninfo::conninfo;
@@ -29,6 +30,10 @@ use super::{
     unfinished_rewind, unneeded_file, volumes,
 };
 
+/// How long the primary may take to admit a new member. It normally needs a fraction of a second.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause between logins in that time. The primary logs each one that fails.
+const ADMISSION_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a standby may take to replay what the primary has written.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the checkpoints on both may take. After that the primary is copied.
@@ -49,7 +54,7 @@ pub(crate) async fn base_backup(
     let of_any =
         PostgresInstance { installation: instance.installation.oldest(), ..instance.clone() };
     let installation =
-        programs_for(instance, primary, &connect_to(&of_any, &primary.address).await?).await?;
+        programs_for(instance, primary, &connect_when_admitted(&of_any, primary).await?).await?;
     let (present, instance) = (instance, &PostgresInstance { installation, ..instance.clone() });
     let client = connect_to(instance, &primary.address).await?;
     check_is_primary(primary, &client).await?;
@@ -111,6 +116,26 @@ pub(crate) async fn base_backup(
     remove_file(&unneeded_file(&instance.data)).map_err(transient)?;
     unfinished_rewind::remove(&instance.data).map_err(transient)?;
     completeness::set_complete(&instance.data).map_err(transient)
+}
+
+/// A new member can learn that it has joined before the primary has reloaded `pg_ident.conf` with
+/// the member's certificate name. That authentication failure is part of a normal join, so it is
+/// reported only if it persists.
+async fn connect_when_admitted(
+    instance: &PostgresInstance,
+    primary: &Upstream,
+) -> Result<Session, SessionError> {
+    let deadline = Instant::now() + ADMISSION_TIMEOUT;
+    loop {
+        match connect_to(instance, &primary.address).await {
+            Err(SessionError::Refused(SqlState::INVALID_AUTHORIZATION_SPECIFICATION, _))
+                if Instant::now() < deadline =>
+            {
+                sleep(ADMISSION_INTERVAL).await
+            }
+            result => return result,
+        }
+    }
 }
 
 async fn remove_unfinished_copy(instance: &PostgresInstance) -> io::Result<()> {
