@@ -118,6 +118,19 @@ fn a_node_with_a_damaged_raft_store_does_not_report_ready() {
     assert_eq!(service_manager.messages(), Vec::<String>::new());
 }
 
+#[test]
+fn a_member_that_has_lost_its_raft_store_does_not_report_ready() {
+    let Some(mut cluster) = Cluster::builder().witnesses(&[3]).start() else { return };
+    cluster.kill(3);
+    fs::remove_file(cluster.path(3, "state/raft/raft.redb")).unwrap();
+    let service_manager = ServiceManager::new(&cluster.directory);
+    let mut node = cluster.node("run", 3, &[]);
+    node.env("NOTIFY_SOCKET", cluster.directory.path("notify"));
+
+    assert_contains(&exits_with(1, &mut node), "empty Raft store");
+    assert_eq!(service_manager.messages(), Vec::<String>::new());
+}
+
 /// What systemd would hear from a service with `Type=notify`.
 struct ServiceManager(UnixDatagram);
 

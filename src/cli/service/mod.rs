@@ -112,7 +112,7 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
 
     log_start(config, instance.as_ref().map(|instance| &instance.installation));
     drop(tokio::spawn(begin_scheduled_switchovers(board.clone(), backend.clone())));
-    drop(tokio::spawn(notify_when_ready(network.clone())));
+    drop(tokio::spawn(notify_when_ready(network.clone(), board.clone())));
     loaded.keep_as_last_good();
     let env = OsEnv::new(network, disk, postgres.clone(), guard.clone());
     let node = runtime::run(env, node_config, board.clone());
@@ -144,8 +144,10 @@ async fn begin_scheduled_switchovers(board: Arc<StatusBoard>, backend: Arc<dyn B
 
 /// Lets `systemctl start` return once other members can connect, because the operator's next
 /// command may be `members add`. It does not wait for a primary, which may need members that the
-/// operator has yet to start.
-async fn notify_when_ready(network: OsNetwork) {
+/// operator has yet to start. A member with an empty Raft store first asks the other members once,
+/// because it has to exit if it has already joined the cluster with a different store.
+async fn notify_when_ready(network: OsNetwork, board: Arc<StatusBoard>) {
+    board.wait_until_store_accepted().await;
     network.wait_until_accepting().await;
     notify_service_manager(NotifyState::Ready);
 }

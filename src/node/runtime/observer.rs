@@ -21,6 +21,9 @@ pub trait Observer: Debug + Send + Sync + 'static {
     /// Adds what the core does not know to a report that is about to be sent.
     fn complete(&self, _report: &mut Report) {}
 
+    /// The node has opened its Raft store, and found no reason to refuse it. This may be repeated.
+    fn store_accepted(&self) {}
+
     /// Why the first start of the cluster is delayed; `None` once it no longer is.
     fn awaits_bootstrap(&self, _why: Option<String>) {}
 }

@@ -18,7 +18,7 @@ use pg_replica_protocol::ha::{Action, Core, Event, Lease, Operation, RaftView, R
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, UnixTime};
 use pg_replica_protocol::postgres::Observation;
 use pg_replica_protocol::rules::Rules;
-use tokio::sync::broadcast;
+use tokio::sync::{SetOnce, broadcast};
 
 use crate::runtime::Observer;
 
@@ -110,6 +110,7 @@ struct BoardState {
 pub struct StatusBoard {
     state: Mutex<BoardState>,
     is_leaving: AtomicBool,
+    store_accepted: SetOnce<()>,
     /// The address of this node's HTTP interface, such as `https://10.0.0.1:8008`.
     api_address: Option<String>,
     started_at: UnixTime,
@@ -144,7 +145,14 @@ impl StatusBoard {
         let changes = broadcast::channel(ROLE_CHANGES_MAX).0;
         let is_leaving = AtomicBool::new(false);
         let started_at = UnixTime::default();
-        Self { state: Mutex::new(state), is_leaving, api_address: None, started_at, changes }
+        Self {
+            state: Mutex::new(state),
+            is_leaving,
+            store_accepted: SetOnce::new(),
+            api_address: None,
+            started_at,
+            changes,
+        }
     }
 
     /// The same board. The reports of this member say that its HTTP interface has this address.
@@ -158,6 +166,11 @@ impl StatusBoard {
     #[must_use]
     pub fn with_start(self, started_at: UnixTime) -> Self {
         Self { started_at, ..self }
+    }
+
+    /// Waits until the node has opened and accepted its Raft store.
+    pub async fn wait_until_store_accepted(&self) {
+        self.store_accepted.wait().await;
     }
 
     /// From now on this member reports that its node is about to shut down.
@@ -278,6 +291,11 @@ impl Observer for StatusBoard {
         } else {
             tracing::info!(index, "{command}");
         }
+    }
+
+    fn store_accepted(&self) {
+        // An error means that this is a repeated call.
+        let _ = self.store_accepted.set(());
     }
 
     fn awaits_bootstrap(&self, why: Option<String>) {

@@ -102,6 +102,7 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
             let error = BootstrapError::StoreLost { cluster: reply.cluster.clone(), node: own };
             return context.send(NodeInput::Fatal(error.into())).await;
         }
+        context.observer.store_accepted();
         let is_first = voters(&context).next().is_some_and(|(node, _)| *node == own);
         let all_are_new = replies.len() + 1 == context.config.initial_members.len()
             && replies.values().all(|reply| !reply.initialised);
@@ -117,6 +118,9 @@ pub(crate) async fn bootstrap_cluster<E: NodeEnv>(context: Arc<NodeContext<E>>) 
             }
         }
         E::Rt::sleep(HELLO_INTERVAL).await;
+    }
+    if check_cluster(&context.config, &context.raft.control()).is_ok() {
+        context.observer.store_accepted();
     }
     context.observer.awaits_bootstrap(None);
 }
