@@ -2,8 +2,8 @@
 #   make && make install
 #   make PG_CONFIG=/usr/lib/postgresql/16/bin/pg_config install
 MODULE_big = pg_replica
-OBJS = commit_fence.o commit_marker.o confirmation.o drain.o hand_over.o lease.o node_api.o \
-	pg_replica.o process_ids.o reserved_names.o routed_session.o session_pins.o \
+OBJS = commit_fence.o commit_marker.o confirmation.o drain.o hand_over.o lease.o message_file.o \
+	node_api.o pg_replica.o process_ids.o reserved_names.o routed_session.o session_pins.o \
 	session_settings.o shutdown.o statement_shapes.o
 EXTENSION = pg_replica
 # One script for the first version, and one for each upgrade: pg_replica--0.1.0--0.2.0.sql.

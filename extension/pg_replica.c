@@ -7,6 +7,7 @@
 #include "funcapi.h"
 #include "hand_over.h"
 #include "lease.h"
+#include "message_file.h"
 #include "miscadmin.h"
 #include "router.h"
 #include "shutdown.h"
@@ -69,11 +70,13 @@ _PG_init(void)
 	define_commit_fence_setting();
 	define_router_settings();
 	define_member_settings();
+	define_message_file_setting();
 	/* A server in single-user mode has no clients. */
 	if (!IsPostmasterEnvironment)
 		return;
 	if (lease_file[0] != '\0')
 	{
+		install_message_file();
 		map_lease_file(lease_file);
 		install_commit_fence();
 		install_reserved_names();

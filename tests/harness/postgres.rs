@@ -50,6 +50,21 @@ impl Postgres {
         Self(Installation::find(Some(bin_dir), None).unwrap_or_else(|error| panic!("{error}")))
     }
 
+    /// A copy of this installation in `directory`, without our extension.
+    #[must_use]
+    pub fn without_extension(&self, directory: &crate::Directory) -> Self {
+        let copy = directory.create("postgres");
+        let bin_dir = self.bin_dir();
+        let prefix = bin_dir.ancestors().find(|it| it.join("share").exists());
+        let prefix = prefix.expect("`provide-postgres` has made the installation").join(".");
+        crate::exits_with(0, Command::new("cp").arg("-a").arg(prefix).arg(&copy));
+        crate::exits_with(
+            0,
+            Command::new("find").args([&copy, "-name", "pg_replica.so", "-delete"]),
+        );
+        Self::at(&Path::new(&copy).join("bin"))
+    }
+
     /// The major version.
     #[must_use]
     pub fn major(&self) -> u32 {

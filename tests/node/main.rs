@@ -15,6 +15,7 @@ mod events;
 mod failover;
 mod foreign;
 mod load;
+mod logging;
 mod measure;
 mod plugin;
 mod restored;

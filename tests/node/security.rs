@@ -421,6 +421,10 @@ fn an_admin_runs_no_program_on_a_host_with_lock_programs() {
         .set_each(|_, number| vec![format!("postgres.lock_programs={}", number == 2)]);
     let Some(cluster) = builder.start() else { return };
     let order = "config set parameters.archive_cleanup_command=evil parameters.work_mem=7MB";
+    for setting in ["log_directory=/var/lib/postgresql", "log_filename=.profile"] {
+        let refusal = cluster.ask(2, &format!("config set parameters.{setting}")).unwrap_err();
+        assert_contains(&refusal, "lock_programs");
+    }
     assert!(cluster.ask(2, order).expect_err("a refusal").contains("lock_programs"));
     cluster.ask(1, order).expect("n1 allows it");
     let both = "select current_setting('work_mem') || current_setting('archive_cleanup_command')";

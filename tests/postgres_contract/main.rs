@@ -13,6 +13,7 @@ mod damage;
 mod event_log;
 mod frozen_server;
 mod lifecycle;
+mod logging;
 mod model_only;
 mod own_access;
 mod promotion;

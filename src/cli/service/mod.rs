@@ -223,6 +223,7 @@ fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>, backend: Arc<dy
     drop(tokio::spawn(postgres.clone().save_changes(board.clone())));
     drop(tokio::spawn(postgres.clone().watch_user_files()));
     drop(tokio::spawn(postgres.clone().watch_server_log()));
+    drop(tokio::spawn(postgres.clone().watch_other_logs()));
     drop(tokio::spawn(shutdown::reload_on_hangup(postgres.clone())));
     drop(tokio::spawn(postgres.clone().watch_disk_space()));
     drop(tokio::spawn(postgres.clone().watch_volume_ages()));

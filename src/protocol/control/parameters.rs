@@ -24,9 +24,6 @@ pub const OWN_PARAMETERS: &[&str] = &[
     "ident_file",
     "lc_messages",
     "listen_addresses",
-    "log_destination",
-    "log_line_prefix",
-    "logging_collector",
     "max_slot_wal_keep_size",
     "port",
     "post_auth_delay",
@@ -68,7 +65,10 @@ pub fn is_own_parameter(name: &str) -> bool {
 pub fn runs_programs(name: &str) -> bool {
     const ENDINGS: [&str; 6] =
         ["command", "_library", "_libraries", "_path", "_provider", "_destdir"];
-    ENDINGS.iter().any(|ending| name.to_ascii_lowercase().ends_with(ending))
+    // With these, the logging collector appends to any file, such as `postgresql.auto.conf`.
+    const LOG_PATH: [&str; 2] = ["log_directory", "log_filename"];
+    let name = name.to_ascii_lowercase();
+    ENDINGS.iter().any(|ending| name.ends_with(ending)) || LOG_PATH.contains(&name.as_str())
 }
 
 /// What callers who may not see the value of a parameter get instead.
@@ -134,6 +134,11 @@ pub fn check_parameter(name: &str, value: &str) -> Result<(), String> {
     check_value(&name, value)?;
     if name == "wal_level" && value.eq_ignore_ascii_case("minimal") {
         return Err("standbys cannot replicate with `minimal`; write `replica` or `logical`".into());
+    }
+    if name == "log_directory" && !value.starts_with('/') {
+        return Err("log_directory must be an absolute path outside the data directory, where a \
+                    rewind or a base backup would replace the logs"
+            .into());
     }
     if COUNTS.contains(&name.as_str()) && decimal(value).is_none_or(|count| count < COUNT_MIN) {
         return Err(format!(

@@ -128,7 +128,10 @@ pub(super) fn patch(settings: &[String]) -> Result<Value, String> {
         let Some((key, value)) = setting.split_once('=') else {
             return Err(format!("{setting} is not KEY=VALUE, such as mode=quorum-sync"));
         };
-        let (key, value) = (key.trim(), value.trim());
+        let key = key.trim();
+        // A prefix usually ends with the space that separates it from the message.
+        let is_prefix = key.eq_ignore_ascii_case("parameters.log_line_prefix");
+        let value = if is_prefix { value } else { value.trim() };
         let Some((group, name)) = key.split_once('.') else {
             rules.extend(Some(value).filter(|rule| key == "hba" && !rule.is_empty()));
             patch[key] = if key == "hba" { json!(rules) } else { scalar(value) };

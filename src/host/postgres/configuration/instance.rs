@@ -145,6 +145,12 @@ impl PostgresInstance {
         self.home.join("postgres.log")
     }
 
+    /// The default `log_directory`. PostgreSQL's own default is inside the data directory, where a
+    /// rewind would replace the log of a failed primary with that of its successor.
+    pub(crate) fn log_directory(&self) -> PathBuf {
+        self.home.join("log")
+    }
+
     /// The folder for WAL that was moved aside before a rewind.
     #[must_use]
     pub fn moved_aside_folder(&self) -> PathBuf {

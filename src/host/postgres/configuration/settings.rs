@@ -81,6 +81,15 @@ pub(crate) const DEFAULTS: [(&str, &str); 10] = [
     ("ssl_max_protocol_version", ""),
 ];
 
+/// Further defaults. Without the extension they are enforced, because the node then has to parse
+/// the server log.
+pub(crate) const LOG_FORMAT: [(&str, &str); 3] = [
+    ("log_destination", "stderr"),
+    // Without `%u` and `%d`: with a line break in those names, a stranger could write any line.
+    ("log_line_prefix", "%m [%p] %b %q%h "),
+    ("logging_collector", "off"),
+];
+
 /// The default of `wal_keep_size` is an eighth of the free space, and at most this.
 pub(crate) const WAL_KEEP_MB_MAX: u64 = 1_024;
 
@@ -174,6 +183,13 @@ pub(crate) fn fixed(instance: &PostgresInstance) -> impl Iterator<Item = (&str, 
     FIXED.into_iter().chain(own.map(|(_, parameter)| parameter))
 }
 
+/// The logging parameters that cannot be changed on this host.
+pub(crate) fn enforced_log_format(
+    instance: &PostgresInstance,
+) -> &'static [(&'static str, &'static str)] {
+    if instance.installation.has_extension() { &[] } else { &LOG_FORMAT }
+}
+
 /// Writes all configuration files. PostgreSQL reads them when it starts or reloads.
 pub(crate) fn write(instance: &PostgresInstance, settings: &ServerSettings) -> io::Result<()> {
     let mut managed = managed_names(instance)?;
@@ -239,6 +255,7 @@ const COMMIT_FENCE: &str = "pg_replica.commit_fence";
 pub(crate) fn managed_names(instance: &PostgresInstance) -> io::Result<BTreeSet<String>> {
     let of_backups = instance.backup_config().exists().then_some(&ARCHIVE_LIBRARY);
     let own = OWN_PARAMETERS.iter().chain([&COMMIT_FENCE]).chain(of_backups);
+    let own = own.chain(enforced_log_format(instance).iter().map(|(name, _)| name));
     let cluster = parameters::load(instance)?.into_keys().filter(|name| name != LIBRARIES);
     let too_low = minimums(instance)
         .into_iter()
@@ -275,6 +292,8 @@ pub(crate) fn text(
     // The later ones override the earlier ones.
     let mut all: BTreeMap<&str, String> = BTreeMap::new();
     all.extend(DEFAULTS.map(|(name, value)| (name, value.to_owned())));
+    all.extend(LOG_FORMAT.map(|(name, value)| (name, value.to_owned())));
+    all.insert("log_directory", instance.log_directory().display().to_string());
     all.insert(COMMIT_FENCE, "on".into());
     let keep_mb = WAL_KEEP_MB_MAX.min((instance.free_wal_bytes() / 8) >> 20);
     all.insert("wal_keep_size", format!("{keep_mb}MB"));
@@ -292,6 +311,7 @@ pub(crate) fn text(
         }
     }
     all.extend(owned(instance));
+    all.extend(enforced_log_format(instance).iter().map(|&(name, value)| (name, value.to_owned())));
     all.extend(fixed(instance).map(|(name, value)| (name, value.to_owned())));
     all.extend(settings.no_apply_delay.then(|| (APPLY_DELAY, "0".to_owned())));
     all.insert(SLOT_LIMIT, settings.slot_limit_mb.map_or("-1".into(), |mb| mb.to_string()));
@@ -311,7 +331,7 @@ pub(crate) fn quoted(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n"))
 }
 
-fn owned(instance: &PostgresInstance) -> [(&'static str, String); 14] {
+fn owned(instance: &PostgresInstance) -> [(&'static str, String); 11] {
     let [authority, _, own] = ServerTls::files(&instance.home).map(|it| it.display().to_string());
     [
         ("ssl_ca_file", authority),
@@ -319,12 +339,8 @@ fn owned(instance: &PostgresInstance) -> [(&'static str, String); 14] {
         ("ssl_key_file", own),
         ("hba_file", instance.hba_file().display().to_string()),
         ("hot_standby", "on".into()),
-        // The node reads the server log to learn why an upstream refuses to stream.
+        // The node reads the server's messages to learn why an upstream refuses to stream.
         ("lc_messages", "C".into()),
-        ("log_destination", "stderr".into()),
-        // Without `%u` and `%d`: with a line break in those names, a stranger could write any line.
-        ("log_line_prefix", "%m [%p] %b %q%h ".into()),
-        ("logging_collector", "off".into()),
         ("listen_addresses", instance.listen.clone()),
         ("port", instance.port.to_string()),
         ("recovery_target_timeline", "latest".into()),

@@ -4,7 +4,7 @@
 use parking_lot::Mutex;
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::process::server_log;
+use crate::postgres::process::{server_log, server_messages};
 
 /// Counts them since the node started.
 #[derive(Debug, Default)]
@@ -25,10 +25,10 @@ impl CancelledWaits {
     /// Reads what the server has logged since the last call.
     pub(super) fn update(&self, instance: &PostgresInstance) {
         let mut count = self.0.lock();
-        let mut from = count.read.unwrap_or_else(|| server_log::length(instance));
+        let mut from = count.read.unwrap_or_else(|| server_messages::length(instance));
         let before = count.total;
         loop {
-            let (lines, read) = server_log::read_lines(&instance.server_log(), from);
+            let (lines, read) = server_log::read_lines(&server_messages::path(instance), from);
             if read == from {
                 break;
             }

@@ -1,13 +1,13 @@
 //! Why an upstream will never stream to this standby. PostgreSQL writes that to the server log
 //! only.
 //!
-//! Clients can write to that log, too: their queries appear in it. So a line counts only if it has
-//! the form that the WAL receiver's own errors have.
+//! Without the extension, [`server_messages`] also contains the queries of clients. So a line
+//! counts only if it has the form that the WAL receiver's own errors have.
 
 use parking_lot::Mutex;
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::process::server_log;
+use crate::postgres::process::{server_log, server_messages};
 
 /// Searches the part of the server log that was written since the standby got its upstream.
 #[derive(Debug, Default)]
@@ -34,13 +34,13 @@ impl StreamRefusals {
     ) -> Option<String> {
         let mut scan = self.0.lock();
         if is_streaming {
-            *scan = Scan { from, read: server_log::length(instance), last: None };
+            *scan = Scan { from, read: server_messages::length(instance), last: None };
             return None;
         }
-        if scan.from != from || server_log::length(instance) < scan.read {
+        if scan.from != from || server_messages::length(instance) < scan.read {
             *scan = Scan { from, read: from, last: None };
         }
-        let (lines, read) = server_log::read_lines(&instance.server_log(), scan.read);
+        let (lines, read) = server_log::read_lines(&server_messages::path(instance), scan.read);
         scan.read = read;
         scan.last = refusal_in(&lines).or(scan.last.take());
         scan.last.clone()

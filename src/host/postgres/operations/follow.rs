@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::postgres::configuration::sync_standby_names::SyncStandbyNames;
 use crate::postgres::files::transient;
 use crate::postgres::process::session::{LOCAL_TIMEOUT, Session};
-use crate::postgres::process::{pending_promotion, server_log, stuck_startup};
+use crate::postgres::process::{pending_promotion, server_messages, stuck_startup};
 use crate::postgres::replication::sync_standbys;
 use crate::postgres::replication::upstream::UpstreamInfo;
 use crate::postgres::replication::upstream_ping::UpstreamPing;
@@ -95,7 +95,7 @@ impl OsPostgres {
             epochs.expect_promotion(timeline, upstream.epoch);
         }
         epochs.write(&instance.data).map_err(transient)?;
-        let log_from = server_log::length(instance);
+        let log_from = server_messages::length(instance);
         let mut followed = self.0.upstream.lock();
         followed.addresses.retain(|_, address| *address != upstream.address);
         followed.addresses.insert(upstream.node, upstream.address.clone());

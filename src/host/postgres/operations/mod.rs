@@ -222,6 +222,13 @@ impl OsPostgres {
                  configuration file of each host"
             ));
         }
+        for (name, _) in settings::enforced_log_format(self.instance()) {
+            if changes.iter().any(|(it, value)| it.eq_ignore_ascii_case(name) && value.is_some()) {
+                return Err(format!(
+                    "changing {name} requires the extension pg_replica; install it on every member"
+                ));
+            }
+        }
         let new = changes.clone().into_iter();
         let new = new.filter_map(|(name, value)| Some((name, value?))).collect();
         parameters::check(self.instance(), &new).await.map_err(|why| why.to_string())?;

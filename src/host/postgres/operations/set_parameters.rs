@@ -34,9 +34,10 @@ impl OsPostgres {
         if postmaster(&instance.data).is_some() && !self.is_stuck_in_startup() {
             let session = self.reloaded(reload_id).await?;
             pending_restart = self.query_pending_restart(&session).await?;
-            // A reload only logs that TLS cannot be set up, but a start fails.
-            let of_tls = values.keys().filter(|name| name.starts_with("ssl"));
-            let unproven: Vec<_> = of_tls.chain(&pending_restart).cloned().collect();
+            // A reload only logs that TLS or a log file cannot be set up, but a start fails.
+            let risky = ["ssl", "log_destination", "log_directory", "log_filename"];
+            let risky = values.keys().filter(|name| risky.iter().any(|it| name.starts_with(it)));
+            let unproven: Vec<_> = risky.chain(&pending_restart).cloned().collect();
             parameters::save_proven(instance, values, &unproven).map_err(transient)?;
         }
         let (values, pending_restart) = (values.clone(), Some(pending_restart));

@@ -13,7 +13,7 @@ use crate::postgres::configuration::user_files::{self, BrokenFile, UserFile};
 use crate::postgres::configuration::{hba, settings};
 use crate::postgres::files::{blocking, briefly_blocking, transient};
 use crate::postgres::process::postmaster::{Postmaster, postmaster};
-use crate::postgres::process::{server, server_log};
+use crate::postgres::process::{server, server_log, server_messages};
 
 use super::OsPostgres;
 
@@ -61,6 +61,29 @@ impl OsPostgres {
                     "emptied {}, so that it does not fill its disk; postgres.log.1 has its last \
                      lines, which show who writes so much",
                     self.instance().server_log().display()
+                );
+            }
+        }
+    }
+
+    /// Does the same for the logging collector's files, and for the node's copy of some messages.
+    pub async fn watch_other_logs(self) {
+        let mut warned_at: Option<Instant> = None;
+        loop {
+            OsClock.tick(LOG_INTERVAL).await;
+            let own = self.clone();
+            let cap = move || {
+                // The file is missing until the server's first start.
+                let _ = server_messages::cap(own.instance());
+                server_log::cap_directory(own.instance())
+            };
+            let has_discarded = matches!(spawn_blocking(cap).await, Ok(Ok(true)));
+            if has_discarded && warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
+                warned_at = Some(Instant::now());
+                tracing::warn!(
+                    "discarded the oldest logs in {} to keep them from filling the disk; to keep \
+                     all logs, set the parameter log_directory",
+                    self.instance().log_directory().display()
                 );
             }
         }

@@ -11,6 +11,7 @@ pub(super) mod run_file;
 pub(super) mod server;
 pub(super) mod server_end;
 pub(super) mod server_log;
+pub(super) mod server_messages;
 pub(super) mod session;
 pub(super) mod stuck_startup;
 mod title;

@@ -3,9 +3,11 @@
 use std::fs;
 use std::path::Path;
 
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::guard::{command_line, is_server_process, server_processes};
+
+use super::title::Title;
 
 /// What the server says about itself in `postmaster.pid`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,8 +46,24 @@ pub(crate) fn postmaster(data: &Path) -> Option<Postmaster> {
 }
 
 /// Whether any process of the server exists. Also `true` if that cannot be determined.
+///
+/// The logging collector does not count. It has no access to the database, and it runs until the
+/// last writer has closed its pipe, which may be a daemon that `archive_command` has started.
 pub(crate) fn is_running(data: &Path) -> bool {
-    server_processes(data).map_or(true, |processes| !processes.is_empty())
+    let Ok(processes) = server_processes(data) else { return true };
+    processes.into_iter().any(|process| !Title::of(process).is_logger())
+}
+
+/// Kills a logging collector that has outlived its server. It would otherwise keep rotating, and
+/// possibly truncating, the log files of the next server.
+pub(super) fn kill_orphaned_loggers(data: &Path) {
+    let processes = server_processes(data).unwrap_or_default();
+    if processes.iter().all(|process| Title::of(*process).is_logger()) {
+        for logger in processes {
+            // An error means that the process has already exited.
+            let _ = kill_process(logger, Signal::KILL);
+        }
+    }
 }
 
 /// Whether any process exists that may serve clients. Also `true` if that cannot be determined.
@@ -59,5 +77,6 @@ pub(crate) fn may_serve_clients(data: &Path) -> bool {
         let mut words = command.split(|byte| *byte == 0);
         words.next().is_some_and(|name| !name.is_empty())
             && !words.next().is_some_and(|mode| ALONE.contains(&mode))
+            && !Title::of(process).is_logger()
     })
 }

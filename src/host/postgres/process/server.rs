@@ -18,8 +18,9 @@ use crate::postgres::programs::{classify, error_lines};
 use crate::postgres::wal::completeness::{Missing, missing, set_inconsistent};
 use crate::priority::make_program_usual;
 
-use super::postmaster::{PostmasterStatus, is_running, postmaster};
+use super::postmaster::{PostmasterStatus, is_running, kill_orphaned_loggers, postmaster};
 use super::public_socket::socket_folders;
+use super::server_messages::{self, StartMessages};
 use super::{POLL_INTERVAL, lease_file, server_log};
 
 /// A consistent standby that accepts no sessions for so long is stuck in its startup.
@@ -41,8 +42,10 @@ pub(crate) async fn start(
     has_no_upstream: bool,
 ) -> Result<bool, PostgresError> {
     remove_stale_locks(instance).map_err(transient)?;
+    kill_orphaned_loggers(&instance.data);
+    let log_arguments = server_messages::prepare(instance).map_err(transient)?;
     let log = server_log::open(instance).map_err(transient)?;
-    let log_from = log.metadata().map_err(transient)?.len();
+    let messages = StartMessages::from_now(instance);
     let libraries = parameters::libraries(instance).await?;
     let mut command = instance.server_command(&[]);
     command
@@ -54,6 +57,7 @@ pub(crate) async fn start(
         .args(["-c", &format!("pg_replica.api_socket={}", instance.api_socket().display())])
         .args(["-c", &format!("unix_socket_directories={}", socket_folders(instance))])
         .args(settings::fixed(instance).map(|(name, value)| format!("--{name}={value}")))
+        .args(log_arguments)
         .stdin(lease_file::as_input(lease_file).map_err(transient)?)
         .stdout(Stdio::from(log.try_clone().map_err(transient)?))
         .stderr(Stdio::from(log))
@@ -65,7 +69,7 @@ pub(crate) async fn start(
     let child = command.spawn().map_err(transient)?;
     make_program_usual(child.id());
     let server = StartingServer(Some(child));
-    wait_until_ready(instance, server, log_from, has_no_upstream).await
+    wait_until_ready(instance, server, &messages, has_no_upstream).await
 }
 
 /// A killed server leaves lock files behind. If another process has its process ID by now,
@@ -95,19 +99,18 @@ impl Drop for StartingServer {
 async fn wait_until_ready(
     instance: &PostgresInstance,
     mut server: StartingServer,
-    log_from: u64,
+    messages: &StartMessages<'_>,
     has_no_upstream: bool,
 ) -> Result<bool, PostgresError> {
     const CONSISTENT: &str = "consistent recovery state reached";
     /// PostgreSQL 15 and later repeat this while they wait.
     const OUT_OF_WAL: &str = "waiting for WAL to become available";
-    let log = instance.server_log();
     let mut consistent_since = None;
     let mut accepts_sessions = true;
     loop {
         let ended = server.0.as_mut().and_then(|child| child.try_wait().ok().flatten());
         if let Some(status) = ended {
-            let why = error_lines(&server_log::read_since(&log, log_from));
+            let why = error_lines(&messages.read_after_exit());
             return Err(classify(format!("{ENDED_DURING_START} ({status}): {why}")));
         }
         if postmaster(&instance.data).is_some_and(|server| server.status == PostmasterStatus::Ready)
@@ -115,8 +118,7 @@ async fn wait_until_ready(
             break;
         }
         let is_undecided = has_no_upstream && consistent_since.is_none();
-        let said =
-            if is_undecided { server_log::read_since(&log, log_from) } else { String::new() };
+        let said = if is_undecided { messages.read() } else { String::new() };
         if consistent_since.is_some() || times_said(&said, CONSISTENT) > 0 {
             let since = consistent_since.get_or_insert_with(Instant::now);
             accepts_sessions = since.elapsed() < STUCK_AFTER;

@@ -19,8 +19,8 @@ const LINES_MAX: u64 = 1 << 20;
 /// `postgres.log.1`. `log` is a path of the file that the server writes to. Returns whether it was
 /// emptied.
 pub(crate) fn cap(instance: &PostgresInstance, log: &Path) -> io::Result<bool> {
-    let (length, disk) = (fs::metadata(log)?.len(), rustix::fs::statvfs(log)?);
-    let limit = (disk.f_bavail.saturating_mul(disk.f_frsize) / 4).clamp(LINES_MAX, LOG_BYTES_MAX);
+    let length = fs::metadata(log)?.len();
+    let limit = size_limit(log)?;
     if length <= limit {
         return Ok(false);
     }
@@ -30,6 +30,47 @@ pub(crate) fn cap(instance: &PostgresInstance, log: &Path) -> io::Result<bool> {
     fs::OpenOptions::new().write(true).open(log)?.set_len(0)?;
     let older = sibling(&instance.server_log(), "1");
     replace_file_unsynced(&older, end.get(first_line..).unwrap_or_default()).map(|()| true)
+}
+
+fn size_limit(path: &Path) -> io::Result<u64> {
+    let disk = rustix::fs::statvfs(path)?;
+    Ok((disk.f_bavail.saturating_mul(disk.f_frsize) / 4).clamp(LINES_MAX, LOG_BYTES_MAX))
+}
+
+/// Applies the same limit to the default `log_directory`, because the logging collector never
+/// deletes files. Returns whether any were discarded.
+pub(crate) fn cap_directory(instance: &PostgresInstance) -> io::Result<bool> {
+    let directory = instance.log_directory();
+    let in_use = || fs::read_to_string(instance.data.join("current_logfiles")).unwrap_or_default();
+    discard_oldest(&directory, size_limit(&directory)?, in_use)
+}
+
+/// `in_use` returns lines that end with the paths of the collector's open files. Those files are
+/// emptied instead, because deleting them would free no space.
+fn discard_oldest(directory: &Path, limit: u64, in_use: impl Fn() -> String) -> io::Result<bool> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let metadata = entry.metadata()?;
+        if metadata.is_file() {
+            files.push((metadata.modified()?, entry.path(), metadata.len()));
+        }
+    }
+    files.sort();
+    let mut total: u64 = files.iter().map(|(_, _, length)| length).sum();
+    let is_too_large = total > limit;
+    for (_, file, length) in files {
+        if total <= limit {
+            break;
+        }
+        if in_use().lines().any(|line| line.ends_with(&*file.to_string_lossy())) {
+            fs::OpenOptions::new().write(true).open(&file)?.set_len(0)?;
+        } else {
+            fs::remove_file(&file)?;
+        }
+        total -= length;
+    }
+    Ok(is_too_large)
 }
 
 /// Opens the log for the server.
@@ -87,8 +128,8 @@ pub(crate) fn read_since(log: &Path, from: u64) -> String {
 /// The message, if `author` has written this line. An author is a type of process and a level, such
 /// as `startup LOG`.
 ///
-/// Clients can write to the log, too: their queries appear in it. But they cannot begin a line:
-/// `log_line_prefix` has no text of theirs, and PostgreSQL indents the further lines of a message.
+/// The line must come from [`super::server_messages`]. Clients cannot begin a line there, because
+/// the prefix has no text of theirs, and PostgreSQL indents the further lines of a message.
 pub(crate) fn message_of<'a>(author: &str, line: &'a str) -> Option<&'a str> {
     let has_time = line.starts_with(|first: char| first.is_ascii_digit());
     let (_, rest) = line.split_once(" [").filter(|_| has_time)?;
@@ -103,6 +144,21 @@ pub(crate) fn message_of<'a>(author: &str, line: &'a str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_oldest_files_of_the_collector_are_discarded_and_its_open_file_is_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = ["1.log", "2.log", "3.log"].map(|name| directory.path().join(name));
+        files.iter().for_each(|file| fs::write(file, [0; 10]).unwrap());
+        let lengths_with = |limit| {
+            let in_use = || format!("stderr {}\n", files[2].display());
+            discard_oldest(directory.path(), limit, in_use).unwrap();
+            files.each_ref().map(|file| fs::metadata(file).ok().map(|file| file.len()))
+        };
+        assert_eq!(lengths_with(30), [Some(10); 3]);
+        assert_eq!(lengths_with(20), [None, Some(10), Some(10)]);
+        assert_eq!(lengths_with(5), [None, None, Some(0)]);
+    }
 
     #[test]
     fn the_middle_of_a_line_is_never_taken_for_its_beginning() {

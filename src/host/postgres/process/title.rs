@@ -60,6 +60,11 @@ impl Title {
         states.iter().any(|state| self.name().ends_with(state))
     }
 
+    /// Whether this is the logging collector.
+    pub(super) fn is_logger(&self) -> bool {
+        self.name() == "logger"
+    }
+
     pub(super) fn is_checkpointer(&self) -> bool {
         self.is_own_process("checkpointer")
     }
@@ -124,6 +129,12 @@ mod tests {
             let title = title(text);
             assert!(title.is_client() && !title.is_of_node() && !title.is_startup(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_role_named_logger_is_not_the_logging_collector() {
+        assert!(title("logger \0\0").is_logger());
+        assert!(!title("logger shop [local] idle").is_logger());
     }
 
     #[test]

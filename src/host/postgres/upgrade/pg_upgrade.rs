@@ -24,7 +24,9 @@ const SUPERUSER: &str = "superuser";
 const ERROR_CHARS_MAX: usize = 600;
 
 /// Settings of both servers. An empty `archive_command` keeps WAL for later.
-const OVERRIDES: [&str; 6] = [
+const OVERRIDES: [&str; 8] = [
+    "logging_collector=off",
+    "log_destination=stderr",
     "archive_command=",
     "synchronous_standby_names=",
     "ssl=off",

@@ -1,0 +1,90 @@
+//! The server messages that the node acts on (`postgres.messages` in the node's home).
+//!
+//! Some facts appear only in log messages, such as why a start has failed, or why an upstream
+//! refuses to stream. A forged message could make the node replace a healthy data directory.
+//!
+//! The extension copies these messages into this file, so the server log can have any destination
+//! and format. Without the extension, the file is a symbolic link to the server log, and the node
+//! enforces [`LOG_FORMAT`]. Either way, [`server_log::message_of`] can parse the lines.
+
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::configuration::settings::LOG_FORMAT;
+use crate::postgres::files::{remove_file, sibling};
+
+use super::server_log;
+
+/// The file is emptied at this size. A standby that cannot reach its upstream needs hours to write
+/// so much, whereas the node reads each message within seconds.
+const FILE_BYTES_MAX: u64 = 8 << 20;
+
+pub(crate) fn path(instance: &PostgresInstance) -> PathBuf {
+    instance.home.join("postgres.messages")
+}
+
+/// The length of the file in bytes; 0 if it does not exist.
+pub(crate) fn length(instance: &PostgresInstance) -> u64 {
+    fs::metadata(path(instance)).map_or(0, |file| file.len())
+}
+
+/// Prepares the file for a server that is about to start, and returns that server's arguments.
+pub(super) fn prepare(instance: &PostgresInstance) -> io::Result<Vec<String>> {
+    let file = path(instance);
+    if instance.installation.has_extension() {
+        if file.is_symlink() {
+            remove_file(&file)?;
+        }
+        return Ok(vec![format!("--pg_replica.message_file={}", file.display())]);
+    }
+    let log = instance.server_log();
+    if !fs::read_link(&file).is_ok_and(|target| target == log) {
+        // Earlier lines may have had a prefix that allowed clients to forge messages.
+        if server_log::length(instance) > 0 {
+            fs::rename(&log, sibling(&log, "old"))?;
+        }
+        remove_file(&file)?;
+        symlink(&log, &file)?;
+    }
+    // On the command line, not even `ALTER SYSTEM` can override them.
+    Ok(LOG_FORMAT.map(|(name, value)| format!("--{name}={value}")).into())
+}
+
+/// Empties the file if it is too large. A link to the server log is never that large itself.
+pub(crate) fn cap(instance: &PostgresInstance) -> io::Result<()> {
+    let file = path(instance);
+    if fs::symlink_metadata(&file)?.len() > FILE_BYTES_MAX {
+        fs::OpenOptions::new().write(true).open(file)?.set_len(0)?;
+    }
+    Ok(())
+}
+
+/// The messages of a server that is starting.
+pub(super) struct StartMessages<'a> {
+    instance: &'a PostgresInstance,
+    messages_from: u64,
+    log_from: u64,
+}
+
+impl<'a> StartMessages<'a> {
+    pub(super) fn from_now(instance: &'a PostgresInstance) -> Self {
+        Self { instance, messages_from: length(instance), log_from: server_log::length(instance) }
+    }
+
+    /// The latest messages.
+    pub(super) fn read(&self) -> String {
+        server_log::read_since(&path(self.instance), self.messages_from)
+    }
+
+    /// The same for a server that has exited. If it failed before loading the extension, it was
+    /// still logging to stderr, and no client could connect yet.
+    pub(super) fn read_after_exit(&self) -> String {
+        let messages = self.read();
+        if messages.is_empty() {
+            return server_log::read_since(&self.instance.server_log(), self.log_from);
+        }
+        messages
+    }
+}
