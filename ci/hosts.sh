@@ -3,7 +3,10 @@
 # need root, and `enter_namespaces` of ci/lib.sh. A host reaches only the other hosts and the script.
 # shellcheck disable=SC2154
 
-! outside || ci/install
+if outside; then
+    ci/install
+    need scp openssh-client
+fi
 
 # The first process of each host, by its address.
 declare -A process
@@ -177,14 +180,14 @@ ssh() {
         PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin bash -c "$*"
 }
 
+# This is the real client, connected to the host's SFTP server, because `cp` treats the modes of directories differently.
 scp() {
-    local copied=() word last=${*: -1}
-    for word in "${@:1:$#-1}"; do
-        [[ $word == -* ]] || copied+=("$word")
-    done
-    local to=${last#*:} address=${last%%:*}
-    [[ $to == /* ]] || to=/root/$to
-    cp -a --no-preserve=ownership "${copied[@]}" "/proc/${process[${address#root@}]}/root$to"
+    local destination=${*: -1} address
+    address=${destination%%:*}
+    printf '%s\n' '#!/bin/sh' \
+        "exec nsenter --target ${process[${address#root@}]} --all /usr/lib/openssh/sftp-server -d /root" >"$work/sftp"
+    chmod +x "$work/sftp"
+    command scp -q -s -S "$work/sftp" "$@"
 }
 
 # The end of the logs of every host. A script with other logs defines its own.

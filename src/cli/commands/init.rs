@@ -220,7 +220,12 @@ fn write_members(folder: &Path, texts: &[String]) -> Result<String, CliError> {
         let moved = if member.exists() { fs::rename(&member, old) } else { Ok(()) };
         let written = moved.and_then(|()| write_member(&member, &tls, config.node.0, text));
         written.map_err(|why| CliError::failed(format!("cannot write {shown}: {why}")))?;
-        copies.push_str(&format!("    scp -pr {shown}/* root@{host}:/etc/pg_replica/\n"));
+        // `scp -r` would clear the setgid bit of the host's `tls` directory, and keys that are
+        // copied there later would be unreadable for `postgres`.
+        copies.push_str(&format!(
+            "    scp -p {shown}/pg_replica.toml root@{host}:/etc/pg_replica/\n    \
+             scp -p {shown}/tls/* root@{host}:/etc/pg_replica/tls/\n"
+        ));
     }
     Ok(copies)
 }
@@ -241,7 +246,7 @@ fn write_member(folder: &Path, tls: &Path, node: u64, text: &str) -> io::Result<
     fs::create_dir_all(&own)?;
     let file = folder.join("pg_replica.toml");
     write_new(&file, text)?;
-    // `scp -p` copies these modes. On the host, new files in `tls` then get the node's group.
+    // `tls` has the same mode as on the host, in case it is copied by a tool that preserves modes.
     for (path, mode) in [(folder, 0o700), (&own, 0o2755), (&file, 0o644)] {
         fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
     }
