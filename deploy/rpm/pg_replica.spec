@@ -42,6 +42,7 @@ fi
 /usr/share/man/man1/*
 %doc /usr/share/doc/pg-replica
 %config(noreplace) /etc/logrotate.d/pg_replica
+%config(noreplace) /etc/needrestart/conf.d/pg_replica.conf
 %dir %attr(2755, root, postgres) /etc/pg_replica
 %dir %attr(2755, root, postgres) /etc/pg_replica/tls
 %dir %attr(700, postgres, postgres) /var/lib/postgresql
