@@ -19,6 +19,12 @@ commands_below() {
         echo "fail '$1 has no commands below $2'"
 }
 
+# inline_command DOCUMENT PREFIX: prints the first command in the running text that starts with this prefix.
+inline_command() {
+    awk -F '`' -v prefix="$2" '{ for (i = 2; i < NF; i += 2) if (index($i, prefix) == 1) { print $i; exit } }' "$documents/$1" |
+        grep '' || echo "fail '$1 has no command that starts with $2'"
+}
+
 # Serves the new folder $served at $releases, and gives gpg a throw-away key.
 start_release_server() {
     export GNUPGHOME=$work/gnupg

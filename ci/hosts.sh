@@ -65,14 +65,19 @@ in_root() {
 # new_host NUMBER IMAGE [FOLDER:PLACE…]: boots the host dbNUMBER at 10.0.0.NUMBER, in which each FOLDER is at its PLACE.
 # A host that had this number is gone then, with its disk.
 new_host() {
+    [[ -z ${process[10.0.0.$1]:-} ]] || lose_host "$1"
+    rm -rf "$work/db$1"
+    start_host "$@"
+}
+
+# Takes the same arguments as `new_host`, but keeps the disk of a host that has shut down.
+start_host() {
     local number=$1 address=10.0.0.$1 folder=$work/db$1 group engine=() place
-    [[ -z ${process[$address]:-} ]] || lose_host "$number"
-    rm -rf "$folder"
     mkdir -p "$folder"/{files,temporary,root}
     if [[ $2 == docker ]]; then
         # An overlay cannot be the upper layer of another.
         for place in docker containerd kubelet; do
-            mkdir "$folder/$place"
+            mkdir -p "$folder/$place"
             engine+=("$folder/$place:/var/lib/$place")
         done
     fi
@@ -85,6 +90,8 @@ new_host() {
         exec unshare --net --uts --ipc --mount --cgroup --pid --fork --kill-child \
             bash -euc "$(declare -f boot mount_cgroups); boot \"\$@\"" boot "$folder" "$images/$2" "${@:3}" "${engine[@]}"
     ) >"$folder/console" 2>&1 &
+    # Otherwise Bash prints the whole job when the host reboots.
+    disown
     wait_for "db$number boots" pgrep -x -P $! systemd
     process[$address]=$(pgrep -x -P $! systemd)
     connect_host "$number" "${process[$address]}"
@@ -152,7 +159,7 @@ boot() {
     mount_cgroups "$image"
     mount -t tmpfs -o mode=755 tmpfs dev
     cp -a /dev/{null,zero,full,random,urandom,tty} dev
-    mkdir dev/{pts,shm} .machine
+    mkdir -p dev/{pts,shm} .machine
     mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts
     ln -s pts/ptmx dev/ptmx
     # The kubelet reads the kernel's log, and insists on these settings. Plain files stand in for them.
