@@ -108,9 +108,9 @@ wait_for() { within 60 "$@"; }
 
 # ---- Questions to a cluster. The script defines `ask`, which runs a command of pg_replica against it.
 
-primary() { ask status | awk '$1 == "*" { print $2 }'; }
+primary() { ask status --json | jq --raw-output '.members[] | select(.is_primary) | .node'; }
 epoch() { ask status --json | jq .epoch; }
-has_standbys() { (($(ask status | grep -c ' standby .* streaming ') == 2)); }
+has_standbys() { [[ $(ask status --json | jq '[.members[] | select((.role | test("standby")) and .state == "streaming")] | length') == 2 ]]; }
 await_standbys() { wait_for "two standbys stream" has_standbys; }
 
 # One line for each member, with its name and its number: db1=1.

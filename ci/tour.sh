@@ -83,7 +83,7 @@ primary_host() {
     done | grep .
 }
 
-can_fail_over() { ask status --json | jq --exit-status .failover.writes_go_on; }
+can_fail_over() { [[ $(ask status --json | jq .failover.writes_go_on) == true ]]; }
 make_standby() { [[ $(primary_host) != "$1" ]] || run "switch over first" <<<'pg_replica switchover'; }
 now() { date --utc '+%F %T.%6N+00'; }
 
