@@ -30,35 +30,49 @@ CREATE FUNCTION status(
     OUT node text, OUT cluster text, OUT role text, OUT epoch bigint, OUT primary_node text,
     OUT mode text, OUT accepts_writes boolean, OUT no_writes_reason text, OUT lease_left interval,
     OUT raft_leader text, OUT raft_term bigint, OUT raft_voters text[], OUT paused boolean,
-    OUT problem text)
+    OUT verdict text)
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
     SELECT s->>'node', s->>'cluster', s->>'role', (s->>'epoch')::bigint, s->>'primary',
         s->>'mode', (s->>'accepts_writes')::boolean, s->>'no_writes_reason',
         make_interval(secs => (s->>'lease_left_ms')::double precision / 1000),
         s->>'raft_leader', (s->>'raft_term')::bigint,
         ARRAY(SELECT jsonb_array_elements_text(s->'raft_voters')), (s->>'paused')::boolean,
-        s->>'problem'
+        s->>'verdict'
     FROM CAST(replica.request('GET'::text, '/status'::text, ''::text) AS jsonb) AS s
 $$;
 COMMENT ON FUNCTION status IS 'the cluster, as the node of this server sees it';
 
+CREATE FUNCTION health_checks(
+    OUT code text, OUT severity text, OUT members text[], OUT summary text, OUT details text[],
+    OUT command text, OUT run_on text, OUT hint text, OUT runbook text)
+RETURNS SETOF record
+LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+    SELECT c->>'code', c->>'severity', ARRAY(SELECT jsonb_array_elements_text(c->'members')),
+        c->>'summary', ARRAY(SELECT jsonb_array_elements_text(c->'details')), c->>'command',
+        c->>'run_on', c->>'hint', c->>'runbook'
+    FROM CAST(replica.request('GET'::text, '/status'::text, ''::text) AS jsonb) AS s,
+        jsonb_array_elements(s->'checks') WITH ORDINALITY AS checks(c, number)
+    ORDER BY number
+$$;
+COMMENT ON FUNCTION health_checks IS 'the failing health checks, the most urgent first';
+
 CREATE FUNCTION members(
     OUT node text, OUT role text, OUT state text, OUT is_primary boolean, OUT timeline integer,
     OUT epoch bigint, OUT flush_lsn pg_lsn, OUT flush_lag_bytes bigint, OUT replay_lag_bytes bigint,
-    OUT failover_obstacles text[], OUT waiting_for text[], OUT problem text, OUT report_age interval,
+    OUT can_take_over boolean, OUT waiting_for text[], OUT report_age interval,
     OUT address text, OUT postgres text)
 RETURNS SETOF record
 LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
     SELECT m->>'node', m->>'role', m->>'state', (m->>'is_primary')::boolean,
         (m->>'timeline')::integer, (m->>'timeline_epoch')::bigint, (m->>'flush_lsn')::pg_lsn,
         (m->>'flush_lag_bytes')::bigint, (m->>'replay_lag_bytes')::bigint,
-        ARRAY(SELECT jsonb_array_elements_text(m->'failover_obstacles')),
-        ARRAY(SELECT jsonb_array_elements_text(m->'waiting_for')), m->>'problem',
+        (m->>'can_take_over')::boolean,
+        ARRAY(SELECT jsonb_array_elements_text(m->'waiting_for')),
         make_interval(secs => (m->>'report_age_ms')::double precision / 1000),
         m->>'address', m->>'postgres'
     FROM CAST(replica.request('GET'::text, '/status'::text, ''::text) AS jsonb) AS s, jsonb_array_elements(s->'members') AS m
 $$;
-COMMENT ON FUNCTION members IS 'the members, and why each could not take over from the primary';
+COMMENT ON FUNCTION members IS 'the members, and whether each could take over from the primary';
 
 CREATE FUNCTION events(
     OUT happened_at timestamptz, OUT epoch bigint, OUT event text, OUT actor text, OUT type text,
@@ -139,4 +153,4 @@ COMMENT ON FUNCTION remove_node IS 'removes a member for good';
 
 REVOKE ALL ON ALL FUNCTIONS IN SCHEMA replica FROM PUBLIC;
 GRANT USAGE ON SCHEMA replica TO PUBLIC;
-GRANT EXECUTE ON FUNCTION lease(), status(), members(), events(), orders(), metrics() TO pg_monitor;
+GRANT EXECUTE ON FUNCTION lease(), status(), health_checks(), members(), events(), orders(), metrics() TO pg_monitor;

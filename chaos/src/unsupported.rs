@@ -96,6 +96,7 @@ pub(crate) fn fault_method(flaw: PostgresFlaw) -> Result<FaultMethod, &'static s
         PostgresFlaw::InitdbFails => Ok(FaultMethod::Fail(WrappedProgram::Initdb)),
         PostgresFlaw::DiskFull => Ok(FaultMethod::Fill),
         PostgresFlaw::DiskStall => Ok(FaultMethod::Stall),
+        PostgresFlaw::DataVolumeFull => Err("the lab's hosts have one disk for tables and WAL"),
         PostgresFlaw::SlowStart
         | PostgresFlaw::PostmasterHang
         | PostgresFlaw::SlowStop

@@ -11,6 +11,7 @@ use pg_replica_node::api::{OrderEnd, Status};
 use pg_replica_node::env::{Clock, Entropy};
 use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse, read_token};
 use pg_replica_node::net::{Pem, TlsError, client_config_for_any_member};
+use pg_replica_protocol::health::Verdict;
 use pg_replica_protocol::ids::CommandId;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -109,6 +110,9 @@ pub enum ClientError {
     Unknown(String),
     /// No node responds.
     Unreachable(String),
+    /// `status --check` has printed this verdict, so there is no further message.
+    #[display("")]
+    Unhealthy(Verdict),
 }
 
 impl std::error::Error for ClientError {}
@@ -122,6 +126,13 @@ impl ClientError {
             Self::Usage(_) => 2,
             Self::Unknown(_) => 3,
             Self::Unreachable(_) => 4,
+            // The codes of a monitoring plugin.
+            Self::Unhealthy(verdict) => match verdict {
+                Verdict::Ok => 0,
+                Verdict::Degraded => 1,
+                Verdict::NoWrites => 2,
+                Verdict::Unknown => 3,
+            },
         }
     }
 }
@@ -232,7 +243,12 @@ impl ApiClient {
                     if !is_isolated(&page) {
                         return parsed(address, serde_json::from_value(page));
                     }
-                    isolated = isolated.or(Some((address, page)));
+                    // A member that still has signs of a primary knows more than one without.
+                    let is_cut_off = |page: &Value| page["verdict"] == "NO WRITES";
+                    let knows_more = !is_cut_off(&page) && page["primary"].is_string();
+                    if isolated.as_ref().is_none_or(|(_, first)| is_cut_off(first) && knows_more) {
+                        isolated = Some((address, page));
+                    }
                 }
                 // This node cannot tell now, and another one may.
                 Ok(response) if [409, 503].contains(&response.status) => {

@@ -1,9 +1,9 @@
 //! The clocks of a real host.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pg_replica_node::env::Clock;
-use pg_replica_protocol::ids::Moment;
+use pg_replica_protocol::ids::{Moment, millis};
 use rustix::time::{ClockId, clock_gettime};
 
 /// The longest single sleep. Tokio's timers stop while the host is suspended, but `CLOCK_BOOTTIME`
@@ -38,10 +38,7 @@ impl Clock for OsClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        let time = clock_gettime(ClockId::Realtime);
-        let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
-        let nanos = u64::try_from(time.tv_nsec).unwrap_or_default();
-        seconds * 1_000 + nanos / 1_000_000
+        millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
     }
 
     async fn sleep_until(&self, deadline: Moment) {

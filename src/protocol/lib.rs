@@ -7,6 +7,7 @@
 //! 2. [`ha`]: the protocol in ten steps, as pure functions from an event to actions.
 //! 3. [`control`]: the state that the members agree on through Raft.
 //! 4. [`postgres`]: what the protocol knows about a PostgreSQL server.
+//! 5. [`health`]: the checks behind the verdict that operators see.
 //!
 //! [`rules`] lists the rules of the protocol that a simulation can break on purpose.
 
@@ -15,6 +16,8 @@ pub mod backup;
 pub mod certificate_names;
 pub mod control;
 pub mod ha;
+pub mod health;
 pub mod ids;
 pub mod postgres;
 pub mod rules;
+pub mod units;

@@ -317,6 +317,14 @@ pub enum CheckFailure {
     /// The node gets in, but as primary this server would fail its clients. That is a sign of life.
     #[error("{0}")]
     Unfit(String),
+    /// A volume with tables has no room for new data. The server keeps answering queries.
+    #[error("no space is left in {directory}")]
+    Full {
+        /// A directory on that volume.
+        directory: String,
+        /// Whether only a tablespace is affected, so that other tables can still grow.
+        is_tablespace: bool,
+    },
     /// No answer came, or one that shows a damaged server or disk.
     #[error("{0}")]
     Dead(String),
@@ -328,8 +336,37 @@ impl CheckFailure {
     pub fn sentence(&self, check: &Check) -> String {
         match self {
             Self::Unfit(why) => format!("cannot serve as primary: {why}"),
-            Self::Refused(why) | Self::Dead(why) => format!("cannot {check}: {why}"),
+            Self::Refused(_) | Self::Full { .. } | Self::Dead(_) => {
+                format!("cannot {check}: {self}")
+            }
         }
+    }
+}
+
+/// The space on a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskSpace {
+    /// How much of it PostgreSQL can still use.
+    pub free_bytes: u64,
+    /// Its size.
+    pub size_bytes: u64,
+}
+
+impl DiskSpace {
+    /// Inserts fail before the last byte is gone, because PostgreSQL extends a table by many pages
+    /// at once, and the file system needs blocks for its own metadata.
+    pub const FULL_BELOW_BYTES: u64 = 1 << 20;
+
+    /// Whether less than a tenth is free.
+    #[must_use]
+    pub fn is_low(self) -> bool {
+        self.free_bytes < self.size_bytes / 10
+    }
+
+    /// Whether tables can no longer grow.
+    #[must_use]
+    pub fn is_full(self) -> bool {
+        self.free_bytes < Self::FULL_BELOW_BYTES
     }
 }
 
@@ -445,6 +482,17 @@ pub struct Details {
     /// The file and line of the user's configuration that PostgreSQL would refuse, and why; `None`
     /// if all files are valid.
     pub broken_file: Option<String>,
+    /// A binary or library of the running server that has been replaced on disk since its start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_binary: Option<String>,
+}
+
+impl Details {
+    /// Whether new parameters or new binaries take effect only after a restart.
+    #[must_use]
+    pub fn needs_restart(&self) -> bool {
+        !self.pending_restart.is_empty() || self.replaced_binary.is_some()
+    }
 }
 
 /// The state of the server and its data directory.

@@ -238,6 +238,10 @@ rules! {
     remove_half_copied_wal: ReadHalfCopiedWal,
     /// A primary that runs and cannot serve clients is replaced.
     replace_primary_that_cannot_serve: KeepPrimaryThatCannotServe,
+    /// A primary that is out of disk space switches over to a standby that has room.
+    switch_over_from_full_disk: StayOnFullDisk,
+    /// R10: a lease and an open port are not enough for the verdict that clients can write.
+    judge_writes_by_evidence: JudgeWritesByLease,
     /// A standby whose WAL receiver waits for the replay removes what holds the replay up.
     release_replay_for_receiver: WaitForHeldReplay,
     /// A standby that is starting and waits for WAL of a former primary is restarted.

@@ -142,7 +142,9 @@ fn recovered(setting: &str) -> Option<Cluster> {
 
 #[track_caller]
 fn await_status(cluster: &Cluster, host: usize, text: &str) {
-    within(LIMIT, text, || cluster.ask(host, "status").unwrap_or_else(|it| it).contains(text));
+    within(LIMIT, text, || {
+        cluster.ask(host, "status --json").unwrap_or_else(|it| it).contains(text)
+    });
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod clients;
 mod events;
 mod failover;
 mod foreign;
+mod health;
 mod load;
 mod logging;
 mod measure;

@@ -35,7 +35,7 @@ fn a_copy_of_a_host_is_refused_and_a_restored_host_catches_up() {
     cluster.start(&[3]);
     within(LIMIT, "a new entry", || {
         drop(cluster.ask(1, "pause"));
-        printed(&mut cluster.client(&[3], "status")).contains("paused: ")
+        printed(&mut cluster.client(&[3], "status")).contains("FAILOVER_PAUSED")
     });
     let on_host_4: [&str; 3] = [
         &format!("state_dir={copy}"),

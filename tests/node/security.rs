@@ -101,7 +101,10 @@ impl SecureCluster {
             healthy.as_ref().is_some_and(|status| {
                 status.members.iter().any(|member| member.state == PostgresState::Streaming)
                     && status.members.iter().any(|it| it.is_primary && it.accepts_clients)
-                    && status.members.iter().all(|member| member.problem.is_none())
+                    && status
+                        .members
+                        .iter()
+                        .all(|member| status.health.blocker_of(&member.node).is_none())
             })
         });
         healthy.expect("it is healthy")

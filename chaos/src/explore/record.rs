@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use pg_replica_protocol::health::Verdict;
 use pg_replica_protocol::ids::NodeId;
 use sim::report::Violation;
 
@@ -124,6 +125,8 @@ pub struct Record {
     pub commits: Vec<Duration>,
     /// The same with the side writers, which keep their sessions for as long as they can.
     pub all_commits: Vec<Duration>,
+    /// The verdict of `status`, about once a second. `None`: no member answered.
+    pub verdicts: Vec<(Duration, Option<Verdict>)>,
     /// When the machine was too busy to let the clients run.
     pub stalls: Vec<Span>,
     /// Why the run proves nothing, if the lab or a script did not work.

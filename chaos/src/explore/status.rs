@@ -3,14 +3,18 @@
 
 use std::time::Duration;
 
+use pg_replica_protocol::health::{Health, HealthCode, Severity, Verdict};
+use serde::Deserialize;
 use serde_json::Value;
 
 /// The commands that only show something.
-const HARMLESS: [&str; 3] = ["status", "explain", "history"];
+const HARMLESS: [&str; 4] = ["status", "explain", "history", "can-stop"];
 
 /// What `status` says about a failure of the primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Promise {
+    /// The verdict.
+    pub verdict: Verdict,
     /// Whether writes would go on.
     pub writes_go_on: bool,
     /// After about how long. `None`: it names no time.
@@ -25,7 +29,12 @@ impl Promise {
     pub fn of(status: &Value) -> Self {
         let complaints = complaints(status);
         let expected = status["failover"]["expected_ms"].as_u64().map(Duration::from_millis);
-        Self { writes_go_on: status["failover"]["writes_go_on"] == true, expected, complaints }
+        Self {
+            verdict: health(status).verdict,
+            writes_go_on: status["failover"]["writes_go_on"] == true,
+            expected,
+            complaints,
+        }
     }
 
     /// The commands of `pg_replica` that the complaints name in backticks, and that change
@@ -41,44 +50,43 @@ impl Promise {
     }
 }
 
-/// What is wrong with single members, or what they wait for.
+/// The verdict and the failing checks. The verdict is UNKNOWN if no member has answered.
+#[must_use]
+pub fn health(status: &Value) -> Health {
+    Health::deserialize(status).unwrap_or_default()
+}
+
+/// What blocks single members, or what they are still doing.
 #[must_use]
 pub fn troubles_of_members(status: &Value) -> Vec<String> {
-    of_members(status, &["problem", "in_progress"])
+    let checks = health(status).checks.into_iter();
+    let troubles = checks.filter(|check| {
+        check.code.blocks_member()
+            || check.code == HealthCode::EventLogFailing
+            || check.severity > Severity::Warning
+    });
+    troubles.map(|check| check.to_string()).chain(work_in_progress(status)).collect()
 }
 
 /// Whether a node is rewinding, copying or starting its PostgreSQL.
 #[must_use]
 pub fn is_busy(status: &Value) -> bool {
-    !of_members(status, &["in_progress"]).is_empty()
+    work_in_progress(status).next().is_some()
+}
+
+fn work_in_progress(status: &Value) -> impl Iterator<Item = String> {
+    status["members"].as_array().into_iter().flatten().filter_map(|member| {
+        Some(format!("{}: {}", member["node"].as_str()?, member["in_progress"].as_str()?))
+    })
 }
 
 fn complaints(status: &Value) -> Vec<String> {
-    let mut all = of_members(status, &["problem", "failover_obstacles", "waiting_for"]);
-    all.extend(texts(&status["failover"]["obstacles"]).map(str::to_owned));
-    all.extend(texts(&status["election_obstacle"]).map(str::to_owned));
-    all.extend(texts(&status["raft_leader_unreachable"]).map(str::to_owned));
-    // The command line says that, too.
-    all.extend(status.is_null().then(|| "no member answers".to_owned()));
-    all
-}
-
-fn of_members(status: &Value, fields: &[&str]) -> Vec<String> {
-    let mut all = Vec::new();
-    for member in status["members"].as_array().into_iter().flatten() {
-        let node = member["node"].as_str().unwrap_or_default();
-        // That the primary or a witness cannot take over is no news.
-        let is_standby = member["is_primary"] != true && member["role"] != "witness";
-        for field in fields.iter().filter(|field| is_standby || **field != "failover_obstacles") {
-            all.extend(texts(&member[field]).map(|text| format!("{node}: {text}")));
-        }
+    if status.is_null() {
+        // The command line says that, too.
+        return vec!["no member answers".into()];
     }
-    all
-}
-
-/// The text in a value, or the texts in a list.
-fn texts(value: &Value) -> impl Iterator<Item = &str> {
-    value.as_array().into_iter().flatten().chain([value]).filter_map(Value::as_str)
+    let checks = health(status).checks.into_iter().filter(|it| it.severity > Severity::Notice);
+    checks.map(|check| format!("{check}. Next: `{}`. {}", check.command, check.hint)).collect()
 }
 
 #[cfg(test)]
@@ -89,13 +97,18 @@ mod tests {
 
     #[test]
     fn the_commands_that_change_something_are_found_in_every_complaint() {
-        let promise = Promise::of(&json!({
-            "failover": {"writes_go_on": false, "obstacles": ["paused; run `pg_replica resume`"]},
-            "members": [
-                {"node": "n2", "problem": "`pg_rewind` failed; run `pg_replica reinit n2`"},
-                {"node": "n3", "waiting_for": ["something; see `pg_replica explain n3`"]},
-            ],
-        }));
+        let check = |code: &str, command: &str, hint: &str| {
+            json!({
+                "code": code, "severity": "warning", "members": [], "summary": "", "details": [],
+                "command": command, "hint": hint, "runbook": "",
+            })
+        };
+        let checks = [
+            check("REPAIR_FAILING", "journalctl", "Run `pg_replica reinit n2`."),
+            check("FAILOVER_PAUSED", "pg_replica resume", ""),
+            check("STANDBY_NOT_READY", "pg_replica explain n3", ""),
+        ];
+        let promise = Promise::of(&json!({"verdict": "DEGRADED", "checks": checks}));
         assert!(!promise.writes_go_on);
         assert_eq!(promise.commands(), ["pg_replica reinit n2", "pg_replica resume"]);
     }

@@ -27,7 +27,7 @@ const OUTAGE_MIN: Duration = Duration::from_millis(300);
 pub struct Violation {
     /// `I1` to `I10` for an invariant, `expect` for an expectation of the plan, `client` for a
     /// wrong answer to a client, `health` for a wrong health check, `log` for an error in the log,
-    /// `R1` for a wrong forecast, or `panic`.
+    /// `R1` for a wrong forecast, `R10` for a wrong verdict, or `panic`.
     pub invariant: String,
     /// When it happened, in true time.
     pub at: PlanTime,
@@ -519,7 +519,7 @@ mod tests {
             kind("I9", CLUSTER_NOT_READY),
             kind("I9", "60 s after the faults ended, n2 is behind")
         );
-        for word in ["expect", "client", "health", "log", "panic"] {
+        for word in ["expect", "client", "health", "log", "panic", "R10"] {
             assert_eq!(kind(word, "there were 2 rewinds"), kind(word, "there were 14 rewinds"));
             assert_ne!(kind(word, "there were 2 rewinds"), kind(word, "there were 2 clones"));
         }

@@ -74,10 +74,13 @@ async fn healthy(client: &ApiClient) -> Result<Status, CliError> {
     let status = can_stop::wait(client, None, Duration::ZERO).await;
     let status = status.map_err(|why| refuse(why.to_string()))?;
     let runs = |state| matches!(state, PostgresState::Running | PostgresState::Streaming);
-    let unwell = status.members.iter().find(|it| it.problem.is_some() || !runs(it.state));
+    let unwell = status
+        .members
+        .iter()
+        .find(|it| status.health.blocker_of(&it.node).is_some() || !runs(it.state));
     let unwell = unwell.map(|it| format!("See `pg_replica explain {}`", it.node));
     let forecast = status.failover.as_ref().filter(|it| !it.writes_go_on);
-    let why = unwell.or(forecast.map(|it| it.summary.clone()));
+    let why = unwell.or(forecast.map(|it| format!("{}; `pg_replica status` says why", it.summary)));
     why.map_or(Ok(status), |why| Err(refuse(why)))
 }
 

@@ -4,7 +4,7 @@
 use pg_replica_node::api::Status;
 use serde_json::json;
 
-use crate::screen::{print, status_text};
+use crate::screen::{Palette, print, status_text};
 
 use super::nodes::{DemoCluster, DemoUser};
 use super::writer::WriteResults;
@@ -43,7 +43,7 @@ impl Lines {
         let mut text = format!(
             "Demo of pg_replica: three nodes with {} in {folder}\n\n{}",
             cluster.installation(),
-            status_text(status)
+            status_text(status, Palette::Plain)
         );
         if let Some(results) = results {
             text += &format!("\n{}\n", summary(results));

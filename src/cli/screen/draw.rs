@@ -2,6 +2,7 @@
 
 use pg_replica_node::api::{MemberStatus, Status, bytes_text};
 use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::health::Verdict;
 use ratatui::Frame;
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -9,9 +10,10 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Padding, Paragraph, Row, Table, Widget, Wrap};
 
+use super::status::can_take_over;
 use super::{Chart, Picture, Sample};
 
-/// From this width on, the table says why a member cannot take over.
+/// From this width on, the table says whether a member can take over.
 const WIDE: u16 = 90;
 const MEDIUM: u16 = 60;
 /// From this height on, there is room for hints.
@@ -62,7 +64,7 @@ pub fn draw(frame: &mut Frame<'_>, picture: &Picture<'_>) {
     .areas(area);
     frame.render_widget(headline, top);
     if let Some(status) = picture.status {
-        frame.render_widget(members_table(&status.members, area.width), table);
+        frame.render_widget(members_table(status, area.width), table);
     }
     draw_chart(picture.unit, picture.chart, chart, frame.buffer_mut());
     frame.render_widget(last_events(picture.events, events), events);
@@ -75,29 +77,29 @@ fn headline(status: Option<&Status>) -> Paragraph<'static> {
     let Some(status) = status else {
         return Paragraph::new("No node responds yet.").style(BOLD);
     };
-    let accepts_clients = |member: &MemberStatus| member.is_primary && member.accepts_clients;
-    let primary = match (&status.primary, &status.election_obstacle) {
-        (Some(primary), _) if status.members.iter().any(accepts_clients) => {
-            Span::styled(format!("primary {primary}"), GOOD)
-        }
-        (Some(primary), _) => Span::styled(format!("{primary} accepts no clients yet"), BAD),
-        (None, Some(why)) => Span::styled(format!("NO PRIMARY: {why}"), BAD),
-        (None, None) => Span::styled("NO PRIMARY", BAD),
+    let style = match status.health.verdict {
+        Verdict::Ok => GOOD,
+        Verdict::Degraded | Verdict::Unknown => MARKED,
+        Verdict::NoWrites => BAD,
     };
+    let state = match (status.health.most_urgent(), &status.primary) {
+        (Some(check), _) => check.summary.clone(),
+        (None, primary) => format!("primary {}", primary.as_deref().unwrap_or("unknown")),
+    };
+    let verdict = Span::styled(format!("{}, {state}", status.health.verdict), style);
     let mode = match status.mode {
         Mode::Async => "async: commits do not wait".to_owned(),
         Mode::QuorumSync => {
             format!("quorum-sync: commits wait for {}", status.synchronous_standbys)
         }
     };
-    let paused = if status.paused { ", automatic failover is paused" } else { "" };
     let name = Span::styled(format!("cluster {}", status.cluster), BOLD);
-    let rest = format!(", epoch {}, {mode}{paused}", status.epoch);
-    Paragraph::new(Line::from(vec![name, ": ".into(), primary, rest.into()]))
+    let rest = format!(", epoch {}, {mode}", status.epoch);
+    Paragraph::new(Line::from(vec![name, ": ".into(), verdict, rest.into()]))
         .wrap(Wrap { trim: true })
 }
 
-fn members_table(members: &[MemberStatus], width: u16) -> Table<'static> {
+fn members_table(status: &Status, width: u16) -> Table<'static> {
     let columns = if width >= WIDE {
         6
     } else if width >= MEDIUM {
@@ -113,9 +115,9 @@ fn members_table(members: &[MemberStatus], width: u16) -> Table<'static> {
         Constraint::Length(6),
         Constraint::Fill(1),
     ];
-    let heading = ["NODE", "ROLE", "POSTGRESQL", "LAG", "LEASE", "IF THE PRIMARY FAILED NOW"];
-    let rows = members.iter().map(|member| {
-        let style = match (member.is_primary, member.problem.is_some()) {
+    let heading = ["NODE", "ROLE", "POSTGRESQL", "LAG", "LEASE", "CAN TAKE OVER"];
+    let rows = status.members.iter().map(|member| {
+        let style = match (member.is_primary, status.health.blocker_of(&member.node).is_some()) {
             (true, _) => GOOD,
             (false, true) => BAD,
             (false, false) => Style::new(),
@@ -137,13 +139,9 @@ fn members_table(members: &[MemberStatus], width: u16) -> Table<'static> {
 
 /// What would become of the member.
 fn prospects(member: &MemberStatus) -> String {
-    if let Some(doing) = &member.in_progress {
-        return doing.clone();
-    }
-    match member.failover_obstacles.first() {
-        _ if member.is_primary => "-".into(),
-        None => "it could take over".into(),
-        Some(why) => format!("it could not take over: {why}"),
+    match &member.in_progress {
+        Some(work) => format!("{} ({work})", can_take_over(member)),
+        None => can_take_over(member).into(),
     }
 }
 

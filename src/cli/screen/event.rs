@@ -5,7 +5,17 @@ use serde_json::Value;
 
 /// An event in one line.
 pub(crate) fn event_line(event: &Value) -> String {
-    format!("{}  {}", time(&event["happened_at"]), cell(&event["event"]))
+    format!("{}  {}", time(&event["happened_at"]), event_summary(event))
+}
+
+/// What happened. A request comes before its author, because the end of a line may be cut off.
+pub(crate) fn event_summary(event: &Value) -> String {
+    let data = &event["data"];
+    if event["type"] != "order_given" {
+        return cell(&event["event"]);
+    }
+    let verb = if data["outcome"] == "refused" { "refused" } else { "requested" };
+    format!("{verb}: {}, by {}", cell(&data["order"]), cell(&data["by"]))
 }
 
 pub(crate) fn cell(value: &Value) -> String {

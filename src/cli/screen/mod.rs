@@ -2,10 +2,11 @@
 //! `pg_replica status --watch` and the demo show it.
 //!
 //! `draw` is a pure function of a [`Picture`]. `terminal` shows it and reads the keys.
-//! `status`, `event` and `text` are the same things as plain text.
+//! `status`, `health`, `event` and `text` are the same things as plain text.
 
 mod draw;
 mod event;
+mod health;
 pub(crate) mod restore_plan;
 mod status;
 mod terminal;
@@ -19,10 +20,13 @@ use std::time::Duration;
 use pg_replica_node::api::Status;
 
 pub use draw::draw;
-pub(crate) use event::{cell, event_line, time};
-pub(crate) use status::{backup_notes, recovery_window_line, status_notes, status_text};
+pub(crate) use event::{cell, event_line, event_summary, time};
+pub(crate) use health::{Palette, check_text, verdict_line};
+pub(crate) use status::{recovery_window_line, status_notes, status_text};
 pub use terminal::{Terminal, is_usable};
-pub(crate) use text::{headed_table, print, print_error, print_json, print_line, table};
+pub(crate) use text::{
+    headed_table, print, print_error, print_json, print_line, table, truncated, wrapped,
+};
 
 /// How many samples of the chart are kept: more than any terminal has columns.
 const SAMPLES_MAX: usize = 500;

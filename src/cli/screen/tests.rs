@@ -6,6 +6,7 @@ use std::fmt::Write;
 
 use pg_replica_node::api::{MemberRole, MemberStatus, PostgresState};
 use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::health::{Health, Verdict};
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::buffer::Cell;
@@ -14,7 +15,7 @@ use ratatui::style::{Color, Modifier};
 use super::*;
 
 fn status() -> Status {
-    let member = |node: &str, role: MemberRole, obstacles: &[&str]| MemberStatus {
+    let member = |node: &str, role: MemberRole, can_take_over| MemberStatus {
         node: node.into(),
         role,
         state: if role == MemberRole::Primary {
@@ -26,19 +27,20 @@ fn status() -> Status {
         accepts_clients: true,
         has_lease: role == MemberRole::Primary,
         flush_lag_bytes: Some(0),
-        failover_obstacles: obstacles.iter().map(|text| (*text).to_owned()).collect(),
+        can_take_over,
         ..MemberStatus::default()
     };
     Status {
+        health: Health { verdict: Verdict::Ok, checks: Vec::new() },
         cluster: "demo".into(),
         epoch: 2,
         primary: Some("n2".into()),
         mode: Mode::QuorumSync,
         synchronous_standbys: "ANY 1 (n1, n3)".into(),
         members: vec![
-            member("n1", MemberRole::Standby, &["it has not caught up yet"]),
-            member("n2", MemberRole::Primary, &[]),
-            member("n3", MemberRole::SynchronousStandby, &[]),
+            member("n1", MemberRole::Standby, Some(true)),
+            member("n2", MemberRole::Primary, None),
+            member("n3", MemberRole::SynchronousStandby, Some(true)),
         ],
         ..Status::default()
     }
@@ -52,7 +54,7 @@ fn drawn(width: u16, height: u16, status: Option<&Status>) -> TestBackend {
         chart.push(Sample { value, is_down: value == 0, outage });
     }
     let events = [
-        "2026-12-22 21:48:45  n1 is no longer the elected primary: the primary stopped responding",
+        "2026-12-22 21:48:45  n1 is no longer the primary: the primary stopped responding",
         "2026-12-22 21:48:45  n2 was elected primary",
         "2026-12-22 21:48:46  n2 was promoted: timeline 2 starts at 0/4913DA8",
     ];
@@ -172,17 +174,4 @@ fn a_cluster_that_does_not_respond_can_be_drawn_in_any_size() {
         drawn(width, height, None);
         drawn(width, height, Some(&status()));
     }
-}
-
-#[test]
-fn the_status_names_the_hosts_whose_votes_still_count() {
-    let mut status = status();
-    status.raft_voters = ["n2", "n3", "n4"].map(str::to_owned).into();
-    (status.members[0].tags.no_vote, status.members[2].tags.no_vote) = (true, true);
-    let expected = [
-        "backups: not configured; see `pg_replica backup --help`",
-        "n3 has the tag no_vote, but still votes: if its host runs, keep it running",
-        "n4 was removed, but still votes: if its host runs, keep it running",
-    ];
-    assert_eq!(super::status_notes(&status), expected);
 }

@@ -5,6 +5,9 @@ use std::io::{self, Write};
 use itertools::Itertools;
 use serde_json::Value;
 
+/// The number of columns that `status` and `history` use at most.
+pub(super) const WIDTH: usize = 100;
+
 /// Prints to the standard output. An error means that nobody reads it any more, which is fine.
 pub(crate) fn print(text: &str) {
     let mut output = io::stdout().lock();
@@ -44,6 +47,35 @@ pub(crate) fn headed_table<const N: usize>(
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
     table(std::iter::once(heading.map(str::to_owned)).chain(rows))
+}
+
+/// Breaks a text into lines of at most [`WIDTH`] columns, and indents all but the first. A command
+/// in backticks stays on one line, so that it can be copied.
+pub(crate) fn wrapped(text: &str, indent: usize) -> String {
+    let mut is_in_command = false;
+    let words = text.split(|letter| {
+        is_in_command ^= letter == '`';
+        letter == ' ' && !is_in_command
+    });
+    let mut lines: Vec<String> = Vec::new();
+    for word in words {
+        match lines.last_mut() {
+            None => lines.push(word.into()),
+            Some(line) if line.chars().count() + word.chars().count() < WIDTH => {
+                line.extend([" ", word]);
+            }
+            Some(_) => lines.push(format!("{:indent$}{word}", "")),
+        }
+    }
+    lines.join("\n")
+}
+
+/// Cuts a line off at [`WIDTH`] columns.
+pub(crate) fn truncated(line: &str) -> String {
+    if line.chars().count() <= WIDTH {
+        return line.into();
+    }
+    line.chars().take(WIDTH - 1).chain(['…']).collect()
 }
 
 #[cfg(test)]

@@ -1,12 +1,15 @@
 //! Keeps a node from starting before its disks are mounted, and measures their free space.
 
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::Path;
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use pg_replica_node::api::{DiskSpace, StatusBoard};
+use pg_replica_node::api::StatusBoard;
+use pg_replica_protocol::postgres::DiskSpace;
 
 use crate::config::Config;
 use crate::error::CliError;
@@ -33,21 +36,50 @@ pub(super) fn wait_until_mounted(config: &Config) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Keeps the metrics of the disks up to date.
-pub(super) async fn watch_space(config: Config, board: Arc<StatusBoard>) {
-    let mut folders = vec![("state", config.state_dir.clone())];
-    if let Some(data) = &config.postgres.data_dir {
-        folders.extend([("data", data.clone()), ("wal", data.join("pg_wal"))]);
-    }
+/// Keeps the board up to date about the free space, and about the node's own binary.
+pub(super) async fn watch(config: Config, board: Arc<StatusBoard>) {
+    let config = Arc::new(config);
     loop {
-        let spaces = folders.clone().into_iter().filter_map(|(name, folder)| {
-            let disk = folder.ancestors().find_map(|it| rustix::fs::statvfs(it).ok())?;
-            let [free_bytes, size_bytes] =
-                [disk.f_bavail, disk.f_blocks].map(|it| it.saturating_mul(disk.f_frsize));
-            Some((name, DiskSpace { free_bytes, size_bytes }))
+        let config = config.clone();
+        let disks = tokio::task::spawn_blocking(move || measure(&config)).await;
+        let binary_replaced = replaced_binary();
+        board.note(|host| {
+            host.disks = disks.unwrap_or_default();
+            host.binary_replaced = binary_replaced;
         });
-        let spaces = tokio::task::spawn_blocking(|| spaces.collect()).await;
-        board.note(|host| host.disks = spaces.unwrap_or_default());
         tokio::time::sleep(SPACE_INTERVAL).await;
     }
+}
+
+fn measure(config: &Config) -> BTreeMap<String, DiskSpace> {
+    let mut directories = vec![("state".to_owned(), config.state_dir.clone())];
+    if let Some(data) = &config.postgres.data_dir {
+        directories.push(("data".into(), data.clone()));
+        directories.push(("wal".into(), data.join("pg_wal")));
+        // Every heartbeat carries this list, so a disk with many tablespaces appears only once.
+        let device = |directory: &Path| fs::metadata(directory).map(|it| it.dev()).ok();
+        let mut devices = BTreeSet::from([device(data)]);
+        for link in fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten() {
+            if devices.insert(device(&link.path())) {
+                directories
+                    .push((format!("tablespace {}", link.file_name().display()), link.path()));
+            }
+        }
+    }
+    directories.into_iter().filter_map(|(name, it)| Some((name, space_in(&it)?))).collect()
+}
+
+fn space_in(directory: &Path) -> Option<DiskSpace> {
+    let disk = directory.ancestors().find_map(|it| rustix::fs::statvfs(it).ok())?;
+    Some(DiskSpace {
+        free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+        size_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+    })
+}
+
+/// A package update does not restart the service, because it might do so on all members at once.
+fn replaced_binary() -> Option<String> {
+    let binary = fs::read_link("/proc/self/exe").ok()?;
+    let path = binary.to_str()?.strip_suffix(" (deleted)")?;
+    Some(format!("{path} was replaced after the service started"))
 }

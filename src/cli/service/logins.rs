@@ -92,8 +92,11 @@ pub(super) async fn renew_certificates(
         let unusable = "the files of its certificates cannot be used, so its node would not start \
                         again; its log says why";
         let unusable = (problem.is_some() && last_problem.is_some()).then(|| unusable.to_owned());
-        let notice = expiry.and_then(|at| expiry_notice(at, OsClock.wall_ms())).or(unusable);
-        board.note(|host| (host.certificate_expiry, host.certificate_notice) = (expiry, notice));
+        board.note(|host| {
+            host.certificate_expiry = expiry;
+            host.certificate_expiring = expiry.and_then(|at| expiry_notice(at, OsClock.wall_ms()));
+            host.certificate_invalid = unusable;
+        });
         last_problem = problem;
         OsClock.tick(FILES_INTERVAL).await;
     }
@@ -105,7 +108,7 @@ fn expiry_notice(expiry: UnixTime, now_ms: u64) -> Option<String> {
         Some(WARNING_DAYS..) => return None,
         Some(days) => format!("expires in {days} days, at {expiry}"),
     };
-    Some(format!("its certificate or CA {when}; replace the files, which needs no restart"))
+    Some(format!("its certificate or CA {when}"))
 }
 
 #[cfg(test)]

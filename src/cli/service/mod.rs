@@ -102,7 +102,7 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
         spawn_upkeep(postgres, &board, backend.clone());
         serve_sql_functions(instance, board.clone(), backend.clone())?;
     }
-    spawn_watchers(&loaded, &board);
+    spawn_watchers(&loaded, &board, backend.clone());
     let http_server = tokio::spawn(http::serve::<Tcp>(api_listener, router, Some(tls.clone())));
     let (hooks, no_more_changes) = (hooks(config), CancellationToken::new());
     // At the shutdown the hooks may still run for one role change, and then run for the last one.
@@ -136,6 +136,10 @@ async fn run(loaded: LoadedConfig, with_parent: bool) -> Result<(), ServiceError
     }
     tracing::info!(node = %config.node, "{} has shut down", config.node);
     Ok(())
+}
+
+async fn monitor_health(board: Arc<StatusBoard>, backend: Arc<dyn Backend>) {
+    match api::monitor_health(&board, &*backend, &OsClock).await {}
 }
 
 async fn begin_scheduled_switchovers(board: Arc<StatusBoard>, backend: Arc<dyn Backend>) {
@@ -210,7 +214,7 @@ fn log_start(config: &Config, installation: Option<&Installation>) {
         tracing::warn!(
             %node,
             "the extension pg_replica is not installed for {installed}, so in async mode, {}",
-            api::ASYNC_WITHOUT_FENCE
+            pg_replica_protocol::health::ASYNC_WITHOUT_FENCE
         );
     }
 }
@@ -226,13 +230,15 @@ fn spawn_upkeep(postgres: &OsPostgres, board: &Arc<StatusBoard>, backend: Arc<dy
     drop(tokio::spawn(postgres.clone().watch_other_logs()));
     drop(tokio::spawn(shutdown::reload_on_hangup(postgres.clone())));
     drop(tokio::spawn(postgres.clone().watch_disk_space()));
+    drop(tokio::spawn(postgres.clone().watch_binaries()));
     drop(tokio::spawn(postgres.clone().watch_volume_ages()));
 }
 
-/// Starts the tasks that tell the board about this host.
-fn spawn_watchers(loaded: &LoadedConfig, board: &Arc<StatusBoard>) {
+/// Starts the tasks that tell the board about this host, and the one that logs failing checks.
+fn spawn_watchers(loaded: &LoadedConfig, board: &Arc<StatusBoard>, backend: Arc<dyn Backend>) {
+    drop(tokio::spawn(monitor_health(board.clone(), backend)));
     let (config, in_use) = (loaded.config.clone(), loaded.credentials.clone());
-    drop(tokio::spawn(disks::watch_space(config.clone(), board.clone())));
+    drop(tokio::spawn(disks::watch(config.clone(), board.clone())));
     drop(tokio::spawn(logins::renew_certificates(config, in_use, board.clone())));
     board.note(|host| host.config_notice.clone_from(&loaded.notice));
 }

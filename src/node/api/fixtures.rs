@@ -180,7 +180,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         sync: SyncStandbys::default(),
         accepts_clients: seen.accepts_clients,
         leased: seen.side == Side::Primary,
-        problem: None,
+        findings: Vec::new(),
         leaving: false,
         started_at: UnixTime::default(),
         release: Release::THIS,
@@ -198,7 +198,8 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         unheard_commit: None,
         receive_speed: None,
         replay_speed: None,
-        notices: Vec::new(),
+        disks: [].into(),
+        wall_clock: None,
         awaited_voters: [].into(),
         untrusted: [].into(),
         written_history: Default::default(),
@@ -245,6 +246,11 @@ impl TestNode {
         let mut actions = Vec::new();
         self.core.step(at(ms), event.clone(), &mut actions);
         self.board.stepped(at(ms), &event, &actions, &self.core);
+        for action in &mut actions {
+            if let Action::SendHeartbeat { report, .. } = action {
+                self.board.complete(report, at(ms));
+            }
+        }
         self.actions.extend(actions);
     }
 
@@ -348,6 +354,12 @@ impl FakeBackend {
 
     pub fn set_time(&self, ms: u64) {
         *self.now.lock().unwrap() = at(ms);
+    }
+
+    /// From now on the Raft leader responds, with the report of a running primary.
+    pub fn report_primary(&self) {
+        let report = report(1, &primary(1_000));
+        self.reports.lock().unwrap().push(MemberReport { report, age_ms: 0 });
     }
 
     pub fn ordered(&self) -> Vec<Order> {

@@ -1,4 +1,4 @@
-//! The HTTP interface of a node: health checks for load balancers, status pages, and the orders of
+//! The HTTP interface of a node: probes for load balancers, status pages, and the orders of
 //! operators.
 //!
 //! It follows Patroni's conventions, so that tools written for Patroni keep working;
@@ -17,6 +17,7 @@ mod board;
 mod cluster_client;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
+mod monitor;
 mod names;
 mod orders;
 mod pages;
@@ -37,28 +38,29 @@ use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
 
 pub use access::{Access, Caller, token_hash};
-pub use board::{BY_SNAPSHOT, Counters, DiskSpace, HostFacts, RoleChange, Snapshot, StatusBoard};
+pub use board::{BY_SNAPSHOT, Counters, HostFacts, RoleChange, Snapshot, StatusBoard};
 pub use cluster_client::{
     Backend, ClusterClient, DatabaseHost, LeaderReports, OrderEnd, WaitUntil,
 };
+pub use monitor::monitor_health;
 pub use orders::begin_scheduled_switchovers;
 pub use orders::settings::{flatten_settings, read_settings};
 pub use pages::hba::{HbaPage, HbaRule};
 pub use pages::route::RoutePage;
 pub use pages::status::{
-    ASYNC_WITHOUT_FENCE, FailoverForecast, MemberRole, MemberStatus, PostgresState, Status,
-    ZoneStatus, bytes_text, duration_text,
+    FailoverForecast, MemberRole, MemberStatus, PostgresState, Status, ZoneStatus,
 };
+pub use pg_replica_protocol::units::{bytes_text, duration_text};
 
 use pg_replica_protocol::control::{AccessRole, ControlState, MemberOrder};
 
 use crate::refusal_log::RefusalLog;
 
 use orders::Received;
-use pages::health::HealthCheck;
 use pages::history::{self, HistoryCache};
+use pages::probes::Probe;
 use pages::reports::{ClusterReports, ReportCache};
-use pages::{browser, health_check};
+use pages::{browser, probe};
 use response::{ApiError, ErrorCode};
 
 /// What all handlers share.
@@ -84,27 +86,27 @@ impl ApiState {
     }
 }
 
-/// The paths of the health checks. One of them is Patroni's older name for the primary.
-const CHECKS: [(&str, HealthCheck); 19] = [
-    ("/", HealthCheck::Primary),
-    ("/primary", HealthCheck::Primary),
-    ("/master", HealthCheck::Primary),
-    ("/read-write", HealthCheck::Primary),
-    ("/leader", HealthCheck::Leader),
-    ("/standby-leader", HealthCheck::StandbyLeader),
-    ("/standby_leader", HealthCheck::StandbyLeader),
-    ("/replica", HealthCheck::Replica),
-    ("/read-only", HealthCheck::ReadOnly),
-    ("/synchronous", HealthCheck::Sync),
-    ("/sync", HealthCheck::Sync),
-    ("/read-only-sync", HealthCheck::ReadOnlySync),
-    ("/quorum", HealthCheck::Quorum),
-    ("/read-only-quorum", HealthCheck::ReadOnlyQuorum),
-    ("/asynchronous", HealthCheck::Async),
-    ("/async", HealthCheck::Async),
-    ("/health", HealthCheck::Health),
-    ("/liveness", HealthCheck::Liveness),
-    ("/readiness", HealthCheck::Readiness),
+/// The paths of the probes. One of them is Patroni's older name for the primary.
+const PROBES: [(&str, Probe); 19] = [
+    ("/", Probe::Primary),
+    ("/primary", Probe::Primary),
+    ("/master", Probe::Primary),
+    ("/read-write", Probe::Primary),
+    ("/leader", Probe::Leader),
+    ("/standby-leader", Probe::StandbyLeader),
+    ("/standby_leader", Probe::StandbyLeader),
+    ("/replica", Probe::Replica),
+    ("/read-only", Probe::ReadOnly),
+    ("/synchronous", Probe::Sync),
+    ("/sync", Probe::Sync),
+    ("/read-only-sync", Probe::ReadOnlySync),
+    ("/quorum", Probe::Quorum),
+    ("/read-only-quorum", Probe::ReadOnlyQuorum),
+    ("/asynchronous", Probe::Async),
+    ("/async", Probe::Async),
+    ("/health", Probe::Health),
+    ("/liveness", Probe::Liveness),
+    ("/readiness", Probe::Readiness),
 ];
 
 /// A row of the table of endpoints.
@@ -150,6 +152,7 @@ fn routes() -> Vec<EndpointRow> {
         route(Method::GET, "/config", Viewer, pages::config_page),
         route(Method::GET, "/metrics", Viewer, pages::metrics_page),
         route(Method::GET, "/status", Viewer, pages::status_page),
+        route(Method::GET, "/activity", Viewer, pages::activity_page),
         route(Method::PATCH, "/config", Operator, orders::configure),
         route(Method::PUT, "/config", Admin, orders::apply_settings),
         route(Method::GET, "/config/hba", Admin, pages::hba::page),
@@ -172,7 +175,7 @@ fn routes() -> Vec<EndpointRow> {
         let handler = move |received: Received| orders::member_order(request, received);
         route(Method::POST, requests::path_of(request), request.needs(), handler)
     }));
-    routes.extend(CHECKS.into_iter().flat_map(health_routes));
+    routes.extend(PROBES.into_iter().flat_map(probe_routes));
     routes
 }
 
@@ -197,16 +200,16 @@ async fn method_not_allowed(request: Request) -> ApiError {
 }
 
 /// `HEAD` and `OPTIONS` get the status code of `GET`, without a body.
-fn health_routes((path, check): (&'static str, HealthCheck)) -> [EndpointRow; 2] {
+fn probe_routes((path, check): (&'static str, Probe)) -> [EndpointRow; 2] {
     let with_body = move |State(api): State<Shared>, headers: HeaderMap, uri: Uri| async move {
-        let answer = health_check(&api, check, &uri).await;
+        let answer = probe(&api, check, &uri).await;
         if uri.path() == "/" && browser::is_wanted(&headers) {
             return browser::page(answer.status());
         }
         answer
     };
     let code_only = move |State(api): State<Shared>, uri: Uri| async move {
-        let (parts, _) = health_check(&api, check, &uri).await.into_parts();
+        let (parts, _) = probe(&api, check, &uri).await.into_parts();
         let mut response = StatusCode::OK.into_response();
         *response.status_mut() = parts.status;
         response

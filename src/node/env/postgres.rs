@@ -193,7 +193,8 @@ pub trait Postgres: Clone + Send + Sync + 'static {
     /// Sets the cluster's PostgreSQL parameters. Parameters from an earlier call that are not in
     /// `parameters` are removed.
     ///
-    /// If PostgreSQL rejects a value, the call fails and nothing changes.
+    /// If PostgreSQL rejects a value, the call fails, and that parameter keeps its previous value.
+    /// The other parameters are still set.
     ///
     /// - **When it returns**, the parameters are durable. A running server uses them, except those
     ///   in `pending_restart` of [`Observation::details`].

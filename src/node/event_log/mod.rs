@@ -230,7 +230,15 @@ mod tests {
             (2, ended(2, 0)),
             (3, elected(3)),
             (3, promoted(3)),
-            (3, ClusterEvent::WritesResumed { node: "n3".into(), outage: 3, up_ms: 100 }),
+            (
+                3,
+                ClusterEvent::WritesResumed {
+                    node: "n3".into(),
+                    outage: 3,
+                    up_ms: 100,
+                    overrun: None,
+                },
+            ),
         ]);
         let tables = tables(&history);
         let outages: Vec<&Value> = tables.of(&OUTAGES).collect();

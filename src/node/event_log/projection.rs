@@ -108,8 +108,11 @@ impl Projection for ClusterHistory {
             ClusterEvent::WritesStopped { node, reason, planned, down_ms } => {
                 begin_outage(rows, OutageRow::begun(event, node, reason, planned, down_ms))
             }
-            ClusterEvent::WritesResumed { node, outage, up_ms } => {
+            ClusterEvent::WritesResumed { node, outage, up_ms, overrun } => {
                 let id = Uuid::from_u64_pair(epoch.history, outage);
+                if let Some(reason) = overrun {
+                    mark_unplanned(rows, id, reason)?;
+                }
                 let (newest, at) = (newest(rows, id)?, at - Duration::from_millis(up_ms));
                 end_outage(rows, id, at, Some(&node))?;
                 end_outage(rows, newest.outage_id, at, Some(&node))
@@ -161,6 +164,11 @@ fn begin_outage(rows: &mut Rows, outage: OutageRow) -> Result<(), Stop> {
     end_outage(rows, newest.outage_id, outage.began_at, None)?;
     rows.put(&NEWEST, NewestRow { outage_id: outage.id, ..newest })?;
     rows.put(&OUTAGES, outage)
+}
+
+fn mark_unplanned(rows: &mut Rows, id: Uuid, reason: String) -> Result<(), Stop> {
+    let Some(outage) = rows.get::<OutageRow>(&OUTAGES, id)? else { return Ok(()) };
+    rows.put(&OUTAGES, OutageRow { planned: false, reason, ..outage })
 }
 
 /// The times may come from the clocks of two hosts, so the new beginning stays within the outage.

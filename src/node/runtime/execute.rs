@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use pg_replica_protocol::control::{Applied, Command};
 use pg_replica_protocol::ha::{Action, Ask, Event, HeartbeatReply, Report, RequestId};
-use pg_replica_protocol::ids::{ActionId, Moment, NodeId};
+use pg_replica_protocol::health::{Finding, HealthCode};
+use pg_replica_protocol::ids::{ActionId, Moment, NodeId, UnixTime};
 use pg_replica_protocol::postgres::{Outcome, PostgresError};
 
-use crate::env::ReplyTo;
+use crate::env::{Clock, ReplyTo};
 
 use super::NodeEnv;
 use super::context::NodeContext;
@@ -77,21 +78,15 @@ impl<E: NodeEnv> NodeLoop<E> {
         ask: Ask,
     ) {
         report.written_history = *self.context.written_history.last.lock();
-        report.problem =
-            report.problem.take().or_else(|| self.context.written_history.problem.lock().clone());
         // The core forgets the primary's WAL position in a restart; the Raft store keeps it.
         report.primary_position = report.primary_position.max(self.context.raft.primary_position());
         report.awaited_voters = standing::awaited_voters(&self.context);
-        report.notices = self.context.senders.lock().notices(sent);
-        report.notices.extend(report.details.broken_file.clone().map(|it| (report.node, it)));
-        report.notices.extend(standing::notice(&self.context, sent).map(|it| (report.node, it)));
-        report.notices.extend(self.context.recoveries.notice(sent).map(|it| (report.node, it)));
-        let untrusted = recoveries::untrusted_notice(&self.context, sent);
-        report.notices.extend(untrusted.map(|it| (report.node, it)));
+        report.findings.extend(runtime_findings(&self.context, sent));
+        report.wall_clock = Some(UnixTime(self.context.env.clock().wall_ms()));
         report.untrusted = self.context.recoveries.untrusted(sent);
         report.release.clone_from(&self.context.config.release);
         report.zone.clone_from(&self.context.config.zone);
-        self.context.observer.complete(&mut report);
+        self.context.observer.complete(&mut report, sent);
         let context = self.context.clone();
         if to != context.config.node {
             let request = Request::Heartbeat { report, ask, relayed: false, promise };
@@ -129,6 +124,19 @@ impl<E: NodeEnv> NodeLoop<E> {
             self.context.post_event(Event::GuardArmed { id, lease, ok: false });
         }
     }
+}
+
+/// What the tasks beside the core have found.
+fn runtime_findings<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Vec<Finding> {
+    let own = [
+        (HealthCode::EventLogFailing, context.written_history.problem.lock().clone()),
+        (HealthCode::StoreRestored, standing::notice(context, now)),
+        (HealthCode::ClusterSplit, context.recoveries.notice(now)),
+        (HealthCode::ClusterSplit, recoveries::untrusted_notice(context, now)),
+    ];
+    let own = own.into_iter().filter_map(|(code, why)| Some(code.on(context.config.node, why?)));
+    let suspects = context.senders.lock().notices(now).into_iter();
+    own.chain(suspects.map(|(member, why)| HealthCode::MemberUnverified.on(member, why))).collect()
 }
 
 /// The nodes for a change of the Raft voters: all members, and former members that still vote.

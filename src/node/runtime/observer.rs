@@ -19,7 +19,7 @@ pub trait Observer: Debug + Send + Sync + 'static {
     fn installed(&self, index: u64);
 
     /// Adds what the core does not know to a report that is about to be sent.
-    fn complete(&self, _report: &mut Report) {}
+    fn complete(&self, _report: &mut Report, _now: Moment) {}
 
     /// The node has opened its Raft store, and found no reason to refuse it. This may be repeated.
     fn store_accepted(&self) {}

@@ -74,6 +74,7 @@ impl ControlState {
         applied
     }
 
+    #[allow(clippy::too_many_lines, reason = "one short arm for each command")]
     fn apply_command(&mut self, command: &Command, at: UnixTime, rules: Rules) -> Applied {
         let result = match command {
             Command::Bootstrap {
@@ -127,7 +128,9 @@ impl ControlState {
             Command::WritesStopped { epoch, why, down_ms } => {
                 self.writes_stopped(*epoch, why, *down_ms)
             }
-            Command::WritesResumed { epoch, up_ms } => self.writes_resumed(*epoch, *up_ms),
+            Command::WritesResumed { epoch, up_ms, absent } => {
+                self.writes_resumed(*epoch, *up_ms, absent, at)
+            }
             Command::CorrectOutage { epoch, ago_ms } => self.correct_outage(*epoch, *ago_ms),
             Command::Operate { id, order, by } => {
                 return self.operate(*id, order, by.as_ref(), at, rules);
@@ -209,8 +212,9 @@ impl ControlState {
         }
         self.unserved_epochs =
             if let EndReason::CannotServe { in_a_row, .. } = why { *in_a_row } else { 0 };
-        let what = format!("{node} is no longer the elected primary: {why}");
-        let (reason, planned) = (why.to_string(), *why == EndReason::Operator);
+        let planned = *why == EndReason::Operator;
+        let reason = if planned { self.planned_stop_reason() } else { why.to_string() };
+        let what = format!("{node} is no longer the primary: {reason}");
         let begins_outage = self.writes == Writes::Possible;
         self.note(ClusterEvent::EpochEnded { node, reason, planned, down_ms, begins_outage }, what);
         if begins_outage {

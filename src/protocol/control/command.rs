@@ -52,8 +52,8 @@ pub enum EndReason {
     /// An operator has declared a majority of the members lost.
     #[display("a majority of the members was lost")]
     MajorityLost,
-    /// An operator ordered a switchover, a failover or an upgrade.
-    #[display("an operator ordered it")]
+    /// A switchover, a failover or an upgrade was requested, by an operator or by a member.
+    #[display("it was asked to step down")]
     Operator,
 }
 
@@ -420,6 +420,9 @@ pub enum Command {
         epoch: Epoch,
         /// For how long they have been able to.
         up_ms: u64,
+        /// If the outage began with a switchover, the voters that have been down since then.
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        absent: BTreeSet<NodeId>,
     },
     /// A primary that was cut off is back, and has committed for longer than the others knew.
     #[display("the primary of epoch {} committed after its last report", epoch.0)]

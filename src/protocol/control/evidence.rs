@@ -61,7 +61,8 @@ impl fmt::Display for MissingEvidence {
                     );
                 }
                 f.write_str(
-                    "; start the missing members, or run `pg_replica failover --accept-data-loss`",
+                    "; start the missing members, or give up the commits that only they have with \
+                     `pg_replica failover --accept-data-loss`",
                 )
             }
             Self::LeaseOrStop => {

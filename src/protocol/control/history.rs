@@ -63,7 +63,7 @@ pub enum ClusterEvent {
     EpochEnded {
         node: String,
         reason: String,
-        /// Whether an operator ordered it.
+        /// Whether it was requested.
         planned: bool,
         /// For how long it had not been heard, or had been down.
         down_ms: u64,
@@ -84,6 +84,9 @@ pub enum ClusterEvent {
         /// The number of the entry with which the outage began.
         outage: u64,
         up_ms: u64,
+        /// If the outage began as a planned one and lasted too long for that, its real cause.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        overrun: Option<String>,
     },
     /// An outage began later than was recorded: `ago_ms` before this event.
     OutageCorrected {

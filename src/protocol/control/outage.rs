@@ -4,14 +4,21 @@
 //! stopped. It ends when commits are possible again, which may be long after a promotion. Outages
 //! decide nothing: they are for the history and for `status`.
 
+use std::collections::BTreeSet;
+
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::Epoch;
+use crate::ids::{Epoch, NodeId, UnixTime};
 
+use super::command::Order;
 use super::history::ClusterEvent;
 use super::refusal::Refusal;
 use super::state::ControlState;
 use super::upgrade::UpgradeStep;
+
+/// A switchover that stops writes for longer than this counts as an unplanned outage.
+const SWITCHOVER_PAUSE_MAX_MS: u64 = 5_000;
 
 /// Whether clients can commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +50,8 @@ impl ControlState {
         }
         let what = format!("clients cannot write on {node}: {why}");
         let is_stopping = self.upgrade.as_ref().is_some_and(|it| it.step == UpgradeStep::Stopping);
-        let (reason, planned) = (why.to_owned(), self.handover.is_some() || is_stopping);
+        let planned = self.handover.is_some() || is_stopping;
+        let reason = if planned { self.planned_stop_reason() } else { why.to_owned() };
         self.note(ClusterEvent::WritesStopped { node, reason, planned, down_ms }, what);
         self.begin_outage(down_ms);
         Ok(())
@@ -63,14 +71,74 @@ impl ControlState {
         Ok(())
     }
 
-    pub(super) fn writes_resumed(&mut self, epoch: Epoch, up_ms: u64) -> Result<(), Refusal> {
+    /// Which request stops the primary, and who made it. That is not always an operator: a member
+    /// also requests a switchover when its host shuts down.
+    pub(super) fn planned_stop_reason(&self) -> String {
+        let Some(handover) = &self.handover else {
+            let reason = if self.upgrade.is_some() { "a major upgrade" } else { "a planned stop" };
+            return reason.into();
+        };
+        let order = self.orders.iter().find(|order| order.id == handover.id);
+        match order.and_then(|order| order.by.as_ref()) {
+            Some(author) => format!("{} by {author}", handover.kind),
+            None => format!("a requested {}", handover.kind),
+        }
+    }
+
+    /// When the current outage began, if it began with a switchover or a requested failover.
+    #[must_use]
+    pub fn switchover_pause_began_at(&self) -> Option<UnixTime> {
+        let Writes::Stopped { entry, down_ms } = self.writes else { return None };
+        let first = self.history.iter().rfind(|it| it.number == entry)?;
+        let is_planned = matches!(
+            first.event,
+            ClusterEvent::EpochEnded { planned: true, .. }
+                | ClusterEvent::WritesStopped { planned: true, .. }
+        );
+        // An upgrade is planned too, but has its own limit.
+        let request = self.orders.iter().map(|record| &record.order).rfind(|order| {
+            matches!(
+                order,
+                Order::Upgrade(_)
+                    | Order::Switchover { .. }
+                    | Order::BeginScheduledSwitchover { .. }
+                    | Order::Failover { .. }
+            )
+        });
+        let is_upgrade = matches!(request, Some(Order::Upgrade(_)));
+        (is_planned && !is_upgrade).then(|| UnixTime(first.at.0.saturating_sub(down_ms)))
+    }
+
+    /// Why an outage that began as a switchover was more than that. For example, db1 switches over
+    /// because its host reboots, db2 reboots a second later, and writes wait until one is back.
+    fn overrun(&self, ended_at_ms: u64, absent: &BTreeSet<NodeId>) -> Option<String> {
+        let lasted_ms = ended_at_ms.saturating_sub(self.switchover_pause_began_at()?.0);
+        if lasted_ms <= SWITCHOVER_PAUSE_MAX_MS {
+            return None;
+        }
+        let members = absent.iter().join(", ");
+        Some(match absent.len() {
+            0 => "a switchover did not finish in time".into(),
+            1 => format!("{members} was down during a switchover"),
+            _ => format!("{members} were down during a switchover"),
+        })
+    }
+
+    pub(super) fn writes_resumed(
+        &mut self,
+        epoch: Epoch,
+        up_ms: u64,
+        absent: &BTreeSet<NodeId>,
+        at: UnixTime,
+    ) -> Result<(), Refusal> {
         let node = self.require_current_epoch(epoch)?.to_string();
+        let overrun = self.overrun(at.0.saturating_sub(up_ms), absent);
         match std::mem::replace(&mut self.writes, Writes::Possible) {
             Writes::Possible => return Err("it is recorded already that clients can write".into()),
             Writes::NotYet => {}
-            Writes::Stopped { entry, .. } => {
+            Writes::Stopped { entry: outage, .. } => {
                 let what = format!("clients can write on {node}");
-                self.note(ClusterEvent::WritesResumed { node, outage: entry, up_ms }, what);
+                self.note(ClusterEvent::WritesResumed { node, outage, up_ms, overrun }, what);
             }
         }
         Ok(())

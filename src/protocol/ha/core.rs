@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::control::ControlState;
+use crate::health::Finding;
 use crate::ids::{Moment, NodeId, Term};
 use crate::postgres::Observation;
 use crate::rules::Rules;
@@ -23,9 +24,6 @@ use super::role::Role;
 pub(super) const RETRY_MIN: Duration = Duration::from_millis(100);
 /// How long a proposal to Raft may take before it is considered lost.
 pub(super) const PROPOSAL_LIMIT: Duration = Duration::from_secs(2);
-/// How long a member may have no contact with the Raft quorum before it says so: longer than a Raft
-/// election takes.
-const NO_CONTACT_LIMIT: Duration = Duration::from_secs(3);
 
 /// One member's protocol. It takes events and asks for actions; it never waits and never fails.
 #[derive(Debug)]
@@ -124,11 +122,17 @@ impl Core {
         self.election_obstacle().map(ToString::to_string)
     }
 
-    /// What an operator should know: a problem of this member's PostgreSQL, the reason why no
-    /// primary can be elected, or a lost contact with the Raft quorum.
+    /// Why this member cannot do what the control state requires.
     #[must_use]
-    pub fn problem(&self) -> Option<String> {
-        self.agent.problem(&self.cx).or_else(|| self.obstacle()).or_else(|| self.lost_contact())
+    pub fn findings(&self) -> Vec<Finding> {
+        self.agent.findings(&self.cx)
+    }
+
+    /// Whether a primary may be serving, judged without a Raft leader: this member has the lease,
+    /// streams from the primary, was asked to renew its lease, or has only just started.
+    #[must_use]
+    pub fn has_sign_of_primary(&self) -> bool {
+        self.agent.has_sign_of_primary(&self.cx)
     }
 
     /// Asserts what must hold between the fields, and for the actions of the step in progress.
@@ -141,33 +145,5 @@ impl Core {
             self.agent.assert_consistent(&self.cx);
             self.agent.assert_actions(unfinished, &self.cx);
         }
-    }
-
-    fn lost_contact(&self) -> Option<String> {
-        if self.cx.control.cluster.is_empty() {
-            return None;
-        }
-        let Some(coordinator) = &self.coordinator else {
-            let silence = self.cx.now.since(self.agent.leader.unheard_since?);
-            return (silence >= NO_CONTACT_LIMIT).then(|| {
-                format!(
-                    "no contact with a Raft leader for {} s: check the network and whether a \
-                     majority of the members is running",
-                    silence.as_secs()
-                )
-            });
-        };
-        let voters = &self.cx.raft.voters;
-        let hears =
-            |node| node == self.cx.me || coordinator.recent_report(node, self.cx.now).is_some();
-        let heard = voters.iter().filter(|node| hears(**node)).count();
-        let leads_for = self.leads_since.map_or(Duration::ZERO, |(_, at)| self.cx.now.since(at));
-        (heard * 2 <= voters.len() && leads_for >= NO_CONTACT_LIMIT).then(|| {
-            format!(
-                "only {heard} of {} voters answer, this member included: without a majority no \
-                 primary can be elected or keep its lease",
-                voters.len()
-            )
-        })
     }
 }

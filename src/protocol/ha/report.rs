@@ -1,15 +1,16 @@
 //! What a member reports about itself to the Raft leader, several times per second.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::control::{Release, Timing};
+use crate::health::{Finding, HealthCode};
 use crate::ids::{ClusterId, CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{
-    AttachedStandby, Check, CheckFailure, Details, Process, Progress, ReplayHold, Side,
+    AttachedStandby, Check, CheckFailure, Details, DiskSpace, Process, Progress, ReplayHold, Side,
     SyncStandbys, TimelineOrigin,
 };
 
@@ -57,6 +58,20 @@ pub struct FailedCheck {
     pub failure: CheckFailure,
     /// The time since its last sign of life, in milliseconds.
     pub silent_ms: u64,
+}
+
+impl FailedCheck {
+    /// This failure of one of the member's own checks, as `status` shows it.
+    #[must_use]
+    pub fn finding(&self, member: NodeId) -> Finding {
+        let code = match (&self.check, &self.failure) {
+            (Check::Disk, CheckFailure::Dead(_)) => HealthCode::DiskFailing,
+            (Check::Disk, _) => HealthCode::DiskFull,
+            (_, CheckFailure::Unfit(_)) => HealthCode::MemberUnfit,
+            _ => HealthCode::LoginFailing,
+        };
+        code.on(member, format!("it {self}"))
+    }
 }
 
 /// A member's report about itself.
@@ -131,11 +146,15 @@ pub struct Report {
     pub unheard_commit: Option<(Epoch, u64)>,
     /// Whether it has a lease of the current epoch.
     pub leased: bool,
-    /// Why it cannot do what the control state requires.
-    pub problem: Option<String>,
-    /// What else an operator should know, each with the member that it is about: a copy of that
-    /// member was seen, or its host went back.
-    pub notices: Vec<(NodeId, String)>,
+    /// What it has found to be wrong, usually with itself.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub findings: Vec<Finding>,
+    /// The space on its disks, by their purpose: `data`, `wal`, `state` or a tablespace.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub disks: BTreeMap<String, DiskSpace>,
+    /// The time on its host when it sent this report. Only the health checks use it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wall_clock: Option<UnixTime>,
     /// The voters for which it has just waited `gather_ms` after a boot of its host.
     pub awaited_voters: BTreeSet<NodeId>,
     /// The members whose nodes run, but with which its TLS fails because of a certificate.
@@ -162,8 +181,37 @@ pub struct Report {
 impl Report {
     /// Why clients could not use this member as their primary; `None` if they could.
     #[must_use]
-    pub fn unfitness(&self) -> Option<&FailedCheck> {
-        self.failed_checks.iter().find(|it| matches!(it.failure, CheckFailure::Unfit(_)))
+    pub fn unfitness(&self) -> Option<String> {
+        let mut failures = self.own_failures().map(|failed| &failed.failure);
+        let unfit = failures.find(|failure| matches!(failure, CheckFailure::Unfit(_)));
+        match unfit.or(self.full_volume()) {
+            Some(failure) => Some(failure.to_string()),
+            None => self.rejected_parameters().map(|finding| finding.detail.clone()),
+        }
+    }
+
+    /// The failed checks of its own server and disks, without its logins to other members.
+    pub fn own_failures(&self) -> impl Iterator<Item = &FailedCheck> {
+        self.failed_checks.iter().filter(|failed| !matches!(failed.check, Check::Login(..)))
+    }
+
+    /// The volume on which its tables cannot grow, if there is one.
+    #[must_use]
+    pub fn full_volume(&self) -> Option<&CheckFailure> {
+        let mut failures = self.own_failures().map(|failed| &failed.failure);
+        failures.find(|failure| matches!(failure, CheckFailure::Full { .. }))
+    }
+
+    /// Why its PostgreSQL is running without some of the cluster's parameters, if it is.
+    #[must_use]
+    pub fn rejected_parameters(&self) -> Option<&Finding> {
+        self.findings.iter().find(|finding| finding.code == HealthCode::ParametersRejected)
+    }
+
+    /// Why it cannot do what the control state requires.
+    #[must_use]
+    pub fn blocker(&self) -> Option<&Finding> {
+        self.findings.iter().find(|finding| finding.code.blocks_member())
     }
 
     /// Whether its data directory has a database.

@@ -5,7 +5,9 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use itertools::Itertools;
 use pg_replica_node::api::{MemberStatus, PostgresState, Status};
+use pg_replica_protocol::health::{HealthCode, Verdict};
 
 use super::Cluster;
 use crate::{LIMIT, eventually, within};
@@ -21,6 +23,10 @@ pub enum Condition {
     Streaming,
     /// The same, and writes would continue if the primary failed now.
     Healthy,
+    /// `status` shows this verdict.
+    Verdict(Verdict),
+    /// This health check is failing.
+    Failing(HealthCode),
     /// A member other than this one is the primary, and accepts clients.
     PrimaryOtherThan(usize),
     /// A switchover or a major upgrade is in progress.
@@ -44,12 +50,15 @@ impl Cluster {
 
     fn check(&self, condition: Condition, status: &Status) -> Result<(), String> {
         let require = |holds, otherwise: &str| if holds { Ok(()) } else { Err(otherwise.into()) };
+        let checks = status.health.checks.iter().join("; ");
         match condition {
+            Condition::Verdict(verdict) => require(status.health.verdict == verdict, &checks),
+            Condition::Failing(code) => require(status.health.failing(code).is_some(), &checks),
             Condition::Streaming => self.check_streaming(status),
             Condition::Healthy => {
                 self.check_streaming(status)?;
                 let forecast = status.failover.as_ref().ok_or("there is no failover forecast")?;
-                require(forecast.writes_go_on, &forecast.summary)
+                require(forecast.writes_go_on, &checks)
             }
             Condition::PrimaryOtherThan(former) => {
                 require(serving_primary(status)? != former, "it is still the primary")

@@ -150,7 +150,8 @@ fn follow_advice(cluster: &Cluster, state: &BackupState) {
 fn await_status(cluster: &Cluster, text: &str) {
     eventually(2 * LIMIT, &format!("status shows `{text}`"), || {
         let status = cluster.try_admin("status").unwrap_or_else(|printed| printed);
-        if status.contains(text) { Ok(()) } else { Err(status) }
+        let unwrapped = Vec::from_iter(status.split_whitespace()).join(" ");
+        if unwrapped.contains(text) { Ok(()) } else { Err(status) }
     });
 }
 

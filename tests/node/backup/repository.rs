@@ -90,8 +90,8 @@ fn corrupt_pages_are_reported_and_the_last_clean_backup_does_not_expire() {
     table.unwrap().write_all_at(b"corrupt", 4_000).unwrap();
 
     assert_contains(&cluster.try_admin("backup now --full").unwrap_err(), "corrupt pages");
-    assert_contains(&cluster.admin("status"), "invalid page checksum");
-    assert!(cluster.metric(primary, "pg_replica_backup_failing") > 0.0);
+    assert_contains(&cluster.admin("status --json"), "invalid page checksum");
+    assert_contains(&cluster.page(primary, "/metrics").unwrap(), "BACKUP_FAILING");
 
     set_all_clocks(&cluster, 20 * DAY);
     assert_contains(&cluster.try_admin("backup now --full").unwrap_err(), "corrupt pages");
@@ -200,7 +200,7 @@ fn a_passphrase_in_the_environment_encrypts_the_backups() {
 fn disabling_backups_or_their_encryption_needs_a_confirmation_and_shows_in_status() {
     let Some(cluster) = builder().and_then(|builder| builder.start()) else { return };
     let is_configured = || cluster.metric(cluster.primary(), "pg_replica_backups_configured") > 0.0;
-    assert_contains(&cluster.admin("status"), "backups: not configured");
+    assert_contains(&cluster.admin("status"), "backups are not configured");
     assert!(!is_configured());
     let mut storage = Storage::on_shared_disk(&cluster);
     storage.set(&cluster, "cipher_pass", "passphrase");
@@ -231,7 +231,7 @@ fn damaged_wal_and_damaged_backups_are_reported_and_replaced() {
 
     storage.damage(&storage.find(&segment)[0]);
     assert_eq!(await_window(&cluster).gaps.len(), 1);
-    assert_contains(&cluster.admin("status"), "is missing or damaged");
+    assert_contains(&cluster.admin("status --json"), "is missing or damaged");
 
     let newest = labels(&storage).pop().unwrap();
     storage.damage(&storage.find(&format!("{newest}/pg_data/global/pg_control"))[0]);

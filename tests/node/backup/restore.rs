@@ -248,7 +248,7 @@ fn a_cluster_with_a_new_ca_and_a_replaced_member_is_restored_on_its_own_hosts() 
     cluster.start(&[2, 3]);
     let missing = format!("at {}", cluster.hosts[4].peers);
     cluster.await_log(2, &missing);
-    assert_contains(&cluster.ask(2, "status").unwrap_or_else(|printed| printed), &missing);
+    assert_contains(&cluster.ask(2, "status --json").unwrap_or_else(|printed| printed), &missing);
     cluster.start(&[4]);
     cluster.wait_for(Condition::Healthy);
     assert_eq!(cluster.dba_sql(cluster.primary(), CONTENT), content);

@@ -1,5 +1,7 @@
-//! The rules R1 to R8, one file each. They read the record of a run and observe nothing.
+//! The rules R1 to R8 and R10, one file each. They read the record of a run and observe nothing.
+//! R9 is about backups, and has its own runs in `tests/node/backup/random.rs`.
 
+mod r10_verdict_is_true;
 mod r1_promise_kept;
 mod r2_heals;
 mod r3_invariants;
@@ -23,7 +25,7 @@ pub use r4_others_do_no_harm::spoilt_by_busy_machine;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Display)]
 #[display("{rule}: {what}")]
 pub struct BrokenRule {
-    /// `R1` to `R8`.
+    /// Its number, such as `R1`.
     pub rule: &'static str,
     /// How it broke, in one sentence.
     pub what: String,
@@ -41,6 +43,7 @@ pub fn judge(record: &Record) -> Vec<BrokenRule> {
         ("R6", r6_no_needless_base_backup::check(record)),
         ("R7", r7_history_is_true::check(record)),
         ("R8", r8_no_worse_than_one_server::check(record)),
+        ("R10", r10_verdict_is_true::check(record)),
     ];
     found.into_iter().filter_map(|(rule, what)| Some(BrokenRule { rule, what: what? })).collect()
 }

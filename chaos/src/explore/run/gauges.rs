@@ -1,5 +1,5 @@
-//! What is measured all the time: when clients can write, when the machine stands still, and what
-//! the nodes use.
+//! What is measured all the time: when clients can write, what `status` says about that, when the
+//! machine stands still, and what the nodes use.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -9,15 +9,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use pg_replica_host::guard::command_line;
+use pg_replica_protocol::health::Verdict;
 use pg_replica_protocol::ids::NodeId;
 use sim::env::endpoint::Endpoint;
+use sim::nemesis::FaultInjector;
 use sim::record::facts::Row;
 use sim::scenario::Process;
 use tokio::time::{sleep, timeout};
 
+use crate::cluster_under_test::node::page;
 use crate::explore::record::{Span, Usage};
+use crate::explore::status;
 use crate::world::World;
 use crate::world::host::resource_use_of;
 use crate::world::sql::{PostgresSession, WriteError};
@@ -30,6 +35,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 const TICK: Duration = Duration::from_millis(20);
 /// A tick that is this late shows that the machine did not let the clients run.
 const STALL_MIN: Duration = Duration::from_millis(50);
+const VERDICT_INTERVAL: Duration = Duration::from_secs(1);
 const USAGE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The measurements so far.
@@ -37,6 +43,7 @@ const USAGE_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) struct Gauges {
     /// When clients got their commits acknowledged, in order.
     pub(super) commits: Mutex<Vec<Duration>>,
+    pub(super) verdicts: Mutex<Vec<(Duration, Option<Verdict>)>>,
     pub(super) stalls: Mutex<Vec<Span>>,
     pub(super) usage: Mutex<BTreeMap<NodeId, Vec<Usage>>>,
     /// How often the clients were told to open new sessions.
@@ -52,6 +59,7 @@ impl Gauges {
             drop(namespace.spawn(self.clone().write(world.clone(), client, server)));
         }
         drop(namespace.spawn(self.clone().notice_stalls(world.clone())));
+        drop(namespace.spawn(self.clone().sample_verdicts(world.clone())));
         drop(tokio::spawn(self.clone().sample_usage(world.clone())));
     }
 
@@ -81,6 +89,30 @@ impl Gauges {
                 }
                 sleep(WRITE_INTERVAL).await;
             }
+        }
+    }
+
+    /// Like the command line, this prefers a member that reaches the Raft leader.
+    async fn sample_verdicts(self: Arc<Self>, world: Arc<World>) {
+        let mut last = None;
+        loop {
+            let asked_at = world.now();
+            let pages = join_all(world.all_hosts().into_iter().map(|it| page(it, "/status"))).await;
+            let pages = pages.into_iter().flatten();
+            let best = pages.max_by_key(|page| {
+                (page["raft_leader_unreachable"].is_null(), page["verdict"] != "NO WRITES")
+            });
+            let health = best.as_ref().map(status::health);
+            let verdict = health.as_ref().map(|health| health.verdict);
+            if let Some(health) = health
+                && verdict != last
+            {
+                let cause = health.most_urgent().map(ToString::to_string).unwrap_or_default();
+                world.note(format!("verdict: {} {cause}", health.verdict));
+            }
+            last = verdict;
+            self.verdicts.lock().push((asked_at, verdict));
+            sleep(VERDICT_INTERVAL).await;
         }
     }
 

@@ -113,6 +113,7 @@ impl<'a> Explorer<'a> {
         let record = Record {
             commits: self.gauges.commits.lock().clone(),
             all_commits: world.evidence.lock().acks.iter().map(|it| it.at).sorted().collect(),
+            verdicts: self.gauges.verdicts.lock().clone(),
             stalls: self.gauges.stalls.lock().clone(),
             usage: self.gauges.usage.lock().clone(),
             trouble: trouble.or(of_lab.into_iter().next().map(|found| found.what)),
@@ -316,10 +317,10 @@ impl<'a> Explorer<'a> {
 
     async fn promise(&self) -> Promise {
         let promise = Promise::of(&self.status().await);
-        let Promise { writes_go_on, expected, complaints } = &promise;
+        let Promise { verdict, writes_go_on, expected, complaints } = &promise;
         let (after, why) = (expected.map(|it| format!(", after {it:?}")), complaints.join("; "));
         self.note(format!(
-            "status: writes would go on: {writes_go_on}{}; {why}",
+            "status: {verdict}; writes would go on: {writes_go_on}{}; {why}",
             after.unwrap_or_default()
         ));
         promise

@@ -133,6 +133,11 @@ impl RunningServer<'_> {
             self.crash("disk full");
             return;
         }
+        if self.flaws.has(PostgresFlaw::DataVolumeFull) {
+            let why = "could not extend file: No space left on device";
+            link.send_to_client(request, ClientResponse::Refused(why.to_owned()));
+            return;
+        }
         let bytes = 96 + 8 * self.core.stream.below(32);
         let found = self.dir.last_row();
         let lsn = self.dir.append(self.run.epoch, Some(row), bytes);

@@ -209,6 +209,12 @@ impl Postgres for SimPostgres {
         match check {
             Check::Disk => {
                 self.outlast(PostgresFlaw::DiskStall).await;
+                if core.state().flaws.has(PostgresFlaw::DataVolumeFull) {
+                    return Err(CheckFailure::Full {
+                        directory: "data".into(),
+                        is_tablespace: false,
+                    });
+                }
                 let is_full = core.state().flaws.has(PostgresFlaw::DiskFull);
                 if is_full { Err(CheckFailure::Refused("the disk is full".into())) } else { Ok(()) }
             }

@@ -183,7 +183,7 @@ impl State {
                 "the data directory belongs to a standby; start it as a standby and promote it",
             );
         }
-        if self.flaws.has(PostgresFlaw::DiskFull) {
+        if self.flaws.has_full_disk() {
             return Err(PostgresError::Transient("no space left on device".to_owned()));
         }
         Ok(())

@@ -188,7 +188,7 @@ impl RunningServer<'_> {
             ReplicationMessage::Keepalive { reply: false } => {}
             ReplicationMessage::Wal(records) => {
                 let ReceiverConnection::Open(_, history) = &receiver.connection else { return };
-                if self.flaws.has(PostgresFlaw::DiskFull) {
+                if self.flaws.has_full_disk() {
                     self.crash("disk full");
                     return;
                 }
@@ -289,7 +289,7 @@ impl RunningServer<'_> {
     pub(super) fn on_promoted(&mut self) {
         let Some(promotion) = self.run.promotion.take() else { return };
         let Promotion { epoch, timeline, waiting, .. } = promotion;
-        if self.flaws.has(PostgresFlaw::DiskFull) {
+        if self.flaws.has_full_disk() {
             self.crash("disk full");
             return;
         }

@@ -237,6 +237,7 @@ impl Server {
             | PostgresFlaw::BaseBackupFails
             | PostgresFlaw::DiskStall
             | PostgresFlaw::PostmasterHang
+            | PostgresFlaw::DataVolumeFull
             | PostgresFlaw::DiskFull => {}
         }
     }
@@ -286,7 +287,7 @@ impl Server {
             let Some(run) = &state.running else { return false };
             if !run.is_writable()
                 || self.0.is_frozen()
-                || state.flaws.has(PostgresFlaw::DiskFull)
+                || state.flaws.has_full_disk()
                 || !self.0.fence_allows_commits(run)
             {
                 return false;
@@ -423,7 +424,7 @@ impl Server {
             .is_some_and(|receiver| receiver.is_open() && receiver.is_on(connection));
         open && !self.0.is_frozen()
             && !matches!(run.phase, Phase::Stopping { .. })
-            && !state.flaws.has(PostgresFlaw::DiskFull)
+            && !state.flaws.has_full_disk()
     }
 }
 

@@ -65,6 +65,10 @@ impl ActiveFlaws {
         self.0.contains(&flaw)
     }
 
+    pub(super) fn has_full_disk(&self) -> bool {
+        self.has(PostgresFlaw::DiskFull) || self.has(PostgresFlaw::DataVolumeFull)
+    }
+
     /// The extra time that an operation takes because of this fault.
     pub(super) fn extra_time(&self, flaw: PostgresFlaw) -> Duration {
         if self.has(flaw) { SLOWDOWN } else { Duration::ZERO }

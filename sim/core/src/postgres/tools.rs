@@ -79,7 +79,7 @@ pub(super) async fn base_backup(
     copy.recycle_to(start_lsn);
     copy.upgraded.iter_mut().for_each(|it| it.has_bundle = false);
     let mut state = tool.core.state();
-    if state.flaws.has(PostgresFlaw::DiskFull) {
+    if state.flaws.has_full_disk() {
         return Err(PostgresError::Transient("no space left on device".to_owned()));
     }
     if let Some(old) = state.directory.replace(copy) {

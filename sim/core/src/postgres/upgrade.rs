@@ -10,7 +10,6 @@ use super::durable::Upgraded;
 use super::server::Core;
 use super::tools::Tool;
 use crate::record::facts::Fact;
-use crate::scenario::PostgresFlaw;
 
 /// The new WAL begins in the next segment.
 const SEGMENT_BYTES: u64 = 16 << 20;
@@ -79,6 +78,6 @@ pub(super) fn keep_old(core: &Core) {
 }
 
 pub(super) fn require_space(core: &Core) -> Result<(), PostgresError> {
-    let is_full = core.state().flaws.has(PostgresFlaw::DiskFull);
+    let is_full = core.state().flaws.has_full_disk();
     if is_full { Err(PostgresError::Transient("no space left on device".into())) } else { Ok(()) }
 }

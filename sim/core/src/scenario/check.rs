@@ -66,7 +66,7 @@ pub(super) fn check_head(plan: &Plan) -> Result<(), Wrong> {
     let are_within = expect.silent.iter().all(|(from, to)| from < to && *to <= plan.duration);
     must_be(are_within, "expect.silent", "spans within the run")?;
     let Some(violation) = &expect.violation else { return Ok(()) };
-    let others = ["expect", "client", "health", "log", "panic"];
+    let others = ["expect", "client", "health", "log", "panic", "R10"];
     let is_known = (1..=12).any(|number| *violation == format!("I{number}"))
         || others.contains(&violation.as_str());
     must_be(is_known, "expect.violation", &format!("one of I1 to I12, {}", others.join(", ")))?;

@@ -425,6 +425,9 @@ pub enum PostgresFlaw {
     /// The disk with the WAL is full: the server panics and cannot restart.
     #[strum(to_string = "postgres-disk-full")]
     DiskFull,
+    /// The disk with the tables is full, but not that with the WAL: inserts fail, and a primary
+    /// keeps running. A standby stops when it receives WAL, and no server can start.
+    DataVolumeFull,
     /// The disk with the data directory hangs: no write or sync ends. The server answers queries.
     #[strum(to_string = "postgres-disk-stall")]
     DiskStall,

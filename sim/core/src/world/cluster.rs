@@ -43,6 +43,7 @@ use super::operator::Turns;
 use super::routers::Routers;
 use super::server_facts::WorldFacts;
 use super::state_tracker::StateTracker;
+use super::verdict::VerdictCheck;
 
 /// How soon the host's service manager restarts a node that has exited.
 const SERVICE_RESTART: Duration = Duration::from_millis(500);
@@ -94,6 +95,7 @@ pub(super) struct World {
     pub(super) counters: Arc<Mutex<Counters>>,
     /// The check of rule R1, if it applies to this run.
     pub(super) forecast: Arc<Mutex<Option<ForecastCheck>>>,
+    pub(super) verdict: Arc<Mutex<Option<VerdictCheck>>>,
     pub(super) clients: Workload,
     pub(super) routers: Arc<Mutex<Routers>>,
     pub(super) state_tracker: Arc<Mutex<StateTracker>>,
@@ -157,6 +159,7 @@ impl World {
             turns: Mutex::default(),
             counters: Arc::default(),
             forecast: Arc::default(),
+            verdict: Arc::default(),
             routers: Arc::default(),
             clients: Workload::new(streams.clone()),
             state_tracker: Arc::new(Mutex::new(StateTracker::new(options.record))),

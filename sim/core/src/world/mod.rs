@@ -28,6 +28,7 @@ mod rare_states;
 mod routers;
 mod server_facts;
 mod state_tracker;
+mod verdict;
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -65,6 +66,7 @@ pub use cluster::MemberHost;
 use cluster::World;
 use forecast::ForecastCheck;
 pub use node::{FullNodes, run_with_board, status_board};
+use verdict::VerdictCheck;
 
 /// Limit for the bootstrap, until all standbys stream.
 const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(60);
@@ -178,6 +180,9 @@ async fn run_phases(world: &Arc<World>, canary: bool) -> Measured {
     if up && world.rules.are_all_kept() {
         // A mutant has to be noticed by the check that its file names.
         *lock(&world.forecast) = ForecastCheck::of(&world.plan, began);
+    }
+    if up && (world.rules.are_all_kept() || !world.rules.judge_writes_by_evidence()) {
+        *lock(&world.verdict) = Some(VerdictCheck::new(world.rules));
     }
     let clients = world.clients.clone();
     if up {
@@ -335,6 +340,11 @@ async fn watch(world: Arc<World>) {
             && let Some(what) = check.check_servers(true_now(), &view)
         {
             world.report_violation("R1", what);
+        }
+        if let Some(check) = &mut *lock(&world.verdict)
+            && let Some(what) = check.check_servers(true_now(), &view, &world.clients)
+        {
+            world.report_violation("R10", what);
         }
     }
 }

@@ -10,7 +10,7 @@ use pg_replica_node::env::Env;
 use pg_replica_node::http::{HttpError, HttpRequest, HttpResponse};
 use pg_replica_node::runtime::{NodeEnv, Observer, RunError, run};
 use pg_replica_protocol::control::{Applied, Command};
-use pg_replica_protocol::ha::{Action, Core, Event};
+use pg_replica_protocol::ha::{Action, Core, Event, Report};
 use pg_replica_protocol::ids::Moment;
 
 use crate::env::transport::Exchange;
@@ -100,6 +100,10 @@ impl Observer for BoardAndOracle {
     fn applied(&self, index: u64, command: &Command, applied: &Applied) {
         self.0.applied(index, command, applied);
         self.1.applied(index, command, applied);
+    }
+
+    fn complete(&self, report: &mut Report, now: Moment) {
+        self.0.complete(report, now);
     }
 
     fn installed(&self, index: u64) {

@@ -24,6 +24,7 @@ use super::event_log::EventLog;
 use super::forecast::ForecastCheck;
 use super::routers::Routers;
 use super::state_tracker::StateTracker;
+use super::verdict::VerdictCheck;
 
 /// Numbers that a plan's expectations compare.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,6 +45,7 @@ pub(super) struct MemberObserver {
     event_log: Arc<Mutex<EventLog>>,
     counters: Arc<Mutex<Counters>>,
     forecast: Arc<Mutex<Option<ForecastCheck>>>,
+    verdict: Arc<Mutex<Option<VerdictCheck>>>,
     routers: Arc<Mutex<Routers>>,
     server: Server,
     state_tracker: Arc<Mutex<StateTracker>>,
@@ -106,6 +108,7 @@ impl MemberObserver {
             event_log: world.event_log.clone(),
             counters: world.counters.clone(),
             forecast: world.forecast.clone(),
+            verdict: world.verdict.clone(),
             routers: world.routers.clone(),
             server: member.server.clone(),
             state_tracker: world.state_tracker.clone(),
@@ -362,6 +365,9 @@ impl Observer for MemberObserver {
             self.note_action(action);
         }
         if let Some(check) = &mut *lock(&self.forecast) {
+            check.stepped(at, now, core);
+        }
+        if let Some(check) = &mut *lock(&self.verdict) {
             check.stepped(at, now, core);
         }
         lock(&self.state_tracker).stepped(core, now, &self.oracle);

@@ -9,9 +9,10 @@ use pg_replica_node::api::requests::MemberRequest;
 use pg_replica_node::api::{Status, bytes_text};
 use pg_replica_node::env::Clock;
 use pg_replica_protocol::control::MemberOrder;
+use pg_replica_protocol::health::HealthCode;
 
 use crate::client::{ApiClient, ClientError};
-use crate::screen::{backup_notes, headed_table, recovery_window_line};
+use crate::screen::{Palette, check_text, headed_table, recovery_window_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -92,6 +93,8 @@ fn text(list: &BackupList, status: &Status) -> String {
     lines.extend(
         gaps.map(|(from, to)| format!("gap: nothing between {from} and {to} is restorable")),
     );
-    lines.extend(status.members.iter().flat_map(backup_notes));
+    for code in [HealthCode::ArchiveFailing, HealthCode::BackupFailing, HealthCode::BackupWarning] {
+        lines.extend(status.health.failing(code).map(|check| check_text(check, Palette::Plain)));
+    }
     lines.join("\n")
 }

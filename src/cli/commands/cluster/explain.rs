@@ -3,9 +3,11 @@
 use clap::Args;
 use itertools::Itertools;
 use pg_replica_node::api::{MemberRole, MemberStatus, Status, bytes_text, duration_text};
+use pg_replica_protocol::health::{HealthCheck, Severity};
 use serde_json::json;
 
 use crate::client::{ApiArgs, ApiClient, ClientError};
+use crate::screen::{Palette, check_text, wrapped};
 
 /// The arguments of `pg_replica explain`.
 #[derive(Debug, Args)]
@@ -26,7 +28,7 @@ pub(super) async fn run(args: &ExplainArgs, client: &ApiClient) -> Result<(), Cl
     };
     let json = json!({
         "member": member,
-        "election_obstacle": status.election_obstacle,
+        "checks": checks_for(&status, member).collect_vec(),
         "raft_leader_unreachable": status.raft_leader_unreachable,
     });
     client.print(&json, &text(&status, member));
@@ -51,26 +53,37 @@ pub(super) fn text(status: &Status, member: &MemberStatus) -> String {
     if let Some(age) = member.report_age_ms {
         lines.push(format!("Last report: {} ago", duration_text(age)));
     }
-    if member.is_primary {
-        lines.push(format!("{node} is the primary of epoch {}.", status.epoch));
-    } else if member.failover_obstacles.is_empty() {
-        lines.push(format!("If the primary failed now, {node} could take over."));
-    } else {
-        lines.push(format!("If the primary failed now, {node} could not take over:"));
-    }
-    lines.extend(member.failover_obstacles.iter().map(|obstacle| format!("  - {obstacle}")));
+    lines.push(match member.can_take_over {
+        _ if member.is_primary => format!("{node} is the primary of epoch {}.", status.epoch),
+        _ if member.no_failover => format!("{node} is tagged no_failover, so it never takes over."),
+        _ if member.tags.no_vote => format!("{node} is tagged no_vote, so it never takes over."),
+        Some(true) => format!("If the primary failed now, {node} could take over."),
+        Some(false) => format!("If the primary failed now, {node} could not take over."),
+        None => format!("Whether {node} could take over is unknown."),
+    });
     if !member.waiting_for.is_empty() {
         lines.push(format!("{node} is waiting for:"));
-        lines.extend(member.waiting_for.iter().map(|what| format!("  - {what}")));
+        lines.extend(member.waiting_for.iter().map(|what| wrapped(&format!("  - {what}"), 4)));
     }
     if let Some(version) = &member.details.extension {
         lines.push(format!("Commit fence: yes (extension pg_replica {version})"));
     }
-    lines.extend(member.no_commit_fence.iter().map(|risk| format!("Commit fence: no. {risk}.")));
-    lines.extend(member.problem.iter().map(|problem| format!("Problem: {problem}")));
+    for (name, disk) in &member.disks {
+        let free = bytes_text(disk.free_bytes);
+        lines.push(format!("Disk for {name}: {free} of {} free", bytes_text(disk.size_bytes)));
+    }
     lines.extend(member.in_progress.iter().map(|work| format!("In progress: {work}")));
-    if let Some(why) = &status.raft_leader_unreachable {
-        lines.push(format!("This may be outdated: {why}."));
+    for check in checks_for(status, member) {
+        lines.push(format!("\n{}", check_text(check, Palette::Plain)));
     }
     lines.join("\n")
+}
+
+/// The member's own checks, and those that affect every member.
+fn checks_for<'a>(
+    status: &'a Status,
+    member: &MemberStatus,
+) -> impl Iterator<Item = &'a HealthCheck> {
+    let checks = status.health.checks.iter();
+    checks.filter(|check| check.concerns(&member.node) || check.severity > Severity::Warning)
 }

@@ -7,7 +7,7 @@ use pg_replica_node::api::duration_text;
 use serde_json::{Value, json};
 
 use crate::client::{ApiArgs, ApiClient, ClientError};
-use crate::screen::{cell, headed_table, time};
+use crate::screen::{cell, event_summary, headed_table, time, truncated};
 
 /// The arguments of `pg_replica history`.
 #[derive(Debug, Args)]
@@ -16,6 +16,9 @@ pub(crate) struct HistoryArgs {
     #[arg(long, value_name = "NUMBER", default_value_t = 20)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(super) limit: u32,
+    /// Do not shorten lines, and also list the requests with their authors and outcomes.
+    #[arg(long)]
+    pub(super) full: bool,
     #[command(flatten)]
     pub(super) api: ApiArgs,
 }
@@ -31,12 +34,12 @@ pub(super) async fn run(args: &HistoryArgs, client: &ApiClient) -> Result<(), Cl
             json!({ "events": events })
         }
     };
-    client.print(&history, &text(&history));
+    client.print(&history, &text(&history, args.full));
     Ok(())
 }
 
 /// One table for each part that is not empty, the oldest rows first.
-pub(super) fn text(history: &Value) -> String {
+pub(super) fn text(history: &Value, is_full: bool) -> String {
     let months = ["MONTH", "AVAILABLE", "WITHOUT WRITES", "OUTAGES", "SWITCHOVERS"];
     let months = part(&history["availability"], months, |of| {
         let percent = of["percent"].as_f64().map_or("-".into(), |it| format!("{it:.4} %"));
@@ -64,9 +67,13 @@ pub(super) fn text(history: &Value) -> String {
             [time(&order["given_at"]), cell(&order["ordered_by"]), cell(&order["order"]), outcome]
         });
     let events = part(&history["events"], ["HAPPENED AT (UTC)", "EPOCH", "EVENT"], |event| {
-        [time(&event["happened_at"]), cell(&event["epoch"]), cell(&event["event"])]
+        [time(&event["happened_at"]), cell(&event["epoch"]), event_summary(event)]
     });
-    [months, outages, orders, events].into_iter().flatten().join("\n")
+    if is_full {
+        return [months, outages, orders, events].into_iter().flatten().join("\n");
+    }
+    let text = [months, outages, events].into_iter().flatten().join("\n");
+    text.lines().map(truncated).join("\n")
 }
 
 fn part<const N: usize>(

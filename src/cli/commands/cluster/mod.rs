@@ -36,7 +36,7 @@ const EPOCH: &str =
 /// The subcommands with their arguments.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show the members, their state, and whether they can take over.
+    /// Show the health of the cluster, what to do next, and the state of each member.
     #[command(after_help = EPOCH)]
     Status(status::StatusArgs),
     /// Show what happened to the cluster.
@@ -69,13 +69,18 @@ pub(crate) enum ClusterCommand {
     /// Make a backup now, or list the backups.
     #[command(after_help = backup::HOW_TO_ENABLE)]
     Backup(WithSubcommand<backup::BackupCommand>),
-    /// Restart PostgreSQL on a member, for example to apply changed parameters.
+    /// Restart PostgreSQL on one member, or on all members one at a time.
     Restart(restart::RestartArgs),
     /// Reload the configuration of PostgreSQL on a member.
     Reload(member_order::MemberArgs),
     /// Replace the data of a standby with a new base backup.
+    ///
+    /// This is refused unless a primary is running, because the standby may have the best copy.
     Reinit(member_order::MemberArgs),
     /// Delete the data directories and WAL that a base backup or a rewind has moved aside.
+    ///
+    /// If nothing was moved aside, and a base backup is waiting for disk space, this deletes the
+    /// standby's current data directory instead, to make room for the new copy.
     Purge(member_order::MemberArgs),
     /// Show or change the settings that all members share.
     Config(WithSubcommand<config::ConfigCommand>),

@@ -67,11 +67,11 @@ async fn await_primary(
             if let Some(primary) = members.find(|it| it.is_primary && it.accepts_clients) {
                 return Ok(primary.node);
             }
-            obstacle = status.election_obstacle;
+            obstacle = status.health.most_urgent().map(ToString::to_string);
         }
         OsClock.sleep_until(OsClock.now() + CHECK_INTERVAL).await;
     }
-    let why = obstacle.map(|why| format!(" ({why})")).unwrap_or_default();
+    let why = obstacle.map(|why| format!(", because {why}")).unwrap_or_default();
     Err(ClientError::Unknown(format!(
         "the recovery goes on by itself, but clients cannot write yet{why}; see `pg_replica status`"
     )))

@@ -76,7 +76,7 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
             }
             ReplacementStep::Wait => {}
         }
-        if let Some(news) = new.and_then(news_of).filter(|news| *news != said) {
+        if let Some(news) = new.and_then(|new| news_of(&status, new)).filter(|news| *news != said) {
             print_error(&format!("{name}: {news}"));
             news.clone_into(&mut said);
         }
@@ -85,11 +85,12 @@ pub(super) async fn run(args: &ReplaceArgs, client: &ApiClient) -> Result<Value,
 }
 
 /// What the operator who waits for the new member should know.
-fn news_of(new: &MemberStatus) -> Option<&str> {
+fn news_of(status: &Status, new: &MemberStatus) -> Option<String> {
     if new.report_age_ms.is_some() && !is_alive(new) {
-        return Some("the new node has stopped answering; start it again");
+        return Some("the new node has stopped answering; start it again".into());
     }
-    new.problem.as_deref().or(new.in_progress.as_deref())
+    let blocker = status.health.blocker_of(&new.node);
+    blocker.map(ToString::to_string).or_else(|| new.in_progress.clone())
 }
 
 /// Checks what can be checked before the first order. Returns the member's name, too.

@@ -1,5 +1,4 @@
-//! `pg_replica restart`: restarts PostgreSQL on one member, or wherever changed parameters wait for
-//! it.
+//! `pg_replica restart`: restarts PostgreSQL on one member, or on several, one at a time.
 
 use std::time::Duration;
 
@@ -7,10 +6,11 @@ use clap::Args;
 use itertools::Itertools;
 use pg_replica_host::OsClock;
 use pg_replica_node::api::requests::{MemberRequest, Switchover};
-use pg_replica_node::api::{PostgresState, Status};
+use pg_replica_node::api::{MemberRole, MemberStatus, PostgresState, Status};
 use pg_replica_node::env::Clock;
 use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ha::MemberOrder;
+use pg_replica_protocol::health::HealthCode;
 
 use super::{can_stop, confirm};
 use crate::client::{ApiArgs, ApiClient, ClientError};
@@ -33,10 +33,13 @@ const NEEDED_LIMIT: Duration = Duration::from_secs(20);
 #[derive(Debug, Args)]
 pub(crate) struct RestartArgs {
     /// Name of the member, such as db2.
-    #[arg(required_unless_present = "pending")]
+    #[arg(required_unless_present_any = ["pending", "all"])]
     pub node: Option<String>,
-    /// Restart PostgreSQL on every member where a changed parameter waits for it: the standbys one
-    /// by one, then the primary by a switchover.
+    /// Restart PostgreSQL on all members: the standbys one at a time, then the primary by a
+    /// switchover.
+    #[arg(long, conflicts_with_all = ["node", "pending"])]
+    pub all: bool,
+    /// Like --all, but only where changed parameters or updated binaries need a restart.
     #[arg(long, conflicts_with = "node")]
     pub pending: bool,
     /// Go on even if writes have to wait for the restart, as with only one standby.
@@ -50,16 +53,19 @@ pub(crate) struct RestartArgs {
 }
 
 pub(super) async fn run(args: &RestartArgs, client: &ApiClient) -> Result<(), ClientError> {
+    if args.all {
+        return restart_all(args.yes, args.force, client).await;
+    }
     let Some(node) = &args.node else { return restart_pending(args.yes, args.force, client).await };
     confirm(&format!("Restart PostgreSQL on {node}? Its clients are disconnected."), args.yes)?;
     // For a member that is not well, the restart may be the remedy.
     let status = client.status().await?;
     let is_well = status.member(node).is_some_and(|it| {
         it.state == PostgresState::Streaming
-            && it.failover_obstacles.is_empty()
-            && it.problem.is_none()
+            && it.can_take_over == Some(true)
+            && status.health.blocker_of(&it.node).is_none()
     });
-    if is_well && !status.outage && status.mode == Mode::QuorumSync && !args.force {
+    if is_well && status.is_writable() && status.mode == Mode::QuorumSync && !args.force {
         wait_until_spare(client, node).await?;
     }
     restart(client, node).await
@@ -79,51 +85,80 @@ async fn restart(client: &ApiClient, node: &str) -> Result<(), ClientError> {
     wait_until_running(client, node).await
 }
 
-/// A standby cannot have a lower `max_connections` than the primary, for example. If that value was
-/// lowered, the standbys still wait after their restart, and a switchover would not help. The
-/// primary then restarts in place, and the standbys restart again.
+async fn restart_all(yes: bool, force: bool, client: &ApiClient) -> Result<(), ClientError> {
+    let status = client.status().await?;
+    let servers = || status.members.iter().filter(|member| member.role != MemberRole::Witness);
+    if let Some(silent) = servers().find(|member| member.state == PostgresState::Unknown) {
+        return Err(ClientError::Refused(format!(
+            "cannot restart all members, because {} is not responding; see `pg_replica status`",
+            silent.node
+        )));
+    }
+    let restart = RollingRestart { members: in_restart_order(servers()), force, is_stuck: false };
+    restart.run(yes, client).await
+}
+
 pub(super) async fn restart_pending(
     yes: bool,
     force: bool,
     client: &ApiClient,
 ) -> Result<(), ClientError> {
-    let (mut nodes, is_stuck) = pending_when_settled(client).await?;
-    if nodes.is_empty() {
-        print_line("No changed parameter waits for a restart.");
+    let (members, is_stuck) = pending_when_settled(client).await?;
+    if members.is_empty() {
+        print_line("No member needs a restart.");
         return Ok(());
     }
-    let question = format!(
-        "Restart PostgreSQL on {}? Direct clients are disconnected.",
-        nodes.join(", then on ")
-    );
-    confirm(&question, yes)?;
-    for _ in 0..2 {
-        for node in &nodes {
-            let mut status = client.status().await?;
-            let is_remedy = is_stuck && has_stuck_primary(&status);
-            if !force && !is_remedy {
-                status = wait_until_spare(client, node).await?;
+    RollingRestart { members, force, is_stuck }.run(yes, client).await
+}
+
+/// A restart of several members, one at a time.
+struct RollingRestart {
+    members: Vec<String>,
+    force: bool,
+    /// Whether commits were blocked from the beginning; see [`has_stuck_primary`].
+    is_stuck: bool,
+}
+
+impl RollingRestart {
+    /// A standby cannot have a lower `max_connections` than the primary, for example. If that value
+    /// was lowered, the standbys still wait after their restart, and a switchover would not help.
+    /// The primary then restarts in place, and the standbys restart again.
+    async fn run(self, yes: bool, client: &ApiClient) -> Result<(), ClientError> {
+        let Self { members: mut nodes, force, is_stuck } = self;
+        let question = format!(
+            "Restart PostgreSQL on {}? Direct clients are disconnected.",
+            nodes.join(", then on ")
+        );
+        confirm(&question, yes)?;
+        for _ in 0..2 {
+            for node in &nodes {
+                let mut status = client.status().await?;
+                let is_remedy = is_stuck && has_stuck_primary(&status);
+                if !force && !is_remedy {
+                    status = wait_until_spare(client, node).await?;
+                }
+                let can_hand_over = status
+                    .member(node)
+                    .is_some_and(|it| it.is_primary && it.stop_obstacle.is_none());
+                if can_hand_over && pending(&status).iter().all(|other| other == node) {
+                    client
+                        .order(Switchover { leader: Some(node.clone()), ..Switchover::default() })
+                        .await?;
+                    wait_until_running(client, node).await?;
+                } else {
+                    restart(client, node).await?;
+                }
             }
-            let can_hand_over =
-                status.member(node).is_some_and(|it| it.is_primary && it.stop_obstacle.is_none());
-            if can_hand_over && pending(&status) == [node.clone()] {
-                client
-                    .order(Switchover { leader: Some(node.clone()), ..Switchover::default() })
-                    .await?;
-                wait_until_running(client, node).await?;
-            } else {
-                restart(client, node).await?;
-            }
+            nodes = pending(&client.status().await?);
         }
-        nodes = pending(&client.status().await?);
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        Err(ClientError::Refused(format!(
+            "still waiting for a restart: {}; `pg_replica status` says why",
+            nodes.join(", ")
+        )))
     }
-    if nodes.is_empty() {
-        return Ok(());
-    }
-    Err(ClientError::Refused(format!(
-        "still waiting for a restart: {}; `pg_replica status` says why",
-        nodes.join(", ")
-    )))
 }
 
 /// A parameter may have been changed just now, and the members need a moment to report that it
@@ -146,16 +181,20 @@ async fn pending_when_settled(client: &ApiClient) -> Result<(Vec<String>, bool),
 /// Whether a promoted primary runs, and clients still cannot write. New parameters may be the
 /// remedy for that, whereas a restart would only delay an election or a promotion.
 fn has_stuck_primary(status: &Status) -> bool {
-    status.outage && status.members.iter().any(|member| member.is_primary)
+    status.health.failing(HealthCode::CommitsBlocked).is_some()
+        && status.members.iter().any(|member| member.is_primary)
 }
 
-/// The members on which changed parameters wait for a restart, the primary last. A standby that is
-/// not needed goes first: the others may be needed only because it is unfit until its restart.
+/// The members that need a restart. One that is down picks up the changes when it starts.
 fn pending(status: &Status) -> Vec<String> {
-    let waiting = status.members.iter().filter(|member| !member.details.pending_restart.is_empty());
-    // A member that is down gets the parameters at its start.
-    let waiting = waiting.filter(|member| member.state != PostgresState::Unknown);
-    let in_order = waiting.sorted_by_key(|it| (it.is_primary, it.stop_obstacle.is_some()));
+    let waiting = status.members.iter().filter(|member| member.details.needs_restart());
+    in_restart_order(waiting.filter(|member| member.state != PostgresState::Unknown))
+}
+
+/// The primary goes last. A standby that is not needed goes first, because the others may be needed
+/// only while it is unfit.
+fn in_restart_order<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> Vec<String> {
+    let in_order = members.sorted_by_key(|it| (it.is_primary, it.stop_obstacle.is_some()));
     in_order.map(|member| member.node.clone()).collect()
 }
 
@@ -167,9 +206,9 @@ async fn wait_until_running(client: &ApiClient, node: &str) -> Result<(), Client
         OsClock.sleep_until(OsClock.now() + POLL_INTERVAL).await;
         let Ok(status) = client.status().await else { continue };
         // The member may also report a problem that it had before, until the next attempt.
-        let problem = status.member(node).and_then(|member| member.problem.as_ref());
+        let problem = status.member(node).and_then(|member| status.health.blocker_of(&member.node));
         if let Some(problem) = problem.filter(|_| OsClock.now().since(begun) > PROBLEM_AFTER) {
-            return Err(ClientError::Refused(format!("{node}: {problem}")));
+            return Err(ClientError::Refused(problem.to_string()));
         }
         let runs = status.member(node).is_some_and(|member| {
             matches!(member.state, PostgresState::Running | PostgresState::Streaming)

@@ -1,4 +1,4 @@
-//! `pg_replica status`: the members and their state.
+//! `pg_replica status`: the verdict, and the state of the members.
 
 use std::io;
 use std::pin::pin;
@@ -9,12 +9,13 @@ use futures_util::future::{Either, select};
 use pg_replica_host::OsClock;
 use pg_replica_node::api::{MemberStatus, Status};
 use pg_replica_node::env::Clock;
+use pg_replica_protocol::health::{Health, Verdict};
 use pg_replica_protocol::ids::Moment;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::client::{ApiArgs, ApiClient, ClientError};
-use crate::screen::{self, Chart, Picture, Sample, Terminal, print_error};
+use crate::screen::{self, Chart, Palette, Picture, Sample, Terminal, print_error};
 
 /// The arguments of `pg_replica status`.
 #[derive(Debug, Args)]
@@ -22,12 +23,19 @@ pub(crate) struct StatusArgs {
     /// Show it all the time, and update it every SECONDS seconds [default: 1].
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "1")]
     pub watch: Option<u64>,
+    /// Print only the verdict, and exit like a monitoring plugin: 0 for OK, 1 for DEGRADED, 2 for
+    /// NO WRITES, and 3 for UNKNOWN or if no member responds.
+    #[arg(long, conflicts_with = "watch")]
+    pub check: bool,
     #[command(flatten)]
     pub(super) api: ApiArgs,
 }
 
 pub(super) async fn run(args: &StatusArgs, client: &ApiClient) -> Result<(), ClientError> {
-    let show = || client.show("/status", screen::status_text);
+    if args.check {
+        return check(client).await;
+    }
+    let show = || client.show("/status", |it| screen::status_text(it, Palette::of_stdout()));
     let Some(seconds) = args.watch else { return show().await };
     let interval = Duration::from_secs(seconds.max(1));
     if screen::is_usable() && !client.json() {
@@ -40,6 +48,21 @@ pub(super) async fn run(args: &StatusArgs, client: &ApiClient) -> Result<(), Cli
         }
         OsClock.sleep_until(OsClock.now() + interval).await;
     }
+}
+
+async fn check(client: &ApiClient) -> Result<(), ClientError> {
+    let (line, health) = match client.status().await {
+        Ok(status) => (screen::verdict_line(&status), status.health),
+        Err(why) => (format!("{}: {why}", Verdict::Unknown), Health::default()),
+    };
+    client.print(&json!(health), &line);
+    if health.verdict == Verdict::Ok { Ok(()) } else { Err(ClientError::Unhealthy(health.verdict)) }
+}
+
+/// What the picture shows below its chart.
+fn notes(status: &Status) -> String {
+    let checks = status.health.checks.iter().map(|it| format!("{it}. {}", it.next_step()));
+    Vec::from_iter(checks.chain(screen::status_notes(status))).join("\n")
 }
 
 /// Shows the cluster in the whole terminal until somebody presses `q`, or a signal ends it.
@@ -66,7 +89,6 @@ async fn show_in(
             Either::Left((looked, _)) => looked,
             Either::Right(_) => return Ok(()),
         };
-        let notes = |status| screen::status_notes(status).join("\n");
         let message = status.as_ref().map_or_else(ToString::to_string, notes);
         let status = status.ok();
         let now = OsClock.now();
@@ -75,8 +97,7 @@ async fn show_in(
                 let ms = u64::try_from(now.since(at).as_millis()).unwrap_or(u64::MAX).max(1);
                 end.saturating_sub(before) * 1_000 / ms / 1_024
             });
-            let writes = status.iter().flat_map(|status| &status.members);
-            let is_down = !writes.clone().any(|it| it.is_primary && it.accepts_clients);
+            let is_down = status.as_ref().is_some_and(|it| it.health.verdict == Verdict::NoWrites);
             chart.push(Sample { value: sample, is_down, outage: None });
             written = Some((end, now));
         }

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use pg_replica_node::api::requests::FinishUpdate;
+use pg_replica_protocol::health::HealthCode;
 use serde_json::json;
 
 use super::confirm;
@@ -31,7 +32,8 @@ pub(super) async fn run(args: &UpdateArgs, client: &ApiClient) -> Result<(), Cli
         Some(release) => format!("{} runs {release}", member.node),
         None => format!("{} does not report", member.node),
     }));
-    lines.extend(status.update.clone());
+    let unfinished = status.health.failing(HealthCode::UpdateUnfinished);
+    lines.extend(unfinished.map(|check| format!("{check}\n{}", check.hint)));
     client.print(&json!(status), &lines.join("\n"));
     Ok(())
 }

@@ -84,7 +84,7 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
         return Ok(());
     }
     let limit = OsClock.now() + ELECTION_LIMIT;
-    while !client.status().await.is_ok_and(|now| now.epoch > before.epoch && !now.outage) {
+    while !client.status().await.is_ok_and(|now| now.epoch > before.epoch && now.is_writable()) {
         if OsClock.now() > limit {
             return Err(ClientError::Unknown(format!(
                 "the cluster has PostgreSQL {version}, but no client can write yet; see \

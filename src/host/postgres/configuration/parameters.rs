@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use futures_util::future::join_all;
+use itertools::Itertools;
 use pg_replica_protocol::control::{hide_values, is_own_archive_command, runs_programs};
 use pg_replica_protocol::postgres::PostgresError;
 
@@ -139,6 +140,39 @@ pub(crate) async fn check(
     }
 }
 
+/// The part of the `wanted` parameters that PostgreSQL accepts on this host, and why it rejects the
+/// rest. One missing package must not cost a member its other parameters, such as `archive_mode`.
+/// So a missing library is left out of its list, and an invalid value stays as it was.
+pub(crate) async fn acceptable(
+    instance: &PostgresInstance,
+    wanted: &BTreeMap<String, String>,
+    previous: &BTreeMap<String, String>,
+) -> Result<(BTreeMap<String, String>, Vec<String>), PostgresError> {
+    let mut values = wanted.clone();
+    let mut rejections = Vec::new();
+    let allowed = allowed(instance, wanted.clone());
+    if check(instance, &allowed).await.is_err() {
+        for (name, value) in &allowed {
+            match check(instance, &BTreeMap::from([(name.clone(), value.clone())])).await {
+                Ok(()) => continue,
+                Err(why) if why.is_transient() => return Err(why),
+                Err(why) => rejections.push(why.to_string()),
+            }
+            match previous.get(name).filter(|previous| *previous != value) {
+                Some(previous) => values.insert(name.clone(), previous.clone()),
+                None => values.remove(name),
+            };
+        }
+    }
+    for missing in missing_libraries(instance, &allowed).await {
+        if let Some(list) = values.get_mut(&missing.parameter) {
+            *list = list.split(',').filter(|it| library_name(it) != missing.library).join(",");
+        }
+        rejections.push(missing.to_string());
+    }
+    Ok((values, rejections))
+}
+
 /// An error as `status` may show it. Only the node's log gets the values of these parameters.
 pub(crate) fn for_viewers(
     mut error: PostgresError,
@@ -161,7 +195,31 @@ pub(crate) async fn check_libraries(
     instance: &PostgresInstance,
     parameters: &BTreeMap<String, String>,
 ) -> Result<(), String> {
+    match missing_libraries(instance, parameters).await.first() {
+        Some(missing) => {
+            Err(format!("{missing}, so PostgreSQL would fail; install it on every member first"))
+        }
+        None => Ok(()),
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{parameter}: the library {library:?} is not installed on this host")]
+struct MissingLibrary {
+    parameter: String,
+    library: String,
+}
+
+fn library_name(list_item: &str) -> &str {
+    list_item.trim().trim_matches('"')
+}
+
+async fn missing_libraries(
+    instance: &PostgresInstance,
+    parameters: &BTreeMap<String, String>,
+) -> Vec<MissingLibrary> {
     const SEARCH_PATH: &str = "dynamic_library_path";
+    let mut missing = Vec::new();
     let preloads = |name: &str| name.to_ascii_lowercase().ends_with("_preload_libraries");
     for (name, list) in parameters.iter().filter(|(name, _)| preloads(name)) {
         // Where the node cannot tell how PostgreSQL searches, it refuses nothing.
@@ -174,7 +232,7 @@ pub(crate) async fn check_libraries(
             path = "$libdir/plugins";
         }
         let expand = |text: &str| text.replace("$libdir", &libdir.to_string_lossy());
-        let libraries = list.split(',').map(|library| library.trim().trim_matches('"'));
+        let libraries = list.split(',').map(library_name);
         for library in libraries.filter(|library| !library.is_empty()) {
             // A name with a slash is a path, and may be relative to the data directory.
             let folders = if library.contains('/') { "" } else { path };
@@ -183,14 +241,11 @@ pub(crate) async fn check_libraries(
                 ["", ".so"].iter().any(|ending| folder.join(expand(library) + ending).is_file())
             };
             if !folders.split(':').any(exists) {
-                return Err(format!(
-                    "{name}: the library {library:?} is not installed on this host, so \
-                     PostgreSQL would fail; install it on every member first"
-                ));
+                missing.push(MissingLibrary { parameter: name.clone(), library: library.into() });
             }
         }
     }
-    Ok(())
+    missing
 }
 
 /// The node adds its own library to this parameter, on the command line of the server. Its

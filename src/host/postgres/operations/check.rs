@@ -1,20 +1,22 @@
 //! The checks: a sync on the server's disks, and new logins.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use pg_replica_protocol::ids::NodeId;
-use pg_replica_protocol::postgres::{Check, CheckFailure, PostgresError};
+use pg_replica_protocol::postgres::{Check, CheckFailure, DiskSpace, PostgresError};
+use rustix::process::Pid;
 use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
 
 use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::process::progress;
 use crate::postgres::process::session::{
     LOCAL_TIMEOUT, Session, SessionError, check_streaming, connect, greet, greet_member,
 };
@@ -56,6 +58,7 @@ impl OsPostgres {
                     }
                     Ok(session) => {
                         check_room_for_slots(&session, self.instance().node).await?;
+                        check_checkpointer(&session, self.instance()).await?;
                         check_locales(&session).await.and(self.check_writable_after_promotion())
                     }
                     Err(error) => Err(failure_of_login(error)),
@@ -99,10 +102,7 @@ impl DiskCheck {
     async fn run(&self, instance: &PostgresInstance) -> Result<(), CheckFailure> {
         let mut running = self.0.lock().await;
         let (data, home) = (instance.data.clone(), instance.home.clone());
-        let check = move || {
-            folders_on_different_disks(&data).try_for_each(|it| sync_in(&it, FREE_BYTES_MIN))?;
-            sync_in(&home, FREE_STATE_BYTES_MIN)
-        };
+        let check = move || check_volumes(&data, &home);
         let ended = running.get_or_insert_with(|| spawn_blocking(check)).await;
         *running = None;
         ended.unwrap_or_else(|error| Err(CheckFailure::Refused(error.to_string())))
@@ -139,33 +139,91 @@ async fn check_locales(session: &Session) -> Result<(), CheckFailure> {
     }
 }
 
-/// One folder for each file system that has the data directory, its WAL or a tablespace.
-fn folders_on_different_disks(data: &Path) -> impl Iterator<Item = PathBuf> {
-    let tablespaces = fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten();
-    let folders =
-        tablespaces.map(|entry| entry.path()).chain([data.to_owned(), data.join("pg_wal")]);
-    let device = |folder: &Path| fs::metadata(folder).map(|found| found.dev()).ok();
-    folders.map(|folder| (device(&folder), folder)).collect::<BTreeMap<_, _>>().into_values()
+/// Replaying `DROP DATABASE` makes the startup process wait at a barrier for all other processes,
+/// and a promotion waits behind it. The node can end a client's session, but not the checkpointer.
+async fn check_checkpointer(
+    session: &Session,
+    instance: &PostgresInstance,
+) -> Result<(), CheckFailure> {
+    const IF_AT_BARRIER: &str = "select pid from pg_stat_get_activity(null) \
+         where backend_type = 'checkpointer' and exists (select from pg_stat_get_activity(null) \
+         where backend_type = 'startup' and wait_event = 'ProcSignalBarrier')";
+    if !instance.data.join("standby.signal").exists() {
+        return Ok(());
+    }
+    let rows = session.rows(IF_AT_BARRIER, LOCAL_TIMEOUT).await.unwrap_or_default();
+    let checkpointer = rows.first().and_then(|row| Pid::from_raw(row.number(0)?));
+    let Some(stuck) = checkpointer.filter(|pid| progress::is_stuck(*pid)) else { return Ok(()) };
+    Err(CheckFailure::Unfit(format!(
+        "replay is waiting for the checkpointer (process {stuck}), which is stopped or waiting for \
+         its disk"
+    )))
 }
 
-/// The file has no name, so no base backup or rewind meets it, and a crash leaves nothing behind.
-fn sync_in(folder: &Path, free_bytes_min: u64) -> Result<(), CheckFailure> {
-    let free_bytes = || {
-        let mut file = tempfile::tempfile_in(folder)?;
-        file.write_all(b"pg_replica checks this disk\n")?;
-        file.sync_data()?;
-        let space = rustix::fs::fstatvfs(&file)?;
-        Ok::<_, io::Error>(space.f_bavail.saturating_mul(space.f_frsize))
-    };
-    let folder = folder.display();
-    match free_bytes() {
-        Ok(free) if free >= free_bytes_min => Ok(()),
-        Ok(free) => {
-            Err(CheckFailure::Refused(format!("{folder}: only {} MB are free", free >> 20)))
+/// What a volume holds. If it holds several of these, the first one counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum VolumeUse {
+    Data,
+    Tablespace,
+    Wal,
+    State,
+}
+
+/// Tests each file system once, and returns the failure that matters most.
+fn check_volumes(data: &Path, home: &Path) -> Result<(), CheckFailure> {
+    let tablespaces = fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten();
+    let mut volumes = vec![(data.to_owned(), VolumeUse::Data)];
+    volumes.extend(tablespaces.map(|entry| (entry.path(), VolumeUse::Tablespace)));
+    volumes.push((data.join("pg_wal"), VolumeUse::Wal));
+    let mut devices = BTreeSet::new();
+    volumes
+        .retain(|(directory, _)| devices.insert(fs::metadata(directory).map(|it| it.dev()).ok()));
+    volumes.push((home.to_owned(), VolumeUse::State));
+
+    let failures = volumes.iter().filter_map(|(directory, it)| check_volume(directory, *it).err());
+    let worst = failures.min_by_key(|failure| match failure {
+        CheckFailure::Dead(_) => 0,
+        CheckFailure::Full { .. } => 1,
+        CheckFailure::Refused(_) | CheckFailure::Unfit(_) => 2,
+    });
+    worst.map_or(Ok(()), Err)
+}
+
+fn check_volume(directory: &Path, used_for: VolumeUse) -> Result<(), CheckFailure> {
+    let shown = directory.display();
+    let free = match sync_in(directory) {
+        Ok(free) => free,
+        // This includes a file system that has free blocks, but no inodes.
+        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            0
         }
-        Err(error) if is_damage(&error) => Err(CheckFailure::Dead(format!("{folder}: {error}"))),
-        Err(error) => Err(CheckFailure::Refused(format!("{folder}: {error}"))),
+        Err(error) if is_damage(&error) => {
+            return Err(CheckFailure::Dead(format!("{shown}: {error}")));
+        }
+        Err(error) => return Err(CheckFailure::Refused(format!("{shown}: {error}"))),
+    };
+    // On a full WAL volume, commits continue for as long as PostgreSQL can recycle segments. After
+    // that it panics, which causes an ordinary failover.
+    let has_tables = matches!(used_for, VolumeUse::Data | VolumeUse::Tablespace);
+    if has_tables && free < DiskSpace::FULL_BELOW_BYTES {
+        let is_tablespace = used_for == VolumeUse::Tablespace;
+        return Err(CheckFailure::Full { directory: shown.to_string(), is_tablespace });
     }
+    let needed = if used_for == VolumeUse::State { FREE_STATE_BYTES_MIN } else { FREE_BYTES_MIN };
+    if free < needed {
+        return Err(CheckFailure::Refused(format!("{shown}: only {} MB are free", free >> 20)));
+    }
+    Ok(())
+}
+
+/// Writes and syncs a file, and returns the free space. The file has no name, so no base backup or
+/// rewind meets it, and a crash leaves nothing behind.
+fn sync_in(directory: &Path) -> io::Result<u64> {
+    let mut file = tempfile::tempfile_in(directory)?;
+    file.write_all(b"pg_replica checks this disk\n")?;
+    file.sync_data()?;
+    let space = rustix::fs::fstatvfs(&file)?;
+    Ok(space.f_bavail.saturating_mul(space.f_frsize))
 }
 
 /// Others can fill a disk or use up the host's open files. That does not show a broken disk.

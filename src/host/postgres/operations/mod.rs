@@ -22,6 +22,7 @@ mod set_sync_standbys;
 mod stale_history;
 mod start;
 mod volume_ages;
+mod watch_binaries;
 mod watch_files;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,6 +110,8 @@ struct Managed {
     /// What the primary had yet to archive when it was last maintained.
     archive: Mutex<Option<ArchiveState>>,
     backup: Mutex<Option<BackupState>>,
+    /// See [`Details::replaced_binary`].
+    replaced_binary: Mutex<Option<String>>,
     /// The members whose slots subscribers waited for when the server was last maintained.
     active_slots: Mutex<BTreeSet<NodeId>>,
     user_slots: Mutex<UserSlotNotes>,
@@ -165,6 +168,7 @@ impl OsPostgres {
             promotion_time: PromotionTime::default(),
             archive: Mutex::default(),
             backup: Mutex::default(),
+            replaced_binary: Mutex::default(),
             active_slots: Mutex::default(),
             user_slots: Mutex::default(),
         })))
@@ -337,6 +341,7 @@ impl OsPostgres {
             promotion_ms: self.0.promotion_time.ms(),
             archive: self.0.archive.lock().clone().filter(|_| seen.side == Side::Primary),
             backup: self.backup_state().clone(),
+            replaced_binary: self.0.replaced_binary.lock().clone(),
             ..seen.details
         };
         let progress = copying.or(of_server);

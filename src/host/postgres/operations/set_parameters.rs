@@ -15,19 +15,25 @@ use super::OsPostgres;
 impl OsPostgres {
     pub(in crate::postgres) async fn change_parameters(
         &self,
-        values: &BTreeMap<String, String>,
+        wanted: &BTreeMap<String, String>,
     ) -> Result<(), PostgresError> {
         let instance = self.instance();
         // It is told once. A second call comes from an operator, who may have repaired the host.
         let refused = self.0.parameters.lock().refused.take();
-        if let Some((_, why)) = refused.filter(|(refused, _)| refused == values) {
+        if let Some((_, why)) = refused.filter(|(refused, _)| refused == wanted) {
             return Err(PostgresError::Permanent(why));
         }
-        let allowed = parameters::allowed(instance, values.clone());
-        let hidden = |why| parameters::for_viewers(why, values);
-        parameters::check(instance, &allowed).await.map_err(hidden)?;
-        let libraries = parameters::check_libraries(instance, &allowed).await;
-        libraries.map_err(PostgresError::Permanent).map_err(hidden)?;
+        let previous = self.0.parameters.lock().values.clone();
+        let (values, rejections) = parameters::acceptable(instance, wanted, &previous).await?;
+        self.use_parameters(&values).await?;
+        if rejections.is_empty() {
+            return Ok(());
+        }
+        Err(parameters::for_viewers(PostgresError::Permanent(rejections.join("; ")), wanted))
+    }
+
+    async fn use_parameters(&self, values: &BTreeMap<String, String>) -> Result<(), PostgresError> {
+        let instance = self.instance();
         parameters::save(instance, values).map_err(transient)?;
         let reload_id = self.change_settings(|_| {})?;
         let mut pending_restart = Vec::new();

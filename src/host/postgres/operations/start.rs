@@ -98,6 +98,7 @@ impl OsPostgres {
             started = server::start(instance, &lease_file, &overrides, has_no_upstream).await;
         }
         let accepts_sessions = started?;
+        *self.0.replaced_binary.lock() = None;
         self.0.parameters.lock().pending_restart =
             Some(overrides.iter().map(|(name, _)| (*name).to_owned()).collect());
         if accepts_sessions {

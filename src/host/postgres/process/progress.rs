@@ -59,6 +59,11 @@ fn waits_for_disk(process: Pid) -> bool {
     stat_of(process).starts_with('D')
 }
 
+/// Whether the process cannot handle a signal, because it is stopped or waiting for a disk.
+pub(crate) fn is_stuck(process: Pid) -> bool {
+    stat_of(process).starts_with(['D', 'T', 't'])
+}
+
 /// The system time of a large process whose memory the kernel is freeing. Without huge pages,
 /// hundreds of sessions need seconds to unmap `shared_buffers`. The small processes that refuse new
 /// clients do not count, because they would make a stuck shutdown look busy.

@@ -2,7 +2,7 @@
 //!
 //! It watches the node's main loop without delaying it: a step only copies a few values under a
 //! short lock. It also writes the log line of every role change, feeds the counters, and announces
-//! role changes to the hooks. It judges nothing: `health` does that.
+//! role changes to the hooks. It judges nothing: the health checks and probes do that.
 
 mod counters;
 mod role_change;
@@ -13,13 +13,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use pg_replica_protocol::control::MemberOrder::{Backup, FullBackup};
-use pg_replica_protocol::control::{Applied, Command, ControlState};
+use pg_replica_protocol::control::{Applied, Command, ControlState, EndReason};
 use pg_replica_protocol::ha::{Action, Core, Event, Lease, Operation, RaftView, Report, Role};
+use pg_replica_protocol::health::{Finding, HealthCode};
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, UnixTime};
-use pg_replica_protocol::postgres::Observation;
+use pg_replica_protocol::postgres::{DiskSpace, Observation};
 use pg_replica_protocol::rules::Rules;
 use tokio::sync::{SetOnce, broadcast};
 
+use super::monitor::WalChart;
 use crate::runtime::Observer;
 
 pub use counters::Counters;
@@ -57,7 +59,9 @@ pub struct Snapshot {
     /// When the Raft leader last answered a heartbeat of this member.
     pub leader_answered_at: Option<Moment>,
     /// Why this member cannot do what the control state requires.
-    pub problem: Option<String>,
+    pub findings: Vec<Finding>,
+    /// See [`Core::has_sign_of_primary`].
+    pub has_sign_of_primary: bool,
     /// Whether the node is stopping its PostgreSQL.
     pub stopping: bool,
     /// The last report that this member sent about itself, and when.
@@ -80,23 +84,30 @@ pub struct Snapshot {
 pub struct HostFacts {
     /// When this member's certificate expires; `None` if that is not known.
     pub certificate_expiry: Option<UnixTime>,
-    /// What an operator should know about its certificates.
-    pub certificate_notice: Option<String>,
+    /// Why the certificate needs renewal, if it does.
+    pub certificate_expiring: Option<String>,
+    /// Why the certificate files cannot be used, if they cannot.
+    pub certificate_invalid: Option<String>,
     /// Why the node runs with an earlier version of its configuration file, if it does.
     pub config_notice: Option<String>,
+    /// Says so if the node's binary has been replaced on disk since it started.
+    pub binary_replaced: Option<String>,
     /// Which members the first start of the cluster is waiting for.
     pub bootstrap_wait: Option<String>,
-    /// The disks for `data`, `wal` and `state`. They may all be the same.
-    pub disks: BTreeMap<&'static str, DiskSpace>,
+    /// See [`Report::disks`]. They may all be the same disk.
+    pub disks: BTreeMap<String, DiskSpace>,
 }
 
-/// The space on a disk.
-#[derive(Clone, Copy, Debug)]
-pub struct DiskSpace {
-    /// How much of it PostgreSQL can still use.
-    pub free_bytes: u64,
-    /// Its size.
-    pub size_bytes: u64,
+impl HostFacts {
+    pub(super) fn findings(&self, member: NodeId) -> impl Iterator<Item = Finding> {
+        let all = [
+            (HealthCode::CertificateExpiring, &self.certificate_expiring),
+            (HealthCode::ConfigurationInvalid, &self.certificate_invalid),
+            (HealthCode::ConfigurationInvalid, &self.config_notice),
+            (HealthCode::ServiceOutdated, &self.binary_replaced),
+        ];
+        all.into_iter().filter_map(move |(code, why)| Some(code.on(member, why.as_ref()?)))
+    }
 }
 
 #[derive(Debug)]
@@ -109,6 +120,7 @@ struct BoardState {
 #[derive(Debug)]
 pub struct StatusBoard {
     state: Mutex<BoardState>,
+    pub(super) chart: Mutex<WalChart>,
     is_leaving: AtomicBool,
     store_accepted: SetOnce<()>,
     /// The address of this node's HTTP interface, such as `https://10.0.0.1:8008`.
@@ -132,7 +144,8 @@ impl StatusBoard {
             raft: Arc::default(),
             observed: None,
             leader_answered_at: None,
-            problem: None,
+            findings: Vec::new(),
+            has_sign_of_primary: false,
             stopping: false,
             own_report: None,
             reports: None,
@@ -147,6 +160,7 @@ impl StatusBoard {
         let started_at = UnixTime::default();
         Self {
             state: Mutex::new(state),
+            chart: Mutex::default(),
             is_leaving,
             store_accepted: SetOnce::new(),
             api_address: None,
@@ -225,6 +239,23 @@ impl StatusBoard {
         self.state.lock().counters.order_ended(outcome);
     }
 
+    /// Most failovers are over before a health check is logged, so they get a warning of their own.
+    fn warn_of_failover(&self, command: &Command) {
+        let (Command::EndEpoch { epoch, why, .. } | Command::StepDown { epoch, why, .. }) = command
+        else {
+            return;
+        };
+        let snapshot = self.snapshot();
+        let elected = &snapshot.control.elected;
+        // A member that is catching up with the Raft log may apply several epochs at once.
+        if let Some(primary) = elected.last_primary
+            && elected.epoch == *epoch
+            && *why != EndReason::Operator
+        {
+            tracing::warn!(node = %snapshot.node, "the primary {primary} has failed: {why}");
+        }
+    }
+
     /// Writes the log lines of a step. The core logs a role change without its reason, so the
     /// reason is added here.
     fn log(&self, node: NodeId, actions: &[Action], change: Option<&RoleChange>) {
@@ -257,7 +288,7 @@ impl Observer for StatusBoard {
     fn stepped(&self, now: Moment, event: &Event, actions: &[Action], core: &Core) {
         let mut state = self.state.lock();
         let old = state.snapshot.clone();
-        let next = old.after(now, event, actions, core);
+        let next = old.after(now, event, core);
         let epoch = next.control.elected.epoch;
         let changed = next.role != old.role;
         let change = changed.then(|| old.change_to(next.role, epoch, reason(old.role, core)));
@@ -289,6 +320,7 @@ impl Observer for StatusBoard {
         if routine || *applied != Applied::Done {
             tracing::debug!(index, "{command}: {applied}");
         } else {
+            self.warn_of_failover(command);
             tracing::info!(index, "{command}");
         }
     }
@@ -302,23 +334,14 @@ impl Observer for StatusBoard {
         self.note(|host| host.bootstrap_wait = why);
     }
 
-    fn complete(&self, report: &mut Report) {
+    fn complete(&self, report: &mut Report, now: Moment) {
         report.leaving = self.is_leaving.load(Ordering::Relaxed);
         report.api.clone_from(&self.api_address);
         report.started_at = self.started_at;
-        // These may quote a name that a client has chosen, and end up in a terminal.
-        for text in report.problem.iter_mut().chain(report.notices.iter_mut().map(|(_, it)| it)) {
-            *text = text.replace(char::is_control, " ");
-        }
-        // The core does not know every problem, for example that the event log cannot be written.
         let snapshot = &mut self.state.lock().snapshot;
-        let notices = snapshot.host.certificate_notice.iter().chain(&snapshot.host.config_notice);
-        report.notices.extend(notices.map(|it| (snapshot.node, it.clone())));
-        if let Some((own, at)) = snapshot.own_report.clone()
-            && (own.problem != report.problem || own.notices != report.notices || report.leaving)
-        {
-            Arc::make_mut(snapshot).own_report = Some((Arc::new(report.clone()), at));
-        }
+        report.findings.extend(snapshot.host.findings(snapshot.node));
+        report.disks.clone_from(&snapshot.host.disks);
+        Arc::make_mut(snapshot).own_report = Some((Arc::new(report.clone()), now));
     }
 
     fn installed(&self, index: u64) {
@@ -335,7 +358,7 @@ impl Snapshot {
         RoleChange { name, cluster, from: self.role, to, epoch, reason }
     }
 
-    fn after(&self, now: Moment, event: &Event, actions: &[Action], core: &Core) -> Self {
+    fn after(&self, now: Moment, event: &Event, core: &Core) -> Self {
         let mut next = self.clone();
         next.stepped_at = now;
         if core.role() != self.role {
@@ -347,7 +370,8 @@ impl Snapshot {
         if *core.raft() != *self.raft {
             next.raft = Arc::new(core.raft().clone());
         }
-        next.problem = core.problem();
+        next.findings = core.findings();
+        next.has_sign_of_primary = core.has_sign_of_primary();
         next.election_obstacle = core.obstacle();
         next.stopping = matches!(core.current_operation(), Some(Operation::Stop(_)));
         match event {
@@ -378,11 +402,6 @@ impl Snapshot {
             | Event::ReadConfirmed { .. }
             | Event::MemberOrder { .. }
             | Event::Proposed { .. } => {}
-        }
-        for action in actions {
-            if let Action::SendHeartbeat { report, .. } = action {
-                next.own_report = Some((Arc::new((**report).clone()), now));
-            }
         }
         next
     }

@@ -149,7 +149,9 @@ fn unfit_successor<'a>(
     reports: impl Iterator<Item = &'a Report>,
     to: Option<NodeId>,
 ) -> Option<String> {
-    of_every_successor(control, reports, to, |it| Some(format!("{} {}", it.node, it.unfitness()?)))
+    of_every_successor(control, reports, to, |it| {
+        Some(format!("{} cannot serve as primary: {}", it.node, it.unfitness()?))
+    })
 }
 
 /// The first standby's flaw, if every standby that the switchover could choose has one.
@@ -224,10 +226,30 @@ pub(super) async fn member_order(request: MemberOrder, mut received: Received) -
     if let Some((role, only_if_pending)) = conditions.transpose()? {
         check_restart(api, node, role.as_deref(), only_if_pending).await?;
     }
+    if request == MemberOrder::Reinitialise {
+        check_reinitialise(api, node).await?;
+    }
     tracing::info!("{} orders: {request} {node}", received.by);
     let outcome = api.backend.member_order(node, request).await;
     record_member_order(api, received.by, node, request, outcome.clone()).await;
     answer_of_member(outcome)
+}
+
+/// The member's own control state may still name a primary whose host is long gone.
+async fn check_reinitialise(api: &ApiState, node: NodeId) -> Result<(), ApiError> {
+    let reports = api.reports().await;
+    let snapshot = api.board.snapshot();
+    let view = reports.view(&snapshot, api.backend.now());
+    if view.has_sound_primary() {
+        return Ok(());
+    }
+    // With a stale view, another member may know better.
+    let code = if view.why_stale.is_some() { ErrorCode::NoRaftLeader } else { ErrorCode::Refused };
+    let why = format!(
+        "refusing to replace the data of {node}, which may be the best remaining copy, because no \
+         primary is known to be working; `pg_replica status` says what to do first"
+    );
+    Err(ApiError::new(code, why))
 }
 
 /// Patroni's conditions for a restart: `role`, and `restart_pending`. Its `timeout` has no effect:

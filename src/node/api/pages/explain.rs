@@ -1,52 +1,24 @@
-//! Explains a member: what would keep it from becoming primary, and what it is waiting for.
+//! Explains a member: what it is waiting for.
 //!
-//! These texts decide nothing: an election checks the conditions itself.
+//! Waiting is normal. Whatever needs attention is a health check instead.
 
-use std::time::Duration;
-
-use pg_replica_protocol::control::{ControlState, Member, MemberKind, Mode};
+use pg_replica_protocol::control::{ControlState, Mode};
 use pg_replica_protocol::ha::{Forecaster, Report};
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::Process;
 
-use super::reports::{ClusterReports, report_valid_for};
-use super::status::{duration_text, is_promoted, is_synchronous, millis};
+use super::status::{is_promoted, is_synchronous};
 
 /// The facts that an explanation is made from.
 pub(super) struct MemberFacts<'a> {
     pub(super) node: NodeId,
     pub(super) control: &'a ControlState,
-    pub(super) reports: &'a ClusterReports,
     pub(super) forecaster: &'a Forecaster<'a>,
-    /// The member's last report. `None`: the member has not reported yet.
+    /// The member's last report. `None` if the member is down.
     pub(super) report: Option<&'a Report>,
 }
 
 impl MemberFacts<'_> {
-    /// Why the member could not be elected if the primary failed now. Empty if it could. `age` is
-    /// that of its last report.
-    pub(super) fn failover_obstacles(&self, member: &Member, age: Option<Duration>) -> Vec<String> {
-        if member.kind == MemberKind::Witness {
-            return vec!["a witness votes and stores no data".into()];
-        }
-        let mut all = Vec::new();
-        all.extend(member.tags.no_vote.then(|| "tagged no_vote".into()));
-        all.extend(member.no_failover.then(|| "tagged no_failover".into()));
-        if let Some(age) = age.filter(|age| *age > report_valid_for(self.control)) {
-            all.push(format!("no report received for {}", duration_text(millis(age))));
-        }
-        match self.report {
-            None => all.push("no report received yet".into()),
-            Some(report) if !self.is_elected() => all.extend(self.forecaster.obstacles_of(report)),
-            Some(report) if is_promoted(self.control, report) => {}
-            Some(_) => {
-                let epoch = self.control.elected.epoch.0;
-                all.push(format!("elected primary of epoch {epoch}, but not promoted yet"));
-            }
-        }
-        all
-    }
-
     /// What the member is waiting for.
     pub(super) fn waiting_for(&self) -> Vec<String> {
         let mut all = Vec::new();
@@ -66,15 +38,6 @@ impl MemberFacts<'_> {
                 all.extend(self.stream_waits_for(report));
                 all.extend(self.standby_waits_for(report));
             }
-            if !report.details.pending_restart.is_empty() {
-                let names = report.details.pending_restart.join(", ");
-                all.push(format!("a restart of PostgreSQL, to apply {names}"));
-            }
-        }
-        if self.control.has_no_primary()
-            && let Some(obstacle) = &self.reports.election_obstacle
-        {
-            all.push(format!("the election of a primary: {obstacle}"));
         }
         if let Some(handover) = &self.control.handover
             && handover.to.is_none_or(|to| to == self.node)
@@ -98,14 +61,7 @@ impl MemberFacts<'_> {
                         recovery; clients can connect after that";
             return (!report.accepts_clients).then(|| what.into());
         }
-        // A standby whose node runs returns by itself, or has a problem of its own.
-        let advice = if self.forecaster.standbys_alive() < needed {
-            ". Start another member. If you cannot, `pg_replica config set mode=async` lets \
-             clients write, at the risk of losing commits"
-        } else {
-            ""
-        };
-        Some(format!("synchronous standbys: commits need {needed}, and have {connected}{advice}"))
+        Some(format!("synchronous standbys: commits need {needed}, and have {connected}"))
     }
 
     fn stream_waits_for(&self, report: &Report) -> Option<String> {

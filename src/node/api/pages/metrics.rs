@@ -2,14 +2,16 @@
 
 use std::fmt::{Display, Write};
 
-use pg_replica_protocol::control::{Mode, Writes};
+use itertools::Itertools;
+use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ha::Role;
+use pg_replica_protocol::health::{Health, Verdict};
 use pg_replica_protocol::ids::Moment;
 use pg_replica_protocol::postgres::{Observation, Process, Side};
 use strum::VariantArray;
 
-use super::health;
 use super::patroni::{self, PATRONI_VERSION, dcs_last_seen, own_lag};
+use super::probes;
 use super::reports::ClusterReports;
 use super::status::{forecast, is_synchronous, lease_left};
 use crate::api::board::{Counters, Snapshot};
@@ -87,7 +89,7 @@ impl MetricsPage<'_> {
         self.patroni_lsns(&mut out);
         self.patroni_server(&mut out);
         self.elected(&mut out);
-        self.failover(&mut out);
+        self.health(&mut out);
         self.lag(&mut out);
         self.raft(&mut out);
         self.counters(&mut out);
@@ -103,7 +105,7 @@ impl MetricsPage<'_> {
         let expiry = host.certificate_expiry.map(|at| at.0 / 1_000);
         out.optional("pg_replica_certificate_expiry_timestamp_seconds", help, expiry);
         let name = "pg_replica_disk_free_bytes";
-        out.header(name, "gauge", "The free space on the disks for data, WAL and state.");
+        out.header(name, "gauge", "The free space for data, WAL, state and tablespaces.");
         host.disks.iter().for_each(|(disk, it)| out.sample(name, &[("disk", disk)], it.free_bytes));
         let name = "pg_replica_disk_size_bytes";
         out.header(name, "gauge", "The size of these disks.");
@@ -119,11 +121,6 @@ impl MetricsPage<'_> {
         let help = "When the newest backup ended, in seconds since 1970; 0 if none is known.";
         let last = backup.map(|it| it.last_at.unwrap_or_default().0 / 1_000);
         out.optional("pg_replica_last_backup_timestamp_seconds", help, last);
-        let help = "1 if the newest data is not safely backed up, or the repository is unusable.";
-        let failing = backup.map(|it| u8::from(it.problem.is_some()));
-        out.optional("pg_replica_backup_failing", help, failing);
-        let help = "How many warnings about the backups `pg_replica status` shows.";
-        out.optional("pg_replica_backup_warnings", help, backup.map(|it| it.warnings.len()));
 
         let window = backup.and_then(|it| it.recovery_window.as_ref());
         let help = "The earliest time that can be restored, in seconds since 1970.";
@@ -161,7 +158,7 @@ impl MetricsPage<'_> {
         let help = "The version of Patroni whose metrics have the same names here.";
         out.gauge("patroni_version", help, major * 10_000 + minor * 100 + patch);
         out.flag("patroni_postgres_running", "1 if PostgreSQL runs.", up);
-        let primary = health::primary(snapshot, self.now).is_ok();
+        let primary = probes::primary(snapshot, self.now).is_ok();
         let help = "1 if this member is the primary and accepts writes.";
         out.flag("patroni_primary", help, primary);
         out.flag("patroni_replica", "1 if this member is a standby.", standby);
@@ -249,10 +246,6 @@ impl MetricsPage<'_> {
         let fence = self.observed().is_some_and(|observed| observed.details.extension.is_some());
         let help = "1 if PostgreSQL has loaded the extension with the commit fence.";
         out.flag("pg_replica_commit_fence", help, fence);
-        let is_broken = self.observed().is_some_and(|it| it.details.broken_file.is_some());
-        let is_broken = is_broken || snapshot.host.config_notice.is_some();
-        let help = "1 if a configuration file is invalid; /status names the line.";
-        out.flag("pg_replica_configuration_broken", help, is_broken);
         let quorum = control.settings.mode == Mode::QuorumSync;
         out.flag("pg_replica_quorum_sync", "1 if the mode is quorum-sync, 0 if async.", quorum);
         let help = "How many standbys must confirm a commit.";
@@ -261,16 +254,32 @@ impl MetricsPage<'_> {
         let handover = control.handover.is_some();
         let help = "1 while a switchover or failover that an operator ordered is in progress.";
         out.flag("pg_replica_handover_in_progress", help, handover);
-        let problem = snapshot.problem.is_some();
-        let help = "1 if this member cannot do what the cluster state requires; see /status.";
-        out.flag("pg_replica_problem", help, problem);
     }
 
-    fn failover(&self, out: &mut MetricsWriter) {
-        let control = &self.snapshot.control;
-        let outage = matches!(control.writes, Writes::Stopped { .. });
-        out.flag("pg_replica_outage", "1 while no client can commit.", outage);
-        let forecast = forecast(self.snapshot, self.reports, self.now).unwrap_or_default();
+    fn health(&self, out: &mut MetricsWriter) {
+        let view = self.reports.view(self.snapshot, self.now);
+        let health = Health::of(&view);
+        let name = "pg_replica_health";
+        out.header(name, "gauge", "1 for the current verdict of this member, else 0.");
+        for &verdict in Verdict::VARIANTS {
+            let is_current = u8::from(verdict == health.verdict);
+            out.sample(name, &[("verdict", &verdict.to_string())], is_current);
+        }
+        let name = "pg_replica_health_check";
+        out.header(name, "gauge", "1 for each failing check and each member that it concerns.");
+        let names = self.snapshot.control.names();
+        for check in &health.checks {
+            let code = check.code.to_string();
+            let severity = check.severity.to_string();
+            let members = check.members.iter().map(|member| names.put_into(member));
+            for member in members.pad_using(1, |_| String::new()) {
+                let labels = [("code", &*code), ("severity", &severity), ("member", &member)];
+                out.sample(name, &labels, 1);
+            }
+        }
+        let is_outage = health.verdict == Verdict::NoWrites;
+        out.flag("pg_replica_outage", "1 while the verdict is NO WRITES.", is_outage);
+        let forecast = forecast(&view).unwrap_or_default();
         let help = "1 if writes would go on within seconds if the primary failed now; see /status.";
         out.flag("pg_replica_failover_ready", help, forecast.writes_go_on);
         let help = "After about how many seconds writes would go on if the primary failed now.";

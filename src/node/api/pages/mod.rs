@@ -1,14 +1,14 @@
-//! What a node shows: health checks, the status, Patroni's pages, metrics and the history.
+//! What a node shows: probes, the status, Patroni's pages, metrics and the history.
 //!
 //! The handlers here read the state and the clock, and the modules turn them into a page.
 
 pub(super) mod browser;
 mod explain;
 pub(super) mod hba;
-pub(super) mod health;
 pub(super) mod history;
 mod metrics;
 mod patroni;
+pub(super) mod probes;
 pub(super) mod reports;
 pub(super) mod route;
 pub(super) mod status;
@@ -23,12 +23,12 @@ use super::orders::{self, settings};
 use super::response::{ApiError, ErrorCode, json_response, response};
 use super::{ApiState, Shared};
 
-use health::{HealthCheck, HealthFilter, LagKind};
 use metrics::MetricsPage;
+use probes::{LagKind, Probe, ProbeFilter};
 use reports::ClusterReports;
 
-pub(super) async fn health_check(api: &ApiState, check: HealthCheck, uri: &Uri) -> Response {
-    let filter = match health_filter(uri.query().unwrap_or_default()) {
+pub(super) async fn probe(api: &ApiState, check: Probe, uri: &Uri) -> Response {
+    let filter = match probe_filter(uri.query().unwrap_or_default()) {
         Ok(filter) => filter,
         Err(message) => return ApiError::bad_request(message).into_response(),
     };
@@ -51,8 +51,8 @@ pub(super) async fn health_check(api: &ApiState, check: HealthCheck, uri: &Uri) 
 
 /// `lag=10MB`, `mode=apply|write`, `replication_state=streaming`. Any other filter is an error: a
 /// load balancer must not trust a filter that has no effect.
-fn health_filter(query: &str) -> Result<HealthFilter, String> {
-    let mut filter = HealthFilter::default();
+fn probe_filter(query: &str) -> Result<ProbeFilter, String> {
+    let mut filter = ProbeFilter::default();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         match pair.split_once('=').unwrap_or((pair, "")) {
             ("lag", text) => {
@@ -125,4 +125,8 @@ pub(super) async fn status_page(State(api): State<Shared>) -> Response {
     let status =
         status::status(&api.board.snapshot(), &reports, api.backend.now(), api.backend.wall_ms());
     json_response(StatusCode::OK, &status)
+}
+
+pub(super) async fn activity_page(State(api): State<Shared>) -> Response {
+    json_response(StatusCode::OK, &api.board.chart.lock().samples)
 }

@@ -8,7 +8,7 @@ use pg_replica_protocol::ids::{Moment, NodeId, UnixTime};
 use pg_replica_protocol::postgres::{Observation, Process, Side};
 use serde_json::{Value, json};
 
-use super::health;
+use super::probes;
 use super::reports::ClusterReports;
 use super::status::{is_synchronous, members};
 use crate::api::board::Snapshot;
@@ -112,7 +112,7 @@ pub(super) fn state(snapshot: &Snapshot) -> (&'static str, i32) {
 /// This member's role in Patroni's words. It is `primary` only while the member may write.
 fn role(snapshot: &Snapshot, now: Moment) -> &'static str {
     match snapshot.role {
-        Role::Primary if health::primary(snapshot, now).is_ok() => "primary",
+        Role::Primary if probes::primary(snapshot, now).is_ok() => "primary",
         // It is about to be fenced, so clients must not be sent to it for writes.
         Role::Primary => "replica",
         Role::Standby | Role::Detached | Role::Rejoining | Role::Preparing | Role::Fencing => {

@@ -1,15 +1,15 @@
 //! The latest reports of all members, and the last known flush LSN of the primary.
 //!
 //! Every member reports to the Raft leader. The other members ask the leader for these reports when
-//! a client needs them, and keep the response for half a second: an idle cluster sends nothing, and
-//! many readers cause one request. While the leader cannot be reached, the old reports stay and
-//! show their age.
+//! they are needed, and keep the response for half a second, so that many readers cause one
+//! request. While the leader cannot be reached, the old reports stay and show their age.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use pg_replica_protocol::control::ControlState;
 use pg_replica_protocol::ha::{Forecaster, Report, report_limit};
+use pg_replica_protocol::health::{ClusterView, HealthCode, missing_majority};
 use pg_replica_protocol::ids::{Lsn, Moment, NodeId, WalPosition};
 use pg_replica_protocol::postgres::Side;
 use tokio::sync::Mutex;
@@ -21,7 +21,7 @@ use crate::api::cluster_client::{Backend, LeaderReports};
 const MAX_AGE: Duration = Duration::from_millis(500);
 
 /// A report that is older than this says nothing about the present.
-pub(super) fn report_valid_for(control: &ControlState) -> Duration {
+fn report_valid_for(control: &ControlState) -> Duration {
     report_limit(&control.settings.timing) + MAX_AGE
 }
 
@@ -124,16 +124,49 @@ impl ClusterReports {
         valid.map(|(report, _)| report)
     }
 
-    /// Why these reports may be outdated; `None` if they are up to date. A Raft leader that is cut
-    /// off keeps its role, while the majority may have elected another one.
+    /// Why this member's view may be stale; `None` if it is up to date.
     pub(in crate::api) fn why_outdated(&self, snapshot: &Snapshot, now: Moment) -> Option<String> {
-        let voters = &snapshot.raft.voters;
-        let heard = self.valid(&snapshot.control, now).filter(|it| voters.contains(&it.node));
-        let (heard, all) = (heard.count(), voters.len());
-        let in_minority = snapshot.raft.leader.filter(|_| heard * 2 <= all && all > 0);
-        let unreachable = |why| format!("{} cannot ask the Raft leader ({why})", snapshot.node);
-        let few = |leader| format!("the Raft leader, {leader}, hears only {heard} of {all} voters");
-        self.leader_unreachable.as_ref().map(unreachable).or(in_minority.map(few))
+        let Snapshot { node, control, raft, .. } = snapshot;
+        if let Some(why) = &self.leader_unreachable {
+            return Some(format!("{node} cannot ask the Raft leader ({why})"));
+        }
+        // For example, the disk with this member's Raft store hangs.
+        let mut origins =
+            self.valid(control, now).filter(|it| it.leased).filter_map(|it| it.origin);
+        if origins.any(|origin| origin.epoch > control.elected.epoch) {
+            return Some(format!("{node} has not applied the latest election yet"));
+        }
+        missing_majority(raft.leader?, &raft.voters, self.valid(control, now))
+    }
+
+    /// The input of the health checks.
+    pub(in crate::api) fn view<'a>(
+        &'a self,
+        snapshot: &'a Snapshot,
+        now: Moment,
+    ) -> ClusterView<'a> {
+        let Snapshot { node, control, host, .. } = snapshot;
+        let mut local_findings = Vec::new();
+        if !self.valid(control, now).any(|report| report.node == *node) {
+            local_findings.extend(snapshot.findings.iter().cloned().chain(host.findings(*node)));
+        }
+        if let Some(why) = &host.bootstrap_wait {
+            local_findings.push(HealthCode::NotAMember.on(*node, why));
+        }
+        let reports = self.latest.iter().map(|(node, (it, at))| (*node, (it, now.since(*at))));
+        ClusterView {
+            observer: *node,
+            control,
+            voters: &snapshot.raft.voters,
+            reports: reports.collect(),
+            report_age_max: report_valid_for(control),
+            primary_position: self.primary_position,
+            election_blocker: self.election_obstacle.clone(),
+            why_stale: self.why_outdated(snapshot, now),
+            has_sign_of_primary: snapshot.has_sign_of_primary,
+            local_findings,
+            rules: snapshot.rules,
+        }
     }
 
     /// What follows from these reports.
@@ -143,19 +176,6 @@ impl ClusterReports {
         now: Moment,
     ) -> Forecaster<'a> {
         Forecaster::new(control, self.valid(control, now), self.primary_position)
-    }
-
-    /// What the members that are alive have noticed about `node`. Several may say the same.
-    pub(super) fn notices_about(
-        &self,
-        node: NodeId,
-        control: &ControlState,
-        now: Moment,
-    ) -> Vec<String> {
-        let notices =
-            self.valid(control, now).flat_map(|it| &it.notices).filter(|(of, _)| *of == node);
-        let distinct: BTreeSet<&String> = notices.map(|(_, notice)| notice).collect();
-        distinct.into_iter().cloned().collect()
     }
 
     /// How many bytes `lsn` is behind the primary's flush LSN; `None` if either is unknown.

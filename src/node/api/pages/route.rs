@@ -12,7 +12,7 @@ use pg_replica_protocol::control::{ControlState, MemberKind};
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::health::{HealthCheck, HealthFilter};
+use super::probes::{self, Probe, ProbeFilter};
 use super::reports::ClusterReports;
 use crate::api::Shared;
 use crate::api::board::Snapshot;
@@ -85,8 +85,13 @@ pub(in crate::api) async fn page(State(api): State<Shared>, uri: Uri) -> Respons
 fn route(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> RoutePage {
     let control = &snapshot.control;
     let is_primary = control.elected.primary == Some(snapshot.node);
-    let check = if is_primary { HealthCheck::Primary } else { HealthCheck::Replica };
-    let is_open = check.evaluate(&HealthFilter::default(), snapshot, reports, now).is_ok();
+    // A primary with a full disk keeps its sessions, which can still read and drop tables.
+    let probed = if is_primary {
+        probes::primary(snapshot, now)
+    } else {
+        Probe::Replica.evaluate(&ProbeFilter::default(), snapshot, reports, now)
+    };
+    let is_open = probed.is_ok();
     let observed = snapshot.observed.as_ref().map(|(observed, _)| observed);
     let api_of = |node| Some((node, reports.latest.get(&node)?.0.api.clone()?));
     RoutePage {

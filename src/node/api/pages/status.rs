@@ -2,31 +2,33 @@
 //!
 //! The command line reads the same types that are written here.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use itertools::Itertools;
 use pg_replica_protocol::backup::RecoveryWindow;
-use pg_replica_protocol::control::{ControlState, Member, MemberTags, Mode, Release, Writes};
+use pg_replica_protocol::control::{ControlState, Member, MemberTags, Mode, Release};
 use pg_replica_protocol::ha::{Activity, Forecast, Report, Role, ZoneLoss};
+use pg_replica_protocol::health::{ClusterView, Health, HealthCode, Verdict};
 pub(super) use pg_replica_protocol::ids::millis;
 use pg_replica_protocol::ids::{Lsn, Moment, NodeId};
-use pg_replica_protocol::postgres::{Details, Process, Progress};
+use pg_replica_protocol::postgres::{Details, DiskSpace, Process, Progress};
+use pg_replica_protocol::units::{bytes_text, duration_text};
 use serde::{Deserialize, Serialize};
 
 use super::explain::MemberFacts;
-use super::health;
-use super::reports::{ClusterReports, report_valid_for};
+use super::probes;
+use super::reports::ClusterReports;
 use crate::api::board::Snapshot;
 
 /// The document.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
+    /// The verdict, and the failing checks.
+    #[serde(flatten)]
+    pub health: Health,
     /// The version of the node that responds.
     pub version: String,
     /// The cluster's level, and the release with which it got there.
     pub needs: Release,
-    /// What is left to do of an update of pg_replica, as one sentence.
-    pub update: Option<String>,
     /// The cluster's name.
     pub cluster: String,
     /// The node that responds.
@@ -37,7 +39,7 @@ pub struct Status {
     pub role_for_ms: u64,
     /// The current epoch; 0 before the first election.
     pub epoch: u64,
-    /// The elected primary of this epoch; `None` if the epoch has ended.
+    /// The elected primary of this epoch; `None` if the epoch has ended, or the quorum is lost.
     pub primary: Option<String>,
     /// Why the epoch has ended; `None` if it has not.
     pub epoch_end_reason: Option<String>,
@@ -67,11 +69,7 @@ pub struct Status {
     pub handover: Option<String>,
     /// The switchover that begins at a set time, such as `to n2 at 2026-12-24 02:00:00+00:00`.
     pub scheduled_switchover: Option<String>,
-    /// Why no primary can be elected; `None` if there is a primary or nothing is in the way.
-    pub election_obstacle: Option<String>,
-    /// Whether an outage lasts: no client can commit.
-    pub outage: bool,
-    /// What would happen if the primary failed now; `None` while there is no primary.
+    /// What would happen if the primary failed now; `None` unless one is known to be running.
     pub failover: Option<FailoverForecast>,
     /// What the loss of each zone would mean. Empty while there is no primary.
     pub zones: Vec<ZoneStatus>,
@@ -85,8 +83,6 @@ pub struct Status {
     pub recovery_window: Option<RecoveryWindow>,
     /// How often a majority was declared lost.
     pub recoveries: u64,
-    /// Why this node cannot do what the cluster state requires.
-    pub problem: Option<String>,
     /// Why this node reaches no Raft leader that has a majority. If it is set, the data about other
     /// members may be outdated.
     pub raft_leader_unreachable: Option<String>,
@@ -97,6 +93,12 @@ pub struct Status {
 }
 
 impl Status {
+    /// Whether the verdict is that clients can write.
+    #[must_use]
+    pub fn is_writable(&self) -> bool {
+        matches!(self.health.verdict, Verdict::Ok | Verdict::Degraded)
+    }
+
     /// The member with this name, or with this number, such as `n2` or `2`.
     #[must_use]
     pub fn member(&self, name: &str) -> Option<&MemberStatus> {
@@ -111,8 +113,6 @@ pub struct FailoverForecast {
     pub writes_go_on: bool,
     /// After about how long; `None` if they might not go on.
     pub expected_ms: Option<u64>,
-    /// Why they might not go on.
-    pub obstacles: Vec<String>,
     /// The answer as one sentence.
     pub summary: String,
 }
@@ -161,25 +161,20 @@ pub struct MemberStatus {
     pub is_joining: bool,
     /// Whether clients can connect to its PostgreSQL.
     pub accepts_clients: bool,
-    /// Why it could not be elected if the primary failed now. Empty if it could.
-    pub failover_obstacles: Vec<String>,
+    /// Whether it could replace the primary now; `None` for the primary, and if that is unknown.
+    pub can_take_over: Option<bool>,
     /// Why writes would stop if its node stopped now; `None` if they would go on.
     pub stop_obstacle: Option<String>,
     /// What it is waiting for.
     pub waiting_for: Vec<String>,
-    /// Why it cannot do what the cluster state requires.
-    pub problem: Option<String>,
-    /// What else an operator should know: a clone of its host was seen, its host went back, or its
-    /// certificate expires soon.
-    pub notices: Vec<String>,
+    /// The space on its disks. Empty if it is down.
+    pub disks: BTreeMap<String, DiskSpace>,
     /// What its node does to PostgreSQL, and how far it is, such as
     /// `taking a base backup (412.0 GB of 980.0 GB, about 40 min left)`.
     pub in_progress: Option<String>,
     /// More about its PostgreSQL. An outdated report shows no backup, archive or extension.
     #[serde(flatten)]
     pub details: Details,
-    /// What is not promised because its PostgreSQL has no commit fence, in one sentence.
-    pub no_commit_fence: Option<String>,
     /// The age of its last report; `None` if it has not reported yet.
     pub report_age_ms: Option<u64>,
     /// The address of its node.
@@ -221,7 +216,7 @@ pub enum MemberRole {
     SynchronousStandby,
     /// It votes and keeps no data.
     Witness,
-    /// It was elected, and does not report.
+    /// It does not report, and either it was elected or the view is stale.
     #[default]
     #[serde(other)]
     Unknown,
@@ -252,29 +247,6 @@ pub(super) fn is_promoted(control: &ControlState, report: &Report) -> bool {
     control.elected.primary == Some(report.node)
         && report.origin.is_some_and(|origin| origin.epoch == control.elected.epoch)
         && report.runs_as_primary()
-}
-
-/// A duration for people: `40 ms`, `0.7 s`, `75 s`, `40 min`.
-#[must_use]
-pub fn duration_text(ms: u64) -> String {
-    match ms {
-        0..100 => format!("{ms} ms"),
-        100..60_000 => format!("{}.{} s", ms / 1_000, ms % 1_000 / 100),
-        60_000..600_000 => format!("{} s", ms / 1_000),
-        600_000..10_800_000 => format!("{} min", ms / 60_000),
-        _ => format!("{} h", ms / 3_600_000),
-    }
-}
-
-/// A number of bytes for people: `980.0 GB`.
-#[must_use]
-pub fn bytes_text(bytes: u64) -> String {
-    for (unit, size) in [("GB", 1 << 30), ("MB", 1 << 20), ("kB", 1 << 10)] {
-        if bytes >= size {
-            return format!("{}.{} {unit}", bytes / size, bytes % size * 10 / size);
-        }
-    }
-    format!("{bytes} B")
 }
 
 /// What a node does to PostgreSQL, with everything that is known of its progress.
@@ -308,19 +280,22 @@ pub(super) fn status(
 ) -> Status {
     let backups = reports.latest.values().filter_map(|it| it.0.details.backup.as_ref()?.last_at);
     let control = &snapshot.control;
-    let accepts_writes = health::primary(snapshot, now);
+    let accepts_writes = probes::accepts_writes(snapshot, now);
+    let view = reports.view(snapshot, now);
+    let health = Health::of(&view);
+    let has_quorum = health.failing(HealthCode::NoQuorum).is_none();
     let name = |node: NodeId| node.to_string();
     let members = members(snapshot, reports, now);
     Status {
+        health,
         version: env!("CARGO_PKG_VERSION").into(),
         needs: control.needs.clone(),
-        update: unfinished_update(control, reports),
         cluster: snapshot.cluster.clone(),
         node: snapshot.node.to_string(),
         role: snapshot.role.to_string(),
         role_for_ms: millis(now.since(snapshot.role_since)),
         epoch: control.elected.epoch.0,
-        primary: control.elected.primary.map(name),
+        primary: if has_quorum { control.elected.primary.map(name) } else { None },
         epoch_end_reason: control.elected.end_reason.as_ref().map(ToString::to_string),
         lease_left_ms: lease_left(snapshot, now),
         guard_armed: lease_left(snapshot, now).is_some(),
@@ -335,16 +310,13 @@ pub(super) fn status(
         paused: control.settings.paused,
         handover: handover(control).or(control.upgrade.as_ref().map(ToString::to_string)),
         scheduled_switchover: control.scheduled_switchover.as_ref().map(ToString::to_string),
-        election_obstacle: reports.election_obstacle.clone().filter(|_| control.has_no_primary()),
-        outage: matches!(control.writes, Writes::Stopped { .. }),
-        failover: forecast(snapshot, reports, now),
-        zones: zones(snapshot, reports, now),
+        failover: forecast(&view),
+        zones: zones(&view),
         backup_age_ms: backups.max().map(|at| wall_ms.saturating_sub(at.0)),
         backups_configured: control.backup_stanza.is_some(),
         recovery_window: recovery_window(&members),
         recoveries: control.recoveries(),
-        problem: snapshot.host.bootstrap_wait.clone().or_else(|| snapshot.problem.clone()),
-        raft_leader_unreachable: reports.why_outdated(snapshot, now),
+        raft_leader_unreachable: view.why_stale,
         members,
         next_number: next_number(control),
     }
@@ -355,42 +327,33 @@ fn recovery_window(members: &[MemberStatus]) -> Option<RecoveryWindow> {
     primary.details.backup.as_ref()?.recovery_window.clone()
 }
 
-/// What would happen if the primary failed now; `None` while there is none.
-pub(super) fn forecast(
-    snapshot: &Snapshot,
-    reports: &ClusterReports,
-    now: Moment,
-) -> Option<FailoverForecast> {
-    let (control, voters) = (&snapshot.control, &snapshot.raft.voters);
-    let primary = control.elected.primary.filter(|_| control.primary_is_promoted())?;
-    Some(match reports.forecaster(control, now).forecast(voters) {
+/// What would happen if the primary failed now; `None` unless one is known to be running.
+pub(super) fn forecast(view: &ClusterView<'_>) -> Option<FailoverForecast> {
+    let primary = view.running_primary()?.node;
+    Some(match view.forecaster().forecast(view.voters) {
         Forecast::WritesGoOn(after) => FailoverForecast {
             writes_go_on: true,
             expected_ms: Some(millis(after)),
-            obstacles: Vec::new(),
             summary: format!(
                 "If {primary} failed now, writes would go on in about {:.0} s",
                 after.as_secs_f64().max(1.0)
             ),
         },
-        Forecast::Obstacles(obstacles) => FailoverForecast {
+        Forecast::Obstacles(_) => FailoverForecast {
             writes_go_on: false,
             expected_ms: None,
-            summary: format!(
-                "If {primary} failed now, writes might not go on: {}",
-                obstacles.join("; ")
-            ),
-            obstacles,
+            summary: format!("If {primary} failed now, writes might not go on"),
         },
     })
 }
 
-fn zones(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> Vec<ZoneStatus> {
-    let (control, voters) = (&snapshot.control, &snapshot.raft.voters);
-    let forecaster = reports.forecaster(control, now);
-    let zones = control.zones().into_iter().filter(|_| control.primary_is_promoted());
+fn zones(view: &ClusterView<'_>) -> Vec<ZoneStatus> {
+    if view.running_primary().is_none() {
+        return Vec::new();
+    }
+    let forecaster = view.forecaster();
     let status = |(zone, members): (&str, BTreeSet<NodeId>)| {
-        let (writes_go_on, what) = match forecaster.loss_of(&members, voters) {
+        let (writes_go_on, what) = match forecaster.loss_of(&members, view.voters) {
             ZoneLoss::NothingLost => (true, "nothing would be lost, and writes would go on"),
             ZoneLoss::LastCommitsLost => (true, "writes would go on without the last commits"),
             ZoneLoss::WritesWait => (false, "writes would wait for it, or for an operator"),
@@ -401,21 +364,7 @@ fn zones(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> Vec<Zone
         let summary = format!("If zone {zone} ({}) failed now, {what}", members.join(", "));
         ZoneStatus { zone: zone.to_owned(), members, writes_go_on, summary }
     };
-    zones.map(status).collect()
-}
-
-fn unfinished_update(control: &ControlState, reports: &ClusterReports) -> Option<String> {
-    let releases = reports.latest.iter().map(|(node, (report, _))| (node, &report.release));
-    let (node, oldest) = releases.clone().min_by_key(|(_, release)| release.level)?;
-    let left = match oldest.satisfies(&control.needs) {
-        Err(why) => return Some(format!("{node}: {why}")),
-        Ok(()) if releases.clone().any(|(_, release)| release != oldest) => {
-            releases.map(|(node, release)| format!("{node} runs {}", release.version)).join(", ")
-        }
-        Ok(()) if oldest.level == control.needs.level => return None,
-        Ok(()) => format!("to keep {oldest} for good, run `pg_replica update --finish`"),
-    };
-    Some(format!("the update is not finished: {left}"))
+    view.control.zones().into_iter().map(status).collect()
 }
 
 fn next_number(control: &ControlState) -> u64 {
@@ -443,29 +392,31 @@ pub(super) fn members(
     reports: &ClusterReports,
     now: Moment,
 ) -> Vec<MemberStatus> {
+    let view = reports.view(snapshot, now);
     let members = snapshot.control.members.iter();
-    members.map(|(node, known)| member(*node, known, snapshot, reports, now)).collect()
+    members.map(|(node, known)| member(*node, known, &view, snapshot, reports, now)).collect()
 }
 
 fn member(
     node: NodeId,
     known: &Member,
+    view: &ClusterView<'_>,
     snapshot: &Snapshot,
     reports: &ClusterReports,
     now: Moment,
 ) -> MemberStatus {
     let control = &snapshot.control;
-    let (report, age) = reports.latest.get(&node).map(|(it, at)| (it, now.since(*at))).unzip();
-    let valid = report.filter(|_| age <= Some(report_valid_for(control)));
-    let forecaster = &reports.forecaster(control, now);
-    let facts = MemberFacts { node, control, reports, forecaster, report };
+    let (report, age) = view.reports.get(&node).copied().unzip();
+    let valid = view.report_of(node);
+    let forecaster = &view.forecaster();
+    let facts = MemberFacts { node, control, forecaster, report: valid };
     let mut waiting_for = facts.waiting_for();
     let own = snapshot.observed.as_ref().filter(|_| node == snapshot.node);
     if let Some(why) = own.and_then(|(observed, _)| observed.stream_refusal.as_ref()) {
         let refused = format!("new data, because the primary refuses to stream WAL to it: {why}");
         waiting_for.push(refused);
     }
-    let role = role(control, node, valid);
+    let role = role(view, node);
     let is_primary = role == MemberRole::Primary;
     let flush_lsn = report.and_then(|report| report.position).map(|position| position.flush_lsn);
     let replay_lsn = report.and_then(|report| report.replay_lsn).map(|replay| replay.flush_lsn);
@@ -496,19 +447,12 @@ fn member(
         is_primary,
         is_joining: control.joining.contains(&node),
         accepts_clients: valid.is_some_and(|report| report.accepts_clients),
-        failover_obstacles: facts.failover_obstacles(known, age),
+        can_take_over: can_take_over(view, node),
         stop_obstacle: forecaster.why_needed(node, &snapshot.raft.voters),
         waiting_for,
-        problem: report.and_then(|report| report.problem.clone()).or_else(|| {
-            let why = forecaster.why_cannot_serve(node).filter(|_| is_primary)?;
-            Some(format!("PostgreSQL runs, but cannot serve clients: {why}"))
-        }),
-        notices: reports.notices_about(node, control, now),
+        disks: valid.map(|report| report.disks.clone()).unwrap_or_default(),
         in_progress: valid.and_then(|report| report.activity.as_ref()).map(activity_text),
         details,
-        no_commit_fence: valid
-            .filter(|report| report.lacks_commit_fence())
-            .map(|_| no_commit_fence(control.settings.mode)),
         report_age_ms: age.map(millis),
         address: known.address.clone(),
         api: report.and_then(|report| report.api.clone()),
@@ -522,31 +466,22 @@ fn member(
     }
 }
 
-/// What async mode does not promise without the commit fence.
-pub const ASYNC_WITHOUT_FENCE: &str = "if the node and its guard are both killed or frozen, this \
-                                       server can accept writes beside a new primary";
-
-/// What a server without the commit fence does not promise.
-fn no_commit_fence(mode: Mode) -> String {
-    let risk = match mode {
-        Mode::Async => ASYNC_WITHOUT_FENCE,
-        Mode::QuorumSync => {
-            "a client that cancels the wait for a standby is told that its commit succeeded, \
-             although a failover can lose it"
-        }
-    };
-    format!(
-        "PostgreSQL has not loaded the extension pg_replica, so {risk}. Install it as in \
-         docs/reference/sql.md, then run `pg_replica restart`"
-    )
+fn can_take_over(view: &ClusterView<'_>, node: NodeId) -> Option<bool> {
+    if view.running_primary()?.node == node {
+        return None;
+    }
+    let is_ready = |report| view.forecaster().obstacles_of(report).is_empty();
+    Some(view.control.is_candidate(node) && view.report_of(node).is_some_and(is_ready))
 }
 
-fn role(control: &ControlState, node: NodeId, valid: Option<&Report>) -> MemberRole {
-    match (control.elected.primary == Some(node), valid) {
+fn role(view: &ClusterView<'_>, node: NodeId) -> MemberRole {
+    let control = view.control;
+    match (control.elected.primary == Some(node), view.report_of(node)) {
         _ if !control.keeps_data(node) => MemberRole::Witness,
         (true, Some(report)) if is_promoted(control, report) => MemberRole::Primary,
         (true, Some(_)) => MemberRole::Preparing,
         (true, None) => MemberRole::Unknown,
+        (false, None) if view.why_stale.is_some() => MemberRole::Unknown,
         (false, _) if is_synchronous(control, node) => MemberRole::SynchronousStandby,
         (false, _) => MemberRole::Standby,
     }

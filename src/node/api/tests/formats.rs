@@ -32,6 +32,9 @@ fn a_later_release_can_add_fields_roles_and_states() {
     let route: RoutePage = serde_json::from_str(&ROUTE.replacen('{', later, 1)).unwrap();
     assert_eq!(route.primary, Some(NodeId(1)));
     let mut page: Value = STATUS.replace('{', later).parse().unwrap();
+    // This object maps names to disks, so what a later release can add is another disk.
+    let disks = &mut page["members"][0]["disks"];
+    disks["later"] = disks["data"].clone();
     page["members"][0]["role"] = json!("later");
     page["members"][0]["state"] = json!("later");
     let status: Status = serde_json::from_value(page).unwrap();

@@ -159,6 +159,7 @@ async fn an_error_names_the_field_and_what_it_has_to_be() {
 #[tokio::test]
 async fn a_restart_is_for_the_named_member_or_else_for_the_member_that_gets_the_request() {
     let api = TestApi::new(&TestNode::primary(), 1_001);
+    api.backend.report_primary();
     for (path, body, message) in [
         ("/restart", "", "restart of n1"),
         ("/reload", r#"{"node": "n2"}"#, "reload of n2"),

@@ -6,6 +6,7 @@ use axum::body::Body;
 use axum::http::{Method, Request, StatusCode, Version};
 use pg_replica_protocol::control::{Command, Member, MemberKind, Order};
 use pg_replica_protocol::ha::{Event, FailedCheck, Report};
+use pg_replica_protocol::health::HealthCode;
 use pg_replica_protocol::ids::{CommandId, NodeId, StoreId};
 use pg_replica_protocol::postgres::{Check, CheckFailure, Details, Observation, Process, Side};
 use serde_json::json;
@@ -263,7 +264,7 @@ async fn a_member_tagged_no_load_balance_gets_no_queries_but_is_ready() {
 async fn status_says_why_a_member_cannot_take_over_and_what_it_is_waiting_for() {
     let mut node = TestNode::standby();
     let mut third = report(3, &Observation { receiver: None, ..standby(250) });
-    third.problem = Some("follow n1 in e1 failed: no route".into());
+    third.findings.push(HealthCode::MemberBlocked.on(NodeId(3), "no route"));
     node.leads(1_100, vec![report(1, &primary(1_000)), third, report(2, &standby(900))]);
     let api = TestApi::new(&node, 1_101);
     let (_, body) = api.get("/status").await;
@@ -279,14 +280,14 @@ async fn status_says_why_a_member_cannot_take_over_and_what_it_is_waiting_for() 
     let [first, second, third] = &status.members[..] else { panic!("three members") };
     assert!(first.is_primary && first.has_lease && first.accepts_clients);
     assert_eq!((second.role, second.flush_lag_bytes), (MemberRole::SynchronousStandby, Some(100)));
-    assert_eq!(second.failover_obstacles, Vec::<String>::new());
+    assert_eq!(second.can_take_over, Some(true));
     assert_eq!(third.state, PostgresState::Running);
     assert_eq!(third.waiting_for, ["its WAL stream from n1 to start"]);
-    assert_eq!(third.problem.as_deref(), Some("follow n1 in e1 failed: no route"));
+    assert_eq!(status.health.blocker_of("n3").unwrap().details, ["n3: no route"]);
     // Ten seconds later there are no newer reports.
     api.backend.set_time(11_000);
     let status: Status = serde_json::from_value(api.get("/status").await.1).unwrap();
-    assert!(status.members[0].failover_obstacles[0].contains("no report received for 9.9 s"));
+    assert!(status.members.iter().all(|member| member.can_take_over.is_none()));
     assert_eq!(status.members[0].role, MemberRole::Unknown);
 }
 
@@ -302,10 +303,10 @@ async fn a_raft_leader_that_is_cut_off_says_that_its_view_is_outdated() {
         let mut lines = metrics.lines().filter(|it| it.starts_with("pg_replica_raft_leader_known"));
         lines.next().unwrap().ends_with(" 1")
     };
-    assert!(!page(&node, 1_200, "/status").await.contains("hears only"));
+    assert!(!page(&node, 1_200, "/status").await.contains("reaches only"));
     assert!(is_known(page(&node, 1_200, "/metrics").await));
     node.observes(5_000, standby(900));
-    assert!(page(&node, 5_000, "/status").await.contains("the Raft leader, n2, hears only"));
+    assert!(page(&node, 5_000, "/status").await.contains("the Raft leader, n2, reaches only"));
     assert!(!is_known(page(&node, 5_000, "/metrics").await));
 }
 

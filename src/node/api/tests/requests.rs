@@ -67,6 +67,7 @@ async fn every_request_becomes_its_order() {
 async fn a_request_to_one_member_reaches_it_and_must_not_be_repeated() {
     use MemberOrder::{Purge, Reinitialise, Reload, Restart};
     let api = TestApi::new(&TestNode::primary(), 1_001);
+    api.backend.report_primary();
     for request in [Restart, Reload, Reinitialise, Purge] {
         let sent = ApiRequest::from(MemberRequest { node: "n2".into(), request });
         assert!(!sent.may_repeat);

@@ -14,7 +14,7 @@ use pg_replica_protocol::ha::Event;
 use pg_replica_protocol::ids::{CommandId, NodeId};
 
 use crate::api::fixtures::{TestApi, TestNode, apply, assert_reference};
-use crate::api::{Access, CHECKS, Caller, endpoints, routes, token_hash};
+use crate::api::{Access, Caller, PROBES, endpoints, routes, token_hash};
 
 const DOCUMENT: &str = include_str!("../../../../docs/reference/http.md");
 
@@ -30,7 +30,7 @@ fn documented() -> Vec<(String, String, AccessRole)> {
             rows.push((endpoint.to_owned(), body.to_owned(), role));
         }
     }
-    let checks = CHECKS.iter().flat_map(|(path, _)| ["GET", "OPTIONS"].map(|it| [it, path]));
+    let checks = PROBES.iter().flat_map(|(path, _)| ["GET", "OPTIONS"].map(|it| [it, path]));
     rows.extend(checks.map(|words| (words.join(" "), String::new(), AccessRole::None)));
     rows
 }
@@ -128,7 +128,7 @@ fn the_reference_lists_every_endpoint() {
     let mut rows = by_body.map(|(role, request)| (role, request.to_owned())).to_vec();
     let prose = DOCUMENT.split_once("<!-- generated").unwrap().0;
     for route in routes() {
-        let is_check = CHECKS.iter().any(|(path, _)| *path == route.path);
+        let is_check = PROBES.iter().any(|(path, _)| *path == route.path);
         let endpoint = format!("{} {}", route.method, route.path);
         let name = if is_check { route.path } else { &endpoint };
         assert!(prose.contains(&format!("`{name}`")), "describe `{name}` in http.md");

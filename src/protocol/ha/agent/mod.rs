@@ -44,6 +44,9 @@ use operations::{Retry, RunningOperation};
 /// these operations for the processor and the disk, so they wait for up to this long.
 const FAILOVER_POSTPONES: Duration = Duration::from_secs(2);
 
+/// How long a sign of the primary counts without a Raft leader: longer than a Raft election takes.
+const SIGN_OF_PRIMARY_LASTS: Duration = Duration::from_secs(3);
+
 /// What the agent remembers. None of it has to survive a restart of the node.
 #[derive(Debug, Default)]
 pub(crate) struct Agent {
@@ -169,6 +172,17 @@ impl Agent {
     /// I5: whether the lease allows the elected primary to accept writes now.
     fn has_lease(&self, cx: &Context) -> bool {
         self.lease.is_some_and(|lease| lease.covers(cx.epoch(), cx.now, cx.timing()))
+    }
+
+    /// See [`Core::has_sign_of_primary`](super::Core::has_sign_of_primary).
+    pub(super) fn has_sign_of_primary(&self, cx: &Context) -> bool {
+        let receiver = self.postgres.trusted(cx.now).and_then(|seen| seen.receiver);
+        let is_streaming = receiver.is_some_and(|receiver| {
+            cx.control.elected.primary == Some(receiver.upstream)
+                && receiver.silent_for < SIGN_OF_PRIMARY_LASTS
+        });
+        let last_sign = self.leader.primary_leased_at.unwrap_or_default().max(self.epoch_since);
+        self.has_lease(cx) || is_streaming || cx.now.since(last_sign) < SIGN_OF_PRIMARY_LASTS
     }
 
     /// The operation in progress.

@@ -178,12 +178,7 @@ impl Agent {
         }
         let is_permanent = !why.is_transient();
         if let (true, Operation::SetParameters(parameters)) = (is_permanent, operation) {
-            let why = format!(
-                "PostgreSQL refused the cluster's parameters, and keeps its earlier ones: {why}; \
-                 correct them with `pg_replica config set`, or repair this host and run \
-                 `pg_replica reload {}`",
-                cx.me
-            );
+            let why = format!("PostgreSQL rejected a parameter of the cluster: {why}");
             self.member_orders.remove(&MemberOrder::Reload);
             self.rejected_parameters = Some((parameters.clone(), why));
         }

@@ -1,10 +1,11 @@
 //! What the agent tells the Raft leader and the operator about this member: its report, its
-//! problem and its role.
+//! findings and its role.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::control::{MemberKind, Release};
+use crate::health::{Finding, HealthCode};
 use crate::ids::{Epoch, Moment, UnixTime, millis};
 use crate::postgres::{Observation, Process, Side};
 
@@ -17,7 +18,7 @@ use crate::ha::report::{Activity, ReceiverReport, Report};
 use crate::ha::role::Role;
 
 /// After so many failures in a row, trying again is unlikely to help by itself.
-const FAILURES_BEFORE_ADVICE: u32 = 3;
+const TRANSIENT_FAILURES_MAX: u32 = 3;
 
 impl Agent {
     /// What this member reports to the Raft leader.
@@ -68,8 +69,9 @@ impl Agent {
             unrecorded_outage: self.unrecorded_outage(cx),
             unheard_commit: self.unheard_commit.map(|(epoch, at)| (epoch, millis(now.since(at)))),
             leased: self.has_lease(cx),
-            problem: self.problem(cx),
-            notices: Vec::new(),
+            findings: self.findings(cx),
+            disks: BTreeMap::new(),
+            wall_clock: None,
             awaited_voters: BTreeSet::new(),
             untrusted: BTreeSet::new(),
             leaving: false,
@@ -109,35 +111,44 @@ impl Agent {
             .then(|| (millis(down), millis(cx.now.since(at))))
     }
 
-    /// Why this member cannot do what the control state requires, and what an operator can do.
-    pub(crate) fn problem(&self, cx: &Context) -> Option<String> {
-        if let Some(why) = self.standing.problem() {
-            return Some(why.into());
+    /// Why this member cannot do what the control state requires.
+    pub(crate) fn findings(&self, cx: &Context) -> Vec<Finding> {
+        let mut findings = Vec::from_iter(self.blocker(cx));
+        if let Some((rejected, why)) = &self.rejected_parameters
+            && *rejected == *cx.control.parameters_of(cx.me)
+        {
+            findings.push(HealthCode::ParametersRejected.on(cx.me, why));
         }
-        if let Some(why) = self.postgres.why_unobservable(cx.now) {
-            return Some(with_advice(&format!("cannot observe PostgreSQL: {why}"), cx));
-        }
-        if let Some(problem) = &self.problem {
-            // An error of the host may name a better command.
-            let needs_advice =
-                self.retry.failures >= FAILURES_BEFORE_ADVICE && !problem.contains("`pg_replica ");
-            return Some(if needs_advice { with_advice(problem, cx) } else { problem.clone() });
-        }
-        self.stalled(cx).or_else(|| self.went_back(cx)).or_else(|| {
-            let (rejected, why) = self.rejected_parameters.as_ref()?;
-            (*rejected == *cx.control.parameters_of(cx.me)).then(|| why.clone())
-        })
+        findings
     }
 
-    fn stalled(&self, cx: &Context) -> Option<String> {
+    fn blocker(&self, cx: &Context) -> Option<Finding> {
+        if let Some(why) = self.standing.problem() {
+            return Some(HealthCode::MemberBlocked.on(cx.me, why));
+        }
+        if let Some(why) = self.postgres.why_unobservable(cx.now) {
+            let detail = format!("cannot observe PostgreSQL: {why}");
+            return Some(HealthCode::RepairFailing.on(cx.me, detail));
+        }
+        if let Some(why) = &self.problem {
+            let persists =
+                self.retry.failures >= TRANSIENT_FAILURES_MAX || self.waits.has_copied_enough();
+            let code = if persists { HealthCode::RepairFailing } else { HealthCode::MemberBlocked };
+            return Some(code.on(cx.me, why));
+        }
+        self.stalled(cx).or_else(|| Some(HealthCode::MemberBlocked.on(cx.me, self.went_back(cx)?)))
+    }
+
+    fn stalled(&self, cx: &Context) -> Option<Finding> {
         if self.symptom_for(Stance::TellOperator, cx)? == Symptom::NoProgress {
             let what = format!("{} has shown no progress for a minute", self.operation()?);
-            return Some(with_advice(&what, cx));
+            return Some(HealthCode::RepairFailing.on(cx.me, what));
         }
         let what = format!("PostgreSQL does not stream from {}", cx.control.elected.primary?);
         Some(match self.checks.disk_failure() {
-            Some(why) => format!("{what}, and a disk of this member is full or broken: {why}"),
-            None => with_advice(&format!("{what}, and its server log says why"), cx),
+            Some(why) => HealthCode::MemberBlocked
+                .on(cx.me, format!("{what}, and a disk of this member is full or broken: {why}")),
+            None => HealthCode::RepairFailing.on(cx.me, format!("{what}, and its log says why")),
         })
     }
 
@@ -184,14 +195,4 @@ impl Agent {
             _ => Role::Detached,
         }
     }
-}
-
-fn with_advice(problem: &str, cx: &Context) -> String {
-    if !cx.should_stream() {
-        return format!("{problem}; the node goes on by itself once the cause is removed");
-    }
-    format!(
-        "{problem}; remove the cause, or replace the data directory with `pg_replica reinit {}`",
-        cx.me
-    )
 }

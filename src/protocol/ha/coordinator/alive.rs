@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::control::{ControlState, Positions};
+use crate::health::{Finding, HealthCode};
 use crate::ids::{NodeId, millis};
 use crate::postgres::{Check, CheckFailure, Process};
 
@@ -76,7 +77,7 @@ impl<'a> Alive<'a> {
     /// The evidence against this member that has lasted longest.
     pub(super) fn trouble(&self, node: NodeId) -> Option<Trouble> {
         let report = self.get(node).filter(|report| report.process == Process::Up)?;
-        let own = own_failures(report).filter(|failed| is_dead(failed)).map(|failed| Trouble {
+        let own = report.own_failures().filter(|failed| is_dead(failed)).map(|failed| Trouble {
             why: format!("it {failed}"),
             lasts: Duration::from_millis(failed.silent_ms),
         });
@@ -86,7 +87,7 @@ impl<'a> Alive<'a> {
     /// For how long logins to this server have had no sign of life. The others' logins do not count
     /// if it cannot reach them either: perhaps only the links between the members are broken.
     pub(super) fn no_login_for(&self, node: NodeId) -> Duration {
-        let mut own = self.get(node).into_iter().flat_map(own_failures);
+        let mut own = self.get(node).into_iter().flat_map(Report::own_failures);
         let own = own.find(|failed| failed.check == Check::OwnLogin && is_dead(failed));
         let own = own.map(|failed| Duration::from_millis(failed.silent_ms));
         let others = self.unreachable(node).filter(|_| !self.is_cut_off(node));
@@ -108,7 +109,7 @@ impl<'a> Alive<'a> {
     /// Whether this member passes its own checks, and another member can log in to it.
     pub(super) fn passes_checks(&self, report: &Report) -> bool {
         let logs_in = |other| failed_login(other, report.node).is_none();
-        own_failures(report).next().is_none() && self.checkers_of(report.node).any(logs_in)
+        report.own_failures().next().is_none() && self.checkers_of(report.node).any(logs_in)
     }
 
     /// Which other members cannot log in to the PostgreSQL of this one, and why.
@@ -147,10 +148,6 @@ pub(super) fn cannot_report(report: &Report) -> Option<&'static str> {
     report.process.why_not_up().or(report.position.is_none().then_some(unknown))
 }
 
-pub(super) fn own_failures(report: &Report) -> impl Iterator<Item = &FailedCheck> {
-    report.failed_checks.iter().filter(|failed| !matches!(failed.check, Check::Login(..)))
-}
-
 fn failed_login(report: &Report, to: NodeId) -> Option<&FailedCheck> {
     let mut failed = report.failed_checks.iter();
     failed.find(|failed| matches!(failed.check, Check::Login(node, _) if node == to))
@@ -175,18 +172,18 @@ fn backlog_bytes(report: &Report) -> u64 {
     positions.map_or(0, |(end, replayed)| end.flush_lsn.ahead_of(replayed.flush_lsn))
 }
 
-pub(super) fn too_much_to_replay(report: &Report) -> Option<String> {
+pub(super) fn too_much_to_replay(report: &Report) -> Option<Finding> {
     if report.is_replay_stalled {
-        let restart = format!("`pg_replica restart {}`", report.node);
-        return Some(format!("its replay makes no progress; if that lasts, run {restart}"));
+        return Some(HealthCode::ReplayStalled.on(report.node, "its replay makes no progress"));
     }
     let time = replay_time(report);
     (time > DELAY_MAX).then(|| {
         let hold = report.replay_hold.map(|hold| format!(" ({hold})")).unwrap_or_default();
-        format!(
+        let detail = format!(
             "it has {} MB of WAL to replay first, which takes about {} s{hold}",
             backlog_bytes(report) >> 20,
             time.as_secs()
-        )
+        );
+        HealthCode::StandbyNotReady.on(report.node, detail)
     })
 }

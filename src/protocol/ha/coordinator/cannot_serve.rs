@@ -65,7 +65,9 @@ impl Coordinator {
             longest = longest.min(now.since(outages.advanced_at));
         }
         let successors = || alive.reporting_standbys().filter(|it| self.could_succeed(it, &alive));
-        let stalled = outages.ongoing().filter(|outage| {
+        // A full disk calls for a switchover, which loses no commit in any mode (`full_disk`).
+        let outage = outages.ongoing().filter(|outage| outage.why != OutageCause::DiskFull);
+        let stalled = outage.filter(|outage| {
             // If standbys are missing, the next primary would wait for them, too.
             let well = successors().filter(|report| too_much_to_replay(report).is_none());
             outage.why == OutageCause::WaitsForDisk

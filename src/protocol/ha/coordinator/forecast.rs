@@ -9,15 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::control::{Command, ControlState, EndReason, Writes};
+use crate::health::{Finding, HealthCode};
 use crate::ids::{Lsn, Moment, NodeId, UnixTime, WalPosition};
 use crate::postgres::Process;
 use crate::rules::Rules;
 
-use super::alive::{
-    Alive, DELAY_MAX, cannot_report, own_failures, replay_time, time_for, too_much_to_replay,
-};
+use super::alive::{Alive, DELAY_MAX, cannot_report, replay_time, time_for, too_much_to_replay};
 use super::election::{Election, Obstacle, excess_lag};
-use crate::ha::report::{FailedCheck, Report};
+use super::outage::why_closed;
+use crate::ha::report::Report;
 
 /// How long an election, a promotion and the new connections of the standbys usually take.
 const ELECTION_TIME: Duration = Duration::from_millis(400);
@@ -37,7 +37,7 @@ pub enum Forecast {
     /// Writes would go on after about this time.
     WritesGoOn(Duration),
     /// They might not, for these reasons.
-    Obstacles(Vec<String>),
+    Obstacles(Vec<Finding>),
 }
 
 /// What would happen if all members of a zone failed now.
@@ -73,30 +73,32 @@ impl<'a> Forecaster<'a> {
     pub fn forecast(&self, raft_voters: &BTreeSet<NodeId>) -> Forecast {
         let mut obstacles = Vec::new();
         if self.control.settings.paused {
-            obstacles.push("automatic failover is paused; run `pg_replica resume`".to_owned());
+            obstacles.push(HealthCode::FailoverPaused.in_cluster("automatic failover is paused"));
         }
         let (mut ready, mut excused) = (Vec::new(), Vec::new());
         for node in self.standbys() {
             let report = self.alive.get(node);
-            let own = report.map_or(vec!["it does not answer".into()], |it| self.obstacles_of(it));
-            let named = own.iter().map(|why| format!("{node}: {why}"));
+            let own = match report {
+                Some(report) => self.obstacles_of(report),
+                None => vec![HealthCode::MemberDown.on(node, "it does not answer")],
+            };
             match report {
                 Some(report) if own.is_empty() => ready.push(report),
                 // Healthy standbys do not help if the election may prefer this one.
-                Some(report) if self.may_have_most_wal(report) => obstacles.extend(named),
-                Some(_) | None => excused.extend(named),
+                Some(report) if self.may_have_most_wal(report) => obstacles.extend(own),
+                Some(_) | None => excused.extend(own),
             }
         }
         if let Some(shortage) = self.shortage(ready.len()) {
             obstacles.extend(excused);
-            obstacles.push(shortage);
+            obstacles.push(HealthCode::FailoverNotReady.in_cluster(shortage));
         }
         if !obstacles.is_empty() {
             return Forecast::Obstacles(obstacles);
         }
         if let Some(why) = self.too_few_of(raft_voters) {
             let why = format!("{why}; the change of the members is not complete");
-            return Forecast::Obstacles(vec![why]);
+            return Forecast::Obstacles(vec![HealthCode::FailoverNotReady.in_cluster(why)]);
         }
         let timing = &self.control.settings.timing;
         let noticed = Duration::from_millis(timing.suspect_ms);
@@ -107,7 +109,7 @@ impl<'a> Forecaster<'a> {
         let delay = replay + delays.iter().flatten().map(|(time, _)| *time).sum::<Duration>();
         if let Some((_, why)) = delays.into_iter().flatten().max().filter(|_| delay > DELAY_MAX) {
             let why = format!("the failover would take about {} s longer: {why}", delay.as_secs());
-            return Forecast::Obstacles(vec![why]);
+            return Forecast::Obstacles(vec![HealthCode::FailoverNotReady.in_cluster(why)]);
         }
         Forecast::WritesGoOn(noticed.max(lease) + ELECTION_TIME + delay)
     }
@@ -241,21 +243,35 @@ impl<'a> Forecaster<'a> {
     /// Why this standby could not be promoted, or could not confirm the commits of another one.
     /// Empty if it could.
     #[must_use]
-    pub fn obstacles_of(&self, report: &Report) -> Vec<String> {
-        self.obstacles_besides(None, report)
-    }
-
-    fn obstacles_besides(&self, excused: Option<&FailedCheck>, report: &Report) -> Vec<String> {
+    pub fn obstacles_of(&self, report: &Report) -> Vec<Finding> {
+        let member = report.node;
         if let Some(why) = cannot_report(report) {
-            return vec![why.into()];
+            return vec![HealthCode::StandbyNotReady.on(member, why)];
         }
-        let failures = own_failures(report).filter(|it| Some(*it) != excused);
-        let mut obstacles: Vec<String> = failures.map(|it| format!("it {it}")).collect();
-        obstacles.extend(self.failed_logins_to(report.node));
-        obstacles.extend(self.other_timeline(report).or_else(|| self.no_stream(report)));
-        obstacles.extend(self.too_far_behind(report));
+        let mut obstacles: Vec<_> = report.own_failures().map(|it| it.finding(member)).collect();
+        obstacles.extend(report.rejected_parameters().cloned());
+        let failed_logins = self.failed_logins_to(member).into_iter();
+        obstacles.extend(failed_logins.map(|why| HealthCode::LoginFailing.on(member, why)));
+        let disconnected = self.other_timeline(report).or_else(|| self.no_stream(report));
+        let behind = disconnected.into_iter().chain(self.too_far_behind(report));
+        obstacles.extend(behind.map(|why| HealthCode::StandbyNotReady.on(member, why)));
         obstacles.extend(too_much_to_replay(report));
         obstacles
+    }
+
+    /// Whether this standby could confirm commits. Being unfit as a primary does not prevent that.
+    fn can_confirm(&self, report: &Report) -> bool {
+        let harmless = [HealthCode::MemberUnfit, HealthCode::ParametersRejected];
+        self.obstacles_of(report).iter().all(|obstacle| harmless.contains(&obstacle.code))
+    }
+
+    /// The standby to which a primary should switch over if it may be unable to start again. `None`
+    /// unless enough other standbys would be left to confirm that successor's commits.
+    pub(super) fn self_sufficient_successor(&self) -> Option<NodeId> {
+        let successor = self.successor_for_shutdown()?;
+        let others = self.alive.standbys().filter(|it| it.node != successor && !it.leaving);
+        let confirming = others.filter(|report| self.can_confirm(report)).count();
+        (confirming >= self.control.confirmations() as usize).then_some(successor)
     }
 
     /// Which other members cannot log in to the PostgreSQL of this one, and why.
@@ -316,9 +332,11 @@ impl<'a> Forecaster<'a> {
                 && sync.is_some_and(|sync| !sync.standbys.contains(&standby));
             let streams = |it: &&Report| it.receiver.is_some() && it.has_caught_up && !is_dropped;
             rest.alive.get(standby).filter(streams).is_some_and(|report| {
-                // An unfit standby confirms commits like any other.
-                let excused = report.unfitness().filter(|_| !self.is_primary(node));
-                self.obstacles_besides(excused, report).is_empty()
+                if self.is_primary(node) {
+                    self.obstacles_of(report).is_empty()
+                } else {
+                    self.can_confirm(report)
+                }
             })
         };
         let needed = control.confirmations() as usize + usize::from(self.is_primary(node));
@@ -342,11 +360,31 @@ impl<'a> Forecaster<'a> {
         self.alive.standbys().count()
     }
 
-    /// Why this member's PostgreSQL runs and cannot serve clients, if that is so.
+    /// Which check of this member's running PostgreSQL gets no sign of life, if any.
     #[must_use]
-    pub fn why_cannot_serve(&self, node: NodeId) -> Option<String> {
-        let unfitness = || Some(self.alive.get(node)?.unfitness()?.failure.to_string());
-        self.alive.trouble(node).map(|trouble| trouble.why).or_else(unfitness)
+    pub fn why_unresponsive(&self, node: NodeId) -> Option<String> {
+        self.alive.trouble(node).map(|trouble| trouble.why)
+    }
+
+    /// Why a client could not connect to this elected primary and commit; `None` if it could.
+    #[must_use]
+    pub fn why_no_commits(&self, primary: &Report) -> Option<String> {
+        if let Some(cause) = why_closed(primary, self.control) {
+            return Some(cause.to_string());
+        }
+        // While the WAL grows, failing logins may be a fault between the members only.
+        let is_writing = primary.receive_speed.is_some_and(|speed| speed > 0);
+        let is_shut_out = !is_writing && !self.alive.no_login_for(primary.node).is_zero();
+        if !is_shut_out && !matches!(self.control.writes, Writes::Stopped { .. }) {
+            return None;
+        }
+        // One report cannot show that commits have stalled, but the Raft leader has recorded it.
+        let stalled = if primary.waits_for_wal_disk {
+            "commits are waiting for the WAL disk"
+        } else {
+            "commits are not being confirmed"
+        };
+        Some(self.why_unresponsive(primary.node).unwrap_or(stalled.into()))
     }
 
     fn may_have_most_wal(&self, report: &Report) -> bool {

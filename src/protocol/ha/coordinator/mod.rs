@@ -15,6 +15,7 @@ mod cascades;
 mod election;
 mod failure_detection;
 mod forecast;
+mod full_disk;
 mod orders;
 mod outage;
 mod raft_members;
@@ -117,6 +118,8 @@ struct CurrentEpoch {
     refuses_since: Option<Moment>,
     /// Since when the primary cannot serve clients and a standby could.
     replaceable_since: Option<Moment>,
+    /// Since when the primary is out of disk space and a switchover would help.
+    full_disk_since: Option<Moment>,
     /// The progress of a change of synchronous standbys.
     sync: SyncProgress,
     /// The order to remove a member that was pending last, and since when.
@@ -201,8 +204,10 @@ impl Coordinator {
             // Standbys have come or gone, or the mode has changed (`sync_standbys`).
             .or_else(|| self.change_sync_standbys(now, primary))
             // An outage has begun or ended (`outage`).
-            .or_else(|| self.current.outages.next_record(now, &self.control))
+            .or_else(|| self.record_outage(now))
             .or_else(|| self.correct_outage(now))
+            // It is out of disk space, and a standby has room (`full_disk`).
+            .or_else(|| self.leave_full_disk(now, primary))
             // The next election has to know how much WAL there was (`election::known_wal`).
             .or_else(|| self.note_primary_position())
             .or_else(|| self.note_known_wal(now, primary))

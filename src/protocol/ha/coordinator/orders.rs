@@ -47,8 +47,8 @@ impl Coordinator {
         let Some(report) = self.recent_report(to, now) else {
             return format!("{to} does not answer");
         };
-        if let Some(problem) = &report.problem {
-            return format!("{to} cannot take over: {problem}");
+        if let Some(blocker) = report.blocker() {
+            return format!("{to} cannot take over: {}", blocker.detail);
         }
         match (self.current.primary_position, report.position) {
             (Some(primary), Some(own)) => format!(

@@ -3,13 +3,14 @@
 //! Every `down_ms` and `up_ms` that the Raft leader proposes for the history comes from here. This
 //! module ends no epoch; `cannot_serve` uses its measurements for that.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use derive_more::Display;
 use itertools::Itertools;
 
 use crate::control::{Command, ControlState, Writes};
-use crate::ids::{Lsn, Moment, millis};
+use crate::ids::{Lsn, Moment, NodeId, millis};
 use crate::postgres::{Process, Side};
 
 use super::{Coordinator, note_since};
@@ -24,6 +25,9 @@ const RECORD_AFTER: Duration = Duration::from_secs(2);
 /// An outage that ends by itself is recorded if it lasted this long. Reports are too rare to
 /// measure a shorter one.
 const OUTAGE_MIN: Duration = Duration::from_millis(250);
+/// If the WAL advances this often within `unresponsive_ms`, clients are committing, however
+/// slowly. An idle server writes a record of its own only every 15 s, and at a checkpoint.
+const ADVANCES_OF_CLIENTS: usize = 3;
 
 /// What the reports say about the service of the current epoch's primary.
 #[derive(Debug, Default)]
@@ -43,6 +47,8 @@ pub(super) struct OutageMeter {
     /// When `committed` last changed twice within `report_limit`. A single change does not show
     /// that clients commit: PostgreSQL itself writes a record now and then.
     pub(super) busy_at: Moment,
+    /// The last times at which `committed` changed, the latest first.
+    advances: [Option<Moment>; ADVANCES_OF_CLIENTS],
     /// When no commit had to wait, or `committed` last changed.
     pub(super) unblocked_at: Moment,
     /// Since when clients can commit; `None` if they cannot, or before the first report.
@@ -76,6 +82,8 @@ pub(super) enum OutageCause {
     WaitsForStandbys,
     #[display("commits wait for the disk with the WAL")]
     WaitsForDisk,
+    #[display("the primary is out of disk space")]
+    DiskFull,
     #[display("PostgreSQL takes no new sessions, and commits have stopped")]
     NoLogin,
     #[display("its node does not answer, and automatic failover is paused")]
@@ -85,6 +93,30 @@ pub(super) enum OutageCause {
 }
 
 impl Coordinator {
+    /// The command that records the beginning or the end of an outage, if one is due.
+    pub(super) fn record_outage(&mut self, now: Moment) -> Option<Command> {
+        // Only the standbys' reports show that logins still fail, so a leader that has inherited
+        // this epoch waits for them before it ends an outage.
+        let is_new = self.current.since == self.leads_since
+            && now.since(self.leads_since) < report_limit(&self.control.settings.timing);
+        if is_new && matches!(self.control.writes, Writes::Stopped { .. }) {
+            return None;
+        }
+        let absent = self.absent_during_switchover(now);
+        self.current.outages.next_record(now, &self.control, absent)
+    }
+
+    /// The voters that are down, or have restarted, since a switchover stopped writes. This leader
+    /// may be one of them, so it relies on the reports instead of its own memory.
+    fn absent_during_switchover(&self, now: Moment) -> BTreeSet<NodeId> {
+        let Some(began_at) = self.control.switchover_pause_began_at() else {
+            return BTreeSet::new();
+        };
+        let mut voters = self.control.voters();
+        voters.retain(|it| self.recent_report(*it, now).is_none_or(|it| it.started_at > began_at));
+        voters
+    }
+
     /// Only a primary that was cut off knows until when it committed. It tells when it is back.
     pub(super) fn correct_outage(&self, now: Moment) -> Option<Command> {
         let (epoch, _) = self.control.estimated_outage?;
@@ -137,7 +169,7 @@ impl OutageMeter {
         if let Some(committed) = committed.filter(|committed| *committed != self.committed) {
             self.advance(committed, control, now);
         }
-        let closed = why_closed(report, committed);
+        let closed = why_closed(report, control);
         let is_unconfirmed = committed < report.position.map(|position| position.flush_lsn);
         let waits = (report.waits_for_wal_disk.then_some(OutageCause::WaitsForDisk))
             .or(is_unconfirmed.then_some(OutageCause::WaitsForStandbys));
@@ -153,6 +185,11 @@ impl OutageMeter {
             self.close(since, why);
         } else if let Some(since) = self.shut_out_since(no_login, control, now) {
             self.close(since, OutageCause::NoLogin);
+        } else if report.full_volume().is_some() {
+            // The disk has filled up since the previous check, probably when commits stopped.
+            let previous_check = now.before(CheckPace::of(&control.settings.timing).interval);
+            let since = previous_check.max(self.busy_at).max(self.open_since.unwrap_or_default());
+            self.close(since, OutageCause::DiskFull);
         } else if self.open_since.is_none() {
             self.open_since = Some(now);
             self.outage.take_if(|outage| now.since(outage.since) < OUTAGE_MIN);
@@ -166,6 +203,8 @@ impl OutageMeter {
         if now.since(self.advanced_at) <= report_limit(&control.settings.timing) {
             self.busy_at = now;
         }
+        self.advances.rotate_right(1);
+        self.advances[0] = Some(now);
         (self.committed, self.advanced_at, self.unblocked_at) = (committed, now, now);
     }
 
@@ -183,10 +222,17 @@ impl OutageMeter {
         control: &ControlState,
         now: Moment,
     ) -> Option<Moment> {
+        let limit = Duration::from_millis(control.settings.timing.unresponsive_ms);
+        let has_clients = self.advances.iter().all(|at| at.is_some_and(|at| now.since(at) < limit));
+        if no_login < limit || has_clients {
+            return None;
+        }
         let lasted = no_login.min(now.since(self.busy_at));
+        // A new Raft leader has not watched for that long, but must not end a recorded outage.
+        let has_seen_clients = self.advances.iter().all(Option::is_some);
+        let continues = !has_seen_clients && matches!(control.writes, Writes::Stopped { .. });
         let since = now.before(self.down_for(lasted, now, control));
-        (millis(lasted) >= control.settings.timing.unresponsive_ms)
-            .then(|| since.max(self.open_since.unwrap_or_default()))
+        (lasted >= limit || continues).then(|| since.max(self.open_since.unwrap_or_default()))
     }
 
     /// The previous Raft leader has measured an outage, and its disk did not let it record that.
@@ -201,7 +247,12 @@ impl OutageMeter {
     }
 
     /// The command that brings the history up to date, if one is due.
-    pub(super) fn next_record(&mut self, now: Moment, control: &ControlState) -> Option<Command> {
+    fn next_record(
+        &mut self,
+        now: Moment,
+        control: &ControlState,
+        absent: BTreeSet<NodeId>,
+    ) -> Option<Command> {
         if control.writes == Writes::Possible {
             let Outage { since, why } = self.outage?;
             let is_due = self.open_since.is_some() || now.since(since) >= RECORD_AFTER;
@@ -210,7 +261,7 @@ impl OutageMeter {
         let open_since = self.open_since.filter(|_| control.primary_is_promoted())?;
         self.outage = None;
         let up_ms = millis(now.since(self.inherited_end.take().unwrap_or(open_since)));
-        Some(Command::WritesResumed { epoch: control.elected.epoch, up_ms })
+        Some(Command::WritesResumed { epoch: control.elected.epoch, up_ms, absent })
     }
 
     /// The primary has been silent for longer than its lease, and a pause keeps its epoch from
@@ -288,7 +339,8 @@ fn writes_stopped(control: &ControlState, why: OutageCause, down: Duration) -> C
 }
 
 /// Why no commit could be acknowledged at once, even with a fast disk and network.
-fn why_closed(report: &Report, committed: Option<Lsn>) -> Option<OutageCause> {
+pub(super) fn why_closed(report: &Report, control: &ControlState) -> Option<OutageCause> {
+    let committed = committed_lsn(report, control);
     match report.side {
         _ if report.process != Process::Up => Some(OutageCause::NotUp(report.process)),
         Side::Standby => Some(OutageCause::NotPromoted),

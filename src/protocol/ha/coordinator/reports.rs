@@ -122,7 +122,7 @@ impl Coordinator {
         current.replayed = current.replayed.max(report.replay_lsn);
         // `initdb` may take any time: its own node steps down if it makes no progress.
         let runs_initdb =
-            !report.has_data() && report.activity.is_some() && report.problem.is_none();
+            !report.has_data() && report.activity.is_some() && report.blocker().is_none();
         let progress = |report: &Report| report.activity.as_ref()?.progress;
         let before = self.last_reports.get(&report.node).and_then(|last| progress(&last.report));
         // After the replay, a promotion resets each unlogged table. Bytes do not count here: the

@@ -79,9 +79,9 @@ impl Coordinator {
             return Some(format!("{former} stopped responding"));
         }
         let limit = upgrade.plan.max_pause_seconds;
-        let problem = |it: &Report| Some(format!("{}: {}", it.node, it.problem.as_ref()?));
+        let blocker = |it: &Report| it.blocker().map(ToString::to_string);
         (now.since(paused_at) > Duration::from_secs(limit)).then(|| {
-            let next = self.recent_reports(now).find_map(problem);
+            let next = self.recent_reports(now).find_map(blocker);
             let next = next.unwrap_or("try a longer --max-pause".into());
             format!("the pause of {limit} s was over at {}; {next}", upgrade.step)
         })

@@ -13,7 +13,7 @@ use crate::ha::{
     Action, Ask, Divergence, Event, HeartbeatReply, LeasePromise, MemberOrder, Operation,
     OperationResult, RaftView, RequestId, Role,
 };
-use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Term};
+use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId};
 use crate::postgres::{Observation, Outcome, PostgresError, Process, Side, StartMode, StopMode};
 
 fn fails() -> Outcome<OperationResult> {
@@ -464,7 +464,7 @@ fn a_running_server_of_another_cluster_is_not_touched() {
         let mut bench = Bench::new(2, control);
         bench.sees(10, of_other_cluster());
         assert_eq!(bench.operations(), []);
-        assert!(bench.core.problem().is_some());
+        assert!(!bench.core.findings().is_empty());
         bench.step(300, Event::Control(Arc::new(epoch_ended(3, Mode::Async))));
         bench.sees(310, Observation { process: Process::Hung, ..of_other_cluster() });
         bench.sees(2_310, Observation { process: Process::Hung, ..of_other_cluster() });
@@ -537,45 +537,13 @@ fn the_first_primary_may_take_long_to_create_its_database() {
     );
 }
 
-/// It is what `status` shows on a member that has lost contact.
 #[test]
-fn a_member_without_a_raft_leader_says_so() {
-    let heard = |leader| HeartbeatReply { heard: leader, ..HeartbeatReply::nothing(None) };
+fn without_a_raft_leader_a_running_stream_is_a_sign_of_the_primary() {
     let mut bench = Bench::new(2, with_primary(3, Mode::Async));
-    hears_leader(&mut bench, 5, 1);
-    let answer =
-        |answer, ms| Event::HeartbeatAnswered { to: NodeId(1), sent: at(ms), answer: Some(answer) };
-    bench.step(10, answer(heard(true), 8));
     bench.sees(5_000, streaming_from(1, 1, 100));
-    // An answer from a member that could not reach the leader does not count.
-    bench.step(5_010, answer(heard(false), 5_000));
-    assert_eq!(bench.core.problem(), None);
-    bench.sees(9_000, streaming_from(1, 1, 100));
-    let said = bench.core.problem().expect("a problem");
-    assert!(said.contains("no contact with a Raft leader for 4 s"), "{said}");
-    bench.step(9_010, answer(heard(true), 9_005));
-    assert_eq!(bench.core.problem(), None);
-}
-
-#[test]
-fn a_leader_without_a_majority_says_so() {
-    let mut bench = Bench::new(3, with_primary(3, Mode::Async));
-    let view = RaftView {
-        term: Term(2),
-        leader: Some(NodeId(3)),
-        leads: true,
-        voters: [1, 2, 3].map(NodeId).into(),
-        ..RaftView::default()
-    };
-    bench.step(1_000, Event::Raft(view)).step(1_000, Event::LeadershipReady { term: Term(2) });
-    let report = Box::new(Bench::new(2, with_primary(3, Mode::Async)).report());
-    let request = RequestId(1);
-    bench.step(4_900, Event::Heartbeat { request, report, ask: Ask::Nothing });
-    bench.sees(5_000, streaming_from(1, 1, 100));
-    assert_eq!(bench.core.problem(), None);
-    bench.sees(9_000, streaming_from(1, 1, 100));
-    let said = bench.core.problem().expect("a problem");
-    assert!(said.contains("1 of 3 voters"), "{said}");
+    assert!(bench.core.has_sign_of_primary());
+    bench.sees(9_000, Observation { receiver: None, ..streaming_from(1, 1, 100) });
+    assert!(!bench.core.has_sign_of_primary());
 }
 
 /// Otherwise it would lose its data directory once it is a standby again.

@@ -8,6 +8,7 @@ mod coordinator;
 mod election;
 mod failures;
 mod fixtures;
+mod outages;
 mod raft_members;
 mod removal;
 mod service;

@@ -13,7 +13,7 @@ use crate::postgres::{AttachedStandby, Check, CheckFailure, Process, Side};
 use crate::rules::Rules;
 
 /// The reports of a healthy, idle cluster whose primary is n1.
-fn healthy(nodes: u64) -> Vec<Report> {
+pub(super) fn healthy(nodes: u64) -> Vec<Report> {
     let mut reports: Vec<_> =
         (1..=nodes).map(|node| Report { detached: None, ..detached(node, 100) }).collect();
     let attached =
@@ -23,11 +23,11 @@ fn healthy(nodes: u64) -> Vec<Report> {
     reports
 }
 
-fn login(to: u64) -> Check {
+pub(super) fn login(to: u64) -> Check {
     Check::Login(NodeId(to), format!("pg{to}"))
 }
 
-fn dead(check: Check, silent_ms: u64) -> FailedCheck {
+pub(super) fn dead(check: Check, silent_ms: u64) -> FailedCheck {
     FailedCheck { check, failure: CheckFailure::Dead("no answer".into()), silent_ms }
 }
 
@@ -42,8 +42,11 @@ fn refused(check: Check) -> FailedCheck {
 
 /// Runs a coordinator for 70 s or until the epoch ends. `change` gets the time and healthy reports.
 /// Returns the commands with their times.
-fn run(mut control: ControlState, change: impl Fn(u64, &mut [Report])) -> Vec<(u64, Command)> {
-    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
+pub(super) fn run(
+    mut control: ControlState,
+    change: impl Fn(u64, &mut [Report]),
+) -> Vec<(u64, Command)> {
+    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() });
     let mut coordinator = leading(&control);
     let mut commands = Vec::new();
     for ms in (0..70_000).step_by(200) {
@@ -71,7 +74,7 @@ fn replaced_at(control: ControlState, change: impl Fn(u64, &mut [Report])) -> Op
 }
 
 /// When outages begin and end according to these commands.
-fn outage_times(commands: Vec<(u64, Command)>) -> Vec<u64> {
+pub(super) fn outage_times(commands: Vec<(u64, Command)>) -> Vec<u64> {
     let times = commands.into_iter().filter_map(|(ms, command)| match command {
         Command::WritesStopped { down_ms, .. } | Command::EndEpoch { down_ms, .. } => {
             Some(ms - down_ms)
@@ -83,7 +86,7 @@ fn outage_times(commands: Vec<(u64, Command)>) -> Vec<u64> {
 }
 
 /// From the first second on, these members get no answer from those.
-fn cut(links: &[(usize, u64)]) -> impl Fn(u64, &mut [Report]) {
+pub(super) fn cut(links: &[(usize, u64)]) -> impl Fn(u64, &mut [Report]) {
     move |ms, reports| {
         for (from, to) in links.iter().filter(|_| ms >= 1_000) {
             reports[from - 1].failed_checks.push(dead(login(*to), ms - 1_000));
@@ -126,7 +129,10 @@ fn an_outage_that_only_the_previous_raft_leader_saw_is_recorded() {
         matches!(it, Command::WritesStopped { .. } | Command::WritesResumed { .. })
     });
     assert!(matches!(commands[0].1, Command::WritesStopped { down_ms: 9_700, .. }), "{commands:?}");
-    assert_eq!(commands[1..], [(20_000, Command::WritesResumed { epoch: Epoch(1), up_ms: 700 })]);
+    assert_eq!(
+        commands[1..],
+        [(20_000, Command::WritesResumed { epoch: Epoch(1), up_ms: 700, absent: [].into() })]
+    );
 }
 
 #[test]
@@ -254,7 +260,10 @@ fn commits_that_only_the_primarys_own_host_can_make_do_not_shorten_an_outage() {
 fn the_time_without_a_raft_leader_is_an_outage_unless_the_primary_serves() {
     let recorded = |report: Option<Report>| {
         let mut control = with_primary(3, Mode::QuorumSync);
-        do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
+        do_it(
+            &mut control,
+            &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() },
+        );
         let mut coordinator =
             Coordinator::new(Term(2), at(60_000), control.into(), Rules::ALL_KEPT);
         coordinator.after_time_without_leader(at(10_000), at(0));
@@ -279,7 +288,7 @@ fn the_time_without_a_raft_leader_is_an_outage_unless_the_primary_serves() {
 #[test]
 fn commits_wait_for_the_new_synchronous_standbys_once_the_primary_has_them() {
     let mut control = with_primary(5, Mode::QuorumSync);
-    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
+    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() });
     let absent = sync_standbys(&control, 1, &[4, 5]);
     control.sync.configs.push(absent.clone());
     let closed_for = |in_force| {
@@ -301,7 +310,7 @@ fn forecast(nodes: u64, mode: Mode, change: impl FnOnce(&mut Vec<Report>)) -> Fo
 fn obstacles(nodes: u64, mode: Mode, change: impl FnOnce(&mut Vec<Report>)) -> String {
     match forecast(nodes, mode, change) {
         Forecast::WritesGoOn(_) => String::new(),
-        Forecast::Obstacles(obstacles) => obstacles.join("; "),
+        Forecast::Obstacles(obstacles) => obstacles.iter().join("; "),
     }
 }
 
@@ -413,7 +422,7 @@ fn the_forecast_names_what_a_rehearsal_has_found() {
 #[test]
 fn an_outage_begins_when_postgres_stops_serving_and_not_when_its_node_falls_silent() {
     let mut control = with_primary(3, Mode::QuorumSync);
-    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
+    do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() });
     let mut coordinator = leading(&control);
     let mut reports = healthy(3);
     coordinator.on_report(reports.remove(0), at(1_000));
@@ -458,7 +467,10 @@ fn all_streaming(nodes: u64) -> Vec<Report> {
 fn a_member_may_stop_only_if_writes_go_on_without_it() {
     let needed = |nodes, mode, change: fn(&mut Vec<Report>)| {
         let (mut control, mut reports) = (with_primary(nodes, mode), all_streaming(nodes));
-        do_it(&mut control, &Command::WritesResumed { epoch: Epoch(1), up_ms: 0 });
+        do_it(
+            &mut control,
+            &Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent: [].into() },
+        );
         change(&mut reports);
         let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));
         let is_needed = |it: &u64| forecaster.why_needed(NodeId(*it), &control.voters()).is_some();
@@ -481,7 +493,7 @@ fn the_only_synchronous_standby_may_not_stop() {
     let (mut control, reports) = (with_primary(3, Mode::QuorumSync), all_streaming(3));
     let (epoch, version, target) =
         (Epoch(1), control.sync.version, sync_standbys(&control, 1, &[2]));
-    do_it(&mut control, &Command::WritesResumed { epoch, up_ms: 0 });
+    do_it(&mut control, &Command::WritesResumed { epoch, up_ms: 0, absent: [].into() });
     do_it(&mut control, &Command::ProposeSync { epoch, version, target });
     let forecaster = Forecaster::new(&control, &reports, Some(position(1, 100)));
     let is_needed = |node| forecaster.why_needed(NodeId(node), &control.voters()).is_some();

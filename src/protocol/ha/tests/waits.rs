@@ -4,7 +4,8 @@ use super::agent::{finish, finish_as};
 use super::fixtures::*;
 use crate::control::{Command, EndReason, Mode};
 use crate::ha::{Activity, Event, MemberOrder, Operation, Report, RequestId};
-use crate::ids::Epoch;
+use crate::health::HealthCode;
+use crate::ids::{Epoch, NodeId};
 use crate::postgres::{
     Check, CheckFailure, Observation, Outcome, PostgresError, Process, StartMode, StopMode,
 };
@@ -42,7 +43,8 @@ fn damaged() -> Observation {
 
 #[track_caller]
 fn assert_problem(bench: &Bench, parts: [&str; 2]) {
-    let problem = bench.core.problem().unwrap_or_default();
+    let finding = &bench.core.findings()[0];
+    let problem = format!("{} {finding}", finding.code);
     assert!(parts.iter().all(|part| problem.contains(part)), "{problem:?}");
 }
 
@@ -51,7 +53,7 @@ fn a_standby_that_cannot_be_observed_is_stopped_once_and_the_operator_is_told() 
     let mut bench = following();
     fail_observations(&mut bench, 200..40_000);
     assert_eq!(bench.operations(), [], "it may still confirm commits");
-    assert_problem(&bench, ["cannot observe PostgreSQL: no", "`pg_replica reinit n2`"]);
+    assert_problem(&bench, ["cannot observe PostgreSQL: no", "REPAIR_FAILING"]);
     fail_observations(&mut bench, 40_000..46_000);
     finish(&mut bench, 46_000);
     fail_observations(&mut bench, 46_200..600_000);
@@ -74,7 +76,7 @@ fn an_operators_request_interrupts_a_start_that_does_not_end() {
     let mut bench = Bench::new(2, with_primary(3, Mode::Async));
     bench.sees(10, Observation { process: Process::Down { clean: true }, ..standby(100) });
     bench.step(61_000, Event::Wake);
-    assert_problem(&bench, ["no progress", "`pg_replica reinit n2`"]);
+    assert_problem(&bench, ["no progress", "REPAIR_FAILING"]);
     request(&mut bench, 61_010, MemberOrder::Reinitialise);
     assert!(matches!(bench.operations()[..], [Operation::Start(_), KILL]));
 }
@@ -120,7 +122,7 @@ fn base_backups_that_do_not_help_end_until_an_operator_asks_for_one() {
         }
     }
     assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_), Operation::BaseBackup(_)]));
-    assert_problem(&bench, ["a file is damaged", "`pg_replica reinit n2`"]);
+    assert_problem(&bench, ["a file is damaged", "REPAIR_FAILING"]);
     request(&mut bench, 19_100, MemberOrder::Reinitialise);
     assert!(matches!(bench.operations()[..], [Operation::BaseBackup(_)]));
 }
@@ -134,7 +136,7 @@ fn a_standby_that_does_not_stream_is_connected_again_and_then_restarted() {
             finish(&mut bench, ms);
         }
         if ms == 20_000 {
-            assert_problem(&bench, ["does not stream from n1", "`pg_replica reinit n2`"]);
+            assert_problem(&bench, ["does not stream from n1", "REPAIR_FAILING"]);
         }
     }
     assert!(matches!(
@@ -182,7 +184,7 @@ fn a_standby_that_replays_its_backlog_is_left_alone() {
     for ms in (200..100_000).step_by(200) {
         bench.sees(ms, standby(ms));
     }
-    assert_eq!((bench.operations(), bench.report().problem), (vec![], None));
+    assert_eq!((bench.operations(), bench.report().findings), (vec![], vec![]));
 }
 
 #[test]
@@ -193,7 +195,7 @@ fn a_start_that_keeps_failing_names_the_cause_and_the_command() {
         assert_eq!(bench.operations(), [Operation::Start(StartMode::Standby { upstream: None })]);
         finish_as(&mut bench, ms, Outcome::Failed(PostgresError::Transient("port in use".into())));
     }
-    assert_problem(&bench, ["port in use", "`pg_replica reinit n2`"]);
+    assert_problem(&bench, ["port in use", "REPAIR_FAILING"]);
 }
 
 #[test]
@@ -203,9 +205,10 @@ fn the_first_primary_is_not_given_up_while_initdb_runs() {
     let decide = |problem: Option<&str>| {
         let mut coordinator = leading(&control);
         let activity = Some(Activity { what: "initdb".into(), for_ms: 90_000, progress: None });
-        let problem = problem.map(str::to_owned);
+        let findings =
+            Vec::from_iter(problem.map(|it| HealthCode::MemberBlocked.on(NodeId(1), it)));
         let empty = |node| Report { system_id: None, replay_lsn: None, ..detached(node, 0) };
-        for report in [Report { activity, problem, leased: true, ..empty(1) }, empty(2)] {
+        for report in [Report { activity, findings, leased: true, ..empty(1) }, empty(2)] {
             coordinator.on_report(report, at(90_000));
         }
         let command = next_command(&mut coordinator, 90_000);

@@ -24,9 +24,9 @@
   changed_when: "'->' in pg_replica_applied.stdout"
   failed_when: pg_replica_applied.rc != 0
 
-- name: Restart PostgreSQL where a parameter needs it
+- name: Restart PostgreSQL where a parameter or an update needs it
   ansible.builtin.command: pg_replica restart --pending --yes {{ pg_replica_force | bool | ternary('--force', '') }}
   delegate_to: "{{ pg_replica_servers | first }}"
   run_once: true
   register: pg_replica_restarted
-  changed_when: "'No changed parameter' not in pg_replica_restarted.stdout"
+  changed_when: "'No member needs a restart' not in pg_replica_restarted.stdout"

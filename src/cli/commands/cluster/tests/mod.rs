@@ -1,4 +1,5 @@
 //! Tests of the subcommands that talk to a cluster.
 
+mod health;
 mod requests;
 mod texts;

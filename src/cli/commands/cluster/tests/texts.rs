@@ -11,17 +11,18 @@ use pg_replica_node::api::fixtures::{TestApi, TestNode, apply, cluster, primary,
 use pg_replica_node::runtime::wire::MemberReport;
 use pg_replica_protocol::control::{Command, ControlState, EndReason, Mode, Order, SettingsChange};
 use pg_replica_protocol::ha::{Activity, Event, RaftView, Report};
+use pg_replica_protocol::health::HealthCode;
 use pg_replica_protocol::ids::{CommandId, Epoch, Lsn, NodeId};
 use pg_replica_protocol::postgres::{AttachedStandby, Observation, Process, Progress};
 use serde_json::json;
 
-use crate::screen::status_text;
+use crate::screen::{Palette, status_text};
 
 use super::super::{explain, history, members};
 
 /// The page `/status`. A node that is not the Raft leader gets these reports from the leader, or no
 /// response if there are none.
-async fn status_at(node: &TestNode, ms: u64, reports: Vec<Report>) -> Status {
+pub(super) async fn status_at(node: &TestNode, ms: u64, reports: Vec<Report>) -> Status {
     let api = TestApi::new(node, ms);
     let reports = reports.into_iter().map(|report| MemberReport { report, age_ms: 40 });
     *api.backend.reports.lock().unwrap() = reports.collect();
@@ -30,7 +31,8 @@ async fn status_at(node: &TestNode, ms: u64, reports: Vec<Report>) -> Status {
 
 /// What `pg_replica status` prints, and `pg_replica explain` for each of the given members.
 fn printed(status: &Status, explained: &[usize]) -> String {
-    let mut text = status_text(status);
+    let mut text = status_text(status, Palette::Plain) + "\n";
+    assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
     for number in explained {
         let member = &status.members[number - 1];
         let explanation = explain::text(status, member);
@@ -43,7 +45,7 @@ fn execute(control: &mut ControlState, order: Order) {
     apply(control, &Command::Operate { id: CommandId(42), order, by: None });
 }
 
-fn reports() -> Vec<Report> {
+pub(super) fn reports() -> Vec<Report> {
     vec![report(1, &primary(1_000)), report(2, &standby(900)), report(3, &standby(1_000))]
 }
 
@@ -95,7 +97,8 @@ async fn standby_that_cannot_take_over() {
     node.step(1_200, Event::Control(Arc::new(control)));
     let starting = Observation { process: Process::Starting, receiver: None, ..standby(250) };
     let mut third = report(3, &starting);
-    third.problem = Some("PostgreSQL cannot connect to n1: no route to host".into());
+    let why = "PostgreSQL cannot connect to n1: no route to host";
+    third.findings.push(HealthCode::MemberBlocked.on(NodeId(3), why));
     node.hears(1_200, vec![third]);
     assert_snapshot!(printed(&status_at(&node, 1_210, vec![]).await, &[3]));
 }
@@ -104,7 +107,7 @@ async fn standby_that_cannot_take_over() {
 async fn two_of_three_nodes_down() {
     let mut node = TestNode::standby();
     node.step(1_100, Event::Raft(RaftView::default()));
-    node.observes(9_000, standby(900));
+    node.observes(9_000, Observation { receiver: None, ..standby(900) });
     assert_snapshot!(printed(&status_at(&node, 9_000, vec![]).await, &[1, 2]));
 }
 
@@ -153,7 +156,7 @@ fn history_of_a_cluster() {
             },
             {
                 "began_at": "2026-12-22T10:00:00+00:00", "ms": 65_000, "former_primary": "n2",
-                "next_primary": null, "reason": "an operator ordered it",
+                "next_primary": null, "reason": "switchover by alice@db1",
             },
         ],
         "orders": [{
@@ -161,9 +164,17 @@ fn history_of_a_cluster() {
             "order": "switchover to n3", "outcome": "done", "message": "n3 is primary",
         }],
         "events": [{
+            "happened_at": "2026-12-20T08:00:00+00:00", "epoch": 1, "type": "order_given",
+            "data": {
+                "order": "switchover to n3", "outcome": "refused",
+                "by": "certificate n1.main.pg-replica at 10.0.0.1 (claims to be alice@db1)",
+            },
+        }, {
             "happened_at": "2026-12-21T03:04:06+00:00", "epoch": 2,
             "event": "n2 was promoted: timeline 2 starts at 0/6000060",
         }],
     });
-    assert_snapshot!(history::text(&history));
+    assert_snapshot!(
+        [false, true].map(|full| history::text(&history, full)).join("\n\n--- full ---\n")
+    );
 }

@@ -54,7 +54,7 @@ pub(crate) enum Stance {
     SkipCheckpoint,
     /// Believe the upstream that only a base backup helps.
     AcceptRefusal,
-    /// Report a problem, with the command that helps.
+    /// Report a finding, which fails a health check.
     TellOperator,
 }
 

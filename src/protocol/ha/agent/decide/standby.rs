@@ -122,9 +122,8 @@ impl Situation<'_> {
             let why = self.seen.damage().or(self.agent.directory.refusal.as_deref());
             return NextStep::NeedsOperator(format!(
                 "base backups did not make this member stream ({}), and more of them would fill \
-                 the disk; remove the cause, and run `pg_replica reinit {}`",
-                why.unwrap_or("the node's log says why"),
-                self.cx.me
+                 the disk, so the next one waits for an operator",
+                why.unwrap_or("the node's log says why")
             ));
         }
         if !self.agent.leader.is_current(self.cx) && self.cx.rules.replace_only_on_current_state() {

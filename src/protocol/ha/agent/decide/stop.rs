@@ -19,7 +19,7 @@ pub enum StopReason {
     /// It hangs, or makes no progress.
     Overdue(Overdue),
     /// Only a shutdown sends all WAL to the next primary.
-    #[display("an operator has ordered a switchover")]
+    #[display("a switchover is in progress")]
     Switchover,
     /// The data directories of two versions change places.
     #[display("a major upgrade exchanges its data directory")]

@@ -91,7 +91,7 @@ impl Waits {
     }
 
     /// Whether base backups have not helped, so that only an operator may ask for another one.
-    pub(super) fn has_copied_enough(&self) -> bool {
+    pub(crate) fn has_copied_enough(&self) -> bool {
         self.copies >= COPIES_MAX
     }
 

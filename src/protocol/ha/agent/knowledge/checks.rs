@@ -22,7 +22,7 @@ use crate::ha::report::FailedCheck;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CheckPace {
     /// The usual pause. Every login costs the server a new process.
-    interval: Duration,
+    pub(crate) interval: Duration,
     /// The pause after a new refusal, and after every failure without a sign of life.
     retry: Duration,
     /// How long one attempt may take.
@@ -136,7 +136,9 @@ impl Agent {
             state.alive_at = cx.now;
         }
         // Most refusals come from a server that is starting, and are over at the next attempt.
-        let is_settled = failure.is_none() || (!is_dead && was_refused);
+        // The end of a full disk is the end of an outage, so it has to be noticed soon.
+        let is_full = matches!(failure, Some(CheckFailure::Full { .. }));
+        let is_settled = failure.is_none() || (!is_dead && !is_full && was_refused);
         state.due = Some(cx.now + if is_settled { pace.interval } else { pace.retry });
         // One line when the trouble begins and one when it ends, however long it lasts.
         match (&state.failure, &failure) {

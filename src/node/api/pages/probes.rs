@@ -1,4 +1,4 @@
-//! The health checks: each answers yes, or no with a reason.
+//! The probes for load balancers and Kubernetes: each answers yes, or no with a reason.
 //!
 //! They are pure functions of the board and the current time. `200` on `/primary` is a promise:
 //! the lease is checked against the clock at the moment of the response.
@@ -7,19 +7,20 @@ use std::time::Duration;
 
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::{Lsn, Moment};
-use pg_replica_protocol::postgres::{Observation, Process, Side};
+use pg_replica_protocol::postgres::{CheckFailure, Observation, Process, Side};
+use pg_replica_protocol::units::duration_text;
 
 use super::reports::ClusterReports;
-use super::status::{duration_text, is_synchronous, millis};
+use super::status::{is_synchronous, millis};
 use crate::api::board::Snapshot;
 
 /// How old an observation of PostgreSQL may be. The node observes PostgreSQL several times a
 /// second; without a result for this long, the node or PostgreSQL is stuck.
 const OBSERVATION_MAX_AGE: Duration = Duration::from_secs(5);
 
-/// The health checks. The comments say when the response is 200.
+/// The probes. The comments say when the response is 200.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::api) enum HealthCheck {
+pub(in crate::api) enum Probe {
     /// PostgreSQL accepts writes here.
     Primary,
     /// This member is the elected primary and has a valid lease.
@@ -60,7 +61,7 @@ pub(super) enum LagKind {
 
 /// Further conditions for standbys, from the query of the request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct HealthFilter {
+pub(super) struct ProbeFilter {
     /// How many bytes the standby may be behind the primary. `None`: any number.
     pub(super) lag_max: Option<u64>,
     /// How the lag is measured.
@@ -69,11 +70,11 @@ pub(super) struct HealthFilter {
     pub(super) streaming: bool,
 }
 
-type Verdict = Result<(), String>;
+type ProbeResult = Result<(), String>;
 
-impl HealthCheck {
+impl Probe {
     /// Whether the check needs the primary's flush LSN, which only the reports contain.
-    pub(super) fn needs_reports(self, filter: &HealthFilter) -> bool {
+    pub(super) fn needs_reports(self, filter: &ProbeFilter) -> bool {
         match self {
             Self::Readiness => true,
             Self::Primary | Self::Leader | Self::Health | Self::Liveness | Self::StandbyLeader => {
@@ -92,19 +93,19 @@ impl HealthCheck {
     /// The verdict as of `now`.
     pub(super) fn evaluate(
         self,
-        filter: &HealthFilter,
+        filter: &ProbeFilter,
         snapshot: &Snapshot,
         reports: &ClusterReports,
         now: Moment,
-    ) -> Verdict {
+    ) -> ProbeResult {
         let replica = || {
             takes_queries(snapshot)?;
             replica(snapshot, reports, filter, now)
         };
         let or_primary =
-            |verdict: Verdict| verdict.or_else(|why| primary(snapshot, now).map_err(|_| why));
+            |verdict: ProbeResult| verdict.or_else(|why| primary(snapshot, now).map_err(|_| why));
         match self {
-            Self::Primary => primary(snapshot, now),
+            Self::Primary => accepts_writes(snapshot, now),
             Self::Leader => has_lease(snapshot, now),
             Self::Replica => replica(),
             Self::ReadOnly => or_primary(replica()),
@@ -124,7 +125,7 @@ impl HealthCheck {
 }
 
 /// Whether load balancers may send queries to this member while it is a standby.
-fn takes_queries(snapshot: &Snapshot) -> Verdict {
+fn takes_queries(snapshot: &Snapshot) -> ProbeResult {
     let member = snapshot.control.members.get(&snapshot.node);
     if member.is_some_and(|member| member.tags.no_load_balance) {
         return Err(format!("{} has the tag no_load_balance", snapshot.node));
@@ -135,8 +136,20 @@ fn takes_queries(snapshot: &Snapshot) -> Verdict {
     Ok(())
 }
 
+/// Whether this member is the primary, and has room for new rows. A full tablespace does not count
+/// here, because a load balancer would then also cut off the clients of all other tables.
+pub(super) fn accepts_writes(snapshot: &Snapshot, now: Moment) -> ProbeResult {
+    primary(snapshot, now)?;
+    match snapshot.own_report.as_ref().and_then(|(report, _)| report.full_volume()) {
+        Some(CheckFailure::Full { is_tablespace: false, .. }) => {
+            Err(format!("{} is out of disk space", snapshot.node))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Whether PostgreSQL is the primary, is up, accepts clients, and is covered by its lease now.
-pub(super) fn primary(snapshot: &Snapshot, now: Moment) -> Verdict {
+pub(super) fn primary(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     let is_elected = snapshot.control.elected.primary == Some(snapshot.node);
     if is_elected && !snapshot.rules.health_check_requires_lease() {
         return Ok(());
@@ -161,7 +174,7 @@ pub(super) fn primary(snapshot: &Snapshot, now: Moment) -> Verdict {
 }
 
 /// I5: whether this member is the elected primary and its lease covers `now`.
-pub(super) fn has_lease(snapshot: &Snapshot, now: Moment) -> Verdict {
+pub(super) fn has_lease(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     let control = &snapshot.control;
     let epoch = control.elected.epoch;
     if control.elected.primary != Some(snapshot.node) {
@@ -217,9 +230,9 @@ fn running(snapshot: &Snapshot, now: Moment) -> Result<&Observation, String> {
 fn replica(
     snapshot: &Snapshot,
     reports: &ClusterReports,
-    filter: &HealthFilter,
+    filter: &ProbeFilter,
     now: Moment,
-) -> Verdict {
+) -> ProbeResult {
     if !matches!(snapshot.role, Role::Standby | Role::Detached) {
         return Err(format!("{} is not a standby (role {})", snapshot.node, snapshot.role));
     }
@@ -241,7 +254,7 @@ fn check_lag(
     kind: LagKind,
     observed: &Observation,
     reports: &ClusterReports,
-) -> Verdict {
+) -> ProbeResult {
     let own: Option<Lsn> = match kind {
         LagKind::Replay => observed.replay_lsn,
         LagKind::Flush => observed.flush_lsn,
@@ -254,7 +267,7 @@ fn check_lag(
 }
 
 /// Every acknowledged commit is on this standby only if commits wait for all synchronous standbys.
-fn synchronous(snapshot: &Snapshot) -> Verdict {
+fn synchronous(snapshot: &Snapshot) -> ProbeResult {
     quorum(snapshot)?;
     let all = snapshot
         .control
@@ -265,7 +278,7 @@ fn synchronous(snapshot: &Snapshot) -> Verdict {
     if all { Ok(()) } else { Err("commits wait for some synchronous standbys, not for all".into()) }
 }
 
-fn quorum(snapshot: &Snapshot) -> Verdict {
+fn quorum(snapshot: &Snapshot) -> ProbeResult {
     if is_synchronous(&snapshot.control, snapshot.node) {
         Ok(())
     } else {
@@ -273,7 +286,7 @@ fn quorum(snapshot: &Snapshot) -> Verdict {
     }
 }
 
-fn asynchronous(snapshot: &Snapshot) -> Verdict {
+fn asynchronous(snapshot: &Snapshot) -> ProbeResult {
     match quorum(snapshot) {
         Ok(()) => Err(format!("{} is a synchronous standby", snapshot.node)),
         Err(_) => Ok(()),
@@ -282,7 +295,7 @@ fn asynchronous(snapshot: &Snapshot) -> Verdict {
 
 /// The main loop wakes several times a second. On the elected primary it must not be stuck for
 /// longer than a lease: PostgreSQL has been fenced by then. Other members get twice as long.
-fn alive(snapshot: &Snapshot, now: Moment) -> Verdict {
+fn alive(snapshot: &Snapshot, now: Moment) -> ProbeResult {
     let lease = Duration::from_millis(snapshot.control.lease_ms());
     let is_elected = snapshot.control.elected.primary == Some(snapshot.node);
     let limit = if is_elected { lease } else { lease * 2 };
@@ -300,9 +313,9 @@ fn alive(snapshot: &Snapshot, now: Moment) -> Verdict {
 fn ready(
     snapshot: &Snapshot,
     reports: &ClusterReports,
-    filter: &HealthFilter,
+    filter: &ProbeFilter,
     now: Moment,
-) -> Verdict {
+) -> ProbeResult {
     let Snapshot { node, control, .. } = snapshot;
     // A delayed standby never catches up.
     if snapshot.role == Role::Witness
@@ -311,7 +324,7 @@ fn ready(
         return has_contact_with_leader(snapshot, reports, now);
     }
     let lag_max = filter.lag_max.or(Some(control.settings.max_lag_bytes));
-    replica(snapshot, reports, &HealthFilter { lag_max, streaming: true, ..*filter }, now)?;
+    replica(snapshot, reports, &ProbeFilter { lag_max, streaming: true, ..*filter }, now)?;
     has_contact_with_leader(snapshot, reports, now)?;
     let own = reports.latest.get(node).map(|(report, _)| report);
     if !own.is_some_and(|own| own.has_caught_up) || control.joining.contains(node) {
@@ -322,7 +335,11 @@ fn ready(
 }
 
 /// In both directions: the leader answers this member's reports, and its Raft entries arrive.
-fn has_contact_with_leader(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> Verdict {
+fn has_contact_with_leader(
+    snapshot: &Snapshot,
+    reports: &ClusterReports,
+    now: Moment,
+) -> ProbeResult {
     let Snapshot { node, control, raft, .. } = snapshot;
     let lease = Duration::from_millis(control.lease_ms());
     let is_answered = snapshot.leader_answered_at.is_some_and(|at| now.since(at) <= lease);

@@ -1,0 +1,139 @@
+//! **R10 the verdict matches what a client experiences.** Within 10 s, the verdict is NO WRITES if
+//! and only if no client can commit. OK implies that a standby could take over, and the advice
+//! never puts a row at risk.
+//!
+//! **Check.** Once a second, the health checks run on the reports of a Raft leader that has a
+//! majority, which is the view that `pg_replica status` looks for. If there is no such leader, they
+//! run on the stale view of each member. No contradiction with the servers may last for 10 s.
+//! R1 (`forecast`) checks that the failover which OK promises really succeeds.
+//!
+//! **Assumptions.** UNKNOWN contradicts nothing while a server runs as primary. `chaos explore`
+//! checks R10 on real servers, where it also runs the suggested commands.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use derive_more::Display;
+use pg_replica_protocol::ha::{Core, report_limit};
+use pg_replica_protocol::health::{ClusterView, Health, Verdict, missing_majority};
+use pg_replica_protocol::ids::{Moment, NodeId};
+use pg_replica_protocol::rules::Rules;
+
+use crate::invariants::WorldView;
+use crate::workload::Workload;
+
+const LIMIT: Duration = Duration::from_secs(10);
+const INTERVAL: Duration = Duration::from_secs(1);
+/// A member whose last assessment is older has stopped or is frozen.
+const VALID_FOR: Duration = Duration::from_millis(1_500);
+/// Words of the commands that can lose rows.
+const DESTRUCTIVE: [&str; 5] = ["reinit", "purge n", "recover", "accept-data-loss", "mode=async"];
+
+#[derive(Clone, Copy, Debug, Display, PartialEq, Eq)]
+enum Contradiction {
+    #[display("no server could acknowledge a commit")]
+    MissedOutage,
+    #[display("clients kept committing")]
+    FalseAlarm,
+    #[display("no standby was running")]
+    NoStandby,
+    #[display("its advice could lose rows")]
+    DestructiveAdvice,
+}
+
+#[derive(Debug)]
+struct Assessment {
+    at: Duration,
+    has_majority: bool,
+    health: Health,
+}
+
+/// The check, for one run.
+#[derive(Debug)]
+pub(super) struct VerdictCheck {
+    rules: Rules,
+    assessments: BTreeMap<NodeId, Assessment>,
+    /// The current contradiction, and when it began.
+    contradiction: Option<(Contradiction, Duration)>,
+}
+
+impl VerdictCheck {
+    pub(super) fn new(rules: Rules) -> Self {
+        Self { rules, assessments: BTreeMap::new(), contradiction: None }
+    }
+
+    /// A member has taken a step `at` this true time, and at `now` by its own clock.
+    pub(super) fn stepped(&mut self, at: Duration, now: Moment, core: &Core) {
+        let control = core.control();
+        let is_due = self.assessments.get(&core.me()).is_none_or(|last| at >= last.at + INTERVAL);
+        if !is_due || !control.members.contains_key(&core.me()) {
+            return;
+        }
+        let reports = core.reports(now).unwrap_or_default();
+        let primary = control.elected.primary.and_then(|primary| reports.get(&primary));
+        let mut view = ClusterView {
+            observer: core.me(),
+            control,
+            voters: &core.raft().voters,
+            reports: reports.iter().map(|(node, (report, age))| (*node, (report, *age))).collect(),
+            report_age_max: report_limit(&control.settings.timing),
+            primary_position: primary.and_then(|(report, _)| report.position),
+            election_blocker: core.obstacle(),
+            why_stale: Some("not the Raft leader".into()),
+            has_sign_of_primary: core.has_sign_of_primary(),
+            local_findings: core.findings(),
+            rules: self.rules,
+        };
+        if !reports.is_empty() {
+            view.why_stale = missing_majority(core.me(), view.voters, view.live_reports());
+        }
+        let has_majority = view.why_stale.is_none();
+        self.assessments
+            .insert(core.me(), Assessment { at, has_majority, health: Health::of(&view) });
+    }
+
+    /// The violation, if a contradiction has lasted too long.
+    pub(super) fn check_servers(
+        &mut self,
+        at: Duration,
+        world: &WorldView,
+        clients: &Workload,
+    ) -> Option<String> {
+        let before = self.contradiction.take();
+        let valid = self.assessments.values().filter(|it| at <= it.at + VALID_FOR);
+        let best = valid.max_by_key(|it| (it.has_majority, it.health.verdict != Verdict::NoWrites));
+        let health = &best?.health;
+        let clients_commit = || clients.acknowledged_since(at.saturating_sub(INTERVAL));
+        let found = contradiction(health, world, clients_commit)?;
+        let since = before.filter(|(known, _)| *known == found).map_or(at, |(_, since)| since);
+        if at < since + LIMIT {
+            self.contradiction = Some((found, since));
+            return None;
+        }
+        let cause = health.most_urgent().map(|check| format!(", because {check}"));
+        let verdict = format!("{}{}", health.verdict, cause.unwrap_or_default());
+        Some(format!("the verdict was {verdict}, although for {} s {found}", LIMIT.as_secs()))
+    }
+}
+
+fn contradiction(
+    health: &Health,
+    world: &WorldView,
+    clients_commit: impl Fn() -> bool,
+) -> Option<Contradiction> {
+    let servers = || world.servers.iter();
+    let has_primary = servers().any(|server| server.primary_epoch.is_some());
+    let is_destructive = health.checks.iter().any(|check| {
+        DESTRUCTIVE.iter().any(|word| check.command.contains(word))
+            || (!has_primary && check.hint.contains("reinit"))
+    });
+    let is_writable = servers().any(|server| server.could_acknowledge);
+    match health.verdict {
+        _ if is_destructive => Some(Contradiction::DestructiveAdvice),
+        Verdict::Ok | Verdict::Degraded if !is_writable => Some(Contradiction::MissedOutage),
+        Verdict::Unknown if !has_primary => Some(Contradiction::MissedOutage),
+        Verdict::NoWrites if clients_commit() => Some(Contradiction::FalseAlarm),
+        Verdict::Ok if servers().filter(|it| it.up).count() < 2 => Some(Contradiction::NoStandby),
+        Verdict::Ok | Verdict::Degraded | Verdict::NoWrites | Verdict::Unknown => None,
+    }
+}

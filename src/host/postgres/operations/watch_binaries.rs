@@ -1,0 +1,42 @@
+//! Noticing that a package update has replaced the binaries of the running server.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::OsClock;
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::files::briefly_blocking;
+use crate::postgres::process::postmaster::postmaster;
+
+use super::OsPostgres;
+
+/// Short enough for `apt upgrade && pg_replica restart --pending`, which waits two seconds.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+impl OsPostgres {
+    /// Runs for as long as the node does.
+    pub async fn watch_binaries(self) {
+        loop {
+            OsClock.tick(INTERVAL).await;
+            let state = self.0.clone();
+            let replaced = briefly_blocking(move || Ok(replaced_binary(&state.instance))).await;
+            *self.0.replaced_binary.lock() = replaced.unwrap_or_default();
+        }
+    }
+}
+
+/// The server keeps running the old code, and the kernel lists the old file as deleted.
+fn replaced_binary(instance: &PostgresInstance) -> Option<String> {
+    let pid = postmaster(&instance.data)?.pid;
+    let maps = fs::read_to_string(format!("/proc/{pid}/maps")).ok()?;
+    let code = maps.lines().filter(|line| line.split(' ').nth(1) == Some("r-xp"));
+    let deleted = code.filter_map(|line| line.strip_suffix(" (deleted)"));
+    let mut files = deleted.filter_map(|line| Some(Path::new(&line[line.find('/')?..])));
+    // The libraries of the operating system are left to tools such as needrestart.
+    let is_of_postgres = |file: &&Path| {
+        let libraries = instance.installation.library_folder();
+        file.ends_with("postgres") || libraries.is_some_and(|it| file.starts_with(it))
+    };
+    files.find(is_of_postgres).map(|file| file.display().to_string())
+}

@@ -1,0 +1,123 @@
+//! Watches the cluster's health in the background, so that the log and the web page's chart have
+//! something to show about the time before anybody asked.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::convert::Infallible;
+use std::time::Duration;
+
+use pg_replica_protocol::health::{Health, HealthCheck, HealthCode, Severity, Verdict};
+use pg_replica_protocol::ids::{Lsn, Moment, NodeId, millis};
+use serde::Serialize;
+
+use super::pages::reports::ReportCache;
+use super::{Backend, StatusBoard};
+use crate::env::Clock;
+
+/// Each round costs one request to the Raft leader.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Five minutes.
+const SAMPLES_MAX: usize = 150;
+
+/// Runs the health checks regularly, for as long as the node runs.
+pub async fn monitor_health(
+    board: &StatusBoard,
+    backend: &dyn Backend,
+    clock: &impl Clock,
+) -> Infallible {
+    let cache = ReportCache::default();
+    let mut log = HealthLog::default();
+    loop {
+        clock.sleep_until(clock.now().next_tick(INTERVAL)).await;
+        let reports = cache.get(board, backend).await;
+        let snapshot = board.snapshot();
+        let now = clock.now();
+        let view = reports.view(&snapshot, now);
+        let health = Health::of(&view);
+        let wal_end = view.primary_position.map(|position| position.flush_lsn);
+        board.chart.lock().add(wal_end, health.verdict, now);
+
+        let node = snapshot.node;
+        for check in log.newly_failing(&health) {
+            log_failure(node, check, health.verdict);
+        }
+        // Many checks cannot run without a primary, which does not mean that they pass.
+        if view.running_primary().is_some() {
+            for code in log.newly_passing() {
+                tracing::info!(%node, check = %code, "the health check {code} passes again");
+            }
+        }
+    }
+}
+
+fn log_failure(node: NodeId, check: &HealthCheck, verdict: Verdict) {
+    let code = check.code;
+    let line = format!("{check}. {}", check.next_step());
+    match check.severity {
+        Severity::Critical => tracing::error!(%node, check = %code, "{verdict}: {line}"),
+        Severity::Warning | Severity::Unknown => {
+            tracing::warn!(%node, check = %code, "{verdict}: {line}");
+        }
+        Severity::Notice => tracing::info!(%node, check = %code, "{line}"),
+    }
+}
+
+/// A check, and the members for which it fails.
+type CheckKey = (HealthCode, Vec<String>);
+
+/// Logs each failure once, however long it lasts.
+#[derive(Debug, Default)]
+struct HealthLog {
+    last_round: BTreeSet<CheckKey>,
+    logged: BTreeSet<CheckKey>,
+}
+
+impl HealthLog {
+    /// A check has to fail in two consecutive rounds, or every switchover would log an error.
+    fn newly_failing<'a>(&mut self, health: &'a Health) -> Vec<&'a HealthCheck> {
+        let previous_round = std::mem::take(&mut self.last_round);
+        let mut failing = Vec::new();
+        for check in &health.checks {
+            let key = (check.code, check.members.clone());
+            if previous_round.contains(&key) && self.logged.insert(key.clone()) {
+                failing.push(check);
+            }
+            self.last_round.insert(key);
+        }
+        failing
+    }
+
+    fn newly_passing(&mut self) -> BTreeSet<HealthCode> {
+        let codes = |keys: &BTreeSet<CheckKey>| BTreeSet::from_iter(keys.iter().map(|key| key.0));
+        let passing = &codes(&self.logged) - &codes(&self.last_round);
+        self.logged.retain(|key| self.last_round.contains(key));
+        passing
+    }
+}
+
+/// How much WAL the cluster has written lately.
+#[derive(Debug, Default)]
+pub(super) struct WalChart {
+    /// Oldest first.
+    pub(super) samples: VecDeque<WalSample>,
+    last: Option<(Lsn, Moment)>,
+}
+
+/// One round of the monitor.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(super) struct WalSample {
+    wal_bytes_per_second: u64,
+    verdict: Verdict,
+}
+
+impl WalChart {
+    fn add(&mut self, wal_end: Option<Lsn>, verdict: Verdict, now: Moment) {
+        let wal_bytes_per_second = wal_end.zip(self.last).map_or(0, |(end, (before, at))| {
+            end.ahead_of(before).saturating_mul(1_000) / millis(now.since(at)).max(1)
+        });
+        self.last = wal_end.map(|end| (end, now));
+        self.samples.push_back(WalSample { wal_bytes_per_second, verdict });
+        if self.samples.len() > SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! A primary that is out of disk space switches over to a standby that has room.
+//!
+//! Such a primary still serves reads and lets a DBA drop a table, but once it has stopped, it may
+//! be unable to start again. It therefore stays unless the standbys can do without it. In
+//! particular, nothing happens when the database has outgrown the disks of all members.
+
+use std::time::Duration;
+
+use crate::control::{Command, ControlState, Credential, Order};
+use crate::ids::{CommandId, Moment, NodeId, UnixTime};
+
+use super::{Coordinator, Forecaster, note_since};
+
+/// Who requests the switchover, according to the history.
+const AUTHOR: &str = "the disk space check";
+/// A query whose temporary files fill the disk fails, and frees them within this time. It also
+/// lets every standby check its own disks again, which may have filled up at the same moment.
+const FIRST_WAIT: Duration = Duration::from_secs(6);
+/// A client can fill the disk of one primary after another, for example with temporary tables.
+/// Each attempt within the last hour therefore quadruples the wait, up to about 25 minutes.
+const BACKOFF_FACTOR: u32 = 4;
+const BACKOFF_STEPS_MAX: usize = 4;
+const BACKOFF_MEMORY_MS: u64 = 3_600_000;
+
+impl Coordinator {
+    /// The request for the switchover, if it is due.
+    pub(super) fn leave_full_disk(&mut self, now: Moment, primary: NodeId) -> Option<Command> {
+        let successor = self.successor_with_room(now, primary);
+        note_since(&mut self.current.full_disk_since, successor.is_some(), now);
+        let since = self.current.full_disk_since?;
+        // The protocol has no wall clock, but the history has just recorded this outage.
+        let time = self.control.latest_time(UnixTime::default());
+        if now.since(since) < wait(&self.control, time) {
+            return None;
+        }
+        self.current.full_disk_since = None;
+        Some(Command::Operate {
+            // An ID keeps only the high bits of the second number.
+            id: CommandId::fresh(time.0, self.control.version.reverse_bits()),
+            order: Order::Switchover { to: successor },
+            by: Some(Credential::Node(AUTHOR.into()).into()),
+        })
+    }
+
+    fn successor_with_room(&self, now: Moment, primary: NodeId) -> Option<NodeId> {
+        self.recent_report(primary, now)?.full_volume()?;
+        let control = &self.control;
+        let is_busy = control.handover.is_some() || control.upgrade.is_some();
+        if is_busy || control.settings.paused || !self.rules.switch_over_from_full_disk() {
+            return None;
+        }
+        Forecaster::new(control, self.recent_reports(now), self.current.primary_position)
+            .self_sufficient_successor()
+    }
+}
+
+/// The attempts are counted in the control state, because a switchover often moves the Raft leader.
+fn wait(control: &ControlState, time: UnixTime) -> Duration {
+    let attempts = control.orders.iter().filter(|order| {
+        order.by.as_deref() == Some(AUTHOR)
+            && time.0.saturating_sub(order.id.wall_ms()) < BACKOFF_MEMORY_MS
+    });
+    attempts.take(BACKOFF_STEPS_MAX).fold(FIRST_WAIT, |wait, _| wait * BACKOFF_FACTOR)
+}

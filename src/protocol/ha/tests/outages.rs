@@ -1,0 +1,123 @@
+//! Outages that are easy to miss or to misattribute: a full disk, a quiet cluster, and a switchover
+//! that goes wrong.
+
+use super::fixtures::*;
+use super::service::{cut, dead, healthy, login, outage_times, run};
+use crate::control::{ClusterEvent, Command, ControlState, Credential, Mode, Order};
+use crate::ha::{FailedCheck, ReceiverReport, Report};
+use crate::ids::{CommandId, Epoch, Lsn, NodeId, UnixTime};
+use crate::postgres::{Check, CheckFailure};
+use crate::rules::Rules;
+
+/// These members are out of disk space from the tenth second on.
+fn full(members: &[usize]) -> impl Fn(u64, &mut [Report]) {
+    move |ms, reports| {
+        for standby in &mut reports[1..] {
+            standby.receiver =
+                Some(ReceiverReport { upstream: NodeId(1), epoch: Epoch(1), silent_ms: 0 });
+        }
+        if ms < 10_000 {
+            return;
+        }
+        for member in members {
+            let failure = CheckFailure::Full { directory: "/data".into(), is_tablespace: false };
+            let failed = FailedCheck { check: Check::Disk, failure, silent_ms: 0 };
+            reports[member - 1].failed_checks.push(failed);
+        }
+    }
+}
+
+fn switchover_times(control: ControlState, full_members: &[usize]) -> Vec<u64> {
+    let commands = run(control, full(full_members)).into_iter();
+    commands.filter(|(_, it)| matches!(it, Command::Operate { .. })).map(|(ms, _)| ms).collect()
+}
+
+#[test]
+fn a_full_primary_switches_over_only_if_the_standbys_can_do_without_it() {
+    let first = |mode, full| switchover_times(with_primary(3, mode), full).first().copied();
+    assert_eq!(first(Mode::QuorumSync, &[1][..]), Some(16_000));
+    assert_eq!(first(Mode::QuorumSync, &[1, 2]), None, "no standby could confirm commits");
+    assert_eq!(first(Mode::Async, &[1, 2]), Some(16_000));
+    assert_eq!(first(Mode::Async, &[1, 2, 3]), None);
+    let mut paused = with_primary(3, Mode::Async);
+    paused.settings.paused = true;
+    assert!(switchover_times(paused, &[1]).is_empty());
+}
+
+#[test]
+fn the_second_switchover_for_a_full_disk_waits_four_times_as_long() {
+    // This primary never stops, so the first request times out.
+    let commands = run(with_primary(3, Mode::Async), full(&[1]));
+    let gave_up = commands.iter().find(|(_, it)| matches!(it, Command::EndHandover { .. }));
+    let times = switchover_times(with_primary(3, Mode::Async), &[1]);
+    assert_eq!(times, [16_000, gave_up.unwrap().0 + 24_000]);
+}
+
+#[test]
+fn a_full_disk_is_an_outage_that_began_after_the_previous_check() {
+    assert_eq!(outage_times(run(with_primary(3, Mode::Async), full(&[1, 2, 3]))), [5_000]);
+}
+
+fn without_failover() -> ControlState {
+    let mut control = with_primary(3, Mode::Async);
+    control.settings.paused = true;
+    control
+}
+
+#[test]
+fn a_one_way_fault_is_no_outage_while_clients_commit_every_few_seconds() {
+    let slow_clients = |ms: u64, reports: &mut [Report]| {
+        cut(&[(2, 1), (3, 1)])(ms, reports);
+        reports[0].position.as_mut().unwrap().flush_lsn = Lsn(100 + ms / 4_000);
+    };
+    assert!(outage_times(run(without_failover(), slow_clients)).is_empty());
+    assert_eq!(outage_times(run(without_failover(), cut(&[(2, 1), (3, 1)]))).len(), 1);
+}
+
+fn resumed(absent: &[u64]) -> Command {
+    let absent = absent.iter().copied().map(NodeId).collect();
+    Command::WritesResumed { epoch: Epoch(1), up_ms: 0, absent }
+}
+
+fn stopped() -> Command {
+    Command::WritesStopped { epoch: Epoch(1), why: "PostgreSQL is down".into(), down_ms: 0 }
+}
+
+#[test]
+fn a_new_raft_leader_does_not_end_an_outage_while_logins_still_fail() {
+    let mut control = without_failover();
+    do_it(&mut control, &resumed(&[]));
+    do_it(&mut control, &stopped());
+    let mut coordinator = leading(&control);
+    // The primary reports first, before the leader knows of the failing logins.
+    for ms in (0..5_000).step_by(200) {
+        for mut report in healthy(3) {
+            if report.node != NodeId(1) {
+                report.failed_checks.push(dead(login(1), 60_000));
+            }
+            coordinator.on_report(report, at(ms));
+            let command = coordinator.decide(at(ms)).map(|decision| decision.command);
+            assert!(!matches!(command, Some(Command::WritesResumed { .. })), "at {ms} ms");
+        }
+    }
+}
+
+#[test]
+fn a_switchover_that_stops_writes_for_long_is_blamed_on_the_absent_members() {
+    let overrun_after = |ms: u64| {
+        let mut control = with_primary(3, Mode::Async);
+        let by = Some(Credential::Node("n1, which is shutting down".into()).into());
+        let request =
+            Command::Operate { id: CommandId(1), order: Order::Switchover { to: None }, by };
+        for command in [resumed(&[]), request, stopped()] {
+            control.apply(&command, UnixTime(1_000), Rules::ALL_KEPT);
+        }
+        control.apply(&resumed(&[1, 2]), UnixTime(1_000 + ms), Rules::ALL_KEPT);
+        match control.history.pop_back().unwrap().event {
+            ClusterEvent::WritesResumed { overrun, .. } => overrun,
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(overrun_after(1_000), None);
+    assert_eq!(overrun_after(20_000).unwrap(), "n1, n2 were down during a switchover");
+}

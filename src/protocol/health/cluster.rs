@@ -1,0 +1,154 @@
+//! The checks of the cluster as a whole: quorum, writes, failover, backups, clocks and releases.
+
+use itertools::Itertools;
+
+use super::{ClusterView, Finding, HealthCode};
+use crate::ha::{Forecast, Report};
+use crate::ids::{NodeId, millis};
+use crate::units::duration_text;
+
+/// NTP keeps clocks within milliseconds. The rest is room for a report that was delayed.
+const CLOCK_SKEW_MAX_MS: u64 = 2_000;
+/// The primary checks the repository far more often than this.
+const VERIFICATION_AGE_MAX_MS: u64 = 3_600_000;
+
+pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
+    if !view.control.members.contains_key(&view.observer) {
+        return vec![HealthCode::NotAMember.on(view.observer, "")];
+    }
+    if let Some(why) = &view.why_stale {
+        return without_quorum(view, why);
+    }
+    let mut findings = writes(view);
+    findings.extend(failover(view));
+    findings.extend(view.running_primary().and_then(|primary| recovery_window(view, primary)));
+    findings.extend(clocks(view));
+    findings.extend(leaving_voters(view));
+    findings.extend(unfinished_update(view));
+    findings
+}
+
+/// A member that reaches no majority cannot tell dead hosts from a network partition. If it still
+/// has signs of a primary, as during a Raft leader change, it only says that it does not know.
+/// Otherwise no client on its side of the network can write, and the hint explains the doubt.
+fn without_quorum(view: &ClusterView<'_>, why: &str) -> Vec<Finding> {
+    if view.has_sign_of_primary || view.live_reports().any(|report| report.leased) {
+        return vec![HealthCode::ViewStale.on(view.observer, why)];
+    }
+    let voters = view.control.voters().into_iter();
+    let silent = voters.filter(|it| *it != view.observer && view.report_of(*it).is_none());
+    let mut findings: Vec<_> = silent.map(|member| HealthCode::NoQuorum.on(member, "")).collect();
+    findings.push(HealthCode::NoQuorum.in_cluster(why));
+    findings
+}
+
+fn writes(view: &ClusterView<'_>) -> Vec<Finding> {
+    let elected = &view.control.elected;
+    if let Some(primary) = elected.primary {
+        return Vec::from_iter(writes_on(primary, view));
+    }
+    let blocker = view.election_blocker.as_deref().unwrap_or("an election is in progress");
+    let mut findings = vec![HealthCode::NoPrimary.in_cluster(blocker)];
+    if let (Some(former), Some(why)) = (elected.last_primary, &elected.end_reason) {
+        findings.push(HealthCode::NoPrimary.on(former, why.to_string()));
+    }
+    findings
+}
+
+/// The reports come first, because the history records an outage only after some seconds.
+fn writes_on(primary: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
+    let Some(report) = view.report_of(primary) else {
+        return Some(HealthCode::NoPrimary.on(primary, "elected, but not responding"));
+    };
+    if !view.rules.judge_writes_by_evidence() && report.leased && report.accepts_clients {
+        return None;
+    }
+    if let Some(full) = report.full_volume() {
+        return Some(HealthCode::PrimaryDiskFull.on(primary, full.to_string()));
+    }
+    let forecaster = view.forecaster();
+    if let Some(why) = forecaster.why_no_commits(report) {
+        return Some(HealthCode::CommitsBlocked.on(primary, why));
+    }
+    let why = forecaster.why_unresponsive(primary)?;
+    Some(HealthCode::PrimaryUnresponsive.on(primary, why))
+}
+
+fn failover(view: &ClusterView<'_>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if view.control.settings.paused {
+        findings.push(HealthCode::FailoverPaused.in_cluster(""));
+    }
+    if view.running_primary().is_some()
+        && let Forecast::Obstacles(blockers) = view.forecaster().forecast(view.voters)
+    {
+        // The other blockers are checks in their own right.
+        findings.extend(blockers.into_iter().filter(|it| it.code == HealthCode::FailoverNotReady));
+        findings.push(HealthCode::FailoverNotReady.in_cluster(""));
+    }
+    findings
+}
+
+fn recovery_window(view: &ClusterView<'_>, primary: &Report) -> Option<Finding> {
+    if view.control.backup_stanza.is_none() {
+        let has_other_tool = primary.details.archive.is_some();
+        return (!has_other_tool).then(|| HealthCode::BackupsDisabled.in_cluster(""));
+    }
+    let backup = primary.details.backup.as_ref();
+    let Some(window) = backup.and_then(|backup| backup.recovery_window.as_ref()) else {
+        return Some(HealthCode::NoRecoveryWindow.in_cluster("nothing is known to be restorable"));
+    };
+    let age_ms = primary.wall_clock?.0.saturating_sub(window.verified_at.0);
+    let detail = format!("the last verification was {} ago", duration_text(age_ms));
+    (age_ms > VERIFICATION_AGE_MAX_MS).then(|| HealthCode::NoRecoveryWindow.in_cluster(detail))
+}
+
+/// Compares each clock with the median, so that every member blames the same hosts.
+fn clocks(view: &ClusterView<'_>) -> Vec<Finding> {
+    let reading = |report: &Report| {
+        let (_, age) = view.reports.get(&report.node)?;
+        Some((report.wall_clock?.0.saturating_add(millis(*age)), report.node))
+    };
+    let readings: Vec<_> = view.live_reports().filter_map(reading).sorted().collect();
+    let Some(&(median_ms, reference)) = readings.get(readings.len() / 2) else {
+        return Vec::new();
+    };
+    let mut findings = Vec::new();
+    for (now_ms, member) in readings {
+        let skew_ms = now_ms.abs_diff(median_ms);
+        if skew_ms > CLOCK_SKEW_MAX_MS {
+            let direction = if now_ms > median_ms { "ahead of" } else { "behind" };
+            let detail = format!("{} {direction} {reference}", duration_text(skew_ms));
+            findings.push(HealthCode::ClockSkew.on(member, detail));
+        }
+    }
+    findings
+}
+
+/// Raft takes a vote away some seconds after the request, or later if members are down.
+fn leaving_voters(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
+    view.voters.iter().filter_map(|voter| {
+        let detail = match view.control.members.get(voter) {
+            None => "was removed, but still votes",
+            Some(member) if member.tags.no_vote => "has the tag no_vote, but still votes",
+            Some(_) => return None,
+        };
+        Some(HealthCode::VoterLeaving.on(*voter, detail))
+    })
+}
+
+fn unfinished_update(view: &ClusterView<'_>) -> Option<Finding> {
+    let reports = || view.reports.values().map(|(report, _)| report);
+    let oldest = reports().min_by_key(|report| report.release.level)?;
+    if let Err(why) = oldest.release.satisfies(&view.control.needs) {
+        return Some(HealthCode::UpdateUnfinished.on(oldest.node, why.to_string()));
+    }
+    let detail = if reports().any(|report| report.release != oldest.release) {
+        reports().map(|it| format!("{} runs {}", it.node, it.release.version)).join(", ")
+    } else if oldest.release.level > view.control.needs.level {
+        format!("all members run {}, and can still be rolled back", oldest.release)
+    } else {
+        return None;
+    };
+    Some(HealthCode::UpdateUnfinished.in_cluster(detail))
+}

@@ -1,0 +1,260 @@
+//! The codes of the health checks, with the severity and the summary of each.
+
+use itertools::Itertools;
+use serde::{Deserialize, Serialize};
+use strum::{Display, VariantArray};
+
+use super::Finding;
+use crate::ids::NodeId;
+
+/// The cluster's health in a word.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Display, VariantArray,
+)]
+#[serde(rename_all = "UPPERCASE")]
+#[strum(serialize_all = "UPPERCASE")]
+pub enum Verdict {
+    /// Clients can write, a failover would succeed, and nothing needs attention.
+    Ok,
+    /// Clients can write, but something needs attention.
+    Degraded,
+    /// Clients cannot write.
+    #[serde(rename = "NO WRITES")]
+    #[strum(to_string = "NO WRITES")]
+    NoWrites,
+    /// The member that was asked cannot tell whether clients can write.
+    #[default]
+    Unknown,
+}
+
+/// How a failing check affects the verdict.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+#[allow(missing_docs, reason = "`verdict` defines them")]
+pub enum Severity {
+    Notice,
+    Warning,
+    Unknown,
+    Critical,
+}
+
+impl Severity {
+    /// The verdict if this is the worst severity.
+    #[must_use]
+    pub fn verdict(self) -> Verdict {
+        match self {
+            Self::Notice => Verdict::Ok,
+            Self::Warning => Verdict::Degraded,
+            Self::Unknown => Verdict::Unknown,
+            Self::Critical => Verdict::NoWrites,
+        }
+    }
+}
+
+/// The stable name of a check.
+///
+/// `status` lists checks in this order, and its first line shows the first one. A cause therefore
+/// comes before its effects: a full disk before the standby that has stopped because of it.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    Display,
+    VariantArray,
+)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
+#[allow(missing_docs, reason = "`summary` defines them")]
+pub enum HealthCode {
+    // Critical
+    NoQuorum,
+    PrimaryDiskFull,
+    NoPrimary,
+    CommitsBlocked,
+    // Unknown
+    NotAMember,
+    ViewStale,
+    PrimaryUnresponsive,
+    // Warning
+    ClusterSplit,
+    MemberDown,
+    DiskFull,
+    DiskFailing,
+    MemberUnverified,
+    ParametersRejected,
+    MemberBlocked,
+    RepairFailing,
+    MemberUnfit,
+    LoginFailing,
+    ReplayStalled,
+    FailoverPaused,
+    StandbyNotReady,
+    FailoverNotReady,
+    ArchiveFailing,
+    DiskLow,
+    CertificateExpiring,
+    ConfigurationInvalid,
+    RestartPending,
+    BackupFailing,
+    NoRecoveryWindow,
+    ClockSkew,
+    NoCommitFence,
+    ServiceOutdated,
+    PostgresOutdated,
+    EventLogFailing,
+    // Notice
+    BackupWarning,
+    BackupsDisabled,
+    SlotsNotCopied,
+    CommitsUnconfirmed,
+    StoreRestored,
+    VoterLeaving,
+    UpdateUnfinished,
+    DataRetained,
+    /// A code that a later release has added.
+    #[serde(other)]
+    Other,
+}
+
+impl HealthCode {
+    /// A finding about one member.
+    pub fn on(self, member: NodeId, detail: impl Into<String>) -> Finding {
+        Finding { code: self, member: Some(member), detail: detail.into() }
+    }
+
+    /// A finding about the whole cluster.
+    pub fn in_cluster(self, detail: impl Into<String>) -> Finding {
+        Finding { code: self, member: None, detail: detail.into() }
+    }
+
+    /// Whether the member cannot do what the control state requires of it.
+    #[must_use]
+    pub fn blocks_member(self) -> bool {
+        matches!(self, Self::MemberBlocked | Self::RepairFailing | Self::ParametersRejected)
+    }
+
+    /// How the check affects the verdict.
+    #[must_use]
+    pub fn severity(self) -> Severity {
+        match self {
+            Self::NoQuorum | Self::PrimaryDiskFull | Self::NoPrimary | Self::CommitsBlocked => {
+                Severity::Critical
+            }
+            Self::NotAMember | Self::ViewStale | Self::PrimaryUnresponsive => Severity::Unknown,
+            Self::ClusterSplit
+            | Self::MemberDown
+            | Self::DiskFull
+            | Self::DiskFailing
+            | Self::MemberUnverified
+            | Self::ParametersRejected
+            | Self::MemberBlocked
+            | Self::RepairFailing
+            | Self::MemberUnfit
+            | Self::LoginFailing
+            | Self::ReplayStalled
+            | Self::FailoverPaused
+            | Self::StandbyNotReady
+            | Self::FailoverNotReady
+            | Self::ArchiveFailing
+            | Self::DiskLow
+            | Self::CertificateExpiring
+            | Self::ConfigurationInvalid
+            | Self::RestartPending
+            | Self::BackupFailing
+            | Self::NoRecoveryWindow
+            | Self::ClockSkew
+            | Self::NoCommitFence
+            | Self::ServiceOutdated
+            | Self::PostgresOutdated
+            | Self::EventLogFailing
+            | Self::Other => Severity::Warning,
+            Self::BackupWarning
+            | Self::BackupsDisabled
+            | Self::SlotsNotCopied
+            | Self::CommitsUnconfirmed
+            | Self::StoreRestored
+            | Self::VoterLeaving
+            | Self::UpdateUnfinished
+            | Self::DataRetained => Severity::Notice,
+        }
+    }
+
+    pub(super) fn summary(self, members: &[NodeId], observer: NodeId) -> String {
+        let who = members.iter().join(", ");
+        let is = if members.len() == 1 { "is" } else { "are" };
+        match self {
+            Self::NoQuorum => format!("{observer} cannot reach a majority of the members"),
+            Self::PrimaryDiskFull => format!("the primary, {who}, is out of disk space"),
+            Self::NoPrimary => "the cluster has no primary".into(),
+            Self::CommitsBlocked => format!("clients cannot commit on the primary, {who}"),
+            Self::NotAMember => format!("{observer} is not a member of a running cluster"),
+            Self::ViewStale => format!("{observer} does not know the current state of the cluster"),
+            Self::PrimaryUnresponsive => format!("the primary, {who}, may not be serving clients"),
+            Self::ClusterSplit => "a second primary may be running".into(),
+            Self::MemberDown => format!("{who} {is} not responding"),
+            Self::DiskFull => format!("{who} {is} out of disk space"),
+            Self::DiskFailing => format!("a disk is failing on {who}"),
+            Self::MemberUnverified => format!("the identity of {who} is in doubt"),
+            Self::ParametersRejected => format!("{who} rejected a PostgreSQL parameter"),
+            Self::MemberBlocked => format!("{who} cannot make progress"),
+            Self::RepairFailing => format!("automatic repairs are failing on {who}"),
+            Self::MemberUnfit => format!("{who} {is} unfit to be the primary"),
+            Self::LoginFailing => format!("logins to PostgreSQL are failing on {who}"),
+            Self::ReplayStalled => format!("WAL replay has stalled on {who}"),
+            Self::FailoverPaused => "automatic failover is paused".into(),
+            Self::StandbyNotReady => format!("{who} {is} not keeping up with the primary"),
+            Self::FailoverNotReady => "the cluster is not ready for a failover".into(),
+            Self::ArchiveFailing => format!("WAL archiving is failing or behind on {who}"),
+            Self::DiskLow => format!("{who} {is} low on disk space"),
+            Self::CertificateExpiring => format!("a certificate needs renewal on {who}"),
+            Self::ConfigurationInvalid => format!("a configuration file is invalid on {who}"),
+            Self::RestartPending => format!("changed parameters need a restart of {who}"),
+            Self::BackupFailing => format!("backups are failing on {who}"),
+            Self::NoRecoveryWindow => "the backups have not been verified".into(),
+            Self::ClockSkew => format!("the clock is off on {who}"),
+            Self::NoCommitFence => format!("the commit fence is missing on {who}"),
+            Self::ServiceOutdated => format!("{who} {is} running an outdated pg_replica"),
+            Self::PostgresOutdated => format!("{who} {is} running outdated binaries"),
+            Self::EventLogFailing => format!("{who} cannot write the event log"),
+            Self::Other => format!("a check of a newer release is failing on {who}"),
+            Self::BackupWarning => "the backups have a warning".into(),
+            Self::BackupsDisabled => "backups are not configured".into(),
+            Self::SlotsNotCopied => format!("a failover to {who} would lose a replication slot"),
+            Self::CommitsUnconfirmed => {
+                format!("clients cancelled commits that were waiting on {who}")
+            }
+            Self::StoreRestored => format!("the Raft store of {who} went back in time"),
+            Self::VoterLeaving => format!("{who} {is} still counted for the quorum"),
+            Self::UpdateUnfinished => "an update of pg_replica is not finished".into(),
+            Self::DataRetained => format!("old data is being retained on {who}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_runbook_has_an_entry_for_each_code_under_its_severity() {
+        let runbook = include_str!("../../../docs/on-call/health-checks.md");
+        for code in HealthCode::VARIANTS {
+            let heading = format!("\n### {code}\n");
+            let section = runbook.split("\n## ").find(|it| it.contains(&heading)).expect(&heading);
+            assert!(section.to_lowercase().starts_with(&code.severity().to_string()), "{code}");
+        }
+    }
+
+    #[test]
+    fn the_most_severe_codes_come_first() {
+        let known = HealthCode::VARIANTS.iter().filter(|code| **code != HealthCode::Other);
+        assert!(known.rev().is_sorted_by_key(|code| code.severity()));
+    }
+}

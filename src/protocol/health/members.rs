@@ -1,0 +1,151 @@
+//! The checks of individual members: their disks, PostgreSQL, replication and archiving.
+
+use itertools::Itertools;
+
+use super::{ClusterView, Finding, HealthCode};
+use crate::control::Mode;
+use crate::ha::Report;
+use crate::ids::{NodeId, millis};
+use crate::postgres::ReplayHold;
+use crate::units::{bytes_text, duration_text};
+
+/// What async mode does not promise without the commit fence.
+pub const ASYNC_WITHOUT_FENCE: &str = "if the node and its guard are both killed or frozen, this \
+                                       server can accept writes beside a new primary";
+const QUORUM_SYNC_WITHOUT_FENCE: &str = "a client that cancels the wait for a standby is told that \
+                                         its commit succeeded, although a failover can lose it";
+
+/// Every WAL file waits for the archive for a moment.
+const ARCHIVE_DELAY_MAX_MS: u64 = 60_000;
+
+pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
+    let mut findings = view.local_findings.clone();
+    for &member in view.control.members.keys() {
+        let Some(report) = view.report_of(member) else {
+            findings.extend(silence(member, view));
+            continue;
+        };
+        findings.extend(report.findings.iter().cloned());
+        findings.extend(report.own_failures().map(|failed| failed.finding(member)));
+        findings.extend(disks(report));
+        findings.extend(server(report, view.control.settings.mode));
+        findings.extend(backups(report));
+        findings.extend(replication(report, view));
+    }
+    findings
+}
+
+fn silence(member: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
+    if view.why_stale.is_some() {
+        // The member may be fine, and only the observer cut off.
+        return None;
+    }
+    let detail = match view.reports.get(&member) {
+        Some((_, age)) => format!("last report {} ago", duration_text(millis(*age))),
+        None => "has not reported to the current Raft leader".to_owned(),
+    };
+    Some(HealthCode::MemberDown.on(member, detail))
+}
+
+/// The write test in `Check::Disk` needs a running server. This also covers witnesses, and servers
+/// that cannot start for lack of space.
+fn disks(report: &Report) -> impl Iterator<Item = Finding> {
+    report.disks.iter().filter(|(_, space)| space.is_low()).map(|(name, space)| {
+        let code = if space.is_full() { HealthCode::DiskFull } else { HealthCode::DiskLow };
+        let free = bytes_text(space.free_bytes);
+        let size = bytes_text(space.size_bytes);
+        code.on(report.node, format!("the {name} disk has {free} of {size} free"))
+    })
+}
+
+fn server(report: &Report, mode: Mode) -> Vec<Finding> {
+    let details = &report.details;
+    let mut findings = Vec::new();
+    let mut add = |code: HealthCode, detail: String| findings.push(code.on(report.node, detail));
+    if let Some(why) = &details.broken_file {
+        add(HealthCode::ConfigurationInvalid, why.clone());
+    }
+    if !details.pending_restart.is_empty() {
+        add(HealthCode::RestartPending, details.pending_restart.join(", "));
+    }
+    if let Some(file) = &details.replaced_binary {
+        add(HealthCode::PostgresOutdated, format!("{file} was replaced after PostgreSQL started"));
+    }
+    let release = &report.release.version;
+    if let Some(loaded) = details.extension.as_ref().filter(|loaded| *loaded != release) {
+        let detail = format!("the extension has version {loaded}, but pg_replica has {release}");
+        add(HealthCode::PostgresOutdated, detail);
+    }
+    if report.lacks_commit_fence() {
+        let risk = match mode {
+            Mode::Async => ASYNC_WITHOUT_FENCE,
+            Mode::QuorumSync => QUORUM_SYNC_WITHOUT_FENCE,
+        };
+        let detail = format!("PostgreSQL has not loaded the extension pg_replica, so {risk}");
+        add(HealthCode::NoCommitFence, detail);
+    }
+    if details.cancelled_waits > 0 {
+        let detail = format!("{} since pg_replica started", details.cancelled_waits);
+        add(HealthCode::CommitsUnconfirmed, detail);
+    }
+    if details.moved_aside_bytes > 0 {
+        let size = bytes_text(details.moved_aside_bytes);
+        add(HealthCode::DataRetained, format!("keeps {size} from before a rewind or base backup"));
+    }
+    findings
+}
+
+fn backups(report: &Report) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut add = |code: HealthCode, detail: String| findings.push(code.on(report.node, detail));
+    if let Some(archive) = &report.details.archive {
+        let waited = duration_text(archive.waiting_ms);
+        let backlog = format!("{} WAL files have waited for up to {waited}", archive.waiting_files);
+        if let Some(file) = &archive.failed_file {
+            add(HealthCode::ArchiveFailing, format!("archiving fails for {file}, and {backlog}"));
+        } else if archive.waiting_ms > ARCHIVE_DELAY_MAX_MS {
+            add(HealthCode::ArchiveFailing, backlog);
+        }
+    }
+    if let Some(backup) = &report.details.backup {
+        if let Some(why) = &backup.problem {
+            add(HealthCode::BackupFailing, why.clone());
+        }
+        for warning in &backup.warnings {
+            add(HealthCode::BackupWarning, warning.clone());
+        }
+    }
+    findings
+}
+
+/// Without a running primary, no standby streams, and saying so would only hide the cause.
+fn replication(report: &Report, view: &ClusterView<'_>) -> Vec<Finding> {
+    let member = report.node;
+    let has_other_primary = view.running_primary().is_some_and(|primary| primary.node != member);
+    if !has_other_primary || !view.control.keeps_data(member) {
+        return Vec::new();
+    }
+    if !view.control.is_candidate(member) {
+        return Vec::from_iter(read_replica(report));
+    }
+    let forecaster = view.forecaster();
+    let mut findings = forecaster.obstacles_of(report);
+    let missing_slots = forecaster.missing_slots(report).join(", ");
+    if findings.is_empty() && !missing_slots.is_empty() {
+        let detail = format!("has no copy of {missing_slots} yet");
+        findings.push(HealthCode::SlotsNotCopied.on(member, detail));
+    }
+    findings
+}
+
+/// A standby that is never promoted may lag, but it has to run and to stream. A delayed one
+/// connects only after it has replayed the WAL that it already has.
+fn read_replica(report: &Report) -> Option<Finding> {
+    let is_delayed = report.replay_hold == Some(ReplayHold::Delayed);
+    let why = match report.process.why_not_up() {
+        Some(why) => why,
+        None if report.receiver.is_none() && !is_delayed => "PostgreSQL is not streaming",
+        None => return None,
+    };
+    Some(HealthCode::StandbyNotReady.on(report.node, why))
+}

@@ -1,0 +1,260 @@
+//! The health verdict on real clusters, and what the cluster does about a failing check.
+
+use std::fs;
+
+use harness::{Cluster, Condition, LIMIT, Ledger, assert_contains, eventually, exits_with, within};
+use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::health::{HealthCode, Verdict};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+const INSERT: &str = "insert into filler select generate_series(1, 5000)";
+
+/// Waits until the history has an outage that has ended, and returns the longest one.
+fn longest_outage(cluster: &Cluster) -> Value {
+    eventually(LIMIT, "the history has an outage", || {
+        let history: Value = cluster.try_admin("history --json")?.parse().unwrap_or_default();
+        let outages = history["outages"].as_array().into_iter().flatten();
+        let longest = outages.max_by_key(|outage| outage["ms"].as_u64());
+        longest.filter(|it| it["ended_at"].is_string()).cloned().ok_or(history.to_string())
+    })
+}
+
+fn await_error_of_probe(cluster: &Cluster, host: usize, text: &str) {
+    within(LIMIT, text, || cluster.page(host, "/primary").is_some_and(|page| page.contains(text)));
+}
+
+fn start_times(cluster: &Cluster) -> Vec<String> {
+    (1..=3).map(|host| cluster.psql(host, "select pg_postmaster_start_time()")).collect()
+}
+
+/// The WAL is on another disk, so that only tables can run out of space.
+fn with_small_data_disks(mode: Mode) -> Option<Cluster> {
+    Cluster::builder()
+        .mode(mode)
+        .with_small_disks()
+        .with_app()
+        .set_each(|cluster, host| vec![format!("postgres.wal_dir={}", cluster.path(host, "wal"))])
+        .start()
+}
+
+/// PostgreSQL panics if a checkpoint meets a full disk, so none may be in progress.
+fn fill_data_disk(cluster: &mut Cluster, host: usize) {
+    cluster.psql(host, "checkpoint");
+    cluster.disks(host).data.set_full(true).expect("the disk can be filled");
+}
+
+fn switches_over_from_a_full_disk(mode: Mode) {
+    let Some(mut cluster) = with_small_data_disks(mode) else { return };
+    cluster.sql("create table filler (number int)");
+    let former = cluster.primary();
+    cluster.sql(INSERT);
+    cluster.wait_for(Condition::Healthy);
+
+    fill_data_disk(&mut cluster, former);
+    assert_contains(
+        &cluster.try_psql_at(&cluster.app_url(), INSERT).expect_err(INSERT),
+        "No space",
+    );
+    await_error_of_probe(&cluster, former, "out of disk space");
+    cluster.wait_for(Condition::PrimaryOtherThan(former));
+
+    cluster.sql(INSERT);
+    assert_eq!(cluster.sql("select count(*) from filler"), "10000");
+    let outage = longest_outage(&cluster);
+    assert_eq!(outage["reason"], "the primary is out of disk space");
+    assert_eq!(outage["planned"], false);
+    cluster.wait_for(Condition::Failing(HealthCode::DiskFull));
+    cluster.disks(former).data.set_full(false).expect("the space can be freed");
+    cluster.wait_for(Condition::Verdict(Verdict::Ok));
+}
+
+#[test]
+fn a_primary_with_a_full_disk_switches_over() {
+    switches_over_from_a_full_disk(Mode::QuorumSync);
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_primary_with_a_full_disk_loses_no_row_in_async_mode() {
+    switches_over_from_a_full_disk(Mode::Async);
+}
+
+#[test]
+#[ignore = "release check"]
+fn if_all_disks_are_full_the_primary_stays_and_serves_reads() {
+    let Some(mut cluster) = with_small_data_disks(Mode::QuorumSync) else {
+        return;
+    };
+    let primary = cluster.primary();
+    cluster.psql(primary, "create extension pg_replica");
+    cluster.sql("create table filler as select 1");
+    let epoch = cluster.wait_for(Condition::Healthy).epoch;
+
+    (1..=3).for_each(|host| fill_data_disk(&mut cluster, host));
+    await_error_of_probe(&cluster, primary, "out of disk space");
+    let has_moved = || cluster.current_status().is_some_and(|status| status.epoch != epoch);
+    assert!(!harness::holds_within(std::time::Duration::from_secs(25), has_moved));
+
+    assert_contains(&exits_with(2, &mut cluster.admin_command("status --check")), "df -h");
+    assert!(cluster.metric(primary, "pg_replica_outage") > 0.0);
+    let first_check = "select verdict, code from replica.status(), replica.health_checks() limit 1";
+    assert_eq!(cluster.psql(primary, first_check), "NO WRITES|PRIMARY_DISK_FULL");
+    assert_eq!(cluster.sql("select count(*) from filler"), "1");
+    (1..=3).for_each(|host| cluster.disks(host).data.set_full(false).unwrap());
+    assert_eq!(cluster.wait_for(Condition::Verdict(Verdict::Ok)).epoch, epoch);
+}
+
+#[test]
+fn the_verdict_follows_the_loss_of_one_host_and_then_of_the_majority() {
+    let Some(mut cluster) = Cluster::builder().in_namespaces().start() else { return };
+    cluster.wait_for(Condition::Healthy);
+    let check = |cluster: &Cluster, exit_code, text: &str| {
+        eventually(LIMIT, text, || {
+            let output = cluster.admin_command("status --check").output().unwrap();
+            let line = String::from_utf8_lossy(&output.stdout).into_owned();
+            let matches = output.status.code() == Some(exit_code) && line.starts_with(text);
+            if matches { Ok(()) } else { Err(line) }
+        });
+    };
+    check(&cluster, 0, "OK: ");
+
+    let first = cluster.primary();
+    cluster.kill(first);
+    check(&cluster, 1, &format!("DEGRADED: n{first} is not responding. Next, on n{first}: "));
+    let survivor = cluster.standbys()[0];
+    cluster.await_log(survivor, &format!("WARN the primary n{first} has failed"));
+    let series = format!("code=\"MEMBER_DOWN\",severity=\"warning\",member=\"n{first}\"}} 1");
+    within(LIMIT, &series, || {
+        cluster.page(survivor, "/metrics").is_some_and(|it| it.contains(&series))
+    });
+
+    cluster.kill(cluster.primary());
+    check(&cluster, 2, &format!("NO WRITES: n{survivor} cannot reach a majority"));
+    cluster.await_log(survivor, &format!("ERROR NO WRITES: n{survivor} cannot reach a majority"));
+    let status = cluster.status(survivor).unwrap();
+    assert_eq!(status.primary, None);
+    assert!(status.members.iter().all(|member| member.can_take_over.is_none()));
+    let refusal = cluster.try_admin(&format!("reinit n{survivor} --yes")).unwrap_err();
+    assert_contains(&refusal, "best remaining copy");
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_missing_library_makes_a_new_member_unfit_and_costs_it_no_other_parameter() {
+    let Some(mut cluster) = Cluster::builder().in_namespaces().with_app().start() else { return };
+    let libraries = cluster.psql(1, "select setting from pg_config where name = 'PKGLIBDIR'");
+    let install = |cluster: &Cluster, host| {
+        fs::copy(format!("{libraries}/auto_explain.so"), cluster.path(host, "mnt/extra.so"))
+            .unwrap();
+    };
+    (1..=3).for_each(|host| install(&cluster, host));
+    cluster.admin(
+        "config set parameters.shared_preload_libraries=/mnt/extra,pg_stat_statements \
+         parameters.archive_mode=on parameters.archive_command=/bin/true",
+    );
+
+    cluster.start(&[4]);
+    let new = cluster.hosts[4];
+    let add = format!("members add n4 --address {} --postgres {}", new.peers, new.postgres);
+    eventually(LIMIT, "n4 is added", || cluster.try_admin(&add));
+    cluster.await_psql(4, "show archive_mode", "on");
+    assert_contains(&cluster.psql(4, "show shared_preload_libraries"), "pg_stat_statements");
+    cluster.wait_for(Condition::Streaming);
+    let status = cluster.wait_for(Condition::Failing(HealthCode::ParametersRejected));
+    assert_eq!(status.member("n4").unwrap().can_take_over, Some(false));
+    assert_contains(&cluster.try_admin("switchover --to n4 --yes").unwrap_err(), "not installed");
+
+    install(&cluster, 4);
+    cluster.admin("reload n4");
+    cluster.admin("restart --pending --yes");
+    cluster.wait_for(Condition::Verdict(Verdict::Ok));
+    assert_contains(&cluster.psql(4, "show shared_preload_libraries"), "/mnt/extra");
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_replaced_binary_is_reported_until_a_rolling_restart() {
+    let Some(mut cluster) = Cluster::builder().in_namespaces().with_app().build() else { return };
+    // The hosts get a private copy of the binaries, which the test can update as `apt` would.
+    let binaries = cluster.postgres.program("postgres").canonicalize().unwrap().with_file_name("");
+    let copy = cluster.directory.path("bin");
+    exits_with(0, std::process::Command::new("cp").arg("-a").arg(&binaries).arg(&copy));
+    for host in 1..=3 {
+        cluster.launchers[host].mounts.push((copy.clone().into(), binaries.clone()));
+    }
+    cluster.start(&[1, 2, 3]);
+    cluster.wait_for(Condition::Healthy);
+    cluster.create_app();
+    let ledger = Ledger::start(&cluster);
+
+    fs::copy(format!("{copy}/postgres"), format!("{copy}/new")).unwrap();
+    fs::rename(format!("{copy}/new"), format!("{copy}/postgres")).unwrap();
+    cluster.wait_for(Condition::Failing(HealthCode::PostgresOutdated));
+    for command in ["restart --pending --yes", "restart --all --yes"] {
+        let before = start_times(&cluster);
+        cluster.admin(command);
+        cluster.wait_for(Condition::Verdict(Verdict::Ok));
+        assert!(start_times(&cluster).iter().all(|time| !before.contains(time)), "{command}");
+    }
+
+    let written = ledger.finish();
+    written.assert_no_errors();
+    written.assert_stored(&cluster);
+}
+
+#[test]
+#[ignore = "release check"]
+fn overlapping_reboots_are_an_outage_and_not_a_switchover() {
+    let Some(mut cluster) = Cluster::builder().in_namespaces().with_app().start() else { return };
+    cluster.wait_for(Condition::Healthy);
+    let primary = cluster.primary();
+    let standby = cluster.standbys()[0];
+
+    cluster.stop(&[standby]);
+    cluster.stop(&[primary]);
+    // This is how long the hosts take to boot.
+    std::thread::sleep(std::time::Duration::from_secs(10));
+    cluster.start(&[primary, standby]);
+    cluster.wait_for(Condition::Healthy);
+
+    let outage = longest_outage(&cluster);
+    assert!(outage["ms"].as_u64() > Some(10_000), "{outage}");
+    assert_eq!(outage["planned"], false, "{outage}");
+    assert_contains(outage["reason"].as_str().unwrap(), "were down during a switchover");
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_wrong_clock_is_reported_for_its_own_host() {
+    let Some(cluster) = Cluster::builder().with_clocks().start() else { return };
+    cluster.set_clock(2, 30);
+    let health = cluster.wait_for(Condition::Failing(HealthCode::ClockSkew)).health;
+    assert_eq!(health.failing(HealthCode::ClockSkew).unwrap().members, ["n2"]);
+    cluster.set_clock(2, 0);
+    cluster.wait_for(Condition::Verdict(Verdict::Ok));
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_standby_whose_replay_waits_for_a_stuck_checkpointer_is_unfit() {
+    let Some(cluster) = Cluster::builder().in_namespaces().with_app().start() else { return };
+    let primary = cluster.primary();
+    if cluster.psql(primary, "show server_version_num").starts_with("14") {
+        // PostgreSQL 14 drops a database without a barrier.
+        return;
+    }
+    let standby = cluster.standbys()[0];
+    let find = "select pid from pg_stat_activity where backend_type = 'checkpointer'";
+    let checkpointer = Pid::from_raw(cluster.psql(standby, find).parse().unwrap()).unwrap();
+
+    kill_process(checkpointer, Signal::STOP).unwrap();
+    cluster.psql(primary, "create database doomed");
+    cluster.psql(primary, "drop database doomed");
+    cluster.wait_for(Condition::Failing(HealthCode::MemberUnfit));
+    let refusal = cluster.ask(standby, &format!("switchover --to n{standby} --yes")).unwrap_err();
+    assert_contains(&refusal, "checkpointer");
+
+    kill_process(checkpointer, Signal::CONT).unwrap();
+    cluster.wait_for(Condition::Verdict(Verdict::Ok));
+}
