@@ -371,12 +371,12 @@ pub fn check_bootstrap(
     settings: &Settings,
 ) -> Result<(), Refusal> {
     settings.check()?;
-    let voters = members.values().filter(|member| !member.tags.no_vote).count();
-    if voters.is_multiple_of(2) {
-        return refuse(format!(
-            "the cluster has {voters} voters, and an even number tolerates no more failures than \
-             one voter fewer; add a witness, or leave one member out"
-        ));
+    // Four or six are fine, as in a running cluster, because the last of them does not vote.
+    if members.values().filter(|member| !member.tags.no_vote).count() == 2 {
+        return refuse(
+            "the cluster has 2 voters, which tolerate no failure; add a witness, or leave one \
+             member out",
+        );
     }
     let candidates = members.values().filter(|member| member.is_candidate());
     match (candidates.count(), settings.mode) {

@@ -143,7 +143,10 @@ fn describe_wait(config: &NodeConfig, replies: &BTreeMap<NodeId, HelloReply>) ->
 
 /// The first voters. The Raft leader adds the other members as learners.
 fn voters<E: NodeEnv>(context: &NodeContext<E>) -> impl Iterator<Item = (&NodeId, &Member)> {
-    context.config.initial_members.iter().filter(|(_, member)| !member.tags.no_vote)
+    let eligible = context.config.initial_members.iter().filter(|(_, member)| !member.tags.no_vote);
+    // A restored cluster may have an even number of them; see `ControlState::voters`.
+    let odd_count = eligible.clone().count().saturating_sub(1) | 1;
+    eligible.take(odd_count)
 }
 
 struct HelloReply {
