@@ -73,8 +73,8 @@ monitoring:
   enabled: false
   # The labels by which your Prometheus selects them.
   labels: {}
-  # Where your team finds docs/on-call/alerts.md, for the links in the alerts.
-  runbookUrl: file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html
+  # Where your team finds docs/on-call/health-checks.md, for the links in the alerts.
+  runbookUrl: file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html
 
 # A Secret with the keys of the repository, as variables of pgBackRest such as PGBACKREST_REPO1_S3_KEY_SECRET.
 # PGBACKREST_REPO1_CIPHER_PASS encrypts the backups. It must be there before the first one, and must not change.

@@ -14,19 +14,22 @@ fn read(path: &str) -> String {
 }
 
 #[test]
-fn every_alert_is_explained_in_the_section_that_it_links_to() {
-    let runbook = read("docs/on-call/alerts.md");
+fn every_alert_is_explained_in_the_runbook() {
+    let runbook = read("docs/on-call/health-checks.md");
     let rules = read("deploy/monitoring/alerts.yml");
     let alerts: Vec<&str> = rules.split("- alert: ").skip(1).collect();
     assert!(!alerts.is_empty());
     for rule in alerts {
         let name = rule.lines().next().unwrap();
         let link = rule.lines().find(|line| line.contains("runbook_url")).expect(name);
-        let heading = link.rsplit('#').next().unwrap().replace('-', " ");
-        let has_heading =
-            |section: &&str| section.to_lowercase().starts_with(&format!("{heading}\n"));
-        let section = runbook.split("\n## ").find(has_heading).expect(link);
-        assert!(section.contains(&format!("`{name}`")), "docs/on-call/alerts.md is missing {name}");
+        let anchor = link.split_once("health-checks.html#").expect(link).1;
+        assert!(["alerts", "{{ $labels.code | toLower }}"].contains(&anchor), "{link}");
+        let section = runbook.split_once("\n## Alerts\n").unwrap().1;
+        assert!(section.contains(&format!("`{name}`")), "the runbook is missing {name}");
+        let words = rule.split(['"', '|']);
+        for code in words.filter(|word| word.contains('_') && *word == word.to_uppercase()) {
+            assert!(runbook.contains(&format!("### {code}\n")), "{name}: there is no check {code}");
+        }
     }
 }
 

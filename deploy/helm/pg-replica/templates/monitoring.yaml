@@ -24,5 +24,5 @@ kind: PrometheusRule
 metadata:
   name: {{ .Release.Name }}
   labels: {{ toJson .Values.monitoring.labels }}
-spec: {{- .Files.Get "alerts.yml" | replace "file:///usr/share/doc/pg-replica/manual/docs/on-call/alerts.html" .Values.monitoring.runbookUrl | fromYaml | toYaml | nindent 2 }}
+spec: {{- .Files.Get "alerts.yml" | replace "file:///usr/share/doc/pg-replica/manual/docs/on-call/health-checks.html" .Values.monitoring.runbookUrl | fromYaml | toYaml | nindent 2 }}
 {{- end }}
