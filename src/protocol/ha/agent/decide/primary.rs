@@ -3,7 +3,7 @@
 
 use crate::control::{Command, EndReason, Handover, HandoverKind, OrderOutcome, UpgradeStep};
 use crate::ids::{CommandId, NodeId};
-use crate::postgres::{Process, Side, StartMode, SyncStandbys};
+use crate::postgres::{CheckFailure, Process, Side, StartMode, SyncStandbys};
 
 use super::reconcile::{NextStep, OBSERVE_LATER, OBSERVE_SOON, START_DETACHED, Situation};
 use super::remedies::Stance;
@@ -206,7 +206,10 @@ impl Situation<'_> {
     /// primary writes a checkpoint before it, however long that takes.
     pub(super) fn shut_down_after_checkpoint(&self, why: StopReason) -> NextStep {
         let Self { agent, cx, seen } = *self;
-        if seen.side != Side::Primary || !cx.rules.checkpoint_before_shutdown() {
+        // On a full disk, a checkpoint can crash the server while clients are still committing. A
+        // shutdown ends their sessions first, which gives their WAL time to reach the standbys.
+        let is_full = matches!(agent.checks.disk_failure(), Some(CheckFailure::Full { .. }));
+        if seen.side != Side::Primary || is_full || !cx.rules.checkpoint_before_shutdown() {
             NextStep::ShutDown(why)
         } else if agent.primary.checkpoint_since.is_none() {
             NextStep::Run(Operation::Checkpoint)
