@@ -13,6 +13,7 @@ use pg_replica_host::guard::{command_line, kill_postgres, server_processes};
 use pg_replica_host::postgres::{OsPostgres, PostgresInstance, ServerTls};
 use pg_replica_node::certificate_authority::{CertificatePlan, provide};
 use pg_replica_node::env::{Clock, Postgres};
+use pg_replica_node::event_log::RecentHistory;
 use pg_replica_node::net::Certificates;
 use pg_replica_protocol::ids::{Epoch, Lsn, NodeId, Timeline};
 use pg_replica_protocol::postgres::{Side, StopMode, timeline_of_promotion};
@@ -277,7 +278,10 @@ impl TestCluster for RealCluster {
     }
 
     async fn events(&self, node: u64) -> Vec<u64> {
-        let Ok(history) = self.server(node).read_history(1_000).await else { return Vec::new() };
+        let Ok(history) = self.server(node).read_history(1_000, &RecentHistory::default()).await
+        else {
+            return Vec::new();
+        };
         let events = history["events"].as_array().unwrap().iter();
         let number = |event: &Value| event["event"].as_str()?.strip_prefix("entry ")?.parse().ok();
         events.filter_map(number).collect()

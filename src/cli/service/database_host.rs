@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use pg_replica_host::postgres::{OsPostgres, Repository};
 use pg_replica_node::api::{DatabaseHost, HbaRule};
+use pg_replica_node::event_log::RecentHistory;
 use pg_replica_protocol::control::{ControlState, Settings, SettingsChange, is_backup_schedule};
 use serde_json::{Value, json};
 
@@ -35,8 +36,8 @@ impl DatabaseHost for ThisHost {
         Box::pin(self.0.hba_rules())
     }
 
-    fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>> {
-        Box::pin(self.0.read_history(limit))
+    fn history(&self, limit: u32, recent: RecentHistory) -> BoxFuture<'_, Result<Value, String>> {
+        Box::pin(async move { self.0.read_history(limit, &recent).await })
     }
 
     fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, String>> {

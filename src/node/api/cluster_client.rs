@@ -19,6 +19,7 @@ use serde_json::Value;
 use strum::IntoStaticStr;
 
 use crate::env::{Clock, Entropy, Network, NetworkError, Peer};
+use crate::event_log::RecentHistory;
 use crate::runtime::RecoverRequest;
 use crate::runtime::wire::{MemberReport, Request, Response};
 
@@ -142,7 +143,7 @@ pub trait DatabaseHost: Send + Sync {
         change: SettingsChange,
         next: Settings,
     ) -> BoxFuture<'_, Result<(), String>>;
-    fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>>;
+    fn history(&self, limit: u32, recent: RecentHistory) -> BoxFuture<'_, Result<Value, String>>;
     fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<HbaRule>, String>>;
     fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, String>>;
 }
@@ -430,7 +431,7 @@ where
 
     fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>> {
         match &self.host {
-            Some(host) => host.history(limit),
+            Some(host) => host.history(limit, RecentHistory::of(&self.board.snapshot().control)),
             None => {
                 let node = self.board.snapshot().node;
                 let why = format!("{node} is a witness and has no event log; ask another member");

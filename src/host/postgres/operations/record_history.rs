@@ -2,10 +2,10 @@
 //! copies on the standbys.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use pg_replica_events::{
-    Error, append, event_log_script, migration_script, project, run_migrations,
+    Error, NewEvent, append, event_log_script, migration_script, project, run_migrations,
 };
 use pg_replica_node::event_log::{ClusterHistory, DATABASE, RecentHistory, SCRIPTS, entry_number};
 use pg_replica_protocol::ids::Lsn;
@@ -58,6 +58,8 @@ const READ: &str = "select jsonb_build_object( \
 
 /// The first query of a new session reads many catalogs, and no decision waits for it.
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
+/// An event normally reaches the event log of every member within this time.
+const DELAY_MAX: Duration = Duration::from_secs(5);
 
 impl OsPostgres {
     pub(in crate::postgres) async fn write_history(
@@ -99,13 +101,20 @@ impl OsPostgres {
 
     /// The cluster's history from the event log of this server: the last `limit` events, and as
     /// many rows of the tables that are derived from them.
-    pub async fn read_history(&self, limit: u32) -> Result<Value, String> {
+    ///
+    /// Fails if this member's copy is missing events of `recent`. A standby that has stopped
+    /// replaying would otherwise report full availability after an outage.
+    pub async fn read_history(&self, limit: u32, recent: &RecentHistory) -> Result<Value, String> {
         let read = async {
             if !event_log_exists(&*self.session().await?).await? {
                 let why = "there is no event log yet; the primary creates it";
                 return Err(PostgresError::Transient(why.into()));
             }
             let session = connect_to_event_log(self.instance()).await?;
+            if missing_events(&session, recent).await?.iter().any(is_overdue) {
+                let why = format!("the event log on {} is out of date", self.instance().node);
+                return Err(PostgresError::Transient(why));
+            }
             let query = READ.replace("LIMIT", &limit.to_string());
             Ok(session.row(&query, READ_TIMEOUT).await?)
         };
@@ -159,14 +168,26 @@ async fn append_history(
     }
     let scripts = event_log_script() + &migration_script("pg_replica", &SCRIPTS);
     run_migrations(session.client(), &scripts).await.map_err(transient)?;
-    let newest = session.rows(&history.newest_event_query(), LOCAL_TIMEOUT).await?;
-    let newest = newest.first().and_then(|row| row.text(0)?.parse().ok());
-    let events = history.events_after(newest.map(entry_number));
+    let events = missing_events(session, history).await?;
     if !events.is_empty() {
         append(session.client(), &events, &BTreeMap::new()).await.map_err(transient)?;
     }
     while project::<ClusterHistory>(session.client()).await.map_err(transient)? {}
     Ok(())
+}
+
+/// The events of `history` that this server's event log does not have yet.
+async fn missing_events(
+    session: &Session,
+    history: &RecentHistory,
+) -> Result<Vec<NewEvent>, PostgresError> {
+    let newest = session.rows(&history.newest_event_query(), READ_TIMEOUT).await?;
+    let newest = newest.first().and_then(|row| row.text(0)?.parse().ok());
+    Ok(history.events_after(newest.map(entry_number)))
+}
+
+fn is_overdue(event: &NewEvent) -> bool {
+    event.happened_at.is_some_and(|at| at + DELAY_MAX < SystemTime::now())
 }
 
 fn transient(error: Error) -> PostgresError {
