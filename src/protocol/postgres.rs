@@ -485,6 +485,21 @@ pub struct Details {
     /// A binary or library of the running server that has been replaced on disk since its start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced_binary: Option<String>,
+    /// Why the server refuses clients or their writes, although it is healthy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub client_limits: Vec<ClientLimit>,
+}
+
+/// A reason why a healthy server refuses clients or their writes. None causes a failover, because
+/// the next primary would get the same clients, the same data and usually the same settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClientLimit {
+    /// `default_transaction_read_only` is on for all databases and roles.
+    ReadOnly,
+    /// PostgreSQL assigns no more transaction IDs, to prevent a wraparound.
+    TransactionIds,
+    /// All connection slots for ordinary roles are in use.
+    Connections,
 }
 
 impl Details {

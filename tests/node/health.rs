@@ -1,6 +1,7 @@
 //! The health verdict on real clusters, and what the cluster does about a failing check.
 
 use std::fs;
+use std::process::Command;
 
 use harness::{Cluster, Condition, LIMIT, Ledger, assert_contains, eventually, exits_with, within};
 use pg_replica_protocol::control::Mode;
@@ -179,7 +180,7 @@ fn a_replaced_binary_is_reported_until_a_rolling_restart() {
     // The hosts get a private copy of the binaries, which the test can update as `apt` would.
     let binaries = cluster.postgres.program("postgres").canonicalize().unwrap().with_file_name("");
     let copy = cluster.directory.path("bin");
-    exits_with(0, std::process::Command::new("cp").arg("-a").arg(&binaries).arg(&copy));
+    exits_with(0, Command::new("cp").arg("-a").arg(&binaries).arg(&copy));
     for host in 1..=3 {
         cluster.launchers[host].mounts.push((copy.clone().into(), binaries.clone()));
     }
@@ -257,4 +258,37 @@ fn a_standby_whose_replay_waits_for_a_stuck_checkpointer_is_unfit() {
 
     kill_process(checkpointer, Signal::CONT).unwrap();
     cluster.wait_for(Condition::Verdict(Verdict::Ok));
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_healthy_primary_that_refuses_clients_is_not_ok() {
+    let Some(cluster) = Cluster::builder().with_app().start() else { return };
+    let primary = cluster.primary();
+    let epoch = cluster.wait_for(Condition::Verdict(Verdict::Ok)).epoch;
+    let write = || cluster.try_psql_at(&cluster.app_url(), "create table t (); drop table t");
+
+    cluster.admin("config set parameters.default_transaction_read_only=on");
+    cluster.wait_for(Condition::Failing(HealthCode::PrimaryReadOnly));
+    assert_contains(&write().unwrap_err(), "read-only");
+    cluster.admin("config set parameters.default_transaction_read_only=off");
+    cluster.wait_for(Condition::Verdict(Verdict::Ok));
+
+    // The defaults leave 97 connections to ordinary roles.
+    let url = format!("postgresql://postgres@{}/postgres", cluster.hosts[primary].postgres);
+    let script = cluster.directory.path("idle.sql");
+    fs::write(&script, "\\sleep 1 s").unwrap();
+    let mut pgbench = Command::new(cluster.postgres.program("pgbench"));
+    let mut pgbench = pgbench.args(["-n", "-c97", "-T90", "-f", &script, &url]).spawn().unwrap();
+    cluster.wait_for(Condition::Failing(HealthCode::TooManyConnections));
+    assert_contains(&write().unwrap_err(), "connection slots");
+    pgbench.kill().unwrap();
+    pgbench.wait().unwrap();
+    cluster.wait_for(Condition::Verdict(Verdict::Ok));
+
+    // Using up two billion transaction IDs would take hours, so a database is made to look old.
+    cluster.admin("config set parameters.autovacuum=off");
+    let age = "update pg_database set datfrozenxid = '2150000000' where datname = 'app'";
+    cluster.psql(primary, age);
+    assert_eq!(cluster.wait_for(Condition::Failing(HealthCode::XidWraparound)).epoch, epoch);
 }

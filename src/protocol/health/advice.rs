@@ -30,6 +30,9 @@ pub(super) fn next_command(
         }
         Code::NoQuorum | Code::MemberDown => on_its_host(START_SERVICE),
         Code::PrimaryDiskFull | Code::DiskFull | Code::DiskLow => on_its_host("df -h"),
+        Code::PrimaryReadOnly => on_its_host(&show("pg_file_settings")),
+        Code::XidWraparound => on_its_host("sudo -u postgres vacuumdb --all"),
+        Code::TooManyConnections => on_its_host(&show("pg_stat_activity")),
         Code::DiskFailing => on_its_host("journalctl -k -n 50"),
         Code::NotAMember
         | Code::PrimaryUnresponsive
@@ -52,7 +55,7 @@ pub(super) fn next_command(
         Code::FailoverPaused if failover_may_lose_rows(view) => anywhere(WATCH),
         Code::FailoverPaused => anywhere("pg_replica resume"),
         Code::ArchiveFailing if view.control.backup_stanza.is_none() => {
-            on_its_host("sudo -u postgres psql -c 'table pg_stat_archiver'")
+            on_its_host(&show("pg_stat_archiver"))
         }
         Code::ArchiveFailing | Code::BackupFailing => anywhere("pg_replica backup now"),
         Code::NoRecoveryWindow | Code::BackupWarning => anywhere("pg_replica backup list"),
@@ -65,6 +68,10 @@ pub(super) fn next_command(
         Code::UpdateUnfinished => anywhere("pg_replica update"),
         Code::DataRetained => anywhere("pg_replica purge --help"),
     }
+}
+
+fn show(system_view: &str) -> String {
+    format!("sudo -u postgres psql -c 'table {system_view}'")
 }
 
 /// The finding that most probably explains why writes have stopped, or why a failover would fail.
@@ -111,6 +118,13 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
         Code::CommitsBlocked | Code::PrimaryUnresponsive => {
             "Check the primary's disks and firewall, and its standbys. The primary is replaced \
              automatically if a standby can do better."
+        }
+        Code::PrimaryReadOnly => "Unless this is intended, reset the parameter where it was set.",
+        Code::XidWraparound => {
+            "First end old transactions, including prepared ones, and drop unused slots."
+        }
+        Code::TooManyConnections => {
+            "Open sessions can still write. End idle sessions, or shrink the clients' pools."
         }
         Code::NotAMember => "Start all initial members, or ask a member of the cluster.",
         Code::ViewStale => "Ask another member. If this lasts, check the network and the disks.",

@@ -5,6 +5,7 @@ use itertools::Itertools;
 use super::{ClusterView, Finding, HealthCode};
 use crate::ha::{Forecast, Report};
 use crate::ids::{NodeId, millis};
+use crate::postgres::ClientLimit;
 use crate::units::duration_text;
 
 /// NTP keeps clocks within milliseconds. The rest is room for a report that was delayed.
@@ -20,6 +21,7 @@ pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
         return without_quorum(view, why);
     }
     let mut findings = writes(view);
+    findings.extend(view.running_primary().into_iter().flat_map(client_limits));
     findings.extend(failover(view));
     findings.extend(view.running_primary().and_then(|primary| recovery_window(view, primary)));
     findings.extend(clocks(view));
@@ -72,6 +74,18 @@ fn writes_on(primary: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
     }
     let why = forecaster.why_unresponsive(primary)?;
     Some(HealthCode::PrimaryUnresponsive.on(primary, why))
+}
+
+fn client_limits(primary: &Report) -> impl Iterator<Item = Finding> {
+    primary.details.client_limits.iter().map(|limit| match limit {
+        ClientLimit::ReadOnly => {
+            HealthCode::PrimaryReadOnly.on(primary.node, "default_transaction_read_only is on")
+        }
+        ClientLimit::TransactionIds => HealthCode::XidWraparound.on(primary.node, ""),
+        ClientLimit::Connections => {
+            HealthCode::TooManyConnections.on(primary.node, "max_connections has been reached")
+        }
+    })
 }
 
 fn failover(view: &ClusterView<'_>) -> Vec<Finding> {

@@ -78,12 +78,15 @@ pub enum HealthCode {
     PrimaryDiskFull,
     NoPrimary,
     CommitsBlocked,
+    PrimaryReadOnly,
+    XidWraparound,
     // Unknown
     NotAMember,
     ViewStale,
     PrimaryUnresponsive,
     // Warning
     ClusterSplit,
+    TooManyConnections,
     MemberDown,
     DiskFull,
     DiskFailing,
@@ -144,11 +147,15 @@ impl HealthCode {
     #[must_use]
     pub fn severity(self) -> Severity {
         match self {
-            Self::NoQuorum | Self::PrimaryDiskFull | Self::NoPrimary | Self::CommitsBlocked => {
-                Severity::Critical
-            }
+            Self::NoQuorum
+            | Self::PrimaryDiskFull
+            | Self::NoPrimary
+            | Self::CommitsBlocked
+            | Self::PrimaryReadOnly
+            | Self::XidWraparound => Severity::Critical,
             Self::NotAMember | Self::ViewStale | Self::PrimaryUnresponsive => Severity::Unknown,
             Self::ClusterSplit
+            | Self::TooManyConnections
             | Self::MemberDown
             | Self::DiskFull
             | Self::DiskFailing
@@ -194,10 +201,13 @@ impl HealthCode {
             Self::PrimaryDiskFull => format!("the primary, {who}, is out of disk space"),
             Self::NoPrimary => "the cluster has no primary".into(),
             Self::CommitsBlocked => format!("clients cannot commit on the primary, {who}"),
+            Self::PrimaryReadOnly => format!("the primary, {who}, is configured as read-only"),
+            Self::XidWraparound => "PostgreSQL is out of transaction IDs".into(),
             Self::NotAMember => format!("{observer} is not a member of a running cluster"),
             Self::ViewStale => format!("{observer} does not know the current state of the cluster"),
             Self::PrimaryUnresponsive => format!("the primary, {who}, may not be serving clients"),
             Self::ClusterSplit => "a second primary may be running".into(),
+            Self::TooManyConnections => format!("the primary, {who}, is refusing new connections"),
             Self::MemberDown => format!("{who} {is} not responding"),
             Self::DiskFull => format!("{who} {is} out of disk space"),
             Self::DiskFailing => format!("a disk is failing on {who}"),

@@ -18,11 +18,11 @@ use tokio_postgres::error::SqlState;
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::process::progress;
 use crate::postgres::process::session::{
-    LOCAL_TIMEOUT, Session, SessionError, check_streaming, connect, greet, greet_member,
+    LOCAL_TIMEOUT, Session, SessionError, check_streaming, connect_for_check, greet, greet_member,
 };
 use crate::postgres::replication::slots;
 
-use super::OsPostgres;
+use super::{OsPostgres, client_limits};
 
 /// A promotion needs a new WAL file, and its first checkpoint some more.
 const FREE_BYTES_MIN: u64 = 48 << 20;
@@ -49,7 +49,7 @@ impl OsPostgres {
                 }
             }
             Check::OwnLogin => {
-                match connect(self.instance()).await {
+                match connect_for_check(self.instance()).await {
                     Err(SessionError::TimedOut(_)) => {
                         let failure = failure_of_slow_login(greet(self.instance()).await);
                         // If this fails, the next check tries again.
@@ -57,6 +57,9 @@ impl OsPostgres {
                         Err(failure)
                     }
                     Ok(session) => {
+                        if let Some(limits) = client_limits::reached(&session).await {
+                            *self.0.client_limits.lock() = limits;
+                        }
                         check_room_for_slots(&session, self.instance().node).await?;
                         check_checkpointer(&session, self.instance()).await?;
                         check_locales(&session).await.and(self.check_writable_after_promotion())

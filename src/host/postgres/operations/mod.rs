@@ -4,6 +4,7 @@
 mod archive;
 mod check;
 mod checkpoint;
+mod client_limits;
 mod clients;
 mod copy;
 mod copy_user_slots;
@@ -36,7 +37,7 @@ use pg_replica_protocol::backup::BackupState;
 use pg_replica_protocol::control::runs_programs;
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId};
 use pg_replica_protocol::postgres::{
-    ArchiveState, Details, Observation, PostgresError, Process, Side, SyncStandbys,
+    ArchiveState, ClientLimit, Details, Observation, PostgresError, Process, Side, SyncStandbys,
 };
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -112,6 +113,8 @@ struct Managed {
     backup: Mutex<Option<BackupState>>,
     /// See [`Details::replaced_binary`].
     replaced_binary: Mutex<Option<String>>,
+    /// See [`Details::client_limits`].
+    client_limits: Mutex<Vec<ClientLimit>>,
     /// The members whose slots subscribers waited for when the server was last maintained.
     active_slots: Mutex<BTreeSet<NodeId>>,
     user_slots: Mutex<UserSlotNotes>,
@@ -169,6 +172,7 @@ impl OsPostgres {
             archive: Mutex::default(),
             backup: Mutex::default(),
             replaced_binary: Mutex::default(),
+            client_limits: Mutex::default(),
             active_slots: Mutex::default(),
             user_slots: Mutex::default(),
         })))
@@ -342,6 +346,7 @@ impl OsPostgres {
             archive: self.0.archive.lock().clone().filter(|_| seen.side == Side::Primary),
             backup: self.backup_state().clone(),
             replaced_binary: self.0.replaced_binary.lock().clone(),
+            client_limits: self.0.client_limits.lock().clone(),
             ..seen.details
         };
         let progress = copying.or(of_server);

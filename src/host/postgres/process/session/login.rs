@@ -51,7 +51,7 @@ const NO_DATABASE: &str = "";
 ///   may need `pg_rewind` to come back.
 const OPTIONS: &str = "-c search_path=pg_catalog -c standard_conforming_strings=on -c role=none \
      -c local_preload_libraries= -c jit=off -c max_parallel_workers_per_gather=0 \
-     -c default_transaction_read_only=off -c default_transaction_isolation=read\\ committed \
+     -c default_transaction_isolation=read\\ committed \
      -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 -c idle_session_timeout=0 \
      -c exit_on_error=off -c lock_timeout=200ms -c client_connection_check_interval=1s \
      -c tcp_keepalives_idle=5 -c tcp_keepalives_interval=2 -c tcp_keepalives_count=3 \
@@ -62,6 +62,9 @@ const OPTIONS: &str = "-c search_path=pg_catalog -c standard_conforming_strings=
 const SUPERUSER_OPTIONS: &str = "-c session_preload_libraries= -c log_statement=none \
      -c log_duration=off -c log_min_duration_statement=-1 -c log_replication_commands=off";
 
+/// The same for sessions that may have to write.
+const READ_WRITE: &str = "-c default_transaction_read_only=off";
+
 /// The first statement of a local session. It takes the role that `initdb` has created, which
 /// nobody can drop. So the session keeps its rights, whatever happens to the role of its login.
 const BEGIN: &str = "select pg_backend_pid(), \
@@ -70,6 +73,15 @@ const BEGIN: &str = "select pg_backend_pid(), \
 /// Logs in to this host's server. Operations use a kept session instead ([`super::KeptSessions`]).
 pub(crate) async fn connect(instance: &PostgresInstance) -> Result<Session, SessionError> {
     // The node makes test commits before the server has a lease.
+    let options = &format!("{READ_WRITE} -c pg_replica.commit_fence=off");
+    let login = |database| connect_locally(instance, database, options);
+    in_any_database(&DATABASES, LOCAL_TIMEOUT, DATABASE_PATIENCE, login).await
+}
+
+/// Logs in to this host's server to check it. The session is read-only if those of clients are.
+pub(crate) async fn connect_for_check(
+    instance: &PostgresInstance,
+) -> Result<Session, SessionError> {
     let login = |database| connect_locally(instance, database, "-c pg_replica.commit_fence=off");
     in_any_database(&DATABASES, LOCAL_TIMEOUT, DATABASE_PATIENCE, login).await
 }
@@ -79,7 +91,7 @@ pub(crate) async fn connect_to_database(
     instance: &PostgresInstance,
     name: &str,
 ) -> Result<Session, SessionError> {
-    within(LOCAL_TIMEOUT, connect_locally(instance, name, "")).await
+    within(LOCAL_TIMEOUT, connect_locally(instance, name, READ_WRITE)).await
 }
 
 /// Logs in to the event log of this host's server. Its commits need a lease, as those of clients.
@@ -87,7 +99,7 @@ pub(crate) async fn connect_to_event_log(
     instance: &PostgresInstance,
 ) -> Result<Session, SessionError> {
     // If it fails, PostgreSQL must not log statements with a thousand events each time.
-    let options = "-c log_min_error_statement=panic";
+    let options = &format!("{READ_WRITE} -c log_min_error_statement=panic");
     within(LOCAL_TIMEOUT, connect_locally(instance, event_log::DATABASE, options)).await
 }
 
@@ -276,7 +288,7 @@ async fn dial_member(
     (host, port): (&str, u16),
     database: &'static str,
 ) -> Result<impl Future<Output = Result<Session, SessionError>> + Send + use<>, SessionError> {
-    let mut config = config(instance, REPLICATION_ROLE, "");
+    let mut config = config(instance, REPLICATION_ROLE, READ_WRITE);
     config.application_name(format!("pg_replica {}", instance.node));
     let address = address_of(host, port);
     let failed = |error: io::Error| no_connection(&error, &address);
