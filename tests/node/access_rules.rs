@@ -12,7 +12,8 @@ fn rules_from_init() -> Vec<String> {
     let file = directory.path("node.toml");
     let init = ["init", "--hosts", "db1", "--clients", "10.0.0.0/8", "--output", &file];
     exits_with(0, &mut program(init));
-    let config = read(&file, &fs::read_to_string(&file).unwrap(), &Overrides::default()).unwrap();
+    let text = fs::read_to_string(&file).expect("the file exists");
+    let config = read(&file, &text, &Overrides::default()).expect("the file is valid");
     let settings = [
         format!("postgres.hba={:?}", config.postgres.hba),
         format!("settings.hba={:?}", config.settings.hba),

@@ -16,7 +16,7 @@ fn read(cluster: &Cluster, host: usize, name: &str) -> String {
 /// Tries to log in under a name that starts a new line of the log.
 fn forge_line(cluster: &Cluster) {
     let url = format!("postgresql://%0Aforged:x@{}/postgres", cluster.hosts[1].postgres);
-    cluster.try_psql_at(&url, "select").unwrap_err();
+    cluster.try_psql_at(&url, "select").expect_err("the login is refused");
 }
 
 #[test]

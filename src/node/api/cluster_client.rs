@@ -86,8 +86,8 @@ pub enum WaitUntil {
 pub struct LeaderReports {
     /// The last report of each member, with its age.
     pub heard: Vec<MemberReport>,
-    /// Why no primary can be elected, if the cluster needs one.
-    pub election_obstacle: Option<String>,
+    /// Why the Raft leader cannot elect a primary, or sees no commits on it.
+    pub write_blocker: Option<String>,
 }
 
 /// What the HTTP interface needs from its node. Production uses [`ClusterClient`].
@@ -376,8 +376,8 @@ where
         Box::pin(async move {
             let leader = self.leader()?;
             match self.network.call(&leader, Request::Reports, REPORTS_DEADLINE).await {
-                Ok(Response::Reports { heard, obstacle: election_obstacle }) => {
-                    Ok(LeaderReports { heard, election_obstacle })
+                Ok(Response::Reports { heard, obstacle: write_blocker }) => {
+                    Ok(LeaderReports { heard, write_blocker })
                 }
                 Ok(Response::Refused(why)) => Err(format!("{}: {why}", leader.node)),
                 Ok(_) => Err(unexpected_response(leader.node)),

@@ -417,7 +417,7 @@ impl Backend for FakeBackend {
         let response = if heard.is_empty() {
             Err("n3 did not answer in time".into())
         } else {
-            Ok(LeaderReports { heard, election_obstacle: None })
+            Ok(LeaderReports { heard, write_blocker: None })
         };
         async move { response }.boxed()
     }

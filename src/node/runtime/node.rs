@@ -269,7 +269,7 @@ fn reports_of(core: &Core, now: Moment) -> Response {
         report,
         age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
     });
-    Response::Reports { heard: heard.collect(), obstacle: core.obstacle() }
+    Response::Reports { heard: heard.collect(), obstacle: core.write_blocker() }
 }
 
 /// Sends an event to the core when the control state or the state of Raft changes.

@@ -125,7 +125,7 @@ pub enum Response {
     Reports {
         /// The reports, ordered by member.
         heard: Vec<MemberReport>,
-        /// Why no primary is elected, if the cluster needs one.
+        /// Why the Raft leader cannot elect a primary, or sees no commits on it.
         obstacle: Option<String>,
     },
     /// To `Survey`.

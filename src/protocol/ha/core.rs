@@ -116,10 +116,14 @@ impl Core {
         self.coordinator.as_ref()?.obstacle.as_ref()
     }
 
-    /// The same as a sentence.
+    /// Why no primary can be elected, or why commits have stopped on it. Only the Raft leader can
+    /// tell, because it takes a series of reports.
     #[must_use]
-    pub fn obstacle(&self) -> Option<String> {
-        self.election_obstacle().map(ToString::to_string)
+    pub fn write_blocker(&self) -> Option<String> {
+        if self.cx.control.elected.primary.is_none() {
+            return self.election_obstacle().map(ToString::to_string);
+        }
+        self.coordinator.as_ref()?.outage_cause(self.cx.now)
     }
 
     /// Why this member cannot do what the control state requires.
@@ -128,7 +132,7 @@ impl Core {
         self.agent.findings(&self.cx)
     }
 
-    /// Whether a primary may be serving, judged without a Raft leader: this member has the lease,
+    /// Whether a primary may be serving, judged without a Raft leader: this member is serving,
     /// streams from the primary, was asked to renew its lease, or has only just started.
     #[must_use]
     pub fn has_sign_of_primary(&self) -> bool {

@@ -127,7 +127,7 @@ impl Core {
     fn on_heartbeat(&mut self, request: RequestId, report: Report, ask: Ask) {
         let nothing = HeartbeatReply::nothing(self.cx.raft.leader);
         let is_from_primary = self.cx.control.elected.primary == Some(report.node);
-        if is_from_primary && report.leased {
+        if is_from_primary && report.leased && report.runs_as_primary() {
             self.agent.leader.primary_leased_at = Some(self.cx.now);
         }
         let Some(coordinator) = &mut self.coordinator else {

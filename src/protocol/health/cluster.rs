@@ -34,7 +34,8 @@ pub(super) fn findings(view: &ClusterView<'_>) -> Vec<Finding> {
 /// has signs of a primary, as during a Raft leader change, it only says that it does not know.
 /// Otherwise no client on its side of the network can write, and the hint explains the doubt.
 fn without_quorum(view: &ClusterView<'_>, why: &str) -> Vec<Finding> {
-    if view.has_sign_of_primary || view.live_reports().any(|report| report.leased) {
+    let is_serving = |report: &Report| report.leased && report.runs_as_primary();
+    if view.has_sign_of_primary || view.live_reports().any(is_serving) {
         return vec![HealthCode::ViewStale.on(view.observer, why)];
     }
     let voters = view.control.voters().into_iter();
@@ -49,7 +50,7 @@ fn writes(view: &ClusterView<'_>) -> Vec<Finding> {
     if let Some(primary) = elected.primary {
         return Vec::from_iter(writes_on(primary, view));
     }
-    let blocker = view.election_blocker.as_deref().unwrap_or("an election is in progress");
+    let blocker = view.write_blocker.as_deref().unwrap_or("an election is in progress");
     let mut findings = vec![HealthCode::NoPrimary.in_cluster(blocker)];
     if let (Some(former), Some(why)) = (elected.last_primary, &elected.end_reason) {
         findings.push(HealthCode::NoPrimary.on(former, why.to_string()));
@@ -57,7 +58,7 @@ fn writes(view: &ClusterView<'_>) -> Vec<Finding> {
     findings
 }
 
-/// The reports come first, because the history records an outage only after some seconds.
+/// The reports come first, because the Raft leader declares an outage only after some seconds.
 fn writes_on(primary: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
     let Some(report) = view.report_of(primary) else {
         return Some(HealthCode::NoPrimary.on(primary, "elected, but not responding"));
@@ -69,7 +70,7 @@ fn writes_on(primary: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
         return Some(HealthCode::PrimaryDiskFull.on(primary, full.to_string()));
     }
     let forecaster = view.forecaster();
-    if let Some(why) = forecaster.why_no_commits(report) {
+    if let Some(why) = forecaster.why_no_commits(report).or_else(|| view.write_blocker.clone()) {
         return Some(HealthCode::CommitsBlocked.on(primary, why));
     }
     let why = forecaster.why_unresponsive(primary)?;

@@ -24,8 +24,8 @@ pub struct ClusterView<'a> {
     pub report_age_max: Duration,
     /// The newest known end of the primary's WAL.
     pub primary_position: Option<WalPosition>,
-    /// Why the Raft leader cannot elect a primary.
-    pub election_blocker: Option<String>,
+    /// Why the Raft leader cannot elect a primary, or sees no commits on it.
+    pub write_blocker: Option<String>,
     /// Why the observer reaches no Raft leader that has a majority; `None` if it does.
     pub why_stale: Option<String>,
     /// See [`Core::has_sign_of_primary`](crate::ha::Core::has_sign_of_primary).

@@ -368,7 +368,7 @@ impl Observer for MemberObserver {
             check.stepped(at, now, core);
         }
         if let Some(check) = &mut *lock(&self.verdict) {
-            check.stepped(at, now, core);
+            check.stepped(at, now, event, core);
         }
         lock(&self.state_tracker).stepped(core, now, &self.oracle);
     }

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use derive_more::Display;
-use pg_replica_protocol::ha::{Core, report_limit};
+use pg_replica_protocol::ha::{Core, Event, report_limit};
 use pg_replica_protocol::health::{ClusterView, Health, Verdict, missing_majority};
 use pg_replica_protocol::ids::{Moment, NodeId};
 use pg_replica_protocol::rules::Rules;
@@ -26,6 +26,8 @@ const LIMIT: Duration = Duration::from_secs(10);
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A member whose last assessment is older has stopped or is frozen.
 const VALID_FOR: Duration = Duration::from_millis(1_500);
+/// A member that has just started may not know yet, so the verdicts of the others count.
+const STARTUP: Duration = Duration::from_secs(3);
 /// Words of the commands that can lose rows.
 const DESTRUCTIVE: [&str; 5] = ["reinit", "purge n", "recover", "accept-data-loss", "mode=async"];
 
@@ -52,6 +54,7 @@ struct Assessment {
 #[derive(Debug)]
 pub(super) struct VerdictCheck {
     rules: Rules,
+    started_at: BTreeMap<NodeId, Duration>,
     assessments: BTreeMap<NodeId, Assessment>,
     /// The current contradiction, and when it began.
     contradiction: Option<(Contradiction, Duration)>,
@@ -59,11 +62,19 @@ pub(super) struct VerdictCheck {
 
 impl VerdictCheck {
     pub(super) fn new(rules: Rules) -> Self {
-        Self { rules, assessments: BTreeMap::new(), contradiction: None }
+        Self {
+            rules,
+            started_at: BTreeMap::new(),
+            assessments: BTreeMap::new(),
+            contradiction: None,
+        }
     }
 
     /// A member has taken a step `at` this true time, and at `now` by its own clock.
-    pub(super) fn stepped(&mut self, at: Duration, now: Moment, core: &Core) {
+    pub(super) fn stepped(&mut self, at: Duration, now: Moment, event: &Event, core: &Core) {
+        if matches!(event, Event::Started { .. }) {
+            self.started_at.insert(core.me(), at);
+        }
         let control = core.control();
         let is_due = self.assessments.get(&core.me()).is_none_or(|last| at >= last.at + INTERVAL);
         if !is_due || !control.members.contains_key(&core.me()) {
@@ -78,7 +89,7 @@ impl VerdictCheck {
             reports: reports.iter().map(|(node, (report, age))| (*node, (report, *age))).collect(),
             report_age_max: report_limit(&control.settings.timing),
             primary_position: primary.and_then(|(report, _)| report.position),
-            election_blocker: core.obstacle(),
+            write_blocker: core.write_blocker(),
             why_stale: Some("not the Raft leader".into()),
             has_sign_of_primary: core.has_sign_of_primary(),
             local_findings: core.findings(),
@@ -88,6 +99,10 @@ impl VerdictCheck {
             view.why_stale = missing_majority(core.me(), view.voters, view.live_reports());
         }
         let has_majority = view.why_stale.is_none();
+        let is_starting = self.started_at.get(&core.me()).is_some_and(|it| at < *it + STARTUP);
+        if is_starting && !has_majority {
+            return;
+        }
         self.assessments
             .insert(core.me(), Assessment { at, has_majority, health: Health::of(&view) });
     }

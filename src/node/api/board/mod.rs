@@ -69,8 +69,8 @@ pub struct Snapshot {
     /// The last reports of all members, and when they were sent. `None` unless this member is the
     /// Raft leader.
     pub reports: Option<Arc<BTreeMap<NodeId, (Report, Moment)>>>,
-    /// Why no primary can be elected. `None` unless this member is the Raft leader.
-    pub election_obstacle: Option<String>,
+    /// Why the Raft leader cannot elect a primary, or sees no commits on it.
+    pub write_blocker: Option<String>,
     /// What the tasks beside the main loop have found.
     pub host: Arc<HostFacts>,
     /// How many backups operators have requested from this node, and how many of them full ones.
@@ -149,7 +149,7 @@ impl StatusBoard {
             stopping: false,
             own_report: None,
             reports: None,
-            election_obstacle: None,
+            write_blocker: None,
             host: Arc::default(),
             requested_backups: (0, 0),
             rules: Rules::ALL_KEPT,
@@ -372,7 +372,7 @@ impl Snapshot {
         }
         next.findings = core.findings();
         next.has_sign_of_primary = core.has_sign_of_primary();
-        next.election_obstacle = core.obstacle();
+        next.write_blocker = core.write_blocker();
         next.stopping = matches!(core.current_operation(), Some(Operation::Stop(_)));
         match event {
             Event::Observed { .. } | Event::OperationDone { .. } => {

@@ -30,8 +30,8 @@ fn report_valid_for(control: &ControlState) -> Duration {
 pub(in crate::api) struct ClusterReports {
     /// The last report of each member, and when the member sent it, on this node's clock.
     pub(in crate::api) latest: BTreeMap<NodeId, (Report, Moment)>,
-    /// Why no primary can be elected, if the cluster needs one.
-    pub(super) election_obstacle: Option<String>,
+    /// Why the Raft leader cannot elect a primary, or sees no commits on it.
+    pub(super) write_blocker: Option<String>,
     /// The newest WAL position that a primary has reported. While no Raft leader answers, the
     /// primary sends it to this member, too.
     pub(super) primary_position: Option<WalPosition>,
@@ -63,7 +63,7 @@ impl ReportCache {
         let snapshot = board.snapshot();
         if let Some(reports) = &snapshot.reports {
             cached.reports.keep_newest((**reports).clone());
-            cached.reports.election_obstacle.clone_from(&snapshot.election_obstacle);
+            cached.reports.write_blocker.clone_from(&snapshot.write_blocker);
             cached.reports.leader_unreachable = None;
         } else if cached.asked_at.is_none_or(|at| backend.now().since(at) >= MAX_AGE) {
             let response = backend.reports().await;
@@ -81,12 +81,12 @@ impl ReportCache {
 impl ClusterReports {
     fn update(&mut self, response: Result<LeaderReports, String>, now: Moment) {
         match response {
-            Ok(LeaderReports { heard, election_obstacle }) => {
+            Ok(LeaderReports { heard, write_blocker }) => {
                 self.keep_newest(heard.into_iter().map(|heard| {
                     let age = Duration::from_millis(heard.age_ms);
                     (heard.report.node, (heard.report, now.before(age)))
                 }));
-                self.election_obstacle = election_obstacle;
+                self.write_blocker = write_blocker;
                 self.leader_unreachable = None;
             }
             Err(why) => self.leader_unreachable = Some(why),
@@ -161,7 +161,7 @@ impl ClusterReports {
             reports: reports.collect(),
             report_age_max: report_valid_for(control),
             primary_position: self.primary_position,
-            election_blocker: self.election_obstacle.clone(),
+            write_blocker: self.write_blocker.clone(),
             why_stale: self.why_outdated(snapshot, now),
             has_sign_of_primary: snapshot.has_sign_of_primary,
             local_findings,

@@ -20,8 +20,8 @@ pub(in crate::ha) struct LeaderContact {
     pub(in crate::ha) unheard_since: Option<Moment>,
     /// When this standby last heard its upstream. The next leader dates an outage by that.
     pub(in crate::ha) stream_heard_at: Moment,
-    /// When the primary last reported to this member that it had a lease. Without a leader, it
-    /// reports to every voter.
+    /// When the primary last reported to this member that it was running with a lease. Without a
+    /// leader, it reports to every voter.
     pub(in crate::ha) primary_leased_at: Option<Moment>,
     /// Heartbeats in a row that were not answered, or not with the lease that was asked for.
     pub(super) unanswered: u32,

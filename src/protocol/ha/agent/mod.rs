@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use crate::control::ControlState;
 use crate::ids::{ActionId, Epoch, Lsn, Moment, WalPosition};
-use crate::postgres::Observation;
+use crate::postgres::{Observation, Process, Side};
 
 use super::action::Operation;
 use super::context::Context;
@@ -176,13 +176,15 @@ impl Agent {
 
     /// See [`Core::has_sign_of_primary`](super::Core::has_sign_of_primary).
     pub(super) fn has_sign_of_primary(&self, cx: &Context) -> bool {
-        let receiver = self.postgres.trusted(cx.now).and_then(|seen| seen.receiver);
-        let is_streaming = receiver.is_some_and(|receiver| {
+        let seen = self.postgres.trusted(cx.now);
+        let is_serving = self.has_lease(cx)
+            && seen.is_some_and(|seen| seen.process == Process::Up && seen.side == Side::Primary);
+        let is_streaming = seen.and_then(|seen| seen.receiver).is_some_and(|receiver| {
             cx.control.elected.primary == Some(receiver.upstream)
                 && receiver.silent_for < SIGN_OF_PRIMARY_LASTS
         });
         let last_sign = self.leader.primary_leased_at.unwrap_or_default().max(self.epoch_since);
-        self.has_lease(cx) || is_streaming || cx.now.since(last_sign) < SIGN_OF_PRIMARY_LASTS
+        is_serving || is_streaming || cx.now.since(last_sign) < SIGN_OF_PRIMARY_LASTS
     }
 
     /// The operation in progress.

@@ -366,7 +366,7 @@ impl<'a> Forecaster<'a> {
         self.alive.trouble(node).map(|trouble| trouble.why)
     }
 
-    /// Why a client could not connect to this elected primary and commit; `None` if it could.
+    /// Why no client can connect to this elected primary and commit, if the last reports show it.
     #[must_use]
     pub fn why_no_commits(&self, primary: &Report) -> Option<String> {
         if let Some(cause) = why_closed(primary, self.control) {
@@ -375,16 +375,7 @@ impl<'a> Forecaster<'a> {
         // While the WAL grows, failing logins may be a fault between the members only.
         let is_writing = primary.receive_speed.is_some_and(|speed| speed > 0);
         let is_shut_out = !is_writing && !self.alive.no_login_for(primary.node).is_zero();
-        if !is_shut_out && !matches!(self.control.writes, Writes::Stopped { .. }) {
-            return None;
-        }
-        // One report cannot show that commits have stalled, but the Raft leader has recorded it.
-        let stalled = if primary.waits_for_wal_disk {
-            "commits are waiting for the WAL disk"
-        } else {
-            "commits are not being confirmed"
-        };
-        Some(self.why_unresponsive(primary.node).unwrap_or(stalled.into()))
+        is_shut_out.then(|| self.why_unresponsive(primary.node).unwrap_or("logins fail".into()))
     }
 
     fn may_have_most_wal(&self, report: &Report) -> bool {

@@ -106,6 +106,14 @@ impl Coordinator {
         self.current.outages.next_record(now, &self.control, absent)
     }
 
+    /// The cause of an outage that is long enough for the history. The history itself is no source
+    /// for the verdict, because it stands still while the Raft leader's disk is full or stalled.
+    pub(in crate::ha) fn outage_cause(&self, now: Moment) -> Option<String> {
+        let Outage { since, why } = self.current.outages.ongoing()?;
+        let is_recorded = matches!(self.control.writes, Writes::Stopped { .. });
+        (is_recorded || now.since(since) >= RECORD_AFTER).then(|| why.to_string())
+    }
+
     /// The voters that are down, or have restarted, since a switchover stopped writes. This leader
     /// may be one of them, so it relies on the reports instead of its own memory.
     fn absent_during_switchover(&self, now: Moment) -> BTreeSet<NodeId> {
