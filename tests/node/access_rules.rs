@@ -57,4 +57,9 @@ fn the_access_that_init_granted_can_be_narrowed_permanently() {
     let file = cluster.directory.write("settings.toml", "mode = 'async'");
     let refusal = cluster.try_admin(&format!("config apply {file}")).unwrap_err();
     assert_contains(&refusal, "hba is missing");
+
+    // A typo in another place does not block a revocation.
+    fs::write(format!("{}/pg_hba.conf", cluster.data_dir(1)), "host oops\n").unwrap();
+    exits_with(0, cluster.admin_command("config set").arg("hba=host all all all reject"));
+    within(LIMIT, "alice is rejected", || log_in(&cluster, "alice").is_err());
 }

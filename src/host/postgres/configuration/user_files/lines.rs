@@ -32,20 +32,22 @@ pub(super) fn text(lines: &[Line]) -> String {
 }
 
 pub(super) fn read(instance: &PostgresInstance, file: UserFile) -> Result<Vec<Line>, BrokenFile> {
-    let reader = LineReader { instance, file, depth: 0 };
-    let mut lines = Vec::new();
-    if file == UserFile::Hba {
-        // PostgreSQL uses the first line that matches.
-        lines = reader.expand(&instance.hba.join("\n"), "postgres.hba", &instance.data)?;
-        let of_cluster = instance.cluster_hba_file();
-        // With a rule of its own, an admin could log in as a superuser, and run programs.
-        if of_cluster.exists() && !instance.locks_programs {
-            let rules = instance.read_text(&of_cluster);
-            let rules = rules.map_err(|why| reader.cannot_read(&of_cluster, "hba", &why))?;
-            lines.extend(reader.expand(&rules, "cluster setting hba", &instance.home)?);
-        }
-    }
+    let mut lines = if file == UserFile::Hba { configured_rules(instance)? } else { Vec::new() };
     lines.extend(read_own(instance, file)?);
+    Ok(lines)
+}
+
+/// The access rules that come before those of `pg_hba.conf`. PostgreSQL uses the first match.
+pub(super) fn configured_rules(instance: &PostgresInstance) -> Result<Vec<Line>, BrokenFile> {
+    let reader = LineReader { instance, file: UserFile::Hba, depth: 0 };
+    let mut lines = reader.expand(&instance.hba.join("\n"), "postgres.hba", &instance.data)?;
+    let of_cluster = instance.cluster_hba_file();
+    // With a rule of its own, an admin could log in as a superuser, and run programs.
+    if of_cluster.exists() && !instance.locks_programs {
+        let rules = instance.read_text(&of_cluster);
+        let rules = rules.map_err(|why| reader.cannot_read(&of_cluster, "hba", &why))?;
+        lines.extend(reader.expand(&rules, "cluster setting hba", &instance.home)?);
+    }
     Ok(lines)
 }
 

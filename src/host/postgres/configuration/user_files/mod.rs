@@ -123,7 +123,31 @@ pub(crate) async fn check(instance: &PostgresInstance) -> io::Result<Vec<BrokenF
             Err(unreadable) => Some(unreadable),
         });
     }
+    if broken.iter().any(|it| it.file == UserFile::Hba) {
+        update_configured_rules(instance).await?;
+    }
     Ok(broken)
+}
+
+/// A typo in `pg_hba.conf` must not block a revocation in the cluster's setting `hba`. So the good
+/// copy is rebuilt from the current settings and the last good rules of the file itself.
+async fn update_configured_rules(instance: &PostgresInstance) -> io::Result<()> {
+    let own = instance.clone();
+    let read = move || {
+        let configured = lines::configured_rules(&own).ok()?;
+        let text = lines::text(&configured) + &fs::read_to_string(own_rules_copy(&own)).ok()?;
+        (UserFile::Hba.last_good(&own).as_ref() != Some(&text)).then_some(text)
+    };
+    let Some(text) = blocking(move || Ok(read())).await? else { return Ok(()) };
+    if trial::complaint_about(instance, UserFile::Hba, &text).await?.is_none() {
+        replace_file(&UserFile::Hba.copy(instance), text.as_bytes())?;
+    }
+    Ok(())
+}
+
+/// Holds the part of the good copy that came from `pg_hba.conf` itself.
+fn own_rules_copy(instance: &PostgresInstance) -> PathBuf {
+    instance.data.join(FOLDER).join("pg_hba.conf.own.good")
 }
 
 /// Fails if PostgreSQL would refuse these rules in the cluster's setting `hba`.
@@ -188,6 +212,11 @@ async fn try_and_keep(
 ) -> io::Result<Option<BrokenFile>> {
     let text = lines::text(present);
     let Some(complaint) = trial::complaint_about(instance, file, &text).await? else {
+        if file == UserFile::Hba
+            && let Some(own) = file.own_rules(instance).filter(|own| text.ends_with(own))
+        {
+            instance.write_if_changed(&own_rules_copy(instance), &own)?;
+        }
         return replace_file(&file.copy(instance), text.as_bytes()).map(|()| None);
     };
     // PostgreSQL names no line for an invalid value, but it quotes a part of that line.
