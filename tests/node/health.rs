@@ -292,3 +292,19 @@ fn a_healthy_primary_that_refuses_clients_is_not_ok() {
     cluster.psql(primary, age);
     assert_eq!(cluster.wait_for(Condition::Failing(HealthCode::XidWraparound)).epoch, epoch);
 }
+
+#[test]
+#[ignore = "release check"]
+fn standbys_that_cannot_reach_each_other_are_not_ready_for_a_failover() {
+    let Some(mut cluster) = Cluster::builder().in_namespaces().start() else { return };
+    cluster.wait_for(Condition::Verdict(Verdict::Ok));
+    let primary = cluster.primary();
+    let standbys = cluster.standbys();
+
+    cluster.cut_node_link(standbys[0], standbys[1]);
+
+    let cause = "cannot reach the Raft port";
+    within(LIMIT, cause, || cluster.page(primary, "/status").is_some_and(|it| it.contains(cause)));
+    assert_eq!(cluster.status(primary).unwrap().health.verdict, Verdict::Degraded);
+    cluster.ask(primary, &format!("can-stop n{primary}")).unwrap_err();
+}

@@ -202,6 +202,7 @@ pub fn report(node: u64, seen: &Observation) -> Report {
         wall_clock: None,
         awaited_voters: [].into(),
         untrusted: [].into(),
+        unreachable: [].into(),
         written_history: Default::default(),
     }
 }

@@ -84,6 +84,7 @@ impl<E: NodeEnv> NodeLoop<E> {
         report.findings.extend(runtime_findings(&self.context, sent));
         report.wall_clock = Some(UnixTime(self.context.env.clock().wall_ms()));
         report.untrusted = self.context.recoveries.untrusted(sent);
+        report.unreachable = self.context.recoveries.unreachable();
         report.release.clone_from(&self.context.config.release);
         report.zone.clone_from(&self.context.config.zone);
         self.context.observer.complete(&mut report, sent);

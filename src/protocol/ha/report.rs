@@ -159,6 +159,9 @@ pub struct Report {
     pub awaited_voters: BTreeSet<NodeId>,
     /// The members whose nodes run, but with which its TLS fails because of a certificate.
     pub untrusted: BTreeSet<NodeId>,
+    /// The members whose nodes do not answer it. Only the forecast uses this.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unreachable: BTreeSet<NodeId>,
     /// Whether its node is about to shut down, and PostgreSQL with it.
     pub leaving: bool,
     /// The zone in its configuration.

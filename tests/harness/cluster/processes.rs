@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::builder::Namespaces;
 use super::{CLIENTS, Cluster, HOSTS};
 use crate::command::text_of;
-use crate::lab::{self, Disk, DiskSpeed, Disks, Namespace};
+use crate::lab::{self, Disk, DiskSpeed, Disks, Namespace, Port};
 use crate::{LIMIT, exits_with, holds_within, within};
 
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(40);
@@ -146,6 +146,14 @@ impl Cluster {
     pub fn disconnect(&mut self, host: usize) {
         let switch = &self.namespaces_mut().lab.switch;
         switch.faults.lock().silent.insert(NodeId(host as u64));
+        switch.apply_faults().expect("nftables accepts the rules");
+    }
+
+    /// Drops the packets of the nodes' port from one host to another. Needs namespaces.
+    pub fn cut_node_link(&mut self, from: usize, to: usize) {
+        let direction = [from, to].map(|host| lab::host_address(NodeId(host as u64))).into();
+        let switch = &self.namespaces_mut().lab.switch;
+        switch.faults.lock().blocks.insert((direction, Some(Port::Node)), 1);
         switch.apply_faults().expect("nftables accepts the rules");
     }
 

@@ -45,9 +45,24 @@ pub(crate) struct Recoveries {
     rivals: Mutex<BTreeMap<NodeId, (Moment, Moment)>>,
     /// When TLS last failed with a member, or a lost one, that has not answered since.
     untrusted: Mutex<BTreeMap<NodeId, Moment>>,
+    /// How many questions in a row each member has left unanswered.
+    unanswered: Mutex<BTreeMap<NodeId, u32>>,
 }
 
 impl Recoveries {
+    /// The members that do not answer. These questions are the only regular traffic between two
+    /// Raft followers, so nothing else would show a broken link before a failover needs it.
+    pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
+        let unanswered = self.unanswered.lock();
+        unanswered.iter().filter(|(_, count)| **count > 1).map(|(node, _)| *node).collect()
+    }
+
+    fn note_answer(&self, node: NodeId, has_answered: bool) {
+        let mut unanswered = self.unanswered.lock();
+        let count = unanswered.entry(node).or_default();
+        *count = if has_answered { 0 } else { count.saturating_add(1) };
+    }
+
     /// The nodes that run, but with which TLS fails. News of a recovery cannot be exchanged.
     pub(crate) fn untrusted(&self, now: Moment) -> BTreeSet<NodeId> {
         let mut untrusted = self.untrusted.lock();
@@ -145,6 +160,7 @@ async fn ask<E: NodeEnv>(context: Arc<NodeContext<E>>, node: NodeId) {
     let Some(address) = address.or(lost_at) else { return };
     let request = Request::LastRecovery { known: control.recovery.as_ref().map(|it| it.id) };
     let answer = call(&context, (node, address), request, 1).await;
+    context.recoveries.note_answer(node, answer.is_ok());
     if let Err(NetworkError::Untrusted(_)) = answer {
         context.recoveries.untrusted.lock().insert(node, context.env.clock().now());
     } else if answer.is_ok() {

@@ -74,6 +74,7 @@ impl Agent {
             wall_clock: None,
             awaited_voters: BTreeSet::new(),
             untrusted: BTreeSet::new(),
+            unreachable: BTreeSet::new(),
             leaving: false,
             zone: None,
             started_at: UnixTime::default(),

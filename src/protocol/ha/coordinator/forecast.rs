@@ -219,6 +219,9 @@ impl<'a> Forecaster<'a> {
         if let Some(why) = self.too_few_of(&self.control.voters()) {
             return Some(format!("{why}; start or add another member"));
         }
+        if let Some(why) = self.broken_link() {
+            return Some(why);
+        }
         let obstacle = self.election().err().filter(|it| *it != Obstacle::Paused)?;
         let restarted = self.alive.reporting_standbys().find(|report| !report.has_caught_up);
         Some(match (obstacle, restarted) {
@@ -228,6 +231,16 @@ impl<'a> Forecaster<'a> {
                  for the primary's host"
             ),
             (other, _) => other.to_string(),
+        })
+    }
+
+    /// A broken link between two voters that would have to elect the next primary together.
+    fn broken_link(&self) -> Option<String> {
+        let mut voters = self.control.voters();
+        voters.retain(|node| self.alive.contains(*node) && !self.is_primary(*node));
+        voters.iter().find_map(|from| {
+            let to = self.alive.get(*from)?.unreachable.intersection(&voters).next()?;
+            Some(format!("{from} cannot reach the Raft port of {to}"))
         })
     }
 
@@ -319,6 +332,11 @@ impl<'a> Forecaster<'a> {
                 let why = absent(&mut voters.iter().copied(), &|it| rest.alive.contains(it));
                 return Some(format!("only {left} of {} voters would be left{why}", voters.len()));
             }
+        }
+        if self.is_primary(node)
+            && let Some(why) = self.broken_link()
+        {
+            return Some(why);
         }
         let has_primary =
             self.is_primary(node) || rest.alive.reports().any(Report::runs_as_primary);

@@ -204,6 +204,7 @@ pub(super) fn detached(node: u64, flush_lsn: u64) -> Report {
         wall_clock: None,
         awaited_voters: [].into(),
         untrusted: [].into(),
+        unreachable: [].into(),
         written_history: Default::default(),
     }
 }
