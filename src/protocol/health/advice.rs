@@ -101,8 +101,8 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
              on {observer}, because it may be the last copy."
         ),
         Code::PrimaryDiskFull => {
-            "Free space or enlarge the disk, but never delete files in pg_wal. The cluster \
-             switches over if enough standbys have room, unless failover is paused."
+            "Free space or enlarge the disk, but never delete files in pg_wal. If the standbys \
+             have room, the cluster switches over, or you can run `pg_replica switchover` now."
         }
         Code::NoPrimary => match cause(finding, all, view) {
             Some(cause) => {
@@ -138,8 +138,8 @@ pub(super) fn hint(finding: &Finding, all: &[Finding], view: &ClusterView<'_>) -
         Code::DiskFailing => "Repair the disk, or replace the member.",
         Code::MemberUnverified => "Stop any clone of the host, and check the member's address.",
         Code::ParametersRejected => &format!(
-            "Install what is missing on {member} and run `pg_replica reload {member}`, or correct \
-             the parameter. Until then, {member} is unfit to be the primary."
+            "Correct the parameter that the log names, or repair the host and run \
+             `pg_replica reload {member}`. Until then, {member} is unfit to be the primary."
         ),
         Code::RepairFailing if is_standby && view.has_sound_primary() => &format!(
             "Remove the cause. If the data directory is damaged, replace it with \
