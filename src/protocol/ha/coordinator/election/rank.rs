@@ -22,6 +22,9 @@ struct Rank {
     is_not_leaving: bool,
     is_candidate: bool,
     has_not_failed: bool,
+    /// None of its disks is full. A primary with a full disk often crashes in its shutdown
+    /// checkpoint, and must not then win the election as the member that has restarted.
+    has_room: bool,
     /// It was the primary until its PostgreSQL stopped. If it stays, nobody has to be rewound. The
     /// logins to it fail only because it has just been down.
     has_restarted: bool,
@@ -72,6 +75,8 @@ impl Election<'_> {
             is_not_leaving: self.leaving() != Some(node),
             is_candidate: self.control.is_candidate(node),
             has_not_failed: !self.failed.contains_key(&node),
+            has_room: (self.alive.get(node))
+                .is_none_or(|report| !report.disks.values().any(|disk| disk.is_full())),
             has_restarted: self.restarting() == Some(node),
             is_fit: self.alive.get(node).is_none_or(|report| report.unfitness().is_none()),
             passes_checks: self.alive.trouble(node).is_none(),
@@ -147,6 +152,7 @@ impl Rank {
             (self.is_not_leaving != other.is_not_leaving, "hands over"),
             (self.is_candidate != other.is_candidate, "is tagged no_failover"),
             (self.has_not_failed != other.has_not_failed, "failed within the last minute"),
+            (self.has_room != other.has_room, "is out of disk space"),
             (self.has_restarted != other.has_restarted, "was not the primary"),
             (self.is_fit != other.is_fit, "cannot serve as primary"),
             (self.passes_checks != other.passes_checks, "cannot serve clients"),
