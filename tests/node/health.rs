@@ -308,3 +308,22 @@ fn standbys_that_cannot_reach_each_other_are_not_ready_for_a_failover() {
     assert_eq!(cluster.status(primary).unwrap().health.verdict, Verdict::Degraded);
     cluster.ask(primary, &format!("can-stop n{primary}")).unwrap_err();
 }
+
+#[test]
+#[ignore = "release check"]
+fn an_open_transaction_does_not_look_like_a_stalled_replay() {
+    let Some(cluster) = Cluster::builder().with_app().start() else { return };
+    cluster.sql("create table filler (number int)");
+    cluster.wait_for(Condition::Verdict(Verdict::Ok));
+
+    let write_and_wait = format!("{INSERT}; select pg_sleep(6);").repeat(3);
+    let mut psql = Command::new(cluster.postgres.program("psql"));
+    let _client =
+        cluster.background("psql", psql.args(["-c", &write_and_wait, &cluster.app_url()]));
+
+    within(LIMIT, "the transaction commits", || {
+        let health = cluster.current_status().unwrap().health;
+        assert_eq!(health.failing(HealthCode::ReplayStalled), None);
+        cluster.sql("select count(*) from filler") == "15000"
+    });
+}

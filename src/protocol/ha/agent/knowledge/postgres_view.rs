@@ -15,6 +15,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 const SPEED_INTERVAL: Duration = Duration::from_secs(1);
 /// With less WAL to replay, the speed of the replay only shows how fast the primary writes.
 const BUSY_REPLAY_BYTES: u64 = 1 << 20;
+const WAL_PAGE_BYTES: u64 = 8 << 10;
 
 /// The observations of PostgreSQL.
 #[derive(Debug, Default)]
@@ -128,7 +129,7 @@ impl PostgresView {
             self.progressed_at = now;
         }
         let has_replayed = self.last().is_none_or(|last| last.replay_lsn != observation.replay_lsn);
-        if has_replayed || observation.replay_lsn >= observation.flush_lsn {
+        if has_replayed || has_nothing_to_replay(&observation) {
             self.replayed_at = now;
         }
         let Observation { flush_lsn, replay_lsn, replay_hold, .. } = observation;
@@ -172,4 +173,14 @@ impl PostgresView {
             observation.receiver = None;
         }
     }
+}
+
+/// Until a commit needs more, a primary flushes only complete pages. The last record may then be
+/// incomplete for many seconds, and a healthy standby waits for the rest of it.
+fn has_nothing_to_replay(seen: &Observation) -> bool {
+    let awaits_rest_of_record =
+        seen.flush_lsn.zip(seen.replay_lsn).is_some_and(|(end, replayed)| {
+            end.0.is_multiple_of(WAL_PAGE_BYTES) && end.ahead_of(replayed) <= BUSY_REPLAY_BYTES
+        });
+    seen.replay_lsn >= seen.flush_lsn || awaits_rest_of_record
 }
