@@ -43,7 +43,7 @@ struct Cli {
 enum CliCommand {
     /// Run scenarios, each against its own cluster.
     Run(RunArgs),
-    /// Do to a cluster what people and platforms do, then fail its primary, and check R1 to R8.
+    /// Do to a cluster what people and platforms do, then fail its primary, and check the rules.
     Explore(ExploreArgs),
     /// Compare pg_replica with Patroni under the same faults, one cluster at a time.
     Bench(BenchArgs),

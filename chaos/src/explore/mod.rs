@@ -4,7 +4,7 @@
 //! one to three actions and a fault of the primary, and a real cluster has to keep eight rules.
 //!
 //! Reading order: `action` (what can happen), `plan` (what happens in one run), `run`
-//! (the run), `record` (what was observed), `rules` (R1 to R8). This file makes an experiment of
+//! (the run), `record` (what was observed), `rules` (the checks). This file makes an experiment of
 //! a plan, and says how its run ended.
 
 pub mod action;

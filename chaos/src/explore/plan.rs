@@ -197,7 +197,7 @@ impl Exploration {
         steps.sort_by_key(is_harmful);
         Self {
             name: format!("seed-{seed}"),
-            claim: "R1 to R8 hold.".into(),
+            claim: "All rules hold.".into(),
             seed: Some(seed),
             layout,
             mode,

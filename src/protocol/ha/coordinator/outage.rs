@@ -3,7 +3,7 @@
 //! Every `down_ms` and `up_ms` that the Raft leader proposes for the history comes from here. This
 //! module ends no epoch; `cannot_serve` uses its measurements for that.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use derive_more::Display;
@@ -28,6 +28,10 @@ const OUTAGE_MIN: Duration = Duration::from_millis(250);
 /// If the WAL advances this often within `unresponsive_ms`, clients are committing, however
 /// slowly. An idle server writes a record of its own only every 15 s, and at a checkpoint.
 const ADVANCES_OF_CLIENTS: usize = 3;
+/// If a confirmation takes this long, the verdict is NO WRITES even while the standbys progress.
+const CONFIRMATION_WAIT_MAX: Duration = Duration::from_secs(7);
+/// This covers several minutes of reports.
+const BACKLOG_SAMPLES_MAX: usize = 1_000;
 
 /// What the reports say about the service of the current epoch's primary.
 #[derive(Debug, Default)]
@@ -57,6 +61,28 @@ pub(super) struct OutageMeter {
     outage: Option<Outage>,
     /// When that outage ended, if only the previous Raft leader has seen it.
     inherited_end: Option<Moment>,
+    backlog: UnconfirmedWal,
+}
+
+/// The primary's flush positions that the standbys have yet to confirm, and when each was reported.
+///
+/// If one transaction writes 30 MB and the standbys receive 1 MB a second, all commits wait for
+/// half a minute, although the confirmed position keeps advancing. A failover would not help, so
+/// only the verdict uses this.
+#[derive(Debug, Default)]
+struct UnconfirmedWal(VecDeque<(Lsn, Moment)>);
+
+impl UnconfirmedWal {
+    fn update(&mut self, flushed: Lsn, confirmed: Lsn, now: Moment) {
+        if self.0.len() < BACKLOG_SAMPLES_MAX {
+            self.0.push_back((flushed, now));
+        }
+        self.0.retain(|(position, _)| *position > confirmed);
+    }
+
+    fn is_overdue(&self, now: Moment) -> bool {
+        self.0.front().is_some_and(|(_, since)| now.since(*since) >= CONFIRMATION_WAIT_MAX)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -106,9 +132,12 @@ impl Coordinator {
         self.current.outages.next_record(now, &self.control, absent)
     }
 
-    /// The cause of an outage that is long enough for the history. The history itself is no source
-    /// for the verdict, because it stands still while the Raft leader's disk is full or stalled.
+    /// Why commits have stopped, unless they have only just done so. The verdict cannot take this
+    /// from the history, which stands still while the Raft leader's disk is full or stalled.
     pub(in crate::ha) fn outage_cause(&self, now: Moment) -> Option<String> {
+        if self.current.outages.backlog.is_overdue(now) {
+            return Some("commits are waiting for the synchronous standbys to catch up".into());
+        }
         let Outage { since, why } = self.current.outages.ongoing()?;
         let is_recorded = matches!(self.control.writes, Writes::Stopped { .. });
         (is_recorded || now.since(since) >= RECORD_AFTER).then(|| why.to_string())
@@ -176,6 +205,9 @@ impl OutageMeter {
         let committed = committed_lsn(report, control);
         if let Some(committed) = committed.filter(|committed| *committed != self.committed) {
             self.advance(committed, control, now);
+        }
+        if let Some((position, confirmed)) = report.position.zip(committed) {
+            self.backlog.update(position.flush_lsn, confirmed, now);
         }
         let closed = why_closed(report, control);
         let is_unconfirmed = committed < report.position.map(|position| position.flush_lsn);
