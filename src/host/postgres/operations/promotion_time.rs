@@ -17,15 +17,31 @@ use tokio::time::Instant;
 
 /// About so many syncs are a part of every promotion: the timeline's files and the control file.
 const OTHER_SYNCS: usize = 10;
-/// The shortest and the longest pause between two measurements.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(5), Duration::from_mins(1));
+/// The syncs are timed this often, so that a short burst of I/O does not keep the verdict DEGRADED.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Listing the files of a large database is expensive, so a count is reused for up to this long.
+const COUNT_AGE_MAX: Duration = Duration::from_mins(1);
 
 /// The last measurement.
 #[derive(Debug, Default)]
 pub(super) struct PromotionTime {
     ms: Arc<AtomicU64>,
-    /// When the next one is due. Locked while one runs, so a disk that hangs keeps only one thread.
-    due: Arc<Mutex<Option<Instant>>>,
+    /// Locked while a measurement runs, so a disk that hangs keeps only one thread.
+    schedule: Arc<Mutex<Schedule>>,
+}
+
+#[derive(Debug, Default)]
+struct Schedule {
+    due: Option<Instant>,
+    count: Option<SyncCount>,
+}
+
+/// How many files a promotion would sync.
+#[derive(Debug)]
+struct SyncCount {
+    by_directory: Vec<(usize, PathBuf)>,
+    listing_time: Duration,
+    expires: Instant,
 }
 
 impl PromotionTime {
@@ -35,23 +51,39 @@ impl PromotionTime {
 
     /// Measures again in the background, if that is due.
     pub(super) fn update(&self, data: &Path) {
-        let due = self.due.clone().try_lock_owned().ok();
-        let Some(mut due) = due.filter(|due| **due <= Some(Instant::now())) else { return };
-        let (ms, data) = (self.ms.clone(), data.to_owned());
+        let Ok(mut schedule) = self.schedule.clone().try_lock_owned() else { return };
+        if schedule.due > Some(Instant::now()) {
+            return;
+        }
+        let ms = self.ms.clone();
+        let data = data.to_owned();
         drop(spawn_blocking(move || {
-            let began = Instant::now();
-            let tablespaces = entries(data.join("pg_tblspc")).flat_map(entries);
-            let mut syncs: Vec<_> = tablespaces.map(|it| (unlogged_in(&it), it)).collect();
-            syncs.push((unlogged_in(&data.join("base")) + OTHER_SYNCS, data));
-            let reading = began.elapsed();
-            // The check of the disks reports a sync that fails.
-            let times =
-                syncs.iter().filter(|(count, _)| *count > 0).filter_map(|(count, folder)| {
-                    sync_time(folder).ok()?.checked_mul(u32::try_from(*count).ok()?)
-                });
-            ms.store(millis(reading * 2 + times.sum::<Duration>()), Ordering::Relaxed);
-            *due = Some(Instant::now() + (reading * 200).clamp(PAUSES.0, PAUSES.1));
+            schedule.count.take_if(|count| count.expires <= Instant::now());
+            let count = schedule.count.get_or_insert_with(|| SyncCount::of(data));
+            ms.store(millis(count.promotion_time()), Ordering::Relaxed);
+            schedule.due = Some(Instant::now() + INTERVAL);
         }));
+    }
+}
+
+impl SyncCount {
+    fn of(data: PathBuf) -> Self {
+        let began = Instant::now();
+        let tablespaces = entries(data.join("pg_tblspc")).flat_map(entries);
+        let mut by_directory: Vec<_> = tablespaces.map(|it| (unlogged_in(&it), it)).collect();
+        by_directory.push((unlogged_in(&data.join("base")) + OTHER_SYNCS, data));
+        by_directory.retain(|(count, _)| *count > 0);
+        let listing_time = began.elapsed();
+        let expires = Instant::now() + (listing_time * 200).min(COUNT_AGE_MAX);
+        Self { by_directory, listing_time, expires }
+    }
+
+    fn promotion_time(&self) -> Duration {
+        // The check of the disks reports a sync that fails.
+        let sync_times = self.by_directory.iter().filter_map(|(count, directory)| {
+            sync_time(directory).ok()?.checked_mul(u32::try_from(*count).ok()?)
+        });
+        self.listing_time * 2 + sync_times.sum::<Duration>()
     }
 }
 
