@@ -146,6 +146,7 @@ pub struct ApiClient {
     sender: String,
     /// The CAs, certificate and key to use instead of the files in `args`.
     in_memory: Option<[Pem; 3]>,
+    redact: bool,
 }
 
 /// The API of one node.
@@ -165,7 +166,7 @@ impl ApiClient {
         }
         let args = &if args.api.is_empty() { args.on_this_host() } else { args.clone() };
         let endpoints = args.api.iter().map(|address| endpoint(address)).collect();
-        Self { endpoints, args: args.clone(), sender: sender(), in_memory: None }
+        Self { endpoints, args: args.clone(), sender: sender(), in_memory: None, redact: false }
     }
 
     /// A client for these addresses, with a certificate that is in no file.
@@ -177,6 +178,11 @@ impl ApiClient {
     pub(crate) fn requiring_tls(mut self) -> Self {
         self.endpoints.iter_mut().for_each(|endpoint| endpoint.tls = true);
         self
+    }
+
+    /// The same client for a command whose output is usually logged. It receives no private text.
+    pub(crate) fn redacting(&self) -> Self {
+        Self { redact: true, ..self.clone() }
     }
 
     /// Requests `/liveness` from any member, to see its certificate. No token is sent.
@@ -236,7 +242,11 @@ impl ApiClient {
         let (mut errors, mut isolated) = (Vec::new(), None);
         for endpoint in &self.endpoints {
             let address = &endpoint.address;
-            let request = HttpRequest { token: token.as_deref(), ..HttpRequest::get(path) };
+            let request = HttpRequest {
+                token: token.as_deref(),
+                redact: self.redact,
+                ..HttpRequest::get(path)
+            };
             match self.send(endpoint, tls.as_ref(), request, limit).await {
                 Ok(response) if response.status == 200 => {
                     let page: Value = parsed(address, serde_json::from_slice(&response.body))?;
@@ -301,7 +311,14 @@ impl ApiClient {
         for endpoint in &self.endpoints {
             let address = &endpoint.address;
             let (method, path, body) = (request.method.clone(), &*request.path, request.body(id));
-            let http = HttpRequest { method, path, token, from: Some(&self.sender), body };
+            let http = HttpRequest {
+                method,
+                path,
+                token,
+                from: Some(&self.sender),
+                redact: self.redact,
+                body,
+            };
             match self.send(endpoint, tls, http, ORDER_TIMEOUT).await {
                 Ok(HttpResponse { status, body, .. }) => match order_end(status, &body) {
                     OrderEnd::Done(_) | OrderEnd::InProgress => {

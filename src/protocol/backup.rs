@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::diagnostic::Diagnostic;
 use crate::ids::UnixTime;
 
 /// What a member knows about the cluster's backups.
@@ -17,10 +18,10 @@ pub struct BackupState {
     pub requests: u64,
     /// Why the present state of the database is not safely backed up. On a standby, why the member
     /// cannot use the repository.
-    pub problem: Option<String>,
+    pub problem: Option<Diagnostic>,
     /// Damage that does not affect the newest data, and pgBackRest's own warnings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Diagnostic>,
     /// The result of the primary's last check of the repository; `None` on a standby, and if
     /// nothing is known to be restorable.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -15,6 +15,7 @@ pub mod address;
 pub mod backup;
 pub mod certificate_names;
 pub mod control;
+pub mod diagnostic;
 pub mod ha;
 pub mod health;
 pub mod ids;

@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::BackupState;
 use crate::control::UpgradePlan;
+use crate::diagnostic;
+use crate::diagnostic::{Audience, Diagnostic, ToDiagnostic};
 use crate::ids::{ClusterId, CommandId, Epoch, Lsn, NodeId, SystemId, Timeline, WalPosition};
 
 /// How long `observe` waits for the server. After that it reports [`Process::Hung`]. The limits of
@@ -43,18 +45,30 @@ pub enum Outcome<T> {
 }
 
 /// Why an operation failed.
+///
+/// `Display` gives the full text, for the log and for commands that run on the host. What leaves
+/// the host is a [`Diagnostic`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PostgresError {
     /// The same operation may succeed later, for instance when the other server answers again.
-    #[error("{0}")]
-    Transient(String),
+    #[error("{}", .0.reveal())]
+    Transient(Diagnostic),
     /// The same operation will always fail: the two histories have no common ancestor, the required
     /// WAL was removed, or the directory belongs to another cluster.
-    #[error("{0}")]
-    Permanent(String),
+    #[error("{}", .0.reveal())]
+    Permanent(Diagnostic),
     /// The operation may or may not have been done, for instance because its deadline passed.
-    #[error("outcome unknown: {0}")]
-    Unknown(String),
+    #[error("outcome unknown: {}", .0.reveal())]
+    Unknown(Diagnostic),
+}
+
+impl ToDiagnostic for PostgresError {
+    fn to_diagnostic(&self) -> Diagnostic {
+        match self {
+            Self::Transient(why) | Self::Permanent(why) => why.clone(),
+            Self::Unknown(why) => diagnostic!("outcome unknown: {}", why),
+        }
+    }
 }
 
 impl PostgresError {
@@ -313,10 +327,10 @@ pub enum CheckFailure {
     /// The answer was no: too many clients, a wrong password, too little free space. That is a
     /// sign of life, and a client can cause it, so it never causes a failover.
     #[error("{0}")]
-    Refused(String),
+    Refused(Diagnostic),
     /// The node gets in, but as primary this server would fail its clients. That is a sign of life.
     #[error("{0}")]
-    Unfit(String),
+    Unfit(Diagnostic),
     /// A volume with tables has no room for new data. The server keeps answering queries.
     #[error("no space is left in {directory}")]
     Full {
@@ -327,17 +341,26 @@ pub enum CheckFailure {
     },
     /// No answer came, or one that shows a damaged server or disk.
     #[error("{0}")]
-    Dead(String),
+    Dead(Diagnostic),
+}
+
+impl ToDiagnostic for CheckFailure {
+    fn to_diagnostic(&self) -> Diagnostic {
+        match self {
+            Self::Refused(why) | Self::Unfit(why) | Self::Dead(why) => why.clone(),
+            Self::Full { .. } => Diagnostic::public(self),
+        }
+    }
 }
 
 impl CheckFailure {
     /// What a member cannot do if `check` fails in this way.
     #[must_use]
-    pub fn sentence(&self, check: &Check) -> String {
+    pub fn sentence(&self, check: &Check) -> Diagnostic {
         match self {
-            Self::Unfit(why) => format!("cannot serve as primary: {why}"),
+            Self::Unfit(why) => diagnostic!("cannot serve as primary: {}", why),
             Self::Refused(_) | Self::Full { .. } | Self::Dead(_) => {
-                format!("cannot {check}: {self}")
+                diagnostic!("cannot {}: {}", Diagnostic::public(check), self)
             }
         }
     }
@@ -408,7 +431,7 @@ pub enum Unusable {
     InUpgrade,
     /// A file is damaged, or `pg_rewind` stopped halfway. Only a base backup helps. The history is
     /// unknown, and the system identifier is zero if that is unknown, too.
-    Damaged(String),
+    Damaged(Diagnostic),
 }
 
 /// The data directory that a major upgrade has put beside the one in use.
@@ -416,7 +439,7 @@ pub enum Unusable {
 pub enum SecondDirectory {
     /// An empty one of the new version, for this order. It comes with the result of the check,
     /// which is `None` while that runs.
-    Empty(CommandId, Option<Result<(), String>>),
+    Empty(CommandId, Option<Result<(), Diagnostic>>),
     /// What is left of an attempt. It is never used.
     Unfinished,
     /// The old version's directory. It shares its table files with the new one, which is in use.
@@ -481,10 +504,10 @@ pub struct Details {
     pub pending_restart: Vec<String>,
     /// The file and line of the user's configuration that PostgreSQL would refuse, and why; `None`
     /// if all files are valid.
-    pub broken_file: Option<String>,
+    pub broken_file: Option<Diagnostic>,
     /// A binary or library of the running server that has been replaced on disk since its start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub replaced_binary: Option<String>,
+    pub replaced_binary: Option<Diagnostic>,
     /// Why the server refuses clients or their writes, although it is healthy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_limits: Vec<ClientLimit>,
@@ -503,6 +526,22 @@ pub enum ClientLimit {
 }
 
 impl Details {
+    /// Replaces each message with its version for this audience, so that it can be serialized.
+    #[must_use]
+    pub fn for_audience(mut self, audience: Audience) -> Self {
+        let mut messages = Vec::new();
+        messages.extend(&mut self.broken_file);
+        messages.extend(&mut self.replaced_binary);
+        if let Some(backup) = &mut self.backup {
+            messages.extend(&mut backup.problem);
+            messages.extend(&mut backup.warnings);
+        }
+        for message in messages {
+            *message = Diagnostic::public(message.text(audience));
+        }
+        self
+    }
+
     /// Whether new parameters or new binaries take effect only after a restart.
     #[must_use]
     pub fn needs_restart(&self) -> bool {
@@ -563,7 +602,7 @@ pub struct Observation {
     pub receiver: Option<WalReceiver>,
     /// Why the upstream will never stream to this server, in the upstream's words: the required WAL
     /// was removed, or this server's position is not in the upstream's history. A base backup
-    /// helps.
+    /// helps. It is public, because only a fixed list of messages about WAL qualifies.
     ///
     /// `None` while it streams, and while waiting may help: the upstream cannot be reached, is
     /// starting, or is not a primary.
@@ -625,7 +664,7 @@ impl Observation {
 
     /// The observation of a directory that only a base backup repairs.
     #[must_use]
-    pub fn of_damaged_directory(system_id: SystemId, why: String) -> Self {
+    pub fn of_damaged_directory(system_id: SystemId, why: Diagnostic) -> Self {
         Self {
             system_id: Some(system_id),
             unusable: Some(Unusable::Damaged(why)),
@@ -637,7 +676,7 @@ impl Observation {
 
     /// What is damaged in the directory; `None` if nothing is.
     #[must_use]
-    pub fn damage(&self) -> Option<&str> {
+    pub fn damage(&self) -> Option<&Diagnostic> {
         match &self.unusable {
             Some(Unusable::Damaged(why)) => Some(why),
             Some(Unusable::AwaitsRewind | Unusable::InUpgrade) | None => None,

@@ -194,6 +194,6 @@ fn a_host_that_lacks_the_locale_of_a_database_fails_its_check() {
         assert_eq!(cluster.server(1).check(&Check::OwnLogin).await, Ok(()));
         cluster.sql(1, "update pg_database set datctype = 'xx_XX' where datname = 'shop'").await;
         let failed = cluster.server(1).check(&Check::OwnLogin).await;
-        assert!(matches!(&failed, Err(CheckFailure::Unfit(why)) if why.contains("xx_XX")));
+        assert!(matches!(&failed, Err(CheckFailure::Unfit(why)) if why.reveal().contains("xx_XX")));
     });
 }

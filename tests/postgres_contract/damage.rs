@@ -117,7 +117,10 @@ fn a_damaged_file_is_observed_and_a_missing_configuration_file_prevents_no_start
             for garbage in [&b"x"[..], &[b'x'; 8_192]] {
                 fs::write(&file, garbage).unwrap();
                 let seen = server.observe().await.unwrap();
-                assert!(seen.damage().is_some_and(|why| why.contains(name)), "{name}: {seen:?}");
+                assert!(
+                    seen.damage().is_some_and(|why| why.reveal().contains(name)),
+                    "{name}: {seen:?}"
+                );
             }
             fs::write(&file, content).unwrap();
         }

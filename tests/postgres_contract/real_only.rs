@@ -52,7 +52,10 @@ fn a_preloaded_library_that_is_not_installed_is_refused() {
             }
             for missing in ["plpgsql, nosuch", "$libdir/nosuch", "/nowhere/nosuch.so"] {
                 let why = check(name, missing).await.unwrap_err();
-                assert!(why.contains("nosuch") && why.contains("not installed"), "{why}");
+                assert!(
+                    why.reveal().contains("nosuch") && why.reveal().contains("not installed"),
+                    "{why}"
+                );
             }
         }
     });
@@ -70,7 +73,10 @@ fn changed_hba_lines_apply_from_the_next_start() {
         assert!(cluster.client(1).await.is_none());
         cluster.restart_node_with_hba(1, "local all postgres believe");
         let why = cluster.server(1).broken_file().await.unwrap();
-        assert!(why.starts_with("postgres.hba line 1: invalid authentication method"), "{why}");
+        assert!(
+            why.reveal().starts_with("postgres.hba line 1: invalid authentication method"),
+            "{why}"
+        );
     });
 }
 

@@ -69,7 +69,10 @@ fn a_broken_file_is_named_with_its_line_and_prevents_no_start() {
             write(&cluster, 1, name, &format!("{good}{mistake}\n"));
             let why = server.broken_file().await.expect(mistake);
             let expected = format!("{name} line {}: {reason}", good.lines().count() + 1);
-            assert!(why.contains(&expected) && !why.contains("secret"), "{why}");
+            assert!(
+                why.reveal().contains(&expected) && !why.to_string().contains("secret"),
+                "{why}"
+            );
             assert_eq!(server.observe().await.unwrap().details.broken_file, Some(why));
             restart(&cluster).await;
             assert_eq!(show(&cluster, 1, "work_mem").await, "7MB");

@@ -151,9 +151,7 @@ pub fn build(folder: PathBuf, kind: ClusterKind, plan: Plan) -> Arc<dyn ClusterU
     // inside.
     let setup = ClusterSetup { plan, folder, writer: login("chaos"), superuser: login("postgres") };
     match kind {
-        ClusterKind::PgReplica(program, log) => {
-            Arc::new(node::NodeCluster { program, log, setup, token: secret() })
-        }
+        ClusterKind::PgReplica(program, log) => Arc::new(node::NodeCluster { program, log, setup }),
         ClusterKind::Patroni(program, timing) => {
             Arc::new(patroni::PatroniCluster { program, timing, setup })
         }

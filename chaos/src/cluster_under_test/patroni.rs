@@ -238,7 +238,7 @@ async fn request_json(
 ) -> Option<(u16, Value)> {
     let within = if method == Method::GET { GET_TIMEOUT } else { ORDER_TIMEOUT };
     let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
-    let request = HttpRequest { method, path, token: None, from: None, body };
+    let request = HttpRequest { method, body, ..HttpRequest::get(path) };
     let answer = request.send(&api(node), None, within).await.ok()?;
     let as_text = || String::from_utf8_lossy(&answer.body).into_owned().into();
     Some((answer.status, serde_json::from_slice(&answer.body).unwrap_or_else(|_| as_text())))

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use pg_replica_node::env::{Clock, Guard, GuardError, Network, NetworkError, Peer};
 use pg_replica_node::runtime::wire::{Request, Response};
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::ha::GuardDeadline;
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId, StoreId};
 use pg_replica_protocol::rules::{Mutant, Rules};
@@ -231,7 +232,7 @@ impl Pair {
         drop(self.two.spawn_on(ProcessKind::Node, async move {
             while let Some(incoming) = network.accept(STORE).await {
                 *served.lock().unwrap() += 1;
-                incoming.reply.send(Response::Refused(format!("from {}", incoming.from)));
+                incoming.reply.send(Response::Refused(diagnostic!("from {}", incoming.from)));
             }
         }));
     }
@@ -241,7 +242,7 @@ impl Pair {
         let peer = Peer { node: TWO, address: String::new(), store_id };
         let response = self.caller.call(&peer, Request::Hello, SECOND).await;
         let text = response.map(|response| match response {
-            Response::Refused(text) => text,
+            Response::Refused(text) => text.to_string(),
             other => panic!("unexpected response: {other:?}"),
         });
         (text, true_now() - before)
@@ -261,7 +262,7 @@ fn a_call_returns_within_a_round_trip() {
             .operator_call(Endpoint::Operator, TWO, Request::Hello, SECOND)
             .await
             .unwrap();
-        assert!(matches!(operator, Response::Refused(text) if text == "from n2"));
+        assert!(matches!(operator, Response::Refused(text) if text.reveal() == "from n2"));
     });
 }
 

@@ -7,7 +7,8 @@ use pg_replica_host::postgres::{
     AccessSource, ListedBackup, Purpose, RecoveryEnd, RestorePlan, SavedCluster,
 };
 use pg_replica_node::api::bytes_text;
-use pg_replica_protocol::control::{HIDDEN_VALUE, Member, MemberKind};
+use pg_replica_protocol::control::{Member, MemberKind};
+use pg_replica_protocol::diagnostic::HIDDEN;
 use pg_replica_protocol::ids::NodeId;
 
 use crate::config::Config;
@@ -75,7 +76,7 @@ fn settings_lines(cluster: &SavedCluster) -> Vec<String> {
         // The plan ends up in logs, and a longer value may be a command with a password.
         let is_word = value.chars().all(|it| it.is_alphanumeric() || "._-,".contains(it));
         let is_shown = is_word && !name.contains('.');
-        lines.push(format!("parameters.{name} = {}", if is_shown { value } else { HIDDEN_VALUE }));
+        lines.push(format!("parameters.{name} = {}", if is_shown { value } else { HIDDEN }));
     }
     let repository = settings.backup.get("repository").map_or("(no backups)", String::as_str);
     lines.push(format!("backup.repository = {repository}"));
@@ -108,5 +109,5 @@ fn access_lines(plan: &RestorePlan) -> Vec<String> {
 fn without_options(rule: &str) -> String {
     let rule = rule.split('#').next().unwrap_or_default();
     let words = rule.split_whitespace().take_while(|word| !word.contains('=')).join(" ");
-    if rule.contains('=') { format!("{words} {HIDDEN_VALUE}") } else { words }
+    if rule.contains('=') { format!("{words} {HIDDEN}") } else { words }
 }

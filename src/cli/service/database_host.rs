@@ -7,6 +7,8 @@ use pg_replica_host::postgres::{OsPostgres, Repository};
 use pg_replica_node::api::{DatabaseHost, HbaRule};
 use pg_replica_node::event_log::RecentHistory;
 use pg_replica_protocol::control::{ControlState, Settings, SettingsChange, is_backup_schedule};
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use serde_json::{Value, json};
 
 pub(super) struct ThisHost(pub(super) OsPostgres);
@@ -16,7 +18,7 @@ impl DatabaseHost for ThisHost {
         &self,
         change: SettingsChange,
         next: Settings,
-    ) -> BoxFuture<'_, Result<(), String>> {
+    ) -> BoxFuture<'_, Result<(), Diagnostic>> {
         Box::pin(async move {
             self.0.check_parameters(&change.parameters).await?;
             if let Some(rules) = &change.hba {
@@ -26,9 +28,9 @@ impl DatabaseHost for ThisHost {
             if is_only_schedule || !next.backup.contains_key("repository") {
                 return Ok(());
             }
-            Repository::try_out(self.0.instance(), &next.backup)
-                .await
-                .map_err(|why| format!("cannot write to backup.repository: {why:#}"))
+            Repository::try_out(self.0.instance(), &next.backup).await.map_err(|why| {
+                diagnostic!("cannot write to backup.repository: {}", format!("{why:#}"))
+            })
         })
     }
 
@@ -36,15 +38,21 @@ impl DatabaseHost for ThisHost {
         Box::pin(self.0.hba_rules())
     }
 
-    fn history(&self, limit: u32, recent: RecentHistory) -> BoxFuture<'_, Result<Value, String>> {
+    fn history(
+        &self,
+        limit: u32,
+        recent: RecentHistory,
+    ) -> BoxFuture<'_, Result<Value, Diagnostic>> {
         Box::pin(async move { self.0.read_history(limit, &recent).await })
     }
 
-    fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, String>> {
+    fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, Diagnostic>> {
         Box::pin(async move {
             let list =
                 async { Repository::of_cluster(self.0.instance(), &control)?.backup_list().await };
-            list.await.map(|list| json!(list)).map_err(|why| format!("{why:#}"))
+            list.await
+                .map(|list| json!(list))
+                .map_err(|why| diagnostic!("cannot list the backups: {}", format!("{why:#}")))
         })
     }
 }

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use pg_replica_protocol::diagnostic::ToDiagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{block_in_place, spawn_blocking};
@@ -110,7 +111,7 @@ pub(super) fn is_empty(folder: &Path) -> io::Result<bool> {
 
 /// The operation failed because of this file system error. Trying again may help.
 pub(super) fn transient(error: io::Error) -> PostgresError {
-    PostgresError::Transient(error.to_string())
+    PostgresError::Transient(error.to_diagnostic())
 }
 
 /// A file of the data directory has content that it never should have.
@@ -121,7 +122,7 @@ pub(super) fn damaged(why: String) -> io::Error {
 /// Reading a file of the data directory has failed: for good if the file is [`damaged`].
 pub(super) fn unreadable(error: io::Error) -> PostgresError {
     match error.kind() == io::ErrorKind::InvalidData {
-        true => PostgresError::Permanent(error.to_string()),
+        true => PostgresError::Permanent(error.to_diagnostic()),
         false => transient(error),
     }
 }

@@ -32,6 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pg_replica_node::env::Postgres;
 use pg_replica_node::event_log::RecentHistory;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
@@ -71,7 +72,7 @@ impl Postgres for OsPostgres {
         self.run_check(check).await
     }
 
-    async fn broken_file(&self) -> Option<String> {
+    async fn broken_file(&self) -> Option<Diagnostic> {
         self.broken_file_now().await
     }
 

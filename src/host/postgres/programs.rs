@@ -6,6 +6,8 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use futures_util::future::{Either, select, try_join};
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, Command};
@@ -68,13 +70,18 @@ pub(super) async fn run_with(
         let status = wait_and_read(&mut child, try_join(read_out, read_err)).await?;
         Ok::<_, io::Error>((status, stdout, stderr))
     };
-    let (status, stdout, stderr) = running
-        .await
-        .map_err(|error| PostgresError::Transient(format!("cannot run {path}: {error}")))?;
+    let (status, stdout, stderr) = running.await.map_err(|error| {
+        PostgresError::Transient(diagnostic!("cannot run {}: {}", Diagnostic::public(&path), error))
+    })?;
     if status.success() {
         return Ok(Printed { stdout: String::from_utf8_lossy(&stdout).into_owned(), stderr });
     }
-    Err(classify(format!("{name} failed ({status}): {}", error_lines(&stderr))))
+    Err(classify(diagnostic!(
+        "{} failed ({}): {}",
+        Diagnostic::public(name),
+        Diagnostic::public(status),
+        error_lines(&stderr)
+    )))
 }
 
 /// Waits for the end of the program and of its output. A program that was killed may leave a child
@@ -111,7 +118,7 @@ pub(super) fn error_lines(output: &str) -> String {
 }
 
 /// Whether trying again can help. An error is permanent only if it is known to come again.
-pub(super) fn classify(why: String) -> PostgresError {
+pub(super) fn classify(why: Diagnostic) -> PostgresError {
     const PERMANENT: [&str; 11] = [
         "invalid page in block",
         "WAL contains references to invalid pages",
@@ -125,7 +132,7 @@ pub(super) fn classify(why: String) -> PostgresError {
         "requested WAL segment",
         "requested timeline",
     ];
-    if PERMANENT.iter().any(|sign| why.contains(sign)) {
+    if PERMANENT.iter().any(|sign| why.reveal().contains(sign)) {
         PostgresError::Permanent(why)
     } else {
         PostgresError::Transient(why)
@@ -150,7 +157,7 @@ mod tests {
         let output = "pg_rewind: servers diverged at WAL location 0/3000158 on timeline 1\n\
                       pg_rewind: error: could not find common ancestor of the source and target\n";
         assert!(error_lines(output).starts_with("pg_rewind: error: could not find common"));
-        assert!(!classify(error_lines(output)).is_transient());
+        assert!(!classify(Diagnostic::private(error_lines(output))).is_transient());
         assert!(classify("connection refused".into()).is_transient());
         assert_eq!(error_lines("one\ntwo\n\n"), "one; two");
     }

@@ -12,6 +12,8 @@ use futures_util::future::BoxFuture;
 use pg_replica_protocol::control::{
     Applied, Author, Command, ControlState, Order, OrderOutcome, Refusal, Settings, SettingsChange,
 };
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ha::MemberOrder;
 use pg_replica_protocol::ids::{CommandId, Moment, NodeId, StoreId, UnixTime};
 use pg_replica_protocol::rules::Rules;
@@ -113,14 +115,14 @@ pub trait Backend: Send + Sync + 'static {
     /// Asks the remaining members to go on without a lost majority.
     fn recover(&self, request: RecoverRequest) -> BoxFuture<'_, OrderOutcome>;
     /// Whether this host accepts the new settings. An error says why not.
-    fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), String>>;
+    fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), Diagnostic>>;
     /// The cluster's history from the event log of this host's PostgreSQL: the last `limit` events,
     /// and what is derived from them.
-    fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>>;
+    fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, Diagnostic>>;
     /// The client access rules in force on this member.
     fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<HbaRule>, String>>;
     /// The cluster's backups, oldest first.
-    fn backups(&self) -> BoxFuture<'_, Result<Value, String>>;
+    fn backups(&self) -> BoxFuture<'_, Result<Value, Diagnostic>>;
     /// Asks the node at `address`, which is about to become a member, for its store ID.
     fn store_id_at(&self, node: NodeId, address: String) -> BoxFuture<'_, Result<StoreId, String>>;
 }
@@ -142,10 +144,14 @@ pub trait DatabaseHost: Send + Sync {
         &self,
         change: SettingsChange,
         next: Settings,
-    ) -> BoxFuture<'_, Result<(), String>>;
-    fn history(&self, limit: u32, recent: RecentHistory) -> BoxFuture<'_, Result<Value, String>>;
+    ) -> BoxFuture<'_, Result<(), Diagnostic>>;
+    fn history(
+        &self,
+        limit: u32,
+        recent: RecentHistory,
+    ) -> BoxFuture<'_, Result<Value, Diagnostic>>;
     fn hba_rules(&self) -> BoxFuture<'_, Result<Vec<HbaRule>, String>>;
-    fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, String>>;
+    fn backups(&self, control: Arc<ControlState>) -> BoxFuture<'_, Result<Value, Diagnostic>>;
 }
 
 /// How far an order is known to have got. Later attempts cannot take that back.
@@ -407,7 +413,7 @@ where
         })
     }
 
-    fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), String>> {
+    fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), Diagnostic>> {
         // The Raft leader refuses a change that is wrong on any host.
         match (&self.host, self.board.snapshot().control.settings.after(&change)) {
             (Some(host), Ok(next)) => host.check_settings(change, next),
@@ -422,19 +428,20 @@ where
         }
     }
 
-    fn backups(&self) -> BoxFuture<'_, Result<Value, String>> {
+    fn backups(&self) -> BoxFuture<'_, Result<Value, Diagnostic>> {
         match &self.host {
             Some(host) => host.backups(self.board.snapshot().control.clone()),
             None => Box::pin(async { Err("a witness does not read the backups".into()) }),
         }
     }
 
-    fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>> {
+    fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, Diagnostic>> {
         match &self.host {
             Some(host) => host.history(limit, RecentHistory::of(&self.board.snapshot().control)),
             None => {
                 let node = self.board.snapshot().node;
-                let why = format!("{node} is a witness and has no event log; ask another member");
+                let why =
+                    diagnostic!("{} is a witness and has no event log; ask another member", node);
                 Box::pin(async { Err(why) })
             }
         }

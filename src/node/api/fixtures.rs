@@ -16,6 +16,7 @@ use pg_replica_protocol::control::{
     Applied, Author, Command, ControlState, FencingProof, Member, MemberKind, MemberTags, Mode,
     Order, OrderOutcome, Release, Settings, SettingsChange,
 };
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ha::{
     Action, Ask, Core, Event, HeartbeatReply, MemberOrder, RaftView, Report, RequestId, Standing,
 };
@@ -400,11 +401,11 @@ impl Backend for FakeBackend {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    fn backups(&self) -> BoxFuture<'_, Result<Value, String>> {
+    fn backups(&self) -> BoxFuture<'_, Result<Value, Diagnostic>> {
         Box::pin(async { Ok(Value::Array(Vec::new())) })
     }
 
-    fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, String>> {
+    fn history(&self, limit: u32) -> BoxFuture<'_, Result<Value, Diagnostic>> {
         let events: Vec<Value> =
             (0..limit.min(3)).map(|number| json!({ "event": number })).collect();
         let history = json!({ "events": events, "outages": [] });
@@ -439,7 +440,7 @@ impl Backend for FakeBackend {
         Box::pin(async move { OrderOutcome::Done(format!("{what} without {}", lost.join(", "))) })
     }
 
-    fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), String>> {
+    fn check_settings(&self, change: SettingsChange) -> BoxFuture<'_, Result<(), Diagnostic>> {
         let invalid = change.parameters.values().flatten().any(|value| value == "banana");
         let parameters = if invalid { Err("invalid value: \"banana\"".into()) } else { Ok(()) };
         async move { parameters }.boxed()

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::time::Duration;
 
+use pg_replica_protocol::diagnostic::Audience;
 use pg_replica_protocol::health::{Health, HealthCheck, HealthCode, Severity, Verdict};
 use pg_replica_protocol::ids::{Lsn, Moment, NodeId, millis};
 use serde::Serialize;
@@ -32,7 +33,7 @@ pub async fn monitor_health(
         let snapshot = board.snapshot();
         let now = clock.now();
         let view = reports.view(&snapshot, now);
-        let health = Health::of(&view);
+        let health = Health::of(&view, Audience::Admin);
         let wal_end = view.primary_position.map(|position| position.flush_lsn);
         board.chart.lock().add(wal_end, health.verdict, now);
 

@@ -13,6 +13,9 @@ use serde_json::{Map, Value, json};
 use super::cluster_client::OrderEnd;
 use super::response::ErrorCode;
 
+/// With this header, an admin gets a response without private text, which is safe to log.
+pub const REDACT_HEADER: &str = "pg-replica-redact";
+
 /// A request that is ready to be sent. Each struct of this module converts into one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiRequest {

@@ -4,17 +4,20 @@ use std::sync::Arc;
 
 use axum::Extension;
 use axum::extract::{Path, Request, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use pg_replica_protocol::control::{AccessRole, Author, Credential, Grant, MemberKind, Order};
+use pg_replica_protocol::control::{
+    AccessRole, Author, ControlState, Credential, Grant, MemberKind, Order,
+};
+use pg_replica_protocol::diagnostic::Audience;
 use serde_json::{Value, json};
 
 use crate::connection_slots::ConnectionSlot;
 
 use super::access::Caller;
 use super::orders::{NoFields, Received};
-use super::requests::GrantRole;
+use super::requests::{GrantRole, REDACT_HEADER};
 use super::response::{ApiError, ApiResult, ErrorCode, json_response};
 use super::{ApiState, Shared};
 
@@ -25,7 +28,7 @@ const UNDER_ANY_NAME: [&str; 4] = ["/patroni", "/cluster", "/history", "/metrics
 /// What a node shows before it knows the cluster's rights. It then has only itself to show there.
 const WITHOUT_STATE: [&str; 3] = ["/status", "/patroni", "/metrics"];
 
-/// Runs before every handler, and gives it the request's [`Author`].
+/// Runs before every handler, and gives it the request's [`Author`] and [`Audience`].
 pub(super) async fn check(
     State((api, needed)): State<(Shared, AccessRole)>,
     mut request: Request,
@@ -55,6 +58,8 @@ pub(super) async fn check(
         request.extensions().get::<Arc<ConnectionSlot>>().inspect(|slot| slot.mark_identified());
     }
     let what = format!("{} {:.100}", request.method(), path);
+    let audience = audience(&control, &author.credential, request.headers());
+    request.extensions_mut().insert(audience);
     request.extensions_mut().insert(author.clone());
     let response = match allowed {
         Ok(()) if lacks_state => {
@@ -73,6 +78,19 @@ pub(super) async fn check(
         api.refusals.write(api.backend.now(), format!("refused {what} of {author}: {message}"));
     }
     response
+}
+
+/// Decides whether the response may contain private text.
+fn audience(control: &ControlState, credential: &Credential, headers: &HeaderMap) -> Audience {
+    // PostgreSQL counts as an admin because it has checked the caller's privilege on one function.
+    // That caller can be any role, such as the one for monitoring.
+    let is_sql = matches!(credential, Credential::DatabaseRole(_));
+    let is_admin = control.role_of(credential) == AccessRole::Admin && !is_sql;
+    if is_admin && !headers.contains_key(REDACT_HEADER) {
+        Audience::Admin
+    } else {
+        Audience::Public
+    }
 }
 
 /// Refuses an author who lacks the role. If this node cannot pass on an order, the error makes

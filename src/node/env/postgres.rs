@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     Check, CheckFailure, Observation, PostgresError, RewindReport, StartMode, StopMode,
@@ -48,7 +49,7 @@ pub trait Postgres: Clone + Send + Sync + 'static {
 
     /// Reads the user's configuration files now, and names the first line that PostgreSQL would
     /// refuse. No operation depends on these files: each uses their last good version.
-    fn broken_file(&self) -> impl Future<Output = Option<String>> + Send {
+    fn broken_file(&self) -> impl Future<Output = Option<Diagnostic>> + Send {
         std::future::ready(None)
     }
 

@@ -12,6 +12,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
+use crate::api::requests::REDACT_HEADER;
 use crate::net::names_in;
 use crate::sockets::{Sockets, Tcp, with_timeout};
 
@@ -55,6 +56,8 @@ pub struct HttpRequest<'a> {
     pub token: Option<&'a str>,
     /// The person who sends it, such as `alice@host`.
     pub from: Option<&'a str>,
+    /// Whether to ask for a response without private text.
+    pub redact: bool,
     /// The body.
     pub body: Vec<u8>,
 }
@@ -63,7 +66,7 @@ impl<'a> HttpRequest<'a> {
     /// A request for a page.
     #[must_use]
     pub fn get(path: &'a str) -> Self {
-        Self { method: Method::GET, path, token: None, from: None, body: Vec::new() }
+        Self { method: Method::GET, path, token: None, from: None, redact: false, body: Vec::new() }
     }
 
     /// Sends the request to the node at `address` and waits for the response, at most for
@@ -113,6 +116,9 @@ impl<'a> HttpRequest<'a> {
             .header(header::CONNECTION, "close");
         if let Some(token) = self.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
+        }
+        if self.redact {
+            request = request.header(REDACT_HEADER, "true");
         }
         if let Some(from) = self.from {
             request = request.header(header::FROM, from);

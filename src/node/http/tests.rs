@@ -40,6 +40,7 @@ async fn a_request_is_handled_with_its_caller_and_answered() {
         path,
         token: Some("t"),
         from: None,
+        redact: false,
         body: b"{}".to_vec(),
     };
     let answer = request("/who").send(&address, None, SECOND).await.unwrap();
@@ -81,6 +82,7 @@ async fn requests_without_rights_cannot_keep_a_health_check_out() {
         path: "/who",
         token: None,
         from: None,
+        redact: false,
         body: Vec::new(),
     };
     assert_eq!(check.send(&address, None, 5 * SECOND).await.unwrap().status, 200);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pg_replica_protocol::control::{Applied, Command};
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ha::{Action, Ask, Event, HeartbeatReply, Report, RequestId};
 use pg_replica_protocol::health::{Finding, HealthCode};
 use pg_replica_protocol::ids::{ActionId, Moment, NodeId, UnixTime};
@@ -49,6 +50,7 @@ impl<E: NodeEnv> NodeLoop<E> {
                 self.answer(request, Response::Heartbeat(answer))
             }
             Action::AnswerOperator { request, answer } => {
+                let answer = answer.map_err(Diagnostic::public);
                 self.answer(request, answer.map_or_else(Response::Refused, Response::Accepted))
             }
             Action::Propose { id, through_leader, command } => {
@@ -130,14 +132,17 @@ impl<E: NodeEnv> NodeLoop<E> {
 /// What the tasks beside the core have found.
 fn runtime_findings<E: NodeEnv>(context: &NodeContext<E>, now: Moment) -> Vec<Finding> {
     let own = [
-        (HealthCode::EventLogFailing, context.written_history.problem.lock().clone()),
         (HealthCode::StoreRestored, standing::notice(context, now)),
         (HealthCode::ClusterSplit, context.recoveries.notice(now)),
         (HealthCode::ClusterSplit, recoveries::untrusted_notice(context, now)),
     ];
     let own = own.into_iter().filter_map(|(code, why)| Some(code.on(context.config.node, why?)));
     let suspects = context.senders.lock().notices(now).into_iter();
-    own.chain(suspects.map(|(member, why)| HealthCode::MemberUnverified.on(member, why))).collect()
+    let suspects = suspects.map(|(member, why)| HealthCode::MemberUnverified.on(member, why));
+    let event_log = context.written_history.problem.lock().clone();
+    let event_log =
+        event_log.map(|why| HealthCode::EventLogFailing.quoting(context.config.node, why));
+    event_log.into_iter().chain(own).chain(suspects).collect()
 }
 
 /// The nodes for a change of the Raft voters: all members, and former members that still vote.

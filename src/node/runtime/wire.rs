@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_replica_protocol::control::{Applied, Command, ControlState, Release};
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ha::{Ask, HeartbeatReply, MemberOrder, Report};
 use pg_replica_protocol::ids::{ClusterId, NodeId, StoreId};
 use serde::{Deserialize, Serialize};
@@ -140,5 +141,5 @@ pub enum Response {
     /// To `MemberOrder` and `Recover`: what will be done.
     Accepted(String),
     /// The request was not carried out, for this reason.
-    Refused(String),
+    Refused(Diagnostic),
 }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
+use crate::diagnostic::Diagnostic;
 use crate::ids::{ClusterId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 use crate::rules::Rules;
@@ -225,7 +226,7 @@ impl ControlState {
         }
         self.handover_after_epoch_end(epoch, why);
         self.refuse_pending_removals();
-        self.abort_upgrade(&why.to_string());
+        self.abort_upgrade(&Diagnostic::public(why));
         Ok(())
     }
 

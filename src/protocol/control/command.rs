@@ -11,6 +11,7 @@ use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use strum::IntoStaticStr;
 
+use crate::diagnostic::Diagnostic;
 use crate::ids::{CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{SyncStandbys, TimelineOrigin};
 
@@ -475,7 +476,7 @@ pub enum Command {
         /// The ID of the order.
         id: CommandId,
         /// Why.
-        why: String,
+        why: Diagnostic,
     },
     /// Ends the pending removal of a synchronous standby.
     #[display("commits {} the member in order {}", need(*is_needed), id.0)]

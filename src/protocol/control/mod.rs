@@ -46,9 +46,7 @@ pub use lost_majority::Recovery;
 pub use members::check_bootstrap;
 pub use names::{MemberNames, check_name, default_name};
 pub use outage::Writes;
-pub use parameters::{
-    HIDDEN_VALUE, OWN_PARAMETERS, check_parameter, hide_values, is_own_parameter, runs_programs,
-};
+pub use parameters::{OWN_PARAMETERS, check_parameter, is_own_parameter, runs_programs};
 pub use refusal::Refusal;
 pub use release::{Release, TooOld};
 pub use rights::{ANYBODY, AccessRole, Author, Credential, Grant};

@@ -4,6 +4,8 @@
 //! pending until another epoch has a promoted primary, or until the Raft leader gives it up because
 //! it takes too long. The removal of a synchronous standby stays pending, too (`removal`).
 
+use crate::diagnostic;
+use crate::diagnostic::Diagnostic;
 use crate::ids::{CommandId, Epoch, NodeId, UnixTime};
 use crate::rules::Rules;
 
@@ -47,16 +49,15 @@ impl ControlState {
             return answer;
         }
         if id.wall_ms().saturating_sub(self.latest_time(at).0) > ID_AHEAD_MAX_MS {
-            return Applied::Refused(Refusal::Other(format!(
+            return Applied::Refused(Refusal::from(format!(
                 "the order ID {} contains a time more than a year after {at}; correct the clock of \
                  the client, or leave the ID out",
                 id.0
             )));
         }
         let allowed = by.map_or(Ok(()), |by| self.require(order.needs(), &by.credential));
-        let result = allowed
-            .map_err(Refusal::Other)
-            .and_then(|()| self.carry_out_or_defer(id, order, rules));
+        let result =
+            allowed.map_err(Refusal::from).and_then(|()| self.carry_out_or_defer(id, order, rules));
         let outcome = result.clone().unwrap_or_else(OrderOutcome::Refused);
         let record =
             OrderRecord { id, order: order.clone(), by: by.map(Author::to_string), outcome };
@@ -109,7 +110,7 @@ impl ControlState {
             if known.order == *order {
                 return Some(Applied::Repeated(known.outcome.clone()));
             }
-            return Some(Applied::Refused(Refusal::Other(format!(
+            return Some(Applied::Refused(Refusal::from(format!(
                 "the order ID {} belongs to another order ({}); use a new ID",
                 id.0, known.order
             ))));
@@ -152,7 +153,7 @@ impl ControlState {
         if let Some(to) = to {
             self.check_candidate(to)?;
         }
-        self.abort_upgrade(&format!("a {kind} was ordered"));
+        self.abort_upgrade(&diagnostic!("a {} was ordered", Diagnostic::public(&kind)));
         let elected = &self.elected;
         let (from, former) = (elected.epoch, elected.last_primary);
         self.handover = Some(Handover { id, kind, from, former, to, begun: false });

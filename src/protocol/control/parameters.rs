@@ -3,9 +3,9 @@
 //! A parameter reaches every member within a second, so a harmful one would stop all of them at
 //! once. What can be judged without a server is judged here, before the change is proposed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use itertools::Itertools;
+use crate::diagnostic::HIDDEN;
 use std::ops::RangeInclusive;
 
 /// PostgreSQL parameters that the node sets itself, because replication, fencing or failover relies
@@ -69,27 +69,6 @@ pub fn runs_programs(name: &str) -> bool {
     const LOG_PATH: [&str; 2] = ["log_directory", "log_filename"];
     let name = name.to_ascii_lowercase();
     ENDINGS.iter().any(|ending| name.ends_with(ending)) || LOG_PATH.contains(&name.as_str())
-}
-
-/// What callers who may not see the value of a parameter get instead.
-pub const HIDDEN_VALUE: &str = "(hidden)";
-
-/// Another program's error, for callers who may not see these values. A program may quote a value
-/// in part or in another spelling, so each word is hidden that shares a name or number with one.
-pub fn hide_values<'a>(error: &str, values: impl IntoIterator<Item = &'a String>) -> String {
-    fn pieces(text: &str) -> impl Iterator<Item = String> {
-        let pieces = text.split(|it: char| !it.is_alphanumeric() && it != '_');
-        pieces.filter(|it| !it.is_empty()).map(str::to_lowercase)
-    }
-    let known: BTreeSet<_> = values.into_iter().flat_map(|it| pieces(it)).collect();
-    let words: Vec<_> = error.split(' ').collect();
-    let has_quote = |word: &&str| word.contains(['"', '\'']);
-    let quoted = words.iter().position(has_quote)..=words.iter().rposition(has_quote);
-    let shown = words.iter().enumerate().map(|(at, word)| {
-        let is_prose = word.chars().all(char::is_alphabetic) && !quoted.contains(&Some(at));
-        if !is_prose && pieces(word).any(|it| known.contains(&it)) { HIDDEN_VALUE } else { word }
-    });
-    shown.format(" ").to_string()
 }
 
 /// Words that make PostgreSQL read another file, which could set anything.
@@ -163,8 +142,8 @@ pub(super) fn check_value(name: &str, value: &str) -> Result<(), String> {
             "{name} must be one line of at most {TEXT_BYTES_MAX} bytes, without control characters"
         ));
     }
-    if value == HIDDEN_VALUE {
-        return Err(format!("{HIDDEN_VALUE} is not the value of {name}; read it as an admin"));
+    if value == HIDDEN {
+        return Err(format!("{HIDDEN} is not the value of {name}; read it as an admin"));
     }
     Ok(())
 }
@@ -198,15 +177,4 @@ fn milliseconds(text: &str) -> Option<u64> {
         [("ms", 1), ("s", 1_000), ("min", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
     let with_unit = |(unit, ms): &(&str, u64)| decimal(text.strip_suffix(unit)?)?.checked_mul(*ms);
     decimal(text).or_else(|| UNITS.iter().find_map(with_unit))
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn an_error_shows_no_part_of_a_value_in_any_spelling() {
-        let values = ["low, /opt//x/../Secret".into(), "s3://vault/db".into(), "77".into()];
-        let error = "no \"/opt/secret.so\" on 'vault.example:443': max_connections (77) is low";
-        let shown = super::hide_values(error, &values);
-        assert_eq!(shown, "no (hidden) on (hidden) max_connections (hidden) is low");
-    }
 }

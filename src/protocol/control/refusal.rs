@@ -3,6 +3,7 @@
 use derive_more::{Display, From};
 use serde::{Deserialize, Serialize};
 
+use crate::diagnostic::{Audience, Diagnostic};
 use crate::ids::{CommandId, NodeId};
 
 /// A reason has its own variant if code acts on it, or if several commands share it.
@@ -30,11 +31,31 @@ pub enum Refusal {
     #[display("the synchronous standbys have changed in the meantime")]
     SyncHasChanged,
     /// A reason that is only shown to people. HTTP clients get every reason in this form.
-    #[from(String, &str)]
-    Other(String),
+    #[from]
+    Other(Diagnostic),
+}
+
+impl From<String> for Refusal {
+    fn from(own_words: String) -> Self {
+        Self::Other(Diagnostic::public(own_words))
+    }
+}
+
+impl From<&str> for Refusal {
+    fn from(own_words: &str) -> Self {
+        Self::Other(Diagnostic::public(own_words))
+    }
+}
+
+impl Refusal {
+    /// The reason, as this audience may read it.
+    #[must_use]
+    pub fn text(&self, audience: Audience) -> String {
+        if let Self::Other(why) = self { why.text(audience).to_owned() } else { self.to_string() }
+    }
 }
 
 /// Refuses for a reason that is only shown to people.
-pub(super) fn refuse<T>(why: impl Into<String>) -> Result<T, Refusal> {
-    Err(Refusal::Other(why.into()))
+pub(super) fn refuse<T>(why: impl Into<Refusal>) -> Result<T, Refusal> {
+    Err(why.into())
 }

@@ -115,7 +115,7 @@ impl ControlState {
                 OrderOutcome::Done(format!("the cluster needs {release} from now on"))
             }
             Ok(release) => OrderOutcome::Done(format!("all members run {release}")),
-            Err(why) => OrderOutcome::refused(why),
+            Err(why) => OrderOutcome::refused(why.as_str()),
         };
         self.record_outcome(id, outcome);
         Ok(())

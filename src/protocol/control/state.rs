@@ -247,8 +247,8 @@ pub enum OrderOutcome {
 
 impl OrderOutcome {
     /// The order is refused for a reason that is only shown to people.
-    pub fn refused(why: impl Into<String>) -> Self {
-        Self::Refused(Refusal::Other(why.into()))
+    pub fn refused(why: impl Into<Refusal>) -> Self {
+        Self::Refused(why.into())
     }
 }
 

@@ -13,6 +13,8 @@ use std::collections::BTreeSet;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
+use crate::diagnostic;
+use crate::diagnostic::Diagnostic;
 use crate::ids::{CommandId, NodeId, SystemId, WalPosition};
 use crate::postgres::SyncStandbys;
 
@@ -239,13 +241,13 @@ impl ControlState {
     }
 
     /// Decides for the old version, if an upgrade is in progress.
-    pub(super) fn abort_upgrade(&mut self, why: &str) {
-        self.end_upgrade(OrderOutcome::refused(format!("the old version stays: {why}")));
+    pub(super) fn abort_upgrade(&mut self, why: &Diagnostic) {
+        self.end_upgrade(OrderOutcome::refused(diagnostic!("the old version stays: {}", why)));
     }
 
     pub(super) fn cancel_upgrade(&mut self) -> Result<OrderOutcome, Refusal> {
         self.upgrade.as_ref().ok_or("no upgrade is in progress")?;
-        self.abort_upgrade("an operator has cancelled the upgrade");
+        self.abort_upgrade(&"an operator has cancelled the upgrade".into());
         Ok(OrderOutcome::Done("the upgrade is cancelled, and the old version stays".into()))
     }
 

@@ -7,6 +7,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::control::{Release, Timing};
+use crate::diagnostic;
+use crate::diagnostic::{Diagnostic, ToDiagnostic};
 use crate::health::{Finding, HealthCode};
 use crate::ids::{ClusterId, CommandId, Epoch, NodeId, SystemId, UnixTime, WalPosition};
 use crate::postgres::{
@@ -70,7 +72,7 @@ impl FailedCheck {
             (_, CheckFailure::Unfit(_)) => HealthCode::MemberUnfit,
             _ => HealthCode::LoginFailing,
         };
-        code.on(member, format!("it {self}"))
+        code.quoting(member, diagnostic!("it {}", self.failure.sentence(&self.check)))
     }
 }
 
@@ -184,11 +186,11 @@ pub struct Report {
 impl Report {
     /// Why clients could not use this member as their primary; `None` if they could.
     #[must_use]
-    pub fn unfitness(&self) -> Option<String> {
+    pub fn unfitness(&self) -> Option<Diagnostic> {
         let mut failures = self.own_failures().map(|failed| &failed.failure);
         let unfit = failures.find(|failure| matches!(failure, CheckFailure::Unfit(_)));
         match unfit.or(self.full_volume()) {
-            Some(failure) => Some(failure.to_string()),
+            Some(failure) => Some(failure.to_diagnostic()),
             None => self.rejected_parameters().map(|finding| finding.detail.clone()),
         }
     }

@@ -74,7 +74,7 @@ fn writes_on(primary: NodeId, view: &ClusterView<'_>) -> Option<Finding> {
         return Some(HealthCode::CommitsBlocked.on(primary, why));
     }
     let why = forecaster.why_unresponsive(primary)?;
-    Some(HealthCode::PrimaryUnresponsive.on(primary, why))
+    Some(HealthCode::PrimaryUnresponsive.quoting(primary, why))
 }
 
 fn client_limits(primary: &Report) -> impl Iterator<Item = Finding> {

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use strum::{Display, VariantArray};
 
 use super::Finding;
+use crate::diagnostic::Diagnostic;
 use crate::ids::NodeId;
 
 /// The cluster's health in a word.
@@ -129,12 +130,18 @@ pub enum HealthCode {
 impl HealthCode {
     /// A finding about one member.
     pub fn on(self, member: NodeId, detail: impl Into<String>) -> Finding {
-        Finding { code: self, member: Some(member), detail: detail.into() }
+        self.quoting(member, Diagnostic::public(detail.into()))
+    }
+
+    /// The same for a detail that is not entirely in our own words.
+    #[must_use]
+    pub fn quoting(self, member: NodeId, detail: Diagnostic) -> Finding {
+        Finding { code: self, member: Some(member), detail }
     }
 
     /// A finding about the whole cluster.
     pub fn in_cluster(self, detail: impl Into<String>) -> Finding {
-        Finding { code: self, member: None, detail: detail.into() }
+        Finding { code: self, member: None, detail: Diagnostic::public(detail.into()) }
     }
 
     /// Whether the member cannot do what the control state requires of it.

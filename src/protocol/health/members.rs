@@ -4,6 +4,7 @@ use itertools::Itertools;
 
 use super::{ClusterView, Finding, HealthCode};
 use crate::control::Mode;
+use crate::diagnostic;
 use crate::ha::Report;
 use crate::ids::{NodeId, millis};
 use crate::postgres::ReplayHold;
@@ -61,15 +62,16 @@ fn disks(report: &Report) -> impl Iterator<Item = Finding> {
 fn server(report: &Report, mode: Mode) -> Vec<Finding> {
     let details = &report.details;
     let mut findings = Vec::new();
-    let mut add = |code: HealthCode, detail: String| findings.push(code.on(report.node, detail));
     if let Some(why) = &details.broken_file {
-        add(HealthCode::ConfigurationInvalid, why.clone());
-    }
-    if !details.pending_restart.is_empty() {
-        add(HealthCode::RestartPending, details.pending_restart.join(", "));
+        findings.push(HealthCode::ConfigurationInvalid.quoting(report.node, why.clone()));
     }
     if let Some(file) = &details.replaced_binary {
-        add(HealthCode::PostgresOutdated, format!("{file} was replaced after PostgreSQL started"));
+        let detail = diagnostic!("{} was replaced after PostgreSQL started", file);
+        findings.push(HealthCode::PostgresOutdated.quoting(report.node, detail));
+    }
+    let mut add = |code: HealthCode, detail: String| findings.push(code.on(report.node, detail));
+    if !details.pending_restart.is_empty() {
+        add(HealthCode::RestartPending, details.pending_restart.join(", "));
     }
     let release = &report.release.version;
     if let Some(loaded) = details.extension.as_ref().filter(|loaded| *loaded != release) {
@@ -109,10 +111,10 @@ fn backups(report: &Report) -> Vec<Finding> {
     }
     if let Some(backup) = &report.details.backup {
         if let Some(why) = &backup.problem {
-            add(HealthCode::BackupFailing, why.clone());
+            findings.push(HealthCode::BackupFailing.quoting(report.node, why.clone()));
         }
         for warning in &backup.warnings {
-            add(HealthCode::BackupWarning, warning.clone());
+            findings.push(HealthCode::BackupWarning.quoting(report.node, warning.clone()));
         }
     }
     findings

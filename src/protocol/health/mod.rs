@@ -21,6 +21,8 @@ use std::fmt;
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
+use crate::diagnostic;
+use crate::diagnostic::{Audience, Diagnostic, ToDiagnostic};
 use crate::ids::NodeId;
 
 pub use codes::{HealthCode, Severity, Verdict};
@@ -38,15 +40,21 @@ pub struct Finding {
     /// The member concerned; `None` if the finding is about the whole cluster.
     pub member: Option<NodeId>,
     /// The facts. Empty if the code says it all.
-    pub detail: String,
+    pub detail: Diagnostic,
+}
+
+impl ToDiagnostic for Finding {
+    fn to_diagnostic(&self) -> Diagnostic {
+        match self.member {
+            Some(member) => diagnostic!("{}: {}", member, self.detail),
+            None => self.detail.clone(),
+        }
+    }
 }
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.member {
-            Some(member) => write!(f, "{member}: {}", self.detail),
-            None => f.write_str(&self.detail),
-        }
+        self.to_diagnostic().fmt(f)
     }
 }
 
@@ -113,14 +121,14 @@ pub struct Health {
 impl Health {
     /// Runs all checks.
     #[must_use]
-    pub fn of(view: &ClusterView<'_>) -> Self {
+    pub fn of(view: &ClusterView<'_>, audience: Audience) -> Self {
         let mut findings = BTreeSet::new();
         findings.extend(cluster::findings(view));
         findings.extend(members::findings(view));
         let findings = Vec::from_iter(findings);
         let checks: Vec<_> = findings
             .chunk_by(|one, next| one.code == next.code)
-            .map(|same_code| check(same_code, &findings, view))
+            .map(|same_code| check(same_code, &findings, view, audience))
             .collect();
         let worst = checks.iter().map(|check| check.severity).max();
         Self { verdict: worst.map_or(Verdict::Ok, Severity::verdict), checks }
@@ -145,7 +153,12 @@ impl Health {
     }
 }
 
-fn check(own: &[Finding], all: &[Finding], view: &ClusterView<'_>) -> HealthCheck {
+fn check(
+    own: &[Finding],
+    all: &[Finding],
+    view: &ClusterView<'_>,
+    audience: Audience,
+) -> HealthCheck {
     let code = own[0].code;
     let members: Vec<NodeId> = own.iter().filter_map(|finding| finding.member).dedup().collect();
     let (command, run_on) = advice::next_command(&own[0], all, view);
@@ -154,7 +167,7 @@ fn check(own: &[Finding], all: &[Finding], view: &ClusterView<'_>) -> HealthChec
         severity: code.severity(),
         members: members.iter().map(ToString::to_string).collect(),
         summary: code.summary(&members, view.observer),
-        details: details(own),
+        details: details(own, audience),
         command,
         run_on: run_on.map(|member| member.to_string()),
         hint: advice::hint(&own[0], all, view),
@@ -163,10 +176,10 @@ fn check(own: &[Finding], all: &[Finding], view: &ClusterView<'_>) -> HealthChec
 }
 
 /// One line for each distinct detail, because the same mistake is often made on every host.
-fn details(findings: &[Finding]) -> Vec<String> {
+fn details(findings: &[Finding], audience: Audience) -> Vec<String> {
     let mut members_by_detail: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
-    for finding in findings.iter().filter(|finding| !finding.detail.is_empty()) {
-        members_by_detail.entry(&finding.detail).or_default().extend(finding.member);
+    for finding in findings.iter().filter(|finding| !finding.detail.reveal().is_empty()) {
+        members_by_detail.entry(finding.detail.text(audience)).or_default().extend(finding.member);
     }
     let lines = members_by_detail.into_iter().map(|(detail, members)| {
         // A detail may quote a name that a client has chosen, and ends up in a terminal.

@@ -135,7 +135,7 @@ fn await_window(cluster: &Cluster) -> RecoveryWindow {
 
 /// The cluster never deletes damaged WAL itself. If it names the command for that, run it (R2).
 fn follow_advice(cluster: &Cluster, state: &BackupState) {
-    let mut quotations = state.problem.iter().flat_map(|problem| problem.split('`'));
+    let mut quotations = state.problem.iter().flat_map(|problem| problem.reveal().split('`'));
     if let Some(path) = quotations.find_map(|it| it.strip_prefix("pg_replica pgbackrest repo-rm "))
     {
         let primary = cluster.primary();

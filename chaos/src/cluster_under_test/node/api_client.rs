@@ -1,6 +1,7 @@
 //! Requests to a node's HTTP API: its status, and orders.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use pg_replica_node::api::requests::{AddMember, order_end};
@@ -13,7 +14,10 @@ use serde_json::Value;
 use sim::scenario::Order;
 
 use super::NodeCluster;
-use crate::cluster_under_test::{ClusterView, api};
+use crate::cluster_under_test::{ClusterView, api, secret};
+
+/// The admin's token. Without it, `status` would hide what PostgreSQL has said about a failure.
+pub(super) static TOKEN: LazyLock<String> = LazyLock::new(secret);
 
 /// The timeout for a status page.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -24,7 +28,7 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A member's view of the cluster, from its status page.
 pub(super) async fn view(node: NodeId) -> Option<ClusterView> {
-    let page: Status = get(node, "/status", None, STATUS_TIMEOUT).await?;
+    let page: Status = get(node, "/status", STATUS_TIMEOUT).await?;
     let primary = page.members.iter().find(|member| member.is_primary);
     let members = page.members.iter();
     Some(ClusterView {
@@ -44,23 +48,18 @@ pub(super) async fn view(node: NodeId) -> Option<ClusterView> {
 }
 
 /// The PostgreSQL parameters in the settings that a member has applied.
-pub(super) async fn parameters(node: NodeId, token: &str) -> Option<BTreeMap<String, String>> {
-    let page: Value = get(node, "/config", Some(token), STATUS_TIMEOUT).await?;
+pub(super) async fn parameters(node: NodeId) -> Option<BTreeMap<String, String>> {
+    let page: Value = get(node, "/config", STATUS_TIMEOUT).await?;
     serde_json::from_value(page["postgresql"]["parameters"].clone()).ok()
 }
 
 /// Asks a member for a page of its HTTP interface. `None` if it does not answer.
 pub async fn page(node: NodeId, path: &str) -> Option<Value> {
-    get(node, path, None, PATIENT_TIMEOUT).await
+    get(node, path, PATIENT_TIMEOUT).await
 }
 
-async fn get<T: DeserializeOwned>(
-    node: NodeId,
-    path: &str,
-    token: Option<&str>,
-    timeout: Duration,
-) -> Option<T> {
-    let request = HttpRequest { token, ..HttpRequest::get(path) };
+async fn get<T: DeserializeOwned>(node: NodeId, path: &str, timeout: Duration) -> Option<T> {
+    let request = HttpRequest { token: Some(&TOKEN), ..HttpRequest::get(path) };
     serde_json::from_slice(&request.send(&api(node), None, timeout).await.ok()?.body).ok()
 }
 
@@ -70,16 +69,16 @@ pub(super) async fn send_order(
     id: CommandId,
     order: Order,
     began: UnixTime,
-    token: &str,
 ) -> Option<OrderOutcome> {
     // A frozen node accepts connections and would cost the whole timeout.
-    get::<Value>(to, "/liveness", None, STATUS_TIMEOUT).await?;
+    get::<Value>(to, "/liveness", STATUS_TIMEOUT).await?;
     let request = order.to_request(began, |node| {
         let (address, postgres) = NodeCluster::listens(node);
         AddMember { address, postgres: Some(postgres), ..AddMember::default() }
     });
     let (method, path, body) = (request.method.clone(), &*request.path, request.body(id));
-    let request = HttpRequest { method, path, token: Some(token), from: Some("chaos"), body };
+    let request =
+        HttpRequest { method, path, token: Some(&TOKEN), from: Some("chaos"), redact: false, body };
     let end = match request.send(&api(to), None, ORDER_TIMEOUT).await {
         Ok(response) => order_end(response.status, &response.body),
         Err(HttpError::NoAnswer(why)) if matches!(order, Order::Request { .. }) => {

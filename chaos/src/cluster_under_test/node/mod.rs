@@ -41,8 +41,6 @@ pub(super) struct NodeCluster {
     pub(super) program: PathBuf,
     pub(super) log: LogDetail,
     pub(super) setup: ClusterSetup,
-    /// The operators' token.
-    pub(super) token: String,
 }
 
 /// The environment in which the command line reaches these members of the cluster in `folder`.
@@ -149,7 +147,7 @@ impl NodeCluster {
 impl ClusterUnderTest for NodeCluster {
     fn prepare_host(&self, node: NodeId, joining: bool) -> io::Result<()> {
         write_private(&self.setup.folder.join("secret"), &self.setup.superuser.password)?;
-        write_private(&self.setup.folder.join("token"), &self.token)?;
+        write_private(&self.setup.folder.join("token"), &api_client::TOKEN)?;
         create_server_folder(&self.state_dir(node))?;
         create_server_folder(&self.server(node))?;
         let text = self.configuration(node, joining).map_err(io::Error::other)?;
@@ -189,7 +187,7 @@ impl ClusterUnderTest for NodeCluster {
     }
 
     fn parameters(&self, node: NodeId) -> Reply<'_, BTreeMap<String, String>> {
-        Box::pin(api_client::parameters(node, &self.token))
+        Box::pin(api_client::parameters(node))
     }
 
     fn send_order(
@@ -199,7 +197,7 @@ impl ClusterUnderTest for NodeCluster {
         order: Order,
         began: UnixTime,
     ) -> Reply<'_, OrderOutcome> {
-        Box::pin(api_client::send_order(to, id, order, began, &self.token))
+        Box::pin(api_client::send_order(to, id, order, began))
     }
 }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use pg_replica_node::env::Postgres;
 use pg_replica_node::event_log::{RecentHistory, entry_number};
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, Moment, NodeId, SystemId};
 use pg_replica_protocol::postgres::{
     AttachedStandby, Check, CheckFailure, OBSERVE_TIMEOUT, Observation, PostgresError, Process,
@@ -90,7 +91,9 @@ impl SimPostgres {
         if let Some(current_stall) = disk.current_stall() {
             self.stalled_in.store(current_stall, Ordering::Relaxed);
         }
-        disk.write_small_file().await.map_err(|error| PostgresError::Transient(error.to_string()))
+        disk.write_small_file()
+            .await
+            .map_err(|error| PostgresError::Transient(Diagnostic::public(error)))
     }
 
     /// Waits until this fault is over.
@@ -129,7 +132,7 @@ impl SimPostgres {
         let copy = core.registry.copy(core.place(), upstream.node, false);
         let answer = within(OBSERVE_TIMEOUT, copy).await.and_then(Result::ok);
         let silent = || Err(format!("{} does not answer", upstream.node));
-        answer.unwrap_or_else(silent).map_err(PostgresError::Transient)
+        answer.unwrap_or_else(silent).map_err(Diagnostic::public).map_err(PostgresError::Transient)
     }
 
     /// Whether the directory still needs WAL to become consistent.
@@ -159,7 +162,7 @@ impl SimPostgres {
         let answer = {
             let mut state = core.state();
             let Some(run) = &mut state.running else {
-                return Err(PostgresError::Transient("the server is not running".to_owned()));
+                return Err(PostgresError::Transient("the server is not running".into()));
             };
             let (reply, answer) = oneshot::channel();
             run.send_message(Input::Control(make(reply)));
@@ -167,8 +170,8 @@ impl SimPostgres {
         };
         match within(COMMAND_TIMEOUT, answer).await {
             Some(Ok(result)) => result,
-            Some(Err(_)) => Err(PostgresError::Unknown("the connection broke".to_owned())),
-            None => Err(PostgresError::Unknown("the server did not answer in time".to_owned())),
+            Some(Err(_)) => Err(PostgresError::Unknown("the connection broke".into())),
+            None => Err(PostgresError::Unknown("the server did not answer in time".into())),
         }
     }
 }
@@ -188,12 +191,12 @@ impl Postgres for SimPostgres {
         let mut state = core.state();
         state.powered_off = false;
         if state.flaws.has(PostgresFlaw::ObservationFails) {
-            return Err(PostgresError::Transient("too many clients already".to_owned()));
+            return Err(PostgresError::Transient("too many clients already".into()));
         }
         let process = core.process(&state);
         let is_damaged = state.directory.as_ref().is_some_and(|own| own.has_damaged_file);
         if is_damaged && state.running.is_some() {
-            return Err(PostgresError::Permanent("a file is damaged".to_owned()));
+            return Err(PostgresError::Permanent("a file is damaged".into()));
         }
         let old = state.directory.as_ref().and_then(|own| own.old_version.as_ref());
         let second_directory = lock(&self.checked).clone().or(old.map(|_| SecondDirectory::Old));
@@ -224,7 +227,7 @@ impl Postgres for SimPostgres {
             }
             Check::Login(node, _) => {
                 let login = core.registry.handshake(core.place(), *node, 1, COMMAND_TIMEOUT);
-                login.await.map_err(CheckFailure::Dead)
+                login.await.map_err(Diagnostic::public).map_err(CheckFailure::Dead)
             }
         }
     }
@@ -253,7 +256,7 @@ impl Postgres for SimPostgres {
                     let own = &self.server.core().state().directory;
                     if own.as_ref().is_some_and(|own| !own.can_complete_with(source.history())) {
                         let why = "the upstream lacks WAL that it needs: take a new base backup";
-                        return Err(PostgresError::Permanent(why.to_owned()));
+                        return Err(PostgresError::Permanent(Diagnostic::public(why)));
                     }
                 }
             }
@@ -265,9 +268,9 @@ impl Postgres for SimPostgres {
         match within(START_TIMEOUT * self.server.core().size, started).await {
             Some(Ok(())) => Ok(()),
             Some(Err(_)) => {
-                Err(PostgresError::Transient("the server ended while it was starting".to_owned()))
+                Err(PostgresError::Transient("the server ended while it was starting".into()))
             }
-            None => Err(PostgresError::Unknown("the server did not start in time".to_owned())),
+            None => Err(PostgresError::Unknown("the server did not start in time".into())),
         }
     }
 
@@ -283,12 +286,12 @@ impl Postgres for SimPostgres {
             if self.observe().await?.flush_lsn.is_none() {
                 let why =
                     "the standby is still replaying its WAL, and may reach the newer timeline";
-                return Err(PostgresError::Transient(why.to_owned()));
+                return Err(PostgresError::Transient(Diagnostic::public(why)));
             }
             self.restart_to_discard_histories().await?;
             let why =
                 "restarted the standby to discard the history of a timeline that it has no WAL for";
-            return Err(PostgresError::Transient(why.to_owned()));
+            return Err(PostgresError::Transient(Diagnostic::public(why)));
         }
         self.command(|reply| Control::Promote(epoch, reply)).await
     }
@@ -346,7 +349,9 @@ impl Postgres for SimPostgres {
         if let Some((name, value)) =
             parameters.iter().find(|(name, value)| !is_valid_value(name, value))
         {
-            return Err(PostgresError::Permanent(format!("invalid value for {name}: {value}")));
+            return Err(PostgresError::Permanent(Diagnostic::public(format!(
+                "invalid value for {name}: {value}"
+            ))));
         }
         state.parameters.clone_from(parameters);
         state.pending.clear();
@@ -385,7 +390,8 @@ impl Postgres for SimPostgres {
         match work {
             UpgradeWork::Check { id, .. } => {
                 let result = upgrade::require_space(core).map_err(|why| why.to_string());
-                *lock(&self.checked) = Some(SecondDirectory::Empty(*id, Some(result)));
+                *lock(&self.checked) =
+                    Some(SecondDirectory::Empty(*id, Some(result.map_err(Diagnostic::public))));
             }
             UpgradeWork::Convert { cluster, .. } => upgrade::convert(core, *cluster).await?,
             UpgradeWork::Relink(source, new) => upgrade::relink(core, source, *new).await?,
@@ -411,7 +417,7 @@ impl Postgres for SimPostgres {
 
     async fn record_history(&self, history: &RecentHistory) -> Result<(), PostgresError> {
         let core = self.server.core();
-        let transient = |why: &str| PostgresError::Transient(why.to_owned());
+        let transient = |why: &str| PostgresError::Transient(Diagnostic::public(why));
         let (last, is_visible) = {
             let mut state = core.state();
             // With the mutant, the session of this attempt stays until a standby confirms it.
@@ -431,14 +437,16 @@ impl Postgres for SimPostgres {
         let connecting = core.registry.connect(core.place(), self.server.node());
         let session = within(COMMAND_TIMEOUT, connecting).await;
         let session = session.ok_or_else(|| transient("the server does not answer"))?;
-        let session = session.map_err(|why| PostgresError::Transient(why.0))?;
+        let session = session.map_err(|why| PostgresError::Transient(Diagnostic::public(why.0)))?;
         for event in history.events_after(last) {
             let row = Row::event(event.id.map_or(0, entry_number));
             match within(COMMAND_TIMEOUT, session.write(row)).await {
                 Some(WriteOutcome::Acknowledged { .. }) => {}
-                Some(WriteOutcome::Refused(why)) => return Err(PostgresError::Transient(why)),
+                Some(WriteOutcome::Refused(why)) => {
+                    return Err(PostgresError::Transient(Diagnostic::public(why)));
+                }
                 Some(WriteOutcome::Broken) | None => {
-                    return Err(PostgresError::Unknown("no answer to a commit".to_owned()));
+                    return Err(PostgresError::Unknown("no answer to a commit".into()));
                 }
             }
         }
@@ -457,7 +465,7 @@ impl Postgres for SimPostgres {
             let mut state = core.state();
             state.powered_off = false;
             if state.flaws.has(PostgresFlaw::StopFails) {
-                return Err(PostgresError::Transient("the stop could not be started".to_owned()));
+                return Err(PostgresError::Transient("the stop could not be started".into()));
             }
             state.end_tool();
             if let Some(run) = &mut state.running {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{Epoch, Timeline};
 use pg_replica_protocol::postgres::{PostgresError, Side, StartMode, SyncStandbys, TimelineOrigin};
 use tokio::sync::{Notify, oneshot};
@@ -167,9 +168,9 @@ impl Server {
 impl State {
     fn check_can_start(&self, how: &StartMode) -> Result<(), PostgresError> {
         if self.running.is_some() {
-            return Err(PostgresError::Transient("a server is running already".to_owned()));
+            return Err(PostgresError::Transient("a server is running already".into()));
         }
-        let permanent = |why: &str| Err(PostgresError::Permanent(why.to_owned()));
+        let permanent = |why: &str| Err(PostgresError::Permanent(Diagnostic::public(why)));
         let Some(directory) = &self.directory else {
             return permanent("the data directory is empty");
         };
@@ -184,7 +185,7 @@ impl State {
             );
         }
         if self.flaws.has_full_disk() {
-            return Err(PostgresError::Transient("no space left on device".to_owned()));
+            return Err(PostgresError::Transient("no space left on device".into()));
         }
         Ok(())
     }

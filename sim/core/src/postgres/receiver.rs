@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{Epoch, Lsn};
 use pg_replica_protocol::postgres::{PostgresError, Side, TimelineOrigin, Upstream};
 
@@ -45,7 +46,7 @@ impl RunningServer<'_> {
         match self.run.phase {
             Phase::Up => Ok(()),
             Phase::Starting | Phase::Stopping { .. } => Err(PostgresError::Transient(
-                "the database system is not accepting connections".to_owned(),
+                "the database system is not accepting connections".into(),
             )),
         }
     }
@@ -53,10 +54,10 @@ impl RunningServer<'_> {
     pub(super) fn follow(&mut self, upstream: Upstream) -> Result<(), PostgresError> {
         self.check_up()?;
         if self.run.side == Side::Primary {
-            return Err(PostgresError::Permanent("a primary cannot follow an upstream".to_owned()));
+            return Err(PostgresError::Permanent("a primary cannot follow an upstream".into()));
         }
         if self.run.promotion.is_some() {
-            return Err(PostgresError::Transient("a promotion is in progress".to_owned()));
+            return Err(PostgresError::Transient("a promotion is in progress".into()));
         }
         self.dir.upstream = Some(upstream.clone());
         if std::mem::take(&mut self.run.awaits_running_xacts) {
@@ -243,13 +244,13 @@ impl RunningServer<'_> {
             (Err(error), _, _) => Err(error),
             (Ok(()), Side::Primary, _) if self.dir.origin().epoch == epoch => Ok(self.dir.origin()),
             (Ok(()), Side::Primary, _) => {
-                Err(PostgresError::Permanent("the server is not in recovery".to_owned()))
+                Err(PostgresError::Permanent("the server is not in recovery".into()))
             }
             (Ok(()), Side::Standby, _)
                 if self.run.receiver.is_some() || self.dir.upstream.is_some() =>
             {
                 Err(PostgresError::Transient(
-                    "the WAL receiver is still configured; detach it first".to_owned(),
+                    "the WAL receiver is still configured; detach it first".into(),
                 ))
             }
             (Ok(()), Side::Standby, Some(promotion)) if promotion.epoch == epoch => {
@@ -257,7 +258,7 @@ impl RunningServer<'_> {
                 return;
             }
             (Ok(()), Side::Standby, Some(_)) => {
-                Err(PostgresError::Transient("another promotion is in progress".to_owned()))
+                Err(PostgresError::Transient("another promotion is in progress".into()))
             }
             (Ok(()), Side::Standby, None) if self.dir.has_partial_segment => {
                 self.crash("the last WAL record cannot be read again");
@@ -265,8 +266,10 @@ impl RunningServer<'_> {
             }
             (Ok(()), Side::Standby, None) => {
                 let Some(timeline) = self.dir.next_timeline(epoch, self.core.rules) else {
-                    let why = format!("an interrupted promotion in {epoch} has used its timeline");
-                    let _ = reply.send(Err(PostgresError::Permanent(why)));
+                    let why = Diagnostic::public(format!(
+                        "an interrupted promotion in {epoch} has used its timeline"
+                    ));
+                    let _ = reply.send(Err(PostgresError::Permanent(Diagnostic::public(why))));
                     return;
                 };
                 let typical = Duration::from_millis(80);

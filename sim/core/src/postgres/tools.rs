@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{ClusterId, Epoch, Lsn, SystemId};
 use pg_replica_protocol::postgres::{
     PostgresError, RewindReport, SOURCE_TIMEOUT, Side, Unusable, Upstream,
@@ -36,10 +37,10 @@ pub(super) async fn initdb(
 ) -> Result<SystemId, PostgresError> {
     let mut tool = Tool::begin(server.core())?;
     if tool.core.state().directory.is_some() {
-        return Err(PostgresError::Permanent("the data directory is not empty".to_owned()));
+        return Err(PostgresError::Permanent("the data directory is not empty".into()));
     }
     if tool.core.state().flaws.has(PostgresFlaw::InitdbFails) {
-        return Err(PostgresError::Permanent("initdb: permission denied".to_owned()));
+        return Err(PostgresError::Permanent("initdb: permission denied".into()));
     }
     let span = tool.core.stream.long_tail(Duration::from_millis(600), Duration::from_secs(3));
     tool.wait(span).await?;
@@ -56,7 +57,7 @@ pub(super) async fn base_backup(
 ) -> Result<(), PostgresError> {
     let mut tool = Tool::begin(server.core())?;
     let Some((primary, standbys)) = sources.split_last() else {
-        return Err(PostgresError::Transient("there is no member to copy".to_owned()));
+        return Err(PostgresError::Transient("there is no member to copy".into()));
     };
     let (mut source, mut start_lsn) = (primary, tool.copy_source(primary, true).await?.flush_lsn());
     for standby in standbys {
@@ -73,14 +74,14 @@ pub(super) async fn base_backup(
     }
     tool.wait_for_tool(Duration::from_millis(220), Duration::from_secs(4)).await?;
     if tool.core.state().flaws.has(PostgresFlaw::BaseBackupFails) {
-        return Err(PostgresError::Transient("the base backup was interrupted".to_owned()));
+        return Err(PostgresError::Transient("the base backup was interrupted".into()));
     }
     let mut copy = tool.copy_source(source, false).await?;
     copy.recycle_to(start_lsn);
     copy.upgraded.iter_mut().for_each(|it| it.has_bundle = false);
     let mut state = tool.core.state();
     if state.flaws.has_full_disk() {
-        return Err(PostgresError::Transient("no space left on device".to_owned()));
+        return Err(PostgresError::Transient("no space left on device".into()));
     }
     if let Some(old) = state.directory.replace(copy) {
         tool.core.record_replacement(&mut state, old.move_aside());
@@ -155,7 +156,7 @@ impl<'a> Tool<'a> {
         let mut state = core.state();
         state.powered_off = false;
         if state.running.is_some() {
-            return Err(PostgresError::Transient("the server is running".to_owned()));
+            return Err(PostgresError::Transient("the server is running".into()));
         }
         let (stop, stopped) = oneshot::channel();
         state.tool = Some(stop);
@@ -179,7 +180,7 @@ impl<'a> Tool<'a> {
         &mut self,
         work: impl Future<Output = T>,
     ) -> Result<T, PostgresError> {
-        let stop = || PostgresError::Transient("interrupted by a stop".to_owned());
+        let stop = || PostgresError::Transient("interrupted by a stop".into());
         if self.stopped.is_terminated() {
             return Err(stop());
         }
@@ -198,10 +199,11 @@ impl<'a> Tool<'a> {
         let answer = self.core.registry.copy(self.core.place(), source.node, primary_only);
         match self.unless_stopped(within(SOURCE_TIMEOUT, answer)).await? {
             Some(Ok(Ok(copy))) => Ok(copy),
-            Some(Ok(Err(why))) => Err(PostgresError::Transient(why)),
-            Some(Err(_)) | None => {
-                Err(PostgresError::Transient(format!("{} does not answer", source.node)))
-            }
+            Some(Ok(Err(why))) => Err(PostgresError::Transient(Diagnostic::public(why))),
+            Some(Err(_)) | None => Err(PostgresError::Transient(Diagnostic::public(format!(
+                "{} does not answer",
+                source.node
+            )))),
         }
     }
 
@@ -210,8 +212,10 @@ impl<'a> Tool<'a> {
         read: impl FnOnce(&mut Directory) -> Result<T, String>,
     ) -> Result<T, PostgresError> {
         match &mut self.core.state().directory {
-            Some(directory) => read(directory).map_err(PostgresError::Permanent),
-            None => Err(PostgresError::Permanent("the data directory is empty".to_owned())),
+            Some(directory) => {
+                read(directory).map_err(Diagnostic::public).map_err(PostgresError::Permanent)
+            }
+            None => Err(PostgresError::Permanent("the data directory is empty".into())),
         }
     }
 
@@ -231,7 +235,7 @@ impl<'a> Tool<'a> {
         self.core.record_replacement(&mut self.core.state(), diverged);
         self.wait_for_tool(Duration::from_millis(380), Duration::from_secs(4)).await?;
         if self.core.state().flaws.has(PostgresFlaw::RewindFails) {
-            return Err(PostgresError::Transient("the rewind was interrupted".to_owned()));
+            return Err(PostgresError::Transient("the rewind was interrupted".into()));
         }
         let after = self.copy_source(source, true).await?;
         self.with_directory(|directory| {
@@ -271,7 +275,7 @@ impl Directory {
     /// Why no server can be started here.
     pub(super) fn unusable(&self) -> Option<Unusable> {
         if self.broken || self.has_damaged_file {
-            return Some(Unusable::Damaged("the data directory is damaged".to_owned()));
+            return Some(Unusable::Damaged("the data directory is damaged".into()));
         }
         if self.is_converting {
             return Some(Unusable::InUpgrade);

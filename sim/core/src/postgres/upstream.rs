@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::AbortHandle;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, PostgresError, Upstream};
 use tokio::sync::oneshot;
 
@@ -47,8 +48,8 @@ impl UpstreamHandshake {
             }
             None => {
                 *lock(&self.0) = Some(handshake);
-                let why = format!("{} has not answered yet", upstream.node);
-                Err(PostgresError::Transient(why))
+                let why = Diagnostic::public(format!("{} has not answered yet", upstream.node));
+                Err(PostgresError::Transient(Diagnostic::public(why)))
             }
         }
     }
@@ -69,7 +70,8 @@ impl RunningHandshake {
         let (node, place, registry) = (upstream.node, core.place(), core.registry.clone());
         let task = engine::spawn(async move {
             let handshake = registry.handshake(place, node, ROUND_TRIPS, ROUND_TRIP_TIMEOUT);
-            let outcome = handshake.await.map_err(PostgresError::Transient);
+            let outcome =
+                handshake.await.map_err(Diagnostic::public).map_err(PostgresError::Transient);
             // The operation may have stopped waiting.
             let _ = send.send(outcome);
         });

@@ -92,7 +92,7 @@ impl World {
         request: &ApiRequest,
     ) -> OrderEnd {
         let (method, path, body) = (request.method.clone(), &*request.path, request.body(id));
-        let request = HttpRequest { method, path, from: None, token: None, body };
+        let request = HttpRequest { method, body, ..HttpRequest::get(path) };
         match self.http_request(to, request, true, ORDER_DEADLINE).await {
             Ok(response) => order_end(response.status, &response.body),
             Err(HttpError::NotSent(why)) => OrderEnd::NotAccepted(why),

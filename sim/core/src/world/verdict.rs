@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use derive_more::Display;
+use pg_replica_protocol::diagnostic::Audience;
 use pg_replica_protocol::ha::{Core, Event, report_limit};
 use pg_replica_protocol::health::{ClusterView, Health, Verdict, missing_majority};
 use pg_replica_protocol::ids::{Moment, NodeId};
@@ -103,8 +104,10 @@ impl VerdictCheck {
         if is_starting && !has_majority {
             return;
         }
-        self.assessments
-            .insert(core.me(), Assessment { at, has_majority, health: Health::of(&view) });
+        self.assessments.insert(
+            core.me(),
+            Assessment { at, has_majority, health: Health::of(&view, Audience::Public) },
+        );
     }
 
     /// The violation, if a contradiction has lasted too long.

@@ -43,6 +43,9 @@ pub(crate) enum ConfigCommand {
         /// Only check the file, and show what would change.
         #[arg(long, conflicts_with = "restart")]
         dry_run: bool,
+        /// Print the values of parameters and access rules, which may contain passwords.
+        #[arg(long)]
+        show_values: bool,
         /// Then run `pg_replica restart --pending --yes`.
         #[arg(long)]
         restart: bool,
@@ -53,6 +56,9 @@ pub(crate) enum ConfigCommand {
 }
 
 pub(super) async fn run(command: ConfigCommand, client: &ApiClient) -> Result<(), ClientError> {
+    // Ansible and the Helm chart log the output of `apply`.
+    let is_logged = matches!(command, ConfigCommand::Apply { show_values: false, .. });
+    let client = if is_logged { &client.redacting() } else { client };
     let restart = match command {
         ConfigCommand::Show => return client.show("/config", text).await,
         ConfigCommand::Hba => return client.show("/config/hba", hba_text).await,
@@ -62,7 +68,7 @@ pub(super) async fn run(command: ConfigCommand, client: &ApiClient) -> Result<()
             client.print_outcome(&response);
             restart
         }
-        ConfigCommand::Apply { file, dry_run, restart, yes } => {
+        ConfigCommand::Apply { file, dry_run, restart, yes, .. } => {
             apply(&file, dry_run, yes, client).await?;
             restart
         }

@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::{fs, io};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use pg_replica_protocol::diagnostic::ToDiagnostic;
 
 use crate::guard::kill_postgres;
 use crate::postgres::configuration::instance::{PostgresInstance, make_folder, shell_word};
@@ -153,7 +154,7 @@ async fn revert_broken_parameters(
         if broken.file.has_parameters()
             && let Some(warning) = user_files::revert(work, broken.file)?
         {
-            report(&format!("WARNING: {warning}\nDETAIL: {}", broken.without_quotations()));
+            report(&format!("WARNING: {warning}\nDETAIL: {}", broken.to_diagnostic().reveal()));
         }
     }
     user_files::include_for_start_by_hand(work);

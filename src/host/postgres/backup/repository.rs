@@ -10,7 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use pg_replica_node::env::Clock;
 use pg_replica_node::event_log;
-use pg_replica_protocol::control::{BackupPlan, ControlState, HIDDEN_VALUE, is_backup_secret};
+use pg_replica_protocol::control::{BackupPlan, ControlState, is_backup_secret};
+use pg_replica_protocol::diagnostic::HIDDEN;
 use pg_replica_protocol::ids::{Lsn, Timeline, UnixTime};
 use pg_replica_protocol::postgres::PostgresError;
 use ring::digest;
@@ -324,7 +325,7 @@ impl Repository {
     /// The error goes to the log, and the lines after the first may show a request's headers.
     fn error(&self, text: &str) -> PgBackRestError {
         let first = text.lines().next().unwrap_or_default().trim_end_matches(':');
-        let hide = |text: String, secret: &String| text.replace(secret, HIDDEN_VALUE);
+        let hide = |text: String, secret: &String| text.replace(secret, HIDDEN);
         PgBackRestError { message: self.secrets.iter().fold(first.to_owned(), hide) }
     }
 }

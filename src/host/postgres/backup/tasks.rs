@@ -2,17 +2,17 @@
 //! does, and their work depends on the member's role.
 
 use std::convert::Infallible;
-use std::error::Error;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use itertools::Itertools;
 use pg_replica_node::api::{Backend, Snapshot, StatusBoard};
 use pg_replica_node::env::Clock;
 use pg_replica_protocol::backup::BackupState;
-use pg_replica_protocol::control::{BackupPlan, ControlState, Writes, hide_values};
+use pg_replica_protocol::control::{BackupPlan, ControlState, Writes};
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::Epoch;
 use tokio::time::{Instant, sleep};
@@ -22,7 +22,7 @@ use crate::postgres::OsPostgres;
 use crate::postgres::files::{briefly_blocking, remove_file};
 
 use super::remaining_wal::has_stopped_without_successor;
-use super::repository::{PgBackRestError, Repository, config_text};
+use super::repository::{Repository, config_text};
 use super::saved_cluster::CurrentCluster;
 use super::schedule::Scheduler;
 
@@ -131,8 +131,8 @@ impl OsPostgres {
         let mut failures = 0;
         while let Err(why) = self.archive_remaining_wal(board).await {
             failures += 1;
-            let why = describe(&why, &board.snapshot().control);
-            self.set_backup_problem(Some(format!("could not archive its last WAL: {why}")));
+            let why = describe(&why);
+            self.set_backup_problem(Some(diagnostic!("could not archive its last WAL: {}", why)));
             sleep(retry_pause(failures).min(CHECK_INTERVAL)).await;
         }
         self.set_backup_problem(None);
@@ -154,7 +154,7 @@ impl OsPostgres {
                 Err(why) => {
                     failures += 1;
                     if failures > FAILURES_EXPECTED {
-                        self.set_backup_problem(Some(describe(&why, &control)));
+                        self.set_backup_problem(Some(describe(&why)));
                     }
                     retry_pause(failures).min(CHECK_INTERVAL)
                 }
@@ -181,11 +181,11 @@ impl OsPostgres {
     }
 
     /// Shows the problem in `status`, and logs it if it is new.
-    pub(super) fn set_backup_problem(&self, problem: Option<String>) {
+    pub(super) fn set_backup_problem(&self, problem: Option<Diagnostic>) {
         let mut state = self.backup_state();
         let state = state.get_or_insert_default();
         if let Some(problem) = problem.as_ref().filter(|new| state.problem.as_ref() != Some(new)) {
-            tracing::warn!("backups fail: {problem}");
+            tracing::warn!("backups fail: {}", problem.reveal());
         }
         state.problem = problem;
     }
@@ -259,15 +259,9 @@ pub(super) fn retry_pause(failures: u32) -> Duration {
     RETRY_MIN * (1 << failures.saturating_sub(1).min(16))
 }
 
-/// An error for `status`, which viewers can read. They may not see the values of settings.
-pub(super) fn describe(error: &anyhow::Error, control: &ControlState) -> String {
-    let part = |cause: &(dyn Error + 'static)| match cause.downcast_ref() {
-        Some(PgBackRestError { message }) => {
-            format!("pgBackRest: {}", hide_values(message, control.settings.backup.values()))
-        }
-        None => cause.to_string(),
-    };
-    error.chain().map(part).join(": ")
+/// An error for `status`. Each of its causes may quote the repository's address or credentials.
+pub(super) fn describe(error: &anyhow::Error) -> Diagnostic {
+    Diagnostic::private(format!("{error:#}"))
 }
 
 /// pgBackRest's files are on the state disk. If that hangs, the node still has to renew its lease.

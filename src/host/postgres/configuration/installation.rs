@@ -8,6 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 
 /// The oldest major version that has the `pg_rewind` and the reloadable `primary_conninfo` that the
 /// node relies on.
@@ -47,6 +48,12 @@ pub struct Installation {
 impl fmt::Display for Installation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "PostgreSQL {}", self.major())
+    }
+}
+
+impl ToDiagnostic for Installation {
+    fn to_diagnostic(&self) -> Diagnostic {
+        Diagnostic::public(self)
     }
 }
 

@@ -7,7 +7,9 @@ use std::{fs, io};
 
 use futures_util::future::join_all;
 use itertools::Itertools;
-use pg_replica_protocol::control::{hide_values, is_own_archive_command, runs_programs};
+use pg_replica_protocol::control::{is_own_archive_command, runs_programs};
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::files::{replace_file, transient};
@@ -25,7 +27,7 @@ pub(crate) struct ClusterParameters {
     /// just started, and has not asked the server yet.
     pub(crate) pending_restart: Option<Vec<String>>,
     /// The parameters with which the last start failed, and why, until the node has been told.
-    pub(crate) refused: Option<(BTreeMap<String, String>, String)>,
+    pub(crate) refused: Option<(BTreeMap<String, String>, Diagnostic)>,
 }
 
 /// The file with the parameters for the next start.
@@ -134,7 +136,9 @@ pub(crate) async fn check(
         false
     };
     match run_with(command, note_reason).await {
-        Err(_) if !reasons.is_empty() => Err(PostgresError::Permanent(reasons.join("; "))),
+        Err(_) if !reasons.is_empty() => {
+            Err(PostgresError::Permanent(Diagnostic::private(reasons.join("; "))))
+        }
         // If PostgreSQL cannot even read them, that is not their fault.
         Ok(_) | Err(_) => Ok(()),
     }
@@ -147,7 +151,7 @@ pub(crate) async fn acceptable(
     instance: &PostgresInstance,
     wanted: &BTreeMap<String, String>,
     previous: &BTreeMap<String, String>,
-) -> Result<(BTreeMap<String, String>, Vec<String>), PostgresError> {
+) -> Result<(BTreeMap<String, String>, Vec<Diagnostic>), PostgresError> {
     let mut values = wanted.clone();
     let mut rejections = Vec::new();
     let allowed = allowed(instance, wanted.clone());
@@ -156,7 +160,7 @@ pub(crate) async fn acceptable(
             match check(instance, &BTreeMap::from([(name.clone(), value.clone())])).await {
                 Ok(()) => continue,
                 Err(why) if why.is_transient() => return Err(why),
-                Err(why) => rejections.push(why.to_string()),
+                Err(why) => rejections.push(diagnostic!("{}: {}", Diagnostic::public(name), why)),
             }
             match previous.get(name).filter(|previous| *previous != value) {
                 Some(previous) => values.insert(name.clone(), previous.clone()),
@@ -168,25 +172,9 @@ pub(crate) async fn acceptable(
         if let Some(list) = values.get_mut(&missing.parameter) {
             *list = list.split(',').filter(|it| library_name(it) != missing.library).join(",");
         }
-        rejections.push(missing.to_string());
+        rejections.push(missing.to_diagnostic());
     }
     Ok((values, rejections))
-}
-
-/// An error as `status` may show it. Only the node's log gets the values of these parameters.
-pub(crate) fn for_viewers(
-    mut error: PostgresError,
-    parameters: &BTreeMap<String, String>,
-) -> PostgresError {
-    use PostgresError::{Permanent, Transient, Unknown};
-    let (Transient(why) | Permanent(why) | Unknown(why)) = &mut error;
-    let secret = parameters.iter().filter(|(name, value)| !is_own_archive_command(name, value));
-    let shown = hide_values(why, secret.map(|(_, value)| value));
-    if shown != *why {
-        tracing::warn!("{why}");
-        *why = shown + " (this node's log has the hidden words)";
-    }
-    error
 }
 
 /// Refuses preloaded libraries that are not installed on this host. PostgreSQL accepts any name,
@@ -194,20 +182,26 @@ pub(crate) fn for_viewers(
 pub(crate) async fn check_libraries(
     instance: &PostgresInstance,
     parameters: &BTreeMap<String, String>,
-) -> Result<(), String> {
+) -> Result<(), Diagnostic> {
     match missing_libraries(instance, parameters).await.first() {
-        Some(missing) => {
-            Err(format!("{missing}, so PostgreSQL would fail; install it on every member first"))
-        }
+        Some(missing) => Err(diagnostic!(
+            "{}, so PostgreSQL would fail; install it on every member first",
+            missing
+        )),
         None => Ok(()),
     }
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("{parameter}: the library {library:?} is not installed on this host")]
 struct MissingLibrary {
     parameter: String,
     library: String,
+}
+
+impl ToDiagnostic for MissingLibrary {
+    fn to_diagnostic(&self) -> Diagnostic {
+        let parameter = Diagnostic::public(&self.parameter);
+        diagnostic!("{}: the library \"{}\" is not installed on this host", parameter, self.library)
+    }
 }
 
 fn library_name(list_item: &str) -> &str {

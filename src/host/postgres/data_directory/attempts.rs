@@ -5,6 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::ids::{Epoch, Lsn};
 use pg_replica_protocol::postgres::{PostgresError, Upstream};
 use tokio::time::Instant;
@@ -70,7 +71,7 @@ impl Attempts {
         if failures.rewinds < REWIND_FAILURES_MAX {
             return why;
         }
-        PostgresError::Permanent(format!("{why} ({REWIND_FAILURES_MAX} times in a row)"))
+        PostgresError::Permanent(diagnostic!("{} ({} times in a row)", why, REWIND_FAILURES_MAX))
     }
 
     pub(super) fn count_failed_copy(&self, why: &PostgresError, epoch: Epoch) {

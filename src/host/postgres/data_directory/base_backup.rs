@@ -5,6 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::postgres::{PostgresError, Upstream};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::error::SqlState;
@@ -50,7 +52,7 @@ pub(crate) async fn base_backup(
     let Some((primary, standbys)) = sources.split_last() else {
         return Err(PostgresError::Transient("there is no member to copy".into()));
     };
-    instance.disks.check().map_err(PostgresError::Transient)?;
+    instance.disks.check().map_err(Diagnostic::public).map_err(PostgresError::Transient)?;
     let of_any =
         PostgresInstance { installation: instance.installation.oldest(), ..instance.clone() };
     let installation =
@@ -68,7 +70,7 @@ pub(crate) async fn base_backup(
     let shortage = tablespaces::shortage(&instance.data, &source);
     if let Some(shortage) = shortage.or_else(|| attempts.known_shortage(instance)) {
         let why = attempts.make_room(instance, shortage).await;
-        return Err(why.map_or_else(transient, PostgresError::Transient));
+        return Err(why.map(Diagnostic::public).map_or_else(transient, PostgresError::Transient));
     }
     let standbys = attempts.standbys_to_copy(standbys, primary.epoch)?;
     let tablespaces = tablespaces::plan(source).map_err(transient)?;
@@ -238,7 +240,7 @@ async fn check_is_primary(source: &Upstream, client: &Session) -> Result<(), Pos
     if answer.text(0) == Some("off") {
         return Ok(());
     }
-    Err(PostgresError::Transient(format!(
+    Err(PostgresError::Transient(diagnostic!(
         "cannot copy {}: it is not a primary; this node tries again by itself",
         source.node
     )))
@@ -253,13 +255,16 @@ async fn programs_for(
     let answer = client.row("show server_version_num", QUERY_TIMEOUT).await.map_err(not_begun)?;
     let (major, node) = (answer.number::<u32>(0).unwrap_or_default() / 10_000, source.node);
     instance.installation.of_version(major).map_err(|why| {
-        PostgresError::Transient(format!(
-            "cannot copy {node}: it runs PostgreSQL {major}, but {why}"
+        PostgresError::Transient(diagnostic!(
+            "cannot copy {}: it runs PostgreSQL {}, but {}",
+            node,
+            major,
+            why
         ))
     })
 }
 
 /// Not `Unknown`: the base backup has not begun.
 fn not_begun(why: SessionError) -> PostgresError {
-    PostgresError::Transient(PostgresError::from(why).to_string())
+    PostgresError::Transient(PostgresError::from(why).to_diagnostic())
 }

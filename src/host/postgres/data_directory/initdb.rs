@@ -1,5 +1,7 @@
 //! Creating a new database cluster with `initdb`.
 
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{ClusterId, Epoch, SystemId};
 use pg_replica_protocol::postgres::PostgresError;
 
@@ -25,7 +27,7 @@ pub(crate) async fn initdb(
 ) -> Result<SystemId, PostgresError> {
     if !is_empty(&instance.data).map_err(transient)? {
         let data = instance.data.display();
-        let why = format!("cannot create a database cluster in {data}: it is not empty");
+        let why = diagnostic!("cannot create a database cluster in {}: it is not empty", data);
         return Err(PostgresError::Permanent(why));
     }
     let new = sibling(&instance.data, "new");
@@ -37,7 +39,7 @@ pub(crate) async fn initdb(
     };
     end_leftover_programs(vec![instance.home.clone()], clear).await.map_err(transient)?;
     let is_new = instance.wal_parent.as_deref().map_or(Ok(()), check_no_old_wal);
-    is_new.map_err(PostgresError::Transient)?;
+    is_new.map_err(Diagnostic::public).map_err(PostgresError::Transient)?;
     let mut command = instance.command("initdb");
     // If the node is killed, the next one finds the program by its working directory.
     command.current_dir(&instance.home);

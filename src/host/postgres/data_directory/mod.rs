@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::guard::kill_copy_tools;
@@ -113,7 +114,7 @@ fn has_tables(data: &Path) -> io::Result<bool> {
 pub(super) fn check_startable(instance: &PostgresInstance) -> Result<(), PostgresError> {
     if unfinished_rewind::read(&instance.data).is_some() {
         let data = instance.data.display();
-        return Err(PostgresError::Permanent(format!("the rewind of {data} has not ended")));
+        return Err(PostgresError::Permanent(diagnostic!("the rewind of {} has not ended", data)));
     }
     check_version(instance)
 }
@@ -124,15 +125,21 @@ pub(super) fn check_version(instance: &PostgresInstance) -> Result<(), PostgresE
     let version = match major_version_of(&instance.data) {
         Ok(version) => version,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(PostgresError::Permanent(format!("{data} contains no database")));
+            return Err(PostgresError::Permanent(diagnostic!("{} contains no database", data)));
         }
         Err(error) => {
-            let why = format!("cannot read which PostgreSQL version created {data}: {error}");
+            let why =
+                diagnostic!("cannot read which PostgreSQL version created {}: {}", data, error);
             return Err(PostgresError::Transient(why));
         }
     };
     let programs = instance.installation.of_version(version).map_err(|why| {
-        PostgresError::Transient(format!("{data} was created by PostgreSQL {version}, but {why}"))
+        PostgresError::Transient(diagnostic!(
+            "{} was created by PostgreSQL {}, but {}",
+            data,
+            version,
+            why
+        ))
     })?;
     instance.installation.change_to(&programs);
     Ok(())

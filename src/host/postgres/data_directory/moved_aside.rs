@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use parking_lot::Mutex;
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::time::{ClockId, clock_gettime};
@@ -40,7 +41,7 @@ pub(super) fn replace_data(instance: &PostgresInstance, new: &Path) -> Result<()
     let to = aside.display();
     replace().map_err(|error: io::Error| {
         let data = data.display();
-        PostgresError::Transient(format!("cannot move {data} aside to {to}: {error}"))
+        PostgresError::Transient(diagnostic!("cannot move {} aside to {}: {}", data, to, error))
     })?;
     tracing::info!("moved the old data directory aside to {to}");
     Ok(())

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{Observation, PostgresError, RewindReport, Upstream};
 use rustix::fs::syncfs;
@@ -50,7 +51,7 @@ pub(crate) async fn rewind(
     }
     queries.checkpoint(instance, source).await?;
     let Some(history) = queries.info(instance, source).await?.history else {
-        let why = format!("cannot rewind to {}: it is in recovery", source.node);
+        let why = diagnostic!("cannot rewind to {}: it is in recovery", source.node);
         return Err(PostgresError::Transient(why));
     };
     // The source answers, so a base backup could succeed where the next steps fail.
@@ -101,7 +102,7 @@ fn check_free_space(data: &Path) -> Result<(), PostgresError> {
     for folder in [data.to_owned(), data.join("pg_wal")] {
         let free = free_bytes(&folder);
         if free < FREE_BYTES_MIN {
-            return Err(PostgresError::Transient(format!(
+            return Err(PostgresError::Transient(diagnostic!(
                 "{} has only {} MB free, and a rewind needs at least {} MB; make room there",
                 folder.display(),
                 free >> 20,
@@ -227,7 +228,10 @@ async fn save_own_wal(
     let (node, instance, segment_bytes) = (instance.node, instance.clone(), control.segment_bytes);
     let save = move || save_wal(&instance, segment_bytes, fork, end);
     let saved = blocking(save).await.map_err(|error| {
-        PostgresError::Transient(format!("cannot save the WAL that only this member has: {error}"))
+        PostgresError::Transient(diagnostic!(
+            "cannot save the WAL that only this member has: {}",
+            error
+        ))
     })?;
     tracing::info!(
         "saved the WAL that only this member has, from {fork} on, in {}; `pg_replica purge {node}` \

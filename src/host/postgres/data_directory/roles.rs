@@ -6,6 +6,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -224,7 +225,7 @@ pub(super) async fn run_alone(
     let stderr = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() || stderr.contains("ERROR:") {
         let why = error_lines(&stderr);
-        return Err(PostgresError::Transient(format!("cannot {what}: {why}")));
+        return Err(PostgresError::Transient(diagnostic!("cannot {}: {}", what, why)));
     }
     let warnings = stderr.lines().filter_map(|line| line.split_once("WARNING:  "));
     Ok(warnings.map(|(_, warning)| warning.to_owned()).collect())

@@ -8,6 +8,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::instance::{PostgresInstance, free_bytes};
@@ -122,10 +123,11 @@ pub(super) fn create(
     replace_file(&unfinished_file(instance), list.as_bytes()).map_err(transient)?;
     for CopiedTablespace { to, .. } in planned {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(to).map_err(|why| {
-            PostgresError::Transient(format!(
-                "cannot create {} for a tablespace: {why}; create it, and give it to the Linux \
+            PostgresError::Transient(diagnostic!(
+                "cannot create {} for a tablespace: {}; create it, and give it to the Linux \
                  user that runs PostgreSQL",
-                to.display()
+                to.display(),
+                why
             ))
         })?;
     }

@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::Unusable;
 
 use crate::postgres::files::{remove_file, replace_file, sibling};
@@ -25,7 +26,7 @@ pub(crate) fn read(data: &Path) -> Option<Unusable> {
     if fs::read(file(data)).is_ok_and(|content| content == RECOVERED.as_bytes()) {
         return Some(Unusable::AwaitsRewind);
     }
-    Some(Unusable::Damaged(format!("{} is damaged by an interrupted rewind", data.display())))
+    Some(Unusable::Damaged(diagnostic!("{} is damaged by an interrupted rewind", data.display())))
 }
 
 /// The directory is recovered for a rewind, and `pg_rewind` has changed nothing.

@@ -9,6 +9,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::{fs, io};
 
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -62,14 +64,17 @@ fn compare(data: &Path, has_started: bool) -> Result<Option<i64>, PostgresError>
             None if has_started && has_files_of_postgres(&folder) => continue,
             None => {
                 let disks = Disks { folders: vec![folder.clone()], ..Disks::default() };
-                disks.check().map_err(PostgresError::Transient)?;
+                disks.check().map_err(Diagnostic::public).map_err(PostgresError::Transient)?;
                 (&*folder, data)
             }
         };
         let [older, newer] = [older, newer].map(Path::display);
-        return Err(PostgresError::Permanent(format!(
-            "{older} is older than {newer} according to their files {FILE}, as after a restored \
-             snapshot or a replaced volume"
+        return Err(PostgresError::Permanent(diagnostic!(
+            "{} is older than {} according to their files {}, as after a restored \
+             snapshot or a replaced volume",
+            older,
+            newer,
+            FILE
         )));
     }
     Ok(Some(count))
@@ -92,7 +97,7 @@ fn read(folder: &Path) -> Result<String, PostgresError> {
     match fs::read(folder.join(FILE)) {
         Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        Err(why) => Err(PostgresError::Transient(format!("{}: {why}", folder.display()))),
+        Err(why) => Err(PostgresError::Transient(diagnostic!("{}: {}", folder.display(), why))),
     }
 }
 
@@ -105,7 +110,7 @@ fn write(folder: &Path, text: &str) -> Result<(), PostgresError> {
         }
         Ok(_) | Err(_) => replace_file(&path, text.as_bytes()),
     };
-    written.map_err(|why| PostgresError::Transient(format!("{}: {why}", path.display())))
+    written.map_err(|why| PostgresError::Transient(diagnostic!("{}: {}", path.display(), why)))
 }
 
 #[cfg(test)]

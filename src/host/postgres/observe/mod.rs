@@ -10,6 +10,8 @@ mod stream_refusal;
 use std::fmt::Display;
 use std::sync::Arc;
 
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::postgres::{Observation, PostgresError, Process, Side};
 use tokio::sync::Mutex;
 
@@ -145,8 +147,8 @@ fn process_after(error: SessionError, status: PostmasterStatus) -> Result<Proces
         (SessionError::Starting | SessionError::NotListening(_), _)
         | (_, PostmasterStatus::Starting) => Ok(Process::Starting),
         (SessionError::TimedOut(_), PostmasterStatus::Ready) => Ok(Process::Hung),
-        (SessionError::Refused(_, why) | SessionError::Failed(why), PostmasterStatus::Ready) => {
-            Err(PostgresError::Transient(why))
+        (why @ (SessionError::Refused(..) | SessionError::Failed(_)), PostmasterStatus::Ready) => {
+            Err(why.into())
         }
     }
 }
@@ -169,14 +171,18 @@ fn has_database(instance: &PostgresInstance) -> Result<bool, PostgresError> {
     let version = instance.data.join("PG_VERSION");
     let unknown = |why: &dyn Display| {
         let data = instance.data.display();
-        PostgresError::Transient(format!("cannot tell whether {data} contains a database: {why}"))
+        PostgresError::Transient(diagnostic!(
+            "cannot tell whether {} contains a database: {}",
+            data,
+            Diagnostic::public(why)
+        ))
     };
     let exists = version.try_exists().map_err(|error| unknown(&error))?;
     if !exists && may_serve_clients(&instance.data) {
         return Err(unknown(&"PG_VERSION is missing, but PostgreSQL is running there"));
     }
     if !exists {
-        instance.disks.check().map_err(PostgresError::Transient)?;
+        instance.disks.check().map_err(Diagnostic::public).map_err(PostgresError::Transient)?;
     }
     Ok(exists && !is_unneeded(&instance.data).map_err(|error| unknown(&error))?)
 }

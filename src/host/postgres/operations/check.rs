@@ -7,6 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::ids::NodeId;
 use pg_replica_protocol::postgres::{Check, CheckFailure, DiskSpace, PostgresError};
 use rustix::process::Pid;
@@ -77,8 +79,9 @@ impl OsPostgres {
         let is_on = |it: String| ["on", "true", "yes", "1"].contains(&&*it.to_lowercase());
         let is_standby = instance.data.join("standby.signal").exists();
         if is_standby && instance.altered(NAME).is_some_and(is_on) {
-            return Err(CheckFailure::Unfit(format!(
-                "sessions would be read-only after a promotion; run ALTER SYSTEM RESET {NAME} there"
+            return Err(CheckFailure::Unfit(diagnostic!(
+                "sessions would be read-only after a promotion; run ALTER SYSTEM RESET {} there",
+                NAME
             )));
         }
         Ok(())
@@ -108,7 +111,7 @@ impl DiskCheck {
         let check = move || check_volumes(&data, &home);
         let ended = running.get_or_insert_with(|| spawn_blocking(check)).await;
         *running = None;
-        ended.unwrap_or_else(|error| Err(CheckFailure::Refused(error.to_string())))
+        ended.unwrap_or_else(|error| Err(CheckFailure::Refused(Diagnostic::private(error))))
     }
 }
 
@@ -119,7 +122,7 @@ async fn check_room_for_slots(session: &Session, node: NodeId) -> Result<(), Che
          and count(*) >= current_setting('max_replication_slots')::int";
     let rows = session.rows(IF_FULL, LOCAL_TIMEOUT).await.unwrap_or_default();
     let Some(all) = rows.first().and_then(|row| row.number(0)) else { return Ok(()) };
-    Err(CheckFailure::Unfit(format!(
+    Err(CheckFailure::Unfit(diagnostic!(
         "no standby could follow it, because all its replication slots are in use; {}",
         slots::how_to_make_room(node, all)
     )))
@@ -133,9 +136,10 @@ async fn check_locales(session: &Session) -> Result<(), CheckFailure> {
     match session.execute(LOAD, LOCAL_TIMEOUT).await {
         Err(SessionError::Refused(SqlState::INVALID_PARAMETER_VALUE, why)) => {
             let locale = why.split('"').nth(3).unwrap_or_default();
-            Err(CheckFailure::Unfit(format!(
-                "its host lacks the locale {locale:?} of a database; install the locale, and \
-                 restart PostgreSQL there"
+            Err(CheckFailure::Unfit(diagnostic!(
+                "its host lacks the locale {} of a database; install the locale, and \
+                 restart PostgreSQL there",
+                format!("{locale:?}")
             )))
         }
         Ok(()) | Err(_) => Ok(()),
@@ -157,9 +161,10 @@ async fn check_checkpointer(
     let rows = session.rows(IF_AT_BARRIER, LOCAL_TIMEOUT).await.unwrap_or_default();
     let checkpointer = rows.first().and_then(|row| Pid::from_raw(row.number(0)?));
     let Some(stuck) = checkpointer.filter(|pid| progress::is_stuck(*pid)) else { return Ok(()) };
-    Err(CheckFailure::Unfit(format!(
-        "replay is waiting for the checkpointer (process {stuck}), which is stopped or waiting for \
-         its disk"
+    Err(CheckFailure::Unfit(diagnostic!(
+        "replay is waiting for the checkpointer (process {}), which is stopped or waiting for \
+         its disk",
+        Diagnostic::public(stuck)
     )))
 }
 
@@ -201,9 +206,9 @@ fn check_volume(directory: &Path, used_for: VolumeUse) -> Result<(), CheckFailur
             0
         }
         Err(error) if is_damage(&error) => {
-            return Err(CheckFailure::Dead(format!("{shown}: {error}")));
+            return Err(CheckFailure::Dead(diagnostic!("{}: {}", shown, error)));
         }
-        Err(error) => return Err(CheckFailure::Refused(format!("{shown}: {error}"))),
+        Err(error) => return Err(CheckFailure::Refused(diagnostic!("{}: {}", shown, error))),
     };
     // On a full WAL volume, commits continue for as long as PostgreSQL can recycle segments. After
     // that it panics, which causes an ordinary failover.
@@ -214,7 +219,11 @@ fn check_volume(directory: &Path, used_for: VolumeUse) -> Result<(), CheckFailur
     }
     let needed = if used_for == VolumeUse::State { FREE_STATE_BYTES_MIN } else { FREE_BYTES_MIN };
     if free < needed {
-        return Err(CheckFailure::Refused(format!("{shown}: only {} MB are free", free >> 20)));
+        return Err(CheckFailure::Refused(diagnostic!(
+            "{}: only {} MB are free",
+            shown,
+            free >> 20
+        )));
     }
     Ok(())
 }
@@ -254,8 +263,8 @@ fn failure_of_login(error: SessionError) -> CheckFailure {
             let is_gone = ["is not a valid data directory", "subdirectory"];
             !is_damage && !is_gone.iter().any(|text| why.contains(text))
         }
-        SessionError::Failed(why) => !why.starts_with("cannot connect"),
+        SessionError::Failed(why) => !why.reveal().starts_with("cannot connect"),
     };
-    let why = PostgresError::from(error).to_string();
+    let why = PostgresError::from(error).to_diagnostic();
     if is_alive { CheckFailure::Refused(why) } else { CheckFailure::Dead(why) }
 }

@@ -1,5 +1,6 @@
 //! Accepting and rejecting client connections.
 
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::names::NODE_ROLE;
@@ -64,10 +65,12 @@ impl OsPostgres {
         let errors = client.rows(ERRORS, LOCAL_TIMEOUT).await?;
         let Some(first) = errors.first() else { return Ok(()) };
         let [line, why] = [0, 1].map(|column| first.text(column).unwrap_or_default());
-        Err(PostgresError::Transient(format!(
-            "PostgreSQL still rejects clients, because line {line} of {} is invalid ({why}): \
+        Err(PostgresError::Transient(diagnostic!(
+            "PostgreSQL still rejects clients, because line {} of {} is invalid ({}): \
              correct the rule at its source, which `pg_replica config hba` shows",
-            self.instance().hba_file().display()
+            line,
+            self.instance().hba_file().display(),
+            why
         )))
     }
 }

@@ -39,7 +39,7 @@ impl OsPostgres {
         let (queries, progress) = (&self.0.upstream_queries, &self.0.copy_progress);
         let work = async {
             check_version(self.instance())?;
-            seen.damage().map_or(Ok(()), |why| Err(PostgresError::Permanent(why.into())))?;
+            seen.damage().map_or(Ok(()), |why| Err(PostgresError::Permanent(why.clone())))?;
             // The rewind may start PostgreSQL, which must not load an extension that was removed.
             self.use_good_files().await?;
             settings::write(self.instance(), &self.0.settings.lock()).map_err(transient)?;

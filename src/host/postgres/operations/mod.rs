@@ -35,6 +35,8 @@ use parking_lot::{Mutex, MutexGuard};
 use pg_replica_node::env::Entropy;
 use pg_replica_protocol::backup::BackupState;
 use pg_replica_protocol::control::runs_programs;
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::ids::{Epoch, Moment, NodeId};
 use pg_replica_protocol::postgres::{
     ArchiveState, ClientLimit, Details, Observation, PostgresError, Process, Side, SyncStandbys,
@@ -222,30 +224,40 @@ impl OsPostgres {
     pub async fn check_parameters(
         &self,
         changes: &BTreeMap<String, Option<String>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Diagnostic> {
         let is_locked = |name: &&String| self.instance().locks_programs && runs_programs(name);
         if let Some(name) = changes.keys().find(is_locked) {
-            return Err(format!(
-                "{name} can run programs, and this host has postgres.lock_programs; set it in the \
-                 configuration file of each host"
+            return Err(diagnostic!(
+                "{} can run programs, and this host has postgres.lock_programs; set it in the \
+                 configuration file of each host",
+                Diagnostic::public(name)
             ));
         }
         for (name, _) in settings::enforced_log_format(self.instance()) {
             if changes.iter().any(|(it, value)| it.eq_ignore_ascii_case(name) && value.is_some()) {
-                return Err(format!(
-                    "changing {name} requires the extension pg_replica; install it on every member"
+                return Err(diagnostic!(
+                    "changing {} requires the extension pg_replica; install it on every member",
+                    Diagnostic::public(name)
                 ));
             }
         }
         let new = changes.clone().into_iter();
         let new = new.filter_map(|(name, value)| Some((name, value?))).collect();
-        parameters::check(self.instance(), &new).await.map_err(|why| why.to_string())?;
         parameters::check_libraries(self.instance(), &new).await?;
+        let checked = parameters::acceptable(self.instance(), &new, &BTreeMap::new()).await;
+        let (_, rejections) = checked.map_err(|why| why.to_diagnostic())?;
+        if !rejections.is_empty() {
+            return Err(diagnostic!("PostgreSQL rejects {}", Diagnostic::join(rejections, "; ")));
+        }
         // A server that is down cannot tell, and it has to be possible to correct its parameters.
         let Ok(client) = self.session().await else { return Ok(()) };
         let own = user_slots::read(&client).await.unwrap_or_default();
         let needs_level = self.instance().installation.major() < 19;
-        if needs_level { user_slots::check_parameters(&own, changes) } else { Ok(()) }
+        if needs_level {
+            user_slots::check_parameters(&own, changes).map_err(Diagnostic::public)
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn extend_commit_lease(
@@ -345,7 +357,7 @@ impl OsPostgres {
             promotion_ms: self.0.promotion_time.ms(),
             archive: self.0.archive.lock().clone().filter(|_| seen.side == Side::Primary),
             backup: self.backup_state().clone(),
-            replaced_binary: self.0.replaced_binary.lock().clone(),
+            replaced_binary: self.0.replaced_binary.lock().as_ref().map(Diagnostic::private),
             client_limits: self.0.client_limits.lock().clone(),
             ..seen.details
         };

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::ids::Epoch;
 use pg_replica_protocol::postgres::{
     Observation, PostgresError, ReplayHold, Side, SyncStandbys, TimelineOrigin,
@@ -120,8 +121,10 @@ impl OsPostgres {
         if blocking(reserve).await.map_err(transient)? {
             return Ok(());
         }
-        Err(PostgresError::Permanent(format!(
-            "an interrupted promotion in {epoch} has already created {next}"
+        Err(PostgresError::Permanent(diagnostic!(
+            "an interrupted promotion in {} has already created {}",
+            epoch,
+            next
         )))
     }
 
@@ -155,7 +158,8 @@ impl OsPostgres {
         }));
         let seen = self.observation().await?;
         newest_timeline_of(&seen, epoch).ok_or_else(|| {
-            let why = format!("PostgreSQL has ended recovery, but not on a timeline of {epoch}");
+            let why =
+                diagnostic!("PostgreSQL has ended recovery, but not on a timeline of {}", epoch);
             PostgresError::Unknown(why)
         })
     }
@@ -170,7 +174,7 @@ impl OsPostgres {
         // The promotion cannot be cancelled, so it may take place although a query failed.
         result.map_err(|error| {
             let why = PostgresError::from(error);
-            PostgresError::Unknown(format!("requested the promotion, but then: {why}"))
+            PostgresError::Unknown(diagnostic!("requested the promotion, but then: {}", why))
         })
     }
 
@@ -229,5 +233,5 @@ fn newest_timeline_of(seen: &Observation, epoch: Epoch) -> Option<TimelineOrigin
 
 fn timed_out() -> PostgresError {
     let limit = PROMOTION_TIMEOUT.as_secs();
-    PostgresError::Unknown(format!("the promotion did not complete within {limit} s"))
+    PostgresError::Unknown(diagnostic!("the promotion did not complete within {} s", limit))
 }

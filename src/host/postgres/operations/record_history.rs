@@ -8,6 +8,8 @@ use pg_replica_events::{
     Error, NewEvent, append, event_log_script, migration_script, project, run_migrations,
 };
 use pg_replica_node::event_log::{ClusterHistory, DATABASE, RecentHistory, SCRIPTS, entry_number};
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::ids::Lsn;
 use pg_replica_protocol::postgres::{Observation, PostgresError, Process};
 use serde_json::Value;
@@ -74,7 +76,7 @@ impl OsPostgres {
             let end = session.row("select pg_current_wal_flush_lsn()", LOCAL_TIMEOUT).await?;
             Ok(end.text(0).and_then(parse_lsn).unwrap_or(Lsn(u64::MAX)))
         };
-        let too_late = |why: &str| PostgresError::Unknown(why.into());
+        let too_late = |why: &'static str| PostgresError::Unknown(why.into());
         let written = timeout(WRITE_TIMEOUT, written).await;
         let end = written.unwrap_or_else(|_| Err(too_late("PostgreSQL did not answer in time")))?;
         // I11: the control state drops entries once they are written, so no failover may lose them.
@@ -104,7 +106,11 @@ impl OsPostgres {
     ///
     /// Fails if this member's copy is missing events of `recent`. A standby that has stopped
     /// replaying would otherwise report full availability after an outage.
-    pub async fn read_history(&self, limit: u32, recent: &RecentHistory) -> Result<Value, String> {
+    pub async fn read_history(
+        &self,
+        limit: u32,
+        recent: &RecentHistory,
+    ) -> Result<Value, Diagnostic> {
         let read = async {
             if !event_log_exists(&*self.session().await?).await? {
                 let why = "there is no event log yet; the primary creates it";
@@ -112,15 +118,16 @@ impl OsPostgres {
             }
             let session = connect_to_event_log(self.instance()).await?;
             if missing_events(&session, recent).await?.iter().any(is_overdue) {
-                let why = format!("the event log on {} is out of date", self.instance().node);
+                let why = diagnostic!("the event log on {} is out of date", self.instance().node);
                 return Err(PostgresError::Transient(why));
             }
             let query = READ.replace("LIMIT", &limit.to_string());
             Ok(session.row(&query, READ_TIMEOUT).await?)
         };
-        let row = read.await.map_err(|why| why.to_string())?;
+        let row = read.await.map_err(|why| why.to_diagnostic())?;
         let text = row.text(0).unwrap_or_default();
-        serde_json::from_str(text).map_err(|why| format!("cannot read the event log: {why}"))
+        serde_json::from_str(text)
+            .map_err(|why| diagnostic!("cannot read the event log: {}", why.to_string()))
     }
 }
 
@@ -145,9 +152,10 @@ async fn event_log_exists(client: &Session) -> Result<bool, PostgresError> {
     );
     match client.rows(&query, LOCAL_TIMEOUT).await?.first() {
         Some(owner) if !owner.is_true(0) => {
-            let why = format!(
-                "the database {DATABASE} belongs to a role that is not a superuser; rename it, and \
-                 the node creates its own"
+            let why = diagnostic!(
+                "the database {} belongs to a role that is not a superuser; rename it, and \
+                 the node creates its own",
+                DATABASE
             );
             Err(PostgresError::Transient(why))
         }
@@ -191,5 +199,5 @@ fn is_overdue(event: &NewEvent) -> bool {
 }
 
 fn transient(error: Error) -> PostgresError {
-    PostgresError::Transient(error.to_string())
+    PostgresError::Transient(Diagnostic::private(error))
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::postgres::{PostgresError, StartMode};
 
 use crate::postgres::configuration::parameters::{self, ClusterParameters, LIBRARIES};
@@ -29,7 +30,7 @@ impl OsPostgres {
         if rejections.is_empty() {
             return Ok(());
         }
-        Err(parameters::for_viewers(PostgresError::Permanent(rejections.join("; ")), wanted))
+        Err(PostgresError::Permanent(Diagnostic::join(rejections, "; ")))
     }
 
     async fn use_parameters(&self, values: &BTreeMap<String, String>) -> Result<(), PostgresError> {
@@ -65,18 +66,14 @@ impl OsPostgres {
             return parameters::save_proven(instance, &wanted, &[]).map_err(transient);
         };
         let proven = parameters::load_proven(instance).map_err(transient)?;
-        if !why.to_string().contains(ENDED_DURING_START) {
-            return Err(why);
-        }
-        let why = parameters::for_viewers(why, &wanted);
-        if proven == wanted {
+        if !why.to_string().contains(ENDED_DURING_START) || proven == wanted {
             return Err(why);
         }
         parameters::save(instance, &proven).map_err(transient)?;
-        self.start_server(mode, None).await.map_err(|why| parameters::for_viewers(why, &proven))?;
+        self.start_server(mode, None).await?;
         let mut present = self.0.parameters.lock();
         present.values = proven;
-        present.refused = Some((wanted, why.to_string()));
+        present.refused = Some((wanted, why.to_diagnostic()));
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::{PostgresError, StartMode, SyncStandbys};
 use tokio::time::{Instant, timeout};
 
@@ -107,7 +108,7 @@ impl OsPostgres {
         let retry_at = *self.0.retry_sync_at.lock();
         let wait = retry_at.map(|at| at.saturating_duration_since(Instant::now()));
         if let Some(wait) = wait.filter(|wait| !wait.is_zero()) {
-            return Err(PostgresError::Transient(format!(
+            return Err(PostgresError::Transient(diagnostic!(
                 "the last change of synchronous_standby_names has not taken effect; retrying in \
                  {} s",
                 wait.as_secs() + 1
@@ -171,7 +172,7 @@ async fn within<T, E: Into<PostgresError>>(
 ) -> Result<T, PostgresError> {
     match timeout(limit, change).await {
         Ok(outcome) => outcome.map_err(Into::into),
-        Err(_) => Err(PostgresError::Transient(format!(
+        Err(_) => Err(PostgresError::Transient(diagnostic!(
             "the change of synchronous_standby_names has not taken effect within {} s: the \
              checkpointer may be waiting for a slow disk, or a walsender may be stuck",
             limit.as_secs()

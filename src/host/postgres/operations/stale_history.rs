@@ -23,6 +23,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::ids::{Lsn, Timeline};
 use pg_replica_protocol::postgres::{Observation, PostgresError, Process, Side, StartMode};
 
@@ -113,8 +114,11 @@ fn check_upstream_history(
         Some(flush_lsn) => format!("this standby has WAL of it up to {flush_lsn}"),
         None => "it is not known yet how much WAL of it this standby has".into(),
     };
-    Err(PostgresError::Transient(format!(
-        "cannot follow the upstream: in its history, {current} ends at {end}, and {why}"
+    Err(PostgresError::Transient(diagnostic!(
+        "cannot follow the upstream: in its history, {} ends at {}, and {}",
+        current,
+        end,
+        why
     )))
 }
 
@@ -128,7 +132,7 @@ fn check_upstream_in_recovery(
         return Ok(());
     }
     let end = |lsn: Option<Lsn>| lsn.map_or("an unknown position".into(), |lsn| lsn.to_string());
-    Err(PostgresError::Transient(format!(
+    Err(PostgresError::Transient(diagnostic!(
         "cannot follow a standby that has less WAL: this one's ends at {}, and that of the \
          upstream at {}",
         end(seen.flush_lsn),
@@ -175,7 +179,7 @@ impl OsPostgres {
         }
         self.restart_without(&unreached).await?;
         // The restart has also reset the synchronous standbys.
-        Err(PostgresError::Transient(format!(
+        Err(PostgresError::Transient(diagnostic!(
             "restarted the standby to discard the history of {}, for which it has no WAL; set its \
              synchronous standbys again before the promotion",
             newest.timeline
@@ -206,7 +210,7 @@ impl OsPostgres {
             return Ok(None);
         };
         let Some(flush_lsn) = seen.flush_lsn else {
-            return Err(PostgresError::Transient(format!(
+            return Err(PostgresError::Transient(diagnostic!(
                 "this standby has the history of {}, but it is not known yet whether it has WAL of \
                  that timeline, because it is still replaying",
                 newest.timeline

@@ -1,6 +1,7 @@
 //! Starting the server. Its settings are written first, and what would prevent the start is
 //! corrected: stale timeline history, and parameters that differ too much from the primary's.
 
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::{PostgresError, StartMode};
 
 use crate::postgres::configuration::instance::PostgresInstance;
@@ -166,9 +167,11 @@ async fn prepare_start(
     user_slots::remove_unusable(instance).map_err(transient)?;
     let (timeline, lsn) = control.min_recovery_point;
     if upstream_history.is_some_and(|history| !history.contains((timeline, lsn))) {
-        return Err(PostgresError::Permanent(format!(
-            "the data directory needs WAL of {timeline} up to {lsn} to become consistent, and the \
-             upstream's history does not contain it: it needs a new base backup"
+        return Err(PostgresError::Permanent(diagnostic!(
+            "the data directory needs WAL of {} up to {} to become consistent, and the \
+             upstream's history does not contain it: it needs a new base backup",
+            timeline,
+            lsn
         )));
     }
     stale_history::remove_before_start(instance, &control).await?;

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pg_replica_node::api::HbaRule;
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
@@ -90,7 +92,7 @@ impl OsPostgres {
     }
 
     /// Fails if this host cannot use these rules in the cluster's setting `hba`.
-    pub async fn check_rules(&self, rules: &[String]) -> Result<(), String> {
+    pub async fn check_rules(&self, rules: &[String]) -> Result<(), Diagnostic> {
         if self.instance().locks_programs && !rules.is_empty() {
             return Err("this host has postgres.lock_programs; write the rules into postgres.hba \
                         in the configuration file of each host"
@@ -130,7 +132,7 @@ impl OsPostgres {
     }
 
     /// While the server is down, a rewind or a base backup may be replacing the files.
-    pub(in crate::postgres) async fn broken_file_now(&self) -> Option<String> {
+    pub(in crate::postgres) async fn broken_file_now(&self) -> Option<Diagnostic> {
         let own = self.clone();
         spawn_blocking(move || own.own_server()).await.ok()??;
         self.check_user_files().await.ok()?.first().map(BrokenFile::sentence)
@@ -152,7 +154,7 @@ impl OsPostgres {
         let _alone = self.0.checking_files.lock().await;
         // Boxed, because nearly every operation contains this future.
         let broken = Box::pin(user_files::check(self.instance())).await.map_err(|why| {
-            PostgresError::Transient(format!("cannot check the configuration files: {why}"))
+            PostgresError::Transient(diagnostic!("cannot check the configuration files: {}", why))
         })?;
         let before = std::mem::replace(&mut *self.0.broken_files.lock(), broken.clone());
         for new in broken.iter().filter(|new| before.iter().all(|it| it.place != new.place)) {

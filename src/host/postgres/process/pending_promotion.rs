@@ -7,6 +7,7 @@
 
 use std::io;
 
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::ids::Epoch;
 use pg_replica_protocol::postgres::{Observation, PostgresError};
 
@@ -38,8 +39,9 @@ pub(crate) fn epoch(instance: &PostgresInstance, server: &Postmaster) -> io::Res
 pub(crate) fn refuse(seen: &Observation, allowed: Option<Epoch>) -> Result<(), PostgresError> {
     match seen.promoting.filter(|epoch| Some(*epoch) != allowed) {
         None => Ok(()),
-        Some(epoch) => Err(PostgresError::Transient(format!(
-            "PostgreSQL was already told to become primary in {epoch}, which cannot be cancelled"
+        Some(epoch) => Err(PostgresError::Transient(diagnostic!(
+            "PostgreSQL was already told to become primary in {}, which cannot be cancelled",
+            epoch
         ))),
     }
 }

@@ -4,6 +4,8 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 use rustix::process::{Signal, kill_process};
 use tokio::process::Child;
@@ -111,7 +113,12 @@ async fn wait_until_ready(
         let ended = server.0.as_mut().and_then(|child| child.try_wait().ok().flatten());
         if let Some(status) = ended {
             let why = error_lines(&messages.read_after_exit());
-            return Err(classify(format!("{ENDED_DURING_START} ({status}): {why}")));
+            return Err(classify(diagnostic!(
+                "{} ({}): {}",
+                Diagnostic::public(ENDED_DURING_START),
+                Diagnostic::public(status),
+                why
+            )));
         }
         if postmaster(&instance.data).is_some_and(|server| server.status == PostmasterStatus::Ready)
         {

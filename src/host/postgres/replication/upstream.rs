@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join4;
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{Lsn, NodeId, Timeline};
 use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, PostgresError, Upstream};
 use tokio::sync::Mutex;
@@ -95,7 +97,9 @@ impl<T: Send + 'static> Conversation<T> {
         let left = until.saturating_duration_since(Instant::now());
         let ended = timeout(left, answer).await.ok()?;
         *running = None;
-        Some(ended.unwrap_or_else(|error| Err(PostgresError::Transient(error.to_string()))))
+        Some(
+            ended.unwrap_or_else(|error| Err(PostgresError::Transient(Diagnostic::private(error)))),
+        )
     }
 }
 
@@ -118,9 +122,10 @@ impl UpstreamQueries {
         loop {
             let begin = || query(instance.clone(), upstream.clone());
             let Some(info) = self.info.answer(upstream, until, begin).await else {
-                return Err(PostgresError::Transient(format!(
+                return Err(PostgresError::Transient(diagnostic!(
                     "still waiting for {} at {} to answer the first queries",
-                    upstream.node, upstream.address
+                    upstream.node,
+                    upstream.address
                 )));
             };
             let info = info?;
@@ -142,7 +147,7 @@ impl UpstreamQueries {
         let begin = || checkpoint(instance.clone(), source.clone());
         let answer = self.checkpoint.answer(source, until, begin).await;
         answer.unwrap_or_else(|| {
-            Err(PostgresError::Transient(format!(
+            Err(PostgresError::Transient(diagnostic!(
                 "waiting for {}, which is still writing its first checkpoint since the promotion",
                 source.node
             )))
@@ -172,7 +177,7 @@ async fn checkpoint(instance: PostgresInstance, source: Upstream) -> Result<(), 
     if client.row(IS_CURRENT, Duration::MAX).await?.is_true(0) {
         return Ok(());
     }
-    Err(PostgresError::Transient(format!(
+    Err(PostgresError::Transient(diagnostic!(
         "{} has not completed a checkpoint since its promotion yet",
         source.node
     )))
@@ -243,6 +248,10 @@ async fn query_history(
     }
     let row = client.row(&format!("TIMELINE_HISTORY {}", timeline.0), REMOTE_TIMEOUT).await?;
     row.text(1).and_then(|text| TimelineHistory::parse(timeline, text)).ok_or_else(|| {
-        PostgresError::Transient(format!("{} has an invalid history of {timeline}", upstream.node))
+        PostgresError::Transient(diagnostic!(
+            "{} has an invalid history of {}",
+            upstream.node,
+            timeline
+        ))
     })
 }

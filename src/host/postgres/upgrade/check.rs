@@ -4,6 +4,8 @@
 use std::{fs, io};
 
 use pg_replica_protocol::control::UpgradePlan;
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::postgres::{PostgresError, Side};
 
 use crate::mounts::is_mount_point;
@@ -48,9 +50,12 @@ impl OsPostgres {
     ) -> Result<(), PostgresError> {
         let (old, to) = (self.instance(), plan.to);
         let present = &old.installation;
-        require(to > present.major(), format!("it runs {present} already; name a newer version"))?;
+        require(
+            to > present.major(),
+            diagnostic!("it runs {} already; name a newer version", present),
+        )?;
         let new = self.on_files(move |old| second_of_version(old, to)).await?;
-        let advice = format!("install the extension pg_replica for PostgreSQL {to}");
+        let advice = diagnostic!("install the extension pg_replica for PostgreSQL {}", to);
         require(new.installation.has_extension() || !present.has_extension(), advice)?;
         let facts = self.session().await?.row(FACTS, REMOTE_TIMEOUT).await?;
         self.check_next_archive(plan, &facts).await?;
@@ -90,11 +95,14 @@ impl OsPostgres {
         if !facts.is_true("archives") || (command.is_empty() && !facts.is_true("has_library")) {
             return Ok(());
         }
-        let mixes = "old and new WAL must not share an archive";
+        let mixes = Diagnostic::from("old and new WAL must not share an archive");
         let can_change = !facts.is_true("has_library") && !self.instance().locks_programs;
-        require(can_change, format!("{mixes}; switch archiving off until after the upgrade"))?;
+        require(
+            can_change,
+            diagnostic!("{}; switch archiving off until after the upgrade", mixes),
+        )?;
         let is_other = plan.archive_command.as_ref().is_some_and(|new| new != command);
-        require(is_other, format!("{mixes}; name another one with --archive-command"))
+        require(is_other, diagnostic!("{}; name another one with --archive-command", mixes))
     }
 
     async fn check_replication(
@@ -104,7 +112,7 @@ impl OsPostgres {
     ) -> Result<(), PostgresError> {
         let old = &self.instance().installation;
         let keeps_logical = old.major() >= KEEPS_LOGICAL_REPLICATION;
-        let why = format!("subscriptions of {old} would silently skip rows; drop them first");
+        let why = diagnostic!("subscriptions of {} would silently skip rows; drop them first", old);
         require(keeps_logical || !facts.is_true("has_subscriptions"), why)?;
         if let Some(origin) = facts.text("origin") {
             require(plan.lose_slots, would_be_lost("origin", origin))?;
@@ -119,16 +127,16 @@ impl OsPostgres {
 
     /// Gives the new version this member's configuration, and has it read that.
     async fn check_configuration(&self, new: &PostgresInstance) -> Result<(), PostgresError> {
-        let refused = |why: String| {
-            PostgresError::Permanent(format!(
-                "{} refuses {why}; correct that first",
-                new.installation
+        let refused = |why: Diagnostic| {
+            PostgresError::Permanent(diagnostic!(
+                "{} refuses {}; correct that first",
+                new.installation,
+                why
             ))
         };
         let of_cluster = parameters::load(new).map_err(transient)?;
         let checked = parameters::check(new, &of_cluster).await;
-        let checked = checked.map_err(|why| parameters::for_viewers(why, &of_cluster));
-        checked.map_err(|why| refused(format!("the cluster's parameters: {why}")))?;
+        checked.map_err(|why| refused(diagnostic!("the cluster's parameters: {}", why)))?;
         let own = new.clone();
         self.on_files(move |old| {
             carry_over_files(&old.data, &own.data)?;
@@ -142,7 +150,8 @@ impl OsPostgres {
         let Some(broken) = broken.first() else { return Ok(()) };
         tracing::warn!("{} refuses {}: {}", new.installation, broken.place, broken.why);
         let [second, data] = [&new.data, &self.instance().data].map(|it| it.to_string_lossy());
-        Err(refused(broken.without_quotations().replace(&*second, &data)))
+        let place = Diagnostic::public(broken.place.replace(&*second, &data));
+        Err(refused(diagnostic!("{}: {}", place, broken.why.replace(&*second, &data))))
     }
 }
 
@@ -165,7 +174,8 @@ async fn create_database(
 async fn check_pgbackrest(to: u32) -> Result<(), PostgresError> {
     let found = installed_version().await?;
     let minor = if to == 18 { 55 } else { 59 };
-    let why = format!("PostgreSQL {to} needs pgBackRest 2.{minor} or newer; update it first");
+    let why =
+        diagnostic!("PostgreSQL {} needs pgBackRest 2.{} or newer; update it first", to, minor);
     require(found >= vec![2, minor], why)
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 
 use crate::postgres::configuration::instance::PostgresInstance;
@@ -37,14 +38,20 @@ pub(super) async fn check(
     let (session, version) = (connect(old).await?, &new.installation);
     for row in session.rows(SETTINGS, REMOTE_TIMEOUT).await? {
         let [name, value] = [0, 1].map(|it| row.text(it).unwrap_or_default().to_owned());
-        let why = format!("{version} refuses the {name} of a role or database; see \\drds in psql");
+        let why = diagnostic!(
+            "{} refuses the {} of a role or database; see \\drds in psql",
+            version,
+            name
+        );
         let setting = [(name, value)].into();
         require(accepts(new, &setting).await || !accepts(old, &setting).await, why)?;
     }
     let shares = old.installation.share_folder().zip(version.share_folder());
     for database in column(&session, DATABASES).await? {
         let session = connect_to_database(old, &database).await?;
-        let needs = |what| format!("the database {database:?} needs {what}; install it first");
+        let needs = |what: String| {
+            diagnostic!("the database {} needs {}; install it first", format!("{database:?}"), what)
+        };
         if let Some((old, new)) = &shares {
             for file in column(&session, FILES).await? {
                 let (old, new) = (old.join(&file), new.join(&file));

@@ -14,6 +14,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use parking_lot::Mutex;
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::ids::{ClusterId, CommandId, Epoch, SystemId};
 use pg_replica_protocol::postgres::{
     Observation, PostgresError, SecondDirectory, Unusable, UpgradeWork, Upstream,
@@ -63,13 +65,13 @@ pub(super) struct UpgradeMemory {
 struct RunningCheck {
     order: CommandId,
     task: AbortOnDropHandle<()>,
-    result: Option<Result<(), String>>,
+    result: Option<Result<(), Diagnostic>>,
 }
 
 /// The servers of `pg_upgrade` take no clients, and must not look like a primary.
 pub(super) fn while_converting(instance: &PostgresInstance) -> Option<Observation> {
     let text = fs::read_to_string(instance.data.join(CONVERTING)).ok()?;
-    let seen = Observation::of_damaged_directory(SystemId(text.parse().ok()?), String::new());
+    let seen = Observation::of_damaged_directory(SystemId(text.parse().ok()?), "".into());
     Some(Observation { unusable: Some(Unusable::InUpgrade), ..seen })
 }
 
@@ -109,7 +111,7 @@ impl OsPostgres {
                 let task = AbortOnDropHandle::new(tokio::spawn(async move {
                     let result = own.check_upgrade(&plan, copies).await;
                     if let Some(check) = &mut *own.upgrade_memory().check.lock() {
-                        check.result = Some(result.map_err(|why| why.to_string()));
+                        check.result = Some(result.map_err(|why| why.to_diagnostic()));
                     }
                 }));
                 *check = Some(RunningCheck { order: id, task, result: None });
@@ -260,12 +262,16 @@ impl UpgradeMemory {
     }
 }
 
-fn require(holds: bool, otherwise: impl Into<String>) -> Result<(), PostgresError> {
+fn require(holds: bool, otherwise: impl Into<Diagnostic>) -> Result<(), PostgresError> {
     if holds { Ok(()) } else { Err(PostgresError::Permanent(otherwise.into())) }
 }
 
-fn would_be_lost(kind: &str, name: &str) -> String {
-    format!("the replication {kind} {} would be lost; add --lose-slots", name.escape_debug())
+fn would_be_lost(kind: &'static str, name: &str) -> Diagnostic {
+    diagnostic!(
+        "the replication {} {} would be lost; add --lose-slots",
+        Diagnostic::from(kind),
+        name.escape_debug().to_string()
+    )
 }
 
 /// A user's slot that the new directory lacks. It may have been created after the check.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use itertools::Itertools;
-use pg_replica_protocol::control::hide_values;
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::process::Command;
 use tokio::time::Instant;
@@ -128,8 +128,10 @@ async fn run(mut command: Command, new: &PostgresInstance) -> Result<(), Postgre
     let lines = details.iter().take(2).map(String::as_str).chain(last_step);
     let why = lines.map(|line| line.split_whitespace().join(" ")).join("; ");
     let why: String = why.chars().filter(|it| !it.is_control()).take(ERROR_CHARS_MAX).collect();
-    let why = hide_values(&why, parameters::load(new).map_err(transient)?.values());
-    Err(PostgresError::Transient(format!("pg_upgrade says: {why} (this node's log has more)")))
+    Err(PostgresError::Transient(diagnostic!(
+        "pg_upgrade says: {} (this node's log has more)",
+        why
+    )))
 }
 
 /// Its lists of objects that are in the way, and the errors in its logs.

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{Lsn, SystemId, Timeline};
 use pg_replica_protocol::postgres::PostgresError;
 
@@ -69,9 +71,9 @@ impl ControlFile {
         let is_own_version =
             || major_version_of(&instance.data).is_ok_and(|it| it == instance.installation.major());
         if (is_distrusted || (printed.is_err() && is_lost())) && is_own_version() {
-            return Err(PostgresError::Permanent(format!("{} is damaged", file.display())));
+            return Err(PostgresError::Permanent(diagnostic!("{} is damaged", file.display())));
         }
-        Self::parse(&printed?.stdout).map_err(PostgresError::Transient)
+        Self::parse(&printed?.stdout).map_err(Diagnostic::private).map_err(PostgresError::Transient)
     }
 
     pub(crate) fn parse(text: &str) -> Result<Self, String> {

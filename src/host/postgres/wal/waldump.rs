@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::ids::{Lsn, Timeline};
 use pg_replica_protocol::postgres::PostgresError;
 
@@ -103,9 +104,11 @@ impl<'a> WalReader<'a> {
             }
         };
         last_record.ok_or_else(|| {
-            PostgresError::Transient(format!(
-                "cannot find the end of the WAL of {timeline} after {from}: pg_waldump printed \
-                 something unexpected"
+            PostgresError::Transient(diagnostic!(
+                "cannot find the end of the WAL of {} after {}: pg_waldump printed \
+                 something unexpected",
+                timeline,
+                from
             ))
         })
     }

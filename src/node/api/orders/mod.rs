@@ -9,9 +9,11 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::{
-    Author, ControlState, MemberChange, Order, OrderOutcome, Refusal, Settings, UpgradePlan,
-    default_name, lost_backup_protection,
+    Author, ControlState, MemberChange, Order, OrderOutcome, Refusal, Settings, SettingsChange,
+    UpgradePlan, default_name, lost_backup_protection,
 };
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::{Audience, Diagnostic};
 use pg_replica_protocol::ha::{Forecaster, MemberOrder, Report, report_limit};
 use pg_replica_protocol::ids::{NodeId, StoreId, UnixTime};
 use serde::Deserialize;
@@ -34,9 +36,12 @@ pub use schedule::begin_scheduled_switchovers;
 pub(super) struct NoFields {}
 
 /// `GET /orders`: the last orders and how they ended, oldest first.
-pub(super) fn page(control: &ControlState) -> Value {
+pub(super) fn page(control: &ControlState, audience: Audience) -> Value {
     let orders = control.orders.iter().map(|known| {
-        let (outcome, message) = known.outcome.parts();
+        let (outcome, mut message) = known.outcome.parts();
+        if let OrderOutcome::Refused(why) = &known.outcome {
+            message = why.text(audience);
+        }
         json!({
             "id": known.id.0,
             "order": known.order.to_string(),
@@ -64,7 +69,7 @@ pub(super) async fn switchover(received: Received) -> ApiResult {
     }
     let reports = api.reports().await;
     if let Some(why) = unfit_successor(&control, reports.latest.values().map(|it| &it.0), to) {
-        return Err(ApiError::new(ErrorCode::Refused, why));
+        return Err(ApiError::new(ErrorCode::Refused, why.text(received.audience)));
     }
     if at.is_none() && !request.interrupt_backups {
         check_backups(api, to).await?;
@@ -148,9 +153,9 @@ fn unfit_successor<'a>(
     control: &ControlState,
     reports: impl Iterator<Item = &'a Report>,
     to: Option<NodeId>,
-) -> Option<String> {
+) -> Option<Diagnostic> {
     of_every_successor(control, reports, to, |it| {
-        Some(format!("{} cannot serve as primary: {}", it.node, it.unfitness()?))
+        Some(diagnostic!("{} cannot serve as primary: {}", it.node, it.unfitness()?))
     })
 }
 
@@ -232,7 +237,7 @@ pub(super) async fn member_order(request: MemberOrder, mut received: Received) -
     tracing::info!("{} orders: {request} {node}", received.by);
     let outcome = api.backend.member_order(node, request).await;
     record_member_order(api, received.by, node, request, outcome.clone()).await;
-    answer_of_member(outcome)
+    answer_of_member(outcome, received.audience)
 }
 
 /// The member's own control state may still name a primary whose host is long gone.
@@ -299,14 +304,14 @@ pub(super) async fn recover(received: Received) -> ApiResult {
         |name: &String| received.node(name).or_else(|why| former(name).map(|it| *it.0).ok_or(why));
     let lost = lost.iter().map(node).collect::<Result<_, _>>()?;
     let request = RecoverRequest { lost, is_preview, by: received.by.to_string() };
-    answer_of_member(received.api.backend.recover(request).await)
+    answer_of_member(received.api.backend.recover(request).await, received.audience)
 }
 
-fn answer_of_member(outcome: OrderOutcome) -> ApiResult {
+fn answer_of_member(outcome: OrderOutcome, audience: Audience) -> ApiResult {
     match outcome {
         OrderOutcome::Done(what) => Ok(json_response(StatusCode::OK, &json!({ "message": what }))),
         OrderOutcome::Pending => Ok(json_response(StatusCode::ACCEPTED, &json!({}))),
-        OrderOutcome::Refused(why) => Err(ApiError::new(ErrorCode::Refused, why.to_string())),
+        OrderOutcome::Refused(why) => Err(ApiError::new(ErrorCode::Refused, why.text(audience))),
         OrderOutcome::Unknown(why) => Err(ApiError::new(ErrorCode::OutcomeUnknown, why)),
     }
 }
@@ -349,9 +354,15 @@ pub(super) async fn configure(mut received: Received) -> ApiResult {
         if !is_confirmed && let Ok(next) = present.after(change) {
             check_protection(&present, &next)?;
         }
-        api.backend.check_settings(change.clone()).await.map_err(ApiError::bad_request)?;
+        check_on_host(&received, change).await?;
     }
     received.execute(order).await
+}
+
+/// Has this host's PostgreSQL and pgBackRest try the new values.
+async fn check_on_host(received: &Received, change: &SettingsChange) -> Result<(), ApiError> {
+    let checked = received.api.backend.check_settings(change.clone()).await;
+    checked.map_err(|why| ApiError::bad_request(why.text(received.audience)))
 }
 
 /// A line that is missing from a file must not silently disable backups or their encryption.
@@ -385,12 +396,12 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
              show`, or write `hba = []` to remove them",
         ));
     }
-    let differences = settings::differences(&wanted, present);
+    let differences = settings::differences(&wanted, present, received.audience);
     let change = settings::change_to(&wanted, present);
     if !is_confirmed && !is_dry_run {
         check_protection(present, &wanted)?;
     }
-    api.backend.check_settings(change.clone()).await.map_err(ApiError::bad_request)?;
+    check_on_host(&received, &change).await?;
     if !is_dry_run && !differences.is_empty() {
         received.execute(Order::Configure(change)).await?;
     }

@@ -5,6 +5,7 @@ use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequest, Request};
 use axum::http::StatusCode;
 use pg_replica_protocol::control::{Author, Credential, Order, Refusal};
+use pg_replica_protocol::diagnostic::Audience;
 use pg_replica_protocol::ids::{CommandId, NodeId};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
@@ -26,6 +27,7 @@ const SCHEDULE_FIELDS: [&str; 2] = ["schedule", "scheduled_at"];
 pub(in crate::api) struct Received {
     pub(super) api: Shared,
     pub(super) by: Author,
+    pub(super) audience: Audience,
     /// The client's ID, which lets it repeat the order safely. `None`: the node creates one.
     pub(super) id: Option<CommandId>,
     until: WaitUntil,
@@ -38,6 +40,7 @@ impl FromRequest<Shared> for Received {
 
     async fn from_request(request: Request, api: &Shared) -> Result<Self, ApiError> {
         let mut by = request.extensions().get().cloned().unwrap_or(Author::from(Credential::None));
+        let audience = request.extensions().get().copied().unwrap_or(Audience::Public);
         let mut fields = json_object(request.into_body()).await?;
         // The SQL functions name the role that calls them. For all others the field is unknown.
         if let Credential::DatabaseRole(role) = &mut by.credential {
@@ -49,7 +52,7 @@ impl FromRequest<Shared> for Received {
         }
         let waits = take(&mut fields, "wait")?.unwrap_or(true);
         let until = if waits { WaitUntil::Ended } else { WaitUntil::Accepted };
-        Ok(Self { api: api.clone(), by, id, until, fields })
+        Ok(Self { api: api.clone(), by, audience, id, until, fields })
     }
 }
 
@@ -96,7 +99,7 @@ impl Received {
 
     /// Sends the order and responds with its outcome.
     pub(in crate::api) async fn execute(self, order: Order) -> ApiResult {
-        let Self { api, by, id, until, .. } = self;
+        let Self { api, by, audience, id, until, .. } = self;
         rights::require(&api, order.needs(), &by)?;
         let id = id.unwrap_or_else(|| api.backend.new_order_id());
         let answer = |status, outcome: &str, message: String| {
@@ -113,7 +116,7 @@ impl Received {
             OrderEnd::Refused(why @ Refusal::NoSwitchoverScheduled) => {
                 error(ErrorCode::NotFound, why.to_string())
             }
-            OrderEnd::Refused(why) => error(ErrorCode::Refused, why.to_string()),
+            OrderEnd::Refused(why) => error(ErrorCode::Refused, why.text(audience)),
             OrderEnd::NotAccepted(why) => error(ErrorCode::NoRaftLeader, why),
             OrderEnd::Unknown(why) => error(ErrorCode::OutcomeUnknown, why),
         }

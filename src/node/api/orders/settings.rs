@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use itertools::Itertools;
 use pg_replica_protocol::control::{
-    HIDDEN_VALUE, Mode, Order, Settings, SettingsChange, Timing, check_parameter, is_backup_secret,
+    Mode, Order, Settings, SettingsChange, Timing, check_parameter, is_backup_secret,
 };
+use pg_replica_protocol::diagnostic::{Audience, HIDDEN};
 use serde_json::{Map, Value, json};
 
 /// The settings as JSON. The value of a parameter may contain a password.
@@ -16,7 +17,7 @@ pub(in crate::api) fn show(settings: &Settings, with_values: bool) -> Value {
     let Settings { mut parameters, mut hba, mut backup, .. } = settings.clone();
     if !with_values {
         let values = parameters.values_mut().chain(&mut hba).chain(backup.values_mut());
-        values.for_each(|value| HIDDEN_VALUE.clone_into(value));
+        values.for_each(|value| HIDDEN.clone_into(value));
     }
     let synchronous = match settings.mode {
         Mode::Async => Value::Bool(false),
@@ -84,15 +85,20 @@ pub(super) fn change_to(wanted: &Settings, present: &Settings) -> SettingsChange
     }
 }
 
-/// One line for each setting that differs. The lines may end up in the log of a deployment.
-pub(super) fn differences(wanted: &Settings, present: &Settings) -> Vec<String> {
-    let [wanted, present] = [wanted, present].map(|it| flatten_settings(&show(it, true)));
-    let mut changed = changed_entries(&wanted, &present);
+/// One line for each setting that differs.
+pub(super) fn differences(
+    wanted: &Settings,
+    present: &Settings,
+    audience: Audience,
+) -> Vec<String> {
+    let flatten = |settings, with_values| flatten_settings(&show(settings, with_values));
+    let mut changed = changed_entries(&flatten(wanted, true), &flatten(present, true));
     changed.retain(|key, _| !["version", "pause", "longest_lease_ms"].contains(&key.as_str()));
+    let shown = [present, wanted].map(|settings| flatten(settings, audience == Audience::Admin));
     let line = |key: &String| {
-        let [old, new] = [&present, &wanted].map(|all| match all.get(key) {
+        let [old, new] = shown.each_ref().map(|all| match all.get(key) {
             None => "(not set)".into(),
-            Some(_) if is_backup_secret(key) => HIDDEN_VALUE.into(),
+            Some(value) if value == HIDDEN || is_backup_secret(key) => HIDDEN.into(),
             Some(value) => value.to_string(),
         });
         format!("{key}: {old} -> {new}")

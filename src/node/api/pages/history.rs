@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use axum::Extension;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::{Audience, Diagnostic};
 use pg_replica_protocol::ids::Moment;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, Semaphore};
@@ -43,13 +46,14 @@ impl Default for HistoryCache {
 struct CachedHistory {
     limit: u32,
     asked_at: Moment,
-    history: Result<Value, String>,
+    history: Result<Value, Diagnostic>,
 }
 
 impl HistoryCache {
-    async fn get(&self, backend: &dyn Backend, limit: u32) -> Result<Value, String> {
-        let busy =
-            |_| format!("{WAITING_MAX} requests for the history are waiting; try again later");
+    async fn get(&self, backend: &dyn Backend, limit: u32) -> Result<Value, Diagnostic> {
+        let busy = |_| {
+            diagnostic!("{} requests for the history are waiting; try again later", WAITING_MAX)
+        };
         let _place = self.waiting.try_acquire().map_err(busy)?;
         let mut cached = self.last.lock().await;
         if let Some(last) = &*cached
@@ -82,10 +86,11 @@ pub(in crate::api) async fn events(
 /// write, what operators ordered, and the availability of each month.
 pub(in crate::api) async fn audit(
     State(api): State<Shared>,
+    Extension(audience): Extension<Audience>,
     uri: Uri,
 ) -> Result<Response, ApiError> {
     let history = api.history_cache.get(&*api.backend, limit(&uri)?).await;
-    let unavailable = |why| ApiError::new(ErrorCode::Unavailable, why);
+    let unavailable = |why: Diagnostic| ApiError::new(ErrorCode::Unavailable, why.text(audience));
     Ok(json_response(StatusCode::OK, &history.map_err(unavailable)?))
 }
 

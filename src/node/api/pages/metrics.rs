@@ -4,6 +4,7 @@ use std::fmt::{Display, Write};
 
 use itertools::Itertools;
 use pg_replica_protocol::control::Mode;
+use pg_replica_protocol::diagnostic::Audience;
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::health::{Health, Verdict};
 use pg_replica_protocol::ids::Moment;
@@ -258,7 +259,7 @@ impl MetricsPage<'_> {
 
     fn health(&self, out: &mut MetricsWriter) {
         let view = self.reports.view(self.snapshot, self.now);
-        let health = Health::of(&view);
+        let health = Health::of(&view, Audience::Public);
         let name = "pg_replica_health";
         out.header(name, "gauge", "1 for the current verdict of this member, else 0.");
         for &verdict in Verdict::VARIANTS {

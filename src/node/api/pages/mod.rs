@@ -17,7 +17,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use pg_replica_protocol::control::{AccessRole, Author, hide_values};
+use pg_replica_protocol::diagnostic::Audience;
 
 use super::orders::{self, settings};
 use super::response::{ApiError, ErrorCode, json_response, response};
@@ -87,23 +87,29 @@ pub(super) async fn history_page(State(api): State<Shared>) -> Response {
     json_response(StatusCode::OK, &patroni::history(&api.control()))
 }
 
-pub(super) async fn orders_page(State(api): State<Shared>) -> Response {
-    json_response(StatusCode::OK, &orders::page(&api.control()))
+pub(super) async fn orders_page(
+    State(api): State<Shared>,
+    Extension(audience): Extension<Audience>,
+) -> Response {
+    json_response(StatusCode::OK, &orders::page(&api.control(), audience))
 }
 
-pub(super) async fn config_page(State(api): State<Shared>, by: Extension<Author>) -> Response {
+pub(super) async fn config_page(
+    State(api): State<Shared>,
+    Extension(audience): Extension<Audience>,
+) -> Response {
     let control = &api.control();
-    let with_values = control.role_of(&by.credential) == AccessRole::Admin;
+    let with_values = audience == Audience::Admin;
     json_response(StatusCode::OK, &settings::show(&control.configured_settings(), with_values))
 }
 
-pub(super) async fn backups_page(State(api): State<Shared>) -> Response {
+pub(super) async fn backups_page(
+    State(api): State<Shared>,
+    Extension(audience): Extension<Audience>,
+) -> Response {
     match api.backend.backups().await {
         Ok(backups) => json_response(StatusCode::OK, &backups),
-        Err(why) => {
-            let why = hide_values(&why, api.control().settings.backup.values());
-            ApiError::new(ErrorCode::Unavailable, why).into_response()
-        }
+        Err(why) => ApiError::new(ErrorCode::Unavailable, why.text(audience)).into_response(),
     }
 }
 
@@ -120,10 +126,18 @@ pub(super) async fn metrics_page(State(api): State<Shared>) -> Response {
     response(StatusCode::OK, content_type, page.text().into_bytes())
 }
 
-pub(super) async fn status_page(State(api): State<Shared>) -> Response {
+pub(super) async fn status_page(
+    State(api): State<Shared>,
+    Extension(audience): Extension<Audience>,
+) -> Response {
     let reports = api.reports().await;
-    let status =
-        status::status(&api.board.snapshot(), &reports, api.backend.now(), api.backend.wall_ms());
+    let status = status::status(
+        &api.board.snapshot(),
+        &reports,
+        api.backend.now(),
+        api.backend.wall_ms(),
+        audience,
+    );
     json_response(StatusCode::OK, &status)
 }
 

@@ -3,6 +3,7 @@
 
 use itertools::Itertools;
 use pg_replica_protocol::control::{ClusterEvent, ControlState, HistoryEntry, MemberKind};
+use pg_replica_protocol::diagnostic::Audience;
 use pg_replica_protocol::ha::Role;
 use pg_replica_protocol::ids::{Moment, NodeId, UnixTime};
 use pg_replica_protocol::postgres::{Observation, Process, Side};
@@ -153,7 +154,8 @@ fn tags(control: &ControlState, node: NodeId) -> Option<Value> {
 /// All members with data. Tools for Patroni would report a witness as a standby that is down.
 pub(super) fn cluster(snapshot: &Snapshot, reports: &ClusterReports, now: Moment) -> Value {
     let control = &snapshot.control;
-    let members = members(snapshot, reports, now).into_iter().zip(&control.members);
+    let members =
+        members(snapshot, reports, now, Audience::Public).into_iter().zip(&control.members);
     let members: Vec<Value> = members
         .filter(|(_, (_, known))| known.kind == MemberKind::Data)
         .map(|(member, (node, _))| {

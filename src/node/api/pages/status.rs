@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pg_replica_protocol::backup::RecoveryWindow;
 use pg_replica_protocol::control::{ControlState, Member, MemberTags, Mode, Release};
+use pg_replica_protocol::diagnostic::Audience;
 use pg_replica_protocol::ha::{Activity, Forecast, Report, Role, ZoneLoss};
 use pg_replica_protocol::health::{ClusterView, Health, HealthCode, Verdict};
 pub(super) use pg_replica_protocol::ids::millis;
@@ -277,15 +278,16 @@ pub(super) fn status(
     reports: &ClusterReports,
     now: Moment,
     wall_ms: u64,
+    audience: Audience,
 ) -> Status {
     let backups = reports.latest.values().filter_map(|it| it.0.details.backup.as_ref()?.last_at);
     let control = &snapshot.control;
     let accepts_writes = probes::accepts_writes(snapshot, now);
     let view = reports.view(snapshot, now);
-    let health = Health::of(&view);
+    let health = Health::of(&view, audience);
     let has_quorum = health.failing(HealthCode::NoQuorum).is_none();
     let name = |node: NodeId| node.to_string();
-    let members = members(snapshot, reports, now);
+    let members = members(snapshot, reports, now, audience);
     Status {
         health,
         version: env!("CARGO_PKG_VERSION").into(),
@@ -391,10 +393,13 @@ pub(super) fn members(
     snapshot: &Snapshot,
     reports: &ClusterReports,
     now: Moment,
+    audience: Audience,
 ) -> Vec<MemberStatus> {
     let view = reports.view(snapshot, now);
     let members = snapshot.control.members.iter();
-    members.map(|(node, known)| member(*node, known, &view, snapshot, reports, now)).collect()
+    members
+        .map(|(node, known)| member(*node, known, &view, snapshot, reports, now, audience))
+        .collect()
 }
 
 fn member(
@@ -404,6 +409,7 @@ fn member(
     snapshot: &Snapshot,
     reports: &ClusterReports,
     now: Moment,
+    audience: Audience,
 ) -> MemberStatus {
     let control = &snapshot.control;
     let (report, age) = view.reports.get(&node).copied().unzip();
@@ -452,7 +458,7 @@ fn member(
         waiting_for,
         disks: valid.map(|report| report.disks.clone()).unwrap_or_default(),
         in_progress: valid.and_then(|report| report.activity.as_ref()).map(activity_text),
-        details,
+        details: details.for_audience(audience),
         report_age_ms: age.map(millis),
         address: known.address.clone(),
         api: report.and_then(|report| report.api.clone()),

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::ha::Event;
 use pg_replica_protocol::ids::ActionId;
 use pg_replica_protocol::postgres::{Check, CheckFailure, Observation};
@@ -47,7 +49,7 @@ pub(super) async fn run_check<E: NodeEnv>(
     let clock = context.env.clock();
     let too_late = pin!(clock.sleep_until(clock.now() + limit));
     let checked = async {
-        let refused = || CheckFailure::Refused(no_postgres().to_string());
+        let refused = || CheckFailure::Refused(no_postgres().to_diagnostic());
         context.env.postgres().ok_or_else(refused)?.check(&check).await
     };
     let failure = match select(pin!(checked), too_late).await {
@@ -55,7 +57,10 @@ pub(super) async fn run_check<E: NodeEnv>(
             check_guard(&context, too_late).await
         }
         Either::Left((result, _)) => result.err(),
-        Either::Right(_) => Some(CheckFailure::Dead(format!("no answer within {limit:?}"))),
+        Either::Right(_) => Some(CheckFailure::Dead(diagnostic!(
+            "no answer within {}",
+            Diagnostic::public(format!("{limit:?}"))
+        ))),
     };
     context.send_event(Event::Checked { check, failure }).await;
 }

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pg_replica_protocol::control::ControlState;
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{Epoch, NodeId};
 
 use crate::env::{Clock, Postgres};
@@ -29,14 +31,15 @@ pub(crate) struct WrittenHistory {
     /// The last epoch in which it wrote, and the number of the last entry that it wrote.
     pub(crate) last: Mutex<(Epoch, u64)>,
     /// Why it cannot write the rest, if that lasts.
-    pub(crate) problem: Mutex<Option<String>>,
+    pub(crate) problem: Mutex<Option<Diagnostic>>,
 }
 
 pub(crate) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
     let Some(postgres) = context.env.postgres() else { return };
     let (node, clock) = (context.config.node, context.env.clock());
     let written = &context.written_history;
-    let (mut failed, mut failures) = (String::new(), 0);
+    let mut logged = None;
+    let mut failures = 0;
     loop {
         let wait = if failures > QUICK_FAILURES { RETRY_INTERVAL } else { INTERVAL };
         clock.sleep_until(clock.now().next_tick(wait)).await;
@@ -51,24 +54,25 @@ pub(crate) async fn record_history<E: NodeEnv>(context: Arc<NodeContext<E>>) {
             failures = 0;
             continue;
         }
-        let why = match postgres.record_history(&RecentHistory::of(&control)).await {
+        let problem = match postgres.record_history(&RecentHistory::of(&control)).await {
             Ok(()) => {
                 failures = 0;
                 *written.last.lock() = (epoch, last);
-                String::new()
+                None
             }
             Err(why) => {
                 failures += 1;
-                why.to_string()
+                Some(diagnostic!("cannot write the cluster's history to the event log: {}", why))
             }
         };
-        let problem = || format!("cannot write the cluster's history to the event log: {why}");
-        *written.problem.lock() = (failures > QUICK_FAILURES).then(problem);
+        *written.problem.lock() = if failures > QUICK_FAILURES { problem.clone() } else { None };
         // Log the same problem only once: a disk can be full for a while.
-        if !why.is_empty() && why != failed {
-            tracing::info!(%node, "{}; retrying", problem());
+        if problem != logged
+            && let Some(problem) = &problem
+        {
+            tracing::info!(%node, "{}; retrying", problem.reveal());
         }
-        failed = why;
+        logged = problem;
     }
 }
 

@@ -12,6 +12,7 @@ use openraft::raft::{
 };
 use openraft_rt::AsyncRuntime;
 use pg_replica_protocol::control::{Release, TooOld};
+use pg_replica_protocol::diagnostic::Diagnostic;
 
 use crate::runtime::NodeEnv;
 use crate::runtime::wire::Response;
@@ -27,7 +28,7 @@ impl<E: NodeEnv> RaftHandle<E> {
     /// Answers a Raft message of another member.
     pub async fn serve(&self, request: RaftRequest) -> Response {
         let answer = self.answer(request).await;
-        answer.map_or_else(|why| Response::Refused(why.to_string()), Response::Raft)
+        answer.map_or_else(|why| Response::Refused(Diagnostic::public(why)), Response::Raft)
     }
 
     /// I8: a program that is too old would drop what it does not know. Its Raft log therefore ends

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pg_replica_protocol::control::Command;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ha::{Ask, HeartbeatReply, MemberOrder, Report};
 use pg_replica_protocol::ids::NodeId;
 
@@ -47,7 +48,7 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
     if let Err(why) = PeerKind::of(&context, from).admits(from, &request, term) {
         let line = format!("refused a request of {from} at {source}: {why}");
         context.refusals.write(context.env.clock().now(), line.clone());
-        return reply.send(Response::Refused(line));
+        return reply.send(Response::Refused(Diagnostic::public(line)));
     }
     let mut request = match open(&context, from, source, request).await {
         Ok(request) => request,
@@ -94,7 +95,7 @@ async fn answer<E: NodeEnv>(context: Arc<NodeContext<E>>, incoming: Incoming<Req
             context.send(NodeInput::MemberOrder { member_order, reply }).await;
         }
         Request::Recover(request) => {
-            let decided = recover::recover(&context, request).await;
+            let decided = recover::recover(&context, request).await.map_err(Diagnostic::public);
             reply.send(decided.map_or_else(Response::Refused, Response::Accepted));
         }
         Request::Survey { lost } => {
@@ -112,7 +113,7 @@ async fn raft<E: NodeEnv>(context: &NodeContext<E>, request: RaftRequest) -> Res
     let Some(Err(why)) = request.needs.as_ref().map(|needs| context.raft.require(needs)) else {
         return context.raft.serve(request).await;
     };
-    let refusal = Response::Refused(why.to_string());
+    let refusal = Response::Refused(Diagnostic::public(&why));
     context.send(NodeInput::Fatal(RunError::Open(why.into()))).await;
     refusal
 }

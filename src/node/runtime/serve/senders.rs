@@ -15,6 +15,7 @@ use std::time::Duration;
 use openraft_rt::AsyncRuntime;
 use parking_lot::Mutex;
 use pg_replica_protocol::control::Command;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ha::Standing;
 use pg_replica_protocol::ids::{Moment, NodeId};
 use serde::{Deserialize, Serialize};
@@ -112,7 +113,7 @@ impl OwnProcess {
         }
         let response = response?;
         let Response::Doubted { doubt, address } = &response else { return Ok(response) };
-        Ok(Response::Refused(self.note_doubt(peer.node, *doubt, address)))
+        Ok(Response::Refused(Diagnostic::public(self.note_doubt(peer.node, *doubt, address))))
     }
 
     /// The members that have answered with another store ID since the last call.

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::control::ControlState;
+use crate::diagnostic::Diagnostic;
 use crate::ids::{ActionId, Epoch, Lsn, Moment, WalPosition};
 use crate::postgres::{Observation, Process, Side};
 
@@ -64,9 +65,9 @@ pub(crate) struct Agent {
     /// What an operator asked of this member's PostgreSQL, and was not done yet.
     pub(super) member_orders: BTreeSet<MemberOrder>,
     /// The parameters that PostgreSQL refused, and why.
-    rejected_parameters: Option<(BTreeMap<String, String>, String)>,
+    rejected_parameters: Option<(BTreeMap<String, String>, Diagnostic)>,
     /// Why this member cannot do what the control state requires.
-    problem: Option<String>,
+    problem: Option<Diagnostic>,
 
     // This member in the cluster.
     pub(super) role: Role,

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use crate::control::{Command, EndReason};
+use crate::diagnostic;
+use crate::diagnostic::{Diagnostic, ToDiagnostic};
 use crate::ids::{ActionId, Epoch, Moment};
 use crate::postgres::{Outcome, PostgresError, Process, Side, StartMode, UpgradeWork};
 
@@ -178,13 +180,13 @@ impl Agent {
         }
         let is_permanent = !why.is_transient();
         if let (true, Operation::SetParameters(parameters)) = (is_permanent, operation) {
-            let why = format!("PostgreSQL rejected a parameter of the cluster: {why}");
+            let why = diagnostic!("PostgreSQL rejected a parameter of the cluster: {}", why);
             self.member_orders.remove(&MemberOrder::Reload);
             self.rejected_parameters = Some((parameters.clone(), why));
         }
         if is_permanent && matches!(operation, Operation::Promote(sync) if sync.epoch == cx.epoch())
         {
-            self.primary.refused_promotion = Some(why.to_string());
+            self.primary.refused_promotion = Some(why.to_diagnostic().to_string());
         }
         let is_standby =
             matches!(operation, Operation::Rewind(_) | Operation::Start(StartMode::Standby { .. }));
@@ -196,10 +198,10 @@ impl Agent {
             self.directory.cannot_relink = Some(*new);
         }
         let retry_ms = self.retry.at.since(cx.now).as_millis();
-        let sentence = format!("{operation} failed: {why}");
+        let sentence = diagnostic!("{} failed: {}", Diagnostic::public(operation), why);
         // The same failure may come again for hours, for example while a disk is full.
         if !self.problem.as_ref().is_some_and(|last| words(last).eq(words(&sentence))) {
-            cx.log(format!("{sentence}; next attempt in {retry_ms} ms"));
+            cx.log(format!("{}; next attempt in {retry_ms} ms", sentence.reveal()));
         }
         self.problem = Some(sentence);
     }
@@ -225,6 +227,6 @@ impl Agent {
 }
 
 /// The words of an error without its numbers, such as the free space, which change all the time.
-fn words(sentence: &str) -> impl Iterator<Item = &str> {
-    sentence.split(' ').filter(|word| word.parse::<u64>().is_err())
+fn words(sentence: &Diagnostic) -> impl Iterator<Item = &str> {
+    sentence.reveal().split(' ').filter(|word| word.parse::<u64>().is_err())
 }

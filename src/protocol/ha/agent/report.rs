@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::control::{MemberKind, Release};
+use crate::diagnostic;
 use crate::health::{Finding, HealthCode};
 use crate::ids::{Epoch, Moment, UnixTime, millis};
 use crate::postgres::{Observation, Process, Side};
@@ -118,7 +119,7 @@ impl Agent {
         if let Some((rejected, why)) = &self.rejected_parameters
             && *rejected == *cx.control.parameters_of(cx.me)
         {
-            findings.push(HealthCode::ParametersRejected.on(cx.me, why));
+            findings.push(HealthCode::ParametersRejected.quoting(cx.me, why.clone()));
         }
         findings
     }
@@ -128,14 +129,14 @@ impl Agent {
             return Some(HealthCode::MemberBlocked.on(cx.me, why));
         }
         if let Some(why) = self.postgres.why_unobservable(cx.now) {
-            let detail = format!("cannot observe PostgreSQL: {why}");
-            return Some(HealthCode::RepairFailing.on(cx.me, detail));
+            let detail = diagnostic!("cannot observe PostgreSQL: {}", why);
+            return Some(HealthCode::RepairFailing.quoting(cx.me, detail));
         }
         if let Some(why) = &self.problem {
             let persists =
                 self.retry.failures >= TRANSIENT_FAILURES_MAX || self.waits.has_copied_enough();
             let code = if persists { HealthCode::RepairFailing } else { HealthCode::MemberBlocked };
-            return Some(code.on(cx.me, why));
+            return Some(code.quoting(cx.me, why.clone()));
         }
         self.stalled(cx).or_else(|| Some(HealthCode::MemberBlocked.on(cx.me, self.went_back(cx)?)))
     }

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::control::{ControlState, Positions};
+use crate::diagnostic;
+use crate::diagnostic::Diagnostic;
 use crate::health::{Finding, HealthCode};
 use crate::ids::{NodeId, millis};
 use crate::postgres::{Check, CheckFailure, Process};
@@ -32,7 +34,7 @@ pub(in crate::ha) struct Alive<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Trouble {
     /// The evidence, as a sentence about the member.
-    pub(super) why: String,
+    pub(super) why: Diagnostic,
     /// The time since the last sign of life.
     pub(super) lasts: Duration,
 }
@@ -78,7 +80,7 @@ impl<'a> Alive<'a> {
     pub(super) fn trouble(&self, node: NodeId) -> Option<Trouble> {
         let report = self.get(node).filter(|report| report.process == Process::Up)?;
         let own = report.own_failures().filter(|failed| is_dead(failed)).map(|failed| Trouble {
-            why: format!("it {failed}"),
+            why: diagnostic!("it {}", failed.failure.sentence(&failed.check)),
             lasts: Duration::from_millis(failed.silent_ms),
         });
         own.chain(self.unreachable(node)).max_by_key(|trouble| trouble.lasts)
@@ -113,13 +115,17 @@ impl<'a> Alive<'a> {
     }
 
     /// Which other members cannot log in to the PostgreSQL of this one, and why.
-    pub(super) fn failed_logins_to(&self, node: NodeId) -> Vec<String> {
+    pub(super) fn failed_logins_to(&self, node: NodeId) -> Vec<Diagnostic> {
         if let Some(unreachable) = self.unreachable(node) {
             return vec![unreachable.why];
         }
         let standbys =
             self.checkers_of(node).filter(|it| self.control.elected.primary != Some(it.node));
-        standbys.filter_map(|it| Some(format!("{} {}", it.node, failed_login(it, node)?))).collect()
+        let describe = |standby: &Report| {
+            let failed = failed_login(standby, node)?;
+            Some(diagnostic!("{} {}", standby.node, failed.failure.sentence(&failed.check)))
+        };
+        standbys.filter_map(describe).collect()
     }
 
     /// No other member gets a sign of life from this server. One broken link is not enough.
@@ -127,7 +133,11 @@ impl<'a> Alive<'a> {
         let dead = |other| failed_login(other, node).filter(|failed| is_dead(failed));
         let failures: Option<Vec<_>> = self.checkers_of(node).map(dead).collect();
         let newest = failures?.into_iter().min_by_key(|failed| failed.silent_ms)?;
-        let why = format!("no other member can {}: {}", newest.check, newest.failure);
+        let why = diagnostic!(
+            "no other member can {}: {}",
+            Diagnostic::public(&newest.check),
+            newest.failure
+        );
         Some(Trouble { why, lasts: Duration::from_millis(newest.silent_ms) })
     }
 

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use crate::control::{Command, EndReason, FencingProof, Mode, missing_evidence};
+use crate::diagnostic::Diagnostic;
 use crate::ids::{Lsn, Moment, NodeId, WalPosition, millis};
 use crate::rules::Rules;
 
@@ -40,7 +41,10 @@ impl Coordinator {
         };
         (lasts >= limit && is_certain).then(|| Command::EndEpoch {
             epoch: self.control.elected.epoch,
-            why: EndReason::CannotServe { why, in_a_row: before.saturating_add(1) },
+            why: EndReason::CannotServe {
+                why: why.to_string(),
+                in_a_row: before.saturating_add(1),
+            },
             down_ms: millis(self.current.outages.down_for(noticed, now, &self.control)),
         })
     }
@@ -74,7 +78,7 @@ impl Coordinator {
                 || well.count() >= self.control.confirmations() as usize
         });
         let lasts = now.since(outages.unblocked_at);
-        let stalled = stalled.map(|outage| Trouble { why: outage.why.to_string(), lasts });
+        let stalled = stalled.map(|outage| Trouble { why: Diagnostic::public(outage.why), lasts });
         // A failed check names the cause, and a stalled commit only the effect.
         let Trouble { why, lasts } = alive.trouble(primary).or(stalled)?;
         successors().next().map(|_| Trouble { why, lasts: lasts.min(longest) })

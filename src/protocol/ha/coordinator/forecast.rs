@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::control::{Command, ControlState, EndReason, Writes};
+use crate::diagnostic::Diagnostic;
 use crate::health::{Finding, HealthCode};
 use crate::ids::{Lsn, Moment, NodeId, UnixTime, WalPosition};
 use crate::postgres::Process;
@@ -264,7 +265,7 @@ impl<'a> Forecaster<'a> {
         let mut obstacles: Vec<_> = report.own_failures().map(|it| it.finding(member)).collect();
         obstacles.extend(report.rejected_parameters().cloned());
         let failed_logins = self.failed_logins_to(member).into_iter();
-        obstacles.extend(failed_logins.map(|why| HealthCode::LoginFailing.on(member, why)));
+        obstacles.extend(failed_logins.map(|why| HealthCode::LoginFailing.quoting(member, why)));
         let disconnected = self.other_timeline(report).or_else(|| self.no_stream(report));
         let behind = disconnected.into_iter().chain(self.too_far_behind(report));
         obstacles.extend(behind.map(|why| HealthCode::StandbyNotReady.on(member, why)));
@@ -289,7 +290,7 @@ impl<'a> Forecaster<'a> {
 
     /// Which other members cannot log in to the PostgreSQL of this one, and why.
     #[must_use]
-    pub fn failed_logins_to(&self, node: NodeId) -> Vec<String> {
+    pub fn failed_logins_to(&self, node: NodeId) -> Vec<Diagnostic> {
         self.alive.failed_logins_to(node)
     }
 
@@ -380,7 +381,7 @@ impl<'a> Forecaster<'a> {
 
     /// Which check of this member's running PostgreSQL gets no sign of life, if any.
     #[must_use]
-    pub fn why_unresponsive(&self, node: NodeId) -> Option<String> {
+    pub fn why_unresponsive(&self, node: NodeId) -> Option<Diagnostic> {
         self.alive.trouble(node).map(|trouble| trouble.why)
     }
 
@@ -393,7 +394,9 @@ impl<'a> Forecaster<'a> {
         // While the WAL grows, failing logins may be a fault between the members only.
         let is_writing = primary.receive_speed.is_some_and(|speed| speed > 0);
         let is_shut_out = !is_writing && !self.alive.no_login_for(primary.node).is_zero();
-        is_shut_out.then(|| self.why_unresponsive(primary.node).unwrap_or("logins fail".into()))
+        is_shut_out.then(|| {
+            self.why_unresponsive(primary.node).unwrap_or("logins fail".into()).to_string()
+        })
     }
 
     fn may_have_most_wal(&self, report: &Report) -> bool {

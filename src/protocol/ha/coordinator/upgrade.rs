@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::control::{Command, Upgrade, UpgradeStep};
+use crate::diagnostic;
+use crate::diagnostic::{Diagnostic, ToDiagnostic};
 use crate::ids::{Moment, NodeId};
 use crate::postgres::Process;
 
@@ -63,27 +65,34 @@ impl Coordinator {
         }
     }
 
-    fn why_abort(&self, upgrade: &Upgrade, now: Moment) -> Option<String> {
+    fn why_abort(&self, upgrade: &Upgrade, now: Moment) -> Option<Diagnostic> {
         let Some((paused_at, _)) = self.electing_since else {
             let lasts = now.since(self.upgrade_since?);
             let may_judge = upgrade.step == UpgradeStep::Checking && lasts > CONNECT_LIMIT;
             if let Some(node) = self.absent(now).filter(|_| may_judge) {
-                return Some(format!(
-                    "{node} is down or does not stream; repair or remove it first"
+                return Some(diagnostic!(
+                    "{} is down or does not stream; repair or remove it first",
+                    node
                 ));
             }
-            return (lasts > PREPARATION_LIMIT).then(|| format!("it hangs at {}", upgrade.step));
+            return (lasts > PREPARATION_LIMIT)
+                .then(|| diagnostic!("it hangs at {}", Diagnostic::public(upgrade.step)));
         };
         let former = self.control.elected.last_primary?;
         if now.since(self.last_heard(former)) > report_limit(&self.control.settings.timing) * 2 {
-            return Some(format!("{former} stopped responding"));
+            return Some(diagnostic!("{} stopped responding", former));
         }
         let limit = upgrade.plan.max_pause_seconds;
-        let blocker = |it: &Report| it.blocker().map(ToString::to_string);
+        let blocker = |it: &Report| it.blocker().map(ToDiagnostic::to_diagnostic);
         (now.since(paused_at) > Duration::from_secs(limit)).then(|| {
             let next = self.recent_reports(now).find_map(blocker);
             let next = next.unwrap_or("try a longer --max-pause".into());
-            format!("the pause of {limit} s was over at {}; {next}", upgrade.step)
+            diagnostic!(
+                "the pause of {} s was over at {}; {}",
+                limit,
+                Diagnostic::public(upgrade.step),
+                next
+            )
         })
     }
 

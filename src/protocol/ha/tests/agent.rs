@@ -321,7 +321,7 @@ fn a_database_of_another_cluster_is_left_alone() {
     };
     bench.sees(10, foreign);
     assert_eq!(bench.operations(), []);
-    assert!(bench.core.findings()[0].detail.contains("another cluster"));
+    assert!(bench.core.findings()[0].detail.reveal().contains("another cluster"));
 }
 
 #[test]

@@ -9,6 +9,7 @@ use super::agent::{
 };
 use super::fixtures::*;
 use crate::control::{Command, ControlState, EndReason, Mode, Order, OrderOutcome};
+use crate::diagnostic;
 use crate::ha::{
     Action, Ask, Divergence, Event, HeartbeatReply, LeasePromise, MemberOrder, Operation,
     OperationResult, RaftView, RequestId, Role,
@@ -401,7 +402,8 @@ fn a_rewind_that_keeps_failing_is_announced_once_and_keeps_its_role() {
     for ms in (30..20_000).step_by(4_000) {
         bench.sees(ms, down(true, seen.clone())).confirmed(ms + 1);
         assert!(matches!(bench.core.agent.operation(), Some(Operation::Rewind(_))));
-        let outcome = Outcome::Failed(PostgresError::Transient(format!("only {ms} MB are free")));
+        let outcome =
+            Outcome::Failed(PostgresError::Transient(diagnostic!("only {} MB are free", ms)));
         finish_as(&mut bench, ms + 2, outcome);
     }
     let count = |is: fn(&&Action) -> bool| bench.actions.iter().filter(is).count();

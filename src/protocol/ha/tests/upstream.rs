@@ -56,7 +56,7 @@ fn a_copy_of_a_running_standby_is_detached_and_says_why() {
     finish(&mut bench, 50);
     bench.sees(60, standby(100));
     assert_eq!(bench.operations(), []);
-    assert_eq!(bench.core.findings()[0].detail, "this host is a copy");
+    assert_eq!(bench.core.findings()[0].detail.reveal(), "this host is a copy");
 }
 
 #[test]

@@ -27,7 +27,9 @@ impl RestorePlan {
             Ok(installation) => {
                 let instance = PostgresInstance { installation, ..instance.clone() };
                 let parameters = &self.cluster.settings.parameters;
-                blockers.extend(check_libraries(&instance, parameters).await.err());
+                if let Err(why) = check_libraries(&instance, parameters).await {
+                    blockers.push(why.reveal().to_owned());
+                }
             }
             Err(why) => blockers.push(format!("the backup is of PostgreSQL {}: {why}", self.major)),
         }

@@ -9,6 +9,7 @@ use itertools::Itertools;
 use pg_replica_node::api::{OrderEnd, Snapshot, WaitUntil};
 use pg_replica_protocol::backup::RecoveryWindow;
 use pg_replica_protocol::control::{Credential, Order};
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{Lsn, Timeline, UnixTime};
 
 use crate::postgres::backup::archive_map::ArchiveMap;
@@ -34,7 +35,7 @@ const UNSEEN_COMMITS: i64 = 3 * Timestamp::SECOND;
 pub(super) struct CheckResult {
     pub(super) repository: Repository,
     pub(super) window: Option<RecoveryWindow>,
-    pub(super) problem: Option<String>,
+    pub(super) problem: Option<Diagnostic>,
     pub(super) warnings: Vec<String>,
     pub(super) due_verification: Option<VerifyRequest>,
     pub(super) is_backup_due: bool,
@@ -92,7 +93,7 @@ impl Scheduler<'_> {
 
         let catalog = self.catalog.get_or_insert_default();
         let mut result = judge(repository, catalog, inventory, &lossy_timelines, &primary, began);
-        result.problem = failures.last().map(|why| describe(why, control)).or(result.problem);
+        result.problem = failures.last().map(describe).or(result.problem);
         Ok(result)
     }
 
@@ -262,7 +263,9 @@ fn judge(
 
     CheckResult {
         window: map.recovery_window(began),
-        problem: newest.and_then(|newest| problem(newest, protecting.is_empty(), primary)),
+        problem: newest
+            .and_then(|newest| problem(newest, protecting.is_empty(), primary))
+            .map(Diagnostic::public),
         warnings: warnings(&map, &inventory),
         due_verification,
         is_backup_due,

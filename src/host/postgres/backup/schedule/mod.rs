@@ -13,7 +13,8 @@ use std::time::Duration;
 use anyhow::Result;
 use pg_replica_node::api::{Backend, Snapshot, StatusBoard};
 use pg_replica_protocol::backup::BackupState;
-use pg_replica_protocol::control::{Writes, hide_values};
+use pg_replica_protocol::control::Writes;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -76,10 +77,10 @@ pub(super) struct Scheduler<'a> {
     next_job_at: Instant,
     last_job: Option<LastJob>,
     /// Why the last job has failed, if that is worth reporting.
-    job_failure: Option<String>,
+    job_failure: Option<Diagnostic>,
     failed_checks: u32,
     /// What pgBackRest has warned of during the last backup.
-    backup_warnings: Vec<String>,
+    backup_warnings: Vec<Diagnostic>,
 }
 
 impl<'a> Scheduler<'a> {
@@ -159,13 +160,13 @@ impl<'a> Scheduler<'a> {
             }
         }
 
-        let mut warnings = result.warnings;
+        let mut warnings = Vec::from_iter(result.warnings.iter().map(Diagnostic::public));
         warnings.extend(self.backup_warnings.iter().cloned());
         warnings.truncate(WARNINGS_MAX);
         self.postgres.set_backup_problem(problem);
         self.publish(|state| {
             let new = warnings.iter().filter(|warning| !state.warnings.contains(warning));
-            new.for_each(|warning| tracing::warn!("backups: {warning}"));
+            new.for_each(|warning| tracing::warn!("backups: {}", warning.reveal()));
             state.warnings = warnings;
             state.last_at = result.last_backup_at;
             state.recovery_window = result.window;
@@ -196,7 +197,7 @@ impl<'a> Scheduler<'a> {
         let was_running = self.postgres.backup_state().as_ref().is_some_and(|it| it.is_running);
         let is_awaited = self.accept_request(seen).is_some() || was_running;
         if is_awaited || self.failed_checks > FAILURES_EXPECTED {
-            self.postgres.set_backup_problem(Some(describe(why, &seen.control)));
+            self.postgres.set_backup_problem(Some(describe(why)));
         }
         self.publish(|state| state.recovery_window = None);
         let retry = Instant::now() + retry_pause(self.failed_checks).min(CHECK_INTERVAL);
@@ -256,18 +257,16 @@ impl<'a> Scheduler<'a> {
             Err(_) => LastJob::FailedBackup,
         });
         self.job_failure = None;
-        let control = self.board.snapshot().control.clone();
         match ended {
             Ok(JobResult::BackedUp { warnings }) => {
-                let hide = |text: &String| hide_values(text, control.settings.backup.values());
-                self.backup_warnings = warnings.iter().map(hide).collect();
+                self.backup_warnings = warnings.iter().map(Diagnostic::private).collect();
             }
             Ok(JobResult::Verified(verification)) => {
                 self.catalog.get_or_insert_default().note(verification);
             }
             Err(why) => {
                 if job.is_requested || self.jobs_in_a_row > 1 {
-                    self.job_failure = Some(describe(&why, &control));
+                    self.job_failure = Some(describe(&why));
                 } else {
                     tracing::info!("a backup or its verification has failed: {why:#}; retrying");
                 }

@@ -16,6 +16,8 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use crate::postgres::files::{blocking, replace_file, sibling};
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 
 use super::instance::{PostgresInstance, make_folder};
 use super::settings;
@@ -91,19 +93,19 @@ impl UserFile {
     }
 }
 
-impl BrokenFile {
-    /// Where and why, for every viewer. It ends before the first quotation.
-    pub(crate) fn without_quotations(&self) -> String {
-        let why = self.why.split('"').next().unwrap_or_default().trim_end_matches([' ', ':']);
-        format!("{}: {why}", self.place)
+impl ToDiagnostic for BrokenFile {
+    fn to_diagnostic(&self) -> Diagnostic {
+        diagnostic!("{}: {}", Diagnostic::public(&self.place), self.why)
     }
+}
 
+impl BrokenFile {
     /// The sentence for `status`.
-    pub(crate) fn sentence(&self) -> String {
-        format!(
+    pub(crate) fn sentence(&self) -> Diagnostic {
+        diagnostic!(
             "{}; the last good version of {} stays in use until you correct that and reload",
-            self.without_quotations(),
-            self.file.name()
+            self,
+            Diagnostic::public(self.file.name())
         )
     }
 }
@@ -154,11 +156,13 @@ fn own_rules_copy(instance: &PostgresInstance) -> PathBuf {
 pub(crate) async fn check_rules(
     instance: &PostgresInstance,
     rules: &[String],
-) -> Result<(), String> {
+) -> Result<(), Diagnostic> {
     let text = rules.join("\n") + "\nlocal all all reject\n";
     let complaint = trial::complaint_about(instance, UserFile::Hba, &text).await;
-    let complaint = complaint.map_err(|why| format!("this member cannot check hba now: {why}"))?;
-    complaint.map_or(Ok(()), |it| Err(format!("rule {} of hba: {}", it.line.unwrap_or(1), it.why)))
+    let complaint =
+        complaint.map_err(|why| diagnostic!("this member cannot check hba now: {}", why))?;
+    complaint
+        .map_or(Ok(()), |it| Err(diagnostic!("rule {} of hba: {}", it.line.unwrap_or(1), it.why)))
 }
 
 /// Writes the server's `config_file`, and returns whether it has changed.

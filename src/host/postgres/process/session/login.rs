@@ -7,6 +7,8 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use pg_replica_node::event_log;
 use pg_replica_node::net::host_names;
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use rustix::net::sockopt::{
     set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl,
     set_tcp_user_timeout,
@@ -273,7 +275,10 @@ async fn local_stream(instance: &PostgresInstance) -> Result<UnixStream, Session
 
 fn parse_address(address: &str) -> Result<(&str, u16), SessionError> {
     host_and_port(address).ok_or_else(|| {
-        SessionError::Failed(format!("`{address}` is not a valid address: expected host:port"))
+        SessionError::Failed(diagnostic!(
+            "`{}` is not a valid address: expected host:port",
+            address
+        ))
     })
 }
 
@@ -296,9 +301,10 @@ async fn dial_member(
     stream.set_nodelay(true).map_err(failed)?;
     keep_alive(&stream).map_err(|error| failed(error.into()))?;
     config.ssl_mode(SslMode::Require);
-    let mut tls = instance.tls.connector().map_err(|why| SessionError::Failed(why.to_string()))?;
+    let mut tls =
+        instance.tls.connector().map_err(|why| SessionError::Failed(Diagnostic::private(why)))?;
     let tls = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls, host);
-    let tls = tls.map_err(|error| SessionError::Failed(error.to_string()))?;
+    let tls = tls.map_err(|error| SessionError::Failed(Diagnostic::private(error)))?;
     let replication =
         if database == NO_DATABASE { Replication::Physical } else { Replication::Database };
     Ok(open(config, database, stream, WalsenderTls(tls, replication)))
@@ -352,7 +358,11 @@ fn no_connection(error: &io::Error, address: &str) -> SessionError {
     if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) {
         SessionError::NotListening(address.to_owned())
     } else {
-        SessionError::Failed(format!("cannot connect to {address}: {error}"))
+        SessionError::Failed(diagnostic!(
+            "cannot connect to {}: {}",
+            Diagnostic::public(address),
+            error
+        ))
     }
 }
 

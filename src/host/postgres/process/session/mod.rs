@@ -20,6 +20,8 @@ use std::str::FromStr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::postgres::{OBSERVE_TIMEOUT, PostgresError};
 use rustix::process::{Pid, Signal, kill_process, pidfd_send_signal};
 use tokio::task::JoinHandle;
@@ -65,7 +67,7 @@ pub(crate) enum SessionError {
     /// The server has answered with this error code and message.
     Refused(SqlState, String),
     /// Any other error.
-    Failed(String),
+    Failed(Diagnostic),
 }
 
 impl From<tokio_postgres::Error> for SessionError {
@@ -73,7 +75,10 @@ impl From<tokio_postgres::Error> for SessionError {
         let Some(of_server) = error.as_db_error() else {
             // The error alone only names a step, such as "error performing TLS handshake".
             let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));
-            return Self::Failed(format!("{error}{}", cause.unwrap_or_default()));
+            return Self::Failed(Diagnostic::private(format!(
+                "{error}{}",
+                cause.unwrap_or_default()
+            )));
         };
         if *of_server.code() != SqlState::CANNOT_CONNECT_NOW
             && *of_server.code() != SqlState::ADMIN_SHUTDOWN
@@ -90,15 +95,17 @@ impl From<tokio_postgres::Error> for SessionError {
 impl From<SessionError> for PostgresError {
     fn from(error: SessionError) -> Self {
         match error {
-            SessionError::NotListening(address) => {
-                Self::Transient(format!("no PostgreSQL server is listening at {address}"))
-            }
+            SessionError::NotListening(address) => Self::Transient(diagnostic!(
+                "no PostgreSQL server is listening at {}",
+                Diagnostic::public(address)
+            )),
             SessionError::Starting => Self::Transient("PostgreSQL is still starting".into()),
             SessionError::Stopping => Self::Transient("PostgreSQL is shutting down".into()),
-            SessionError::TimedOut(limit) => {
-                Self::Unknown(format!("PostgreSQL did not answer within {limit:?}"))
-            }
-            SessionError::Refused(_, why) | SessionError::Failed(why) => Self::Transient(why),
+            SessionError::TimedOut(limit) => Self::Unknown(Diagnostic::public(format!(
+                "PostgreSQL did not answer within {limit:?}"
+            ))),
+            SessionError::Refused(_, why) => Self::Transient(Diagnostic::private(why)),
+            SessionError::Failed(why) => Self::Transient(why),
         }
     }
 }

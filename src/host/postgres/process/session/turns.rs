@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::NodeId;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::time::timeout;
@@ -66,7 +67,7 @@ impl Turn {
             }
             login.await
         });
-        task.await.unwrap_or_else(|error| Err(SessionError::Failed(error.to_string())))
+        task.await.unwrap_or_else(|error| Err(SessionError::Failed(Diagnostic::private(error))))
     }
 }
 

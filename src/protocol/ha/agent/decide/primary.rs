@@ -2,6 +2,7 @@
 //! clients, or to the end of its epoch.
 
 use crate::control::{Command, EndReason, Handover, HandoverKind, OrderOutcome, UpgradeStep};
+use crate::diagnostic::Audience;
 use crate::ids::{CommandId, NodeId};
 use crate::postgres::{CheckFailure, Process, Side, StartMode, SyncStandbys};
 
@@ -42,7 +43,8 @@ impl Situation<'_> {
             };
         }
         if !seen.is_usable() {
-            return self.step_down(seen.damage().unwrap_or("it has to be rewound"));
+            let damage = seen.damage().map(|why| why.text(Audience::Public));
+            return self.step_down(damage.unwrap_or("it has to be rewound"));
         }
         if agent.has_other_system_id(cx) {
             return self.step_down("its data directory belongs to another cluster");

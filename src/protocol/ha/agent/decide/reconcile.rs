@@ -7,6 +7,8 @@
 use std::time::Duration;
 
 use crate::control::{Command, MemberKind, Writes};
+use crate::diagnostic;
+use crate::diagnostic::Diagnostic;
 use crate::ids::Epoch;
 use crate::postgres::{Observation, Process, ReplayHold, Side, StartMode, StopMode};
 
@@ -43,7 +45,7 @@ pub(super) enum NextStep {
     /// Ask a Raft leader with a quorum whether this member's control state is current.
     ConfirmControlState,
     /// Nothing can be done until an operator solves this problem.
-    NeedsOperator(String),
+    NeedsOperator(Diagnostic),
 }
 
 impl NextStep {
@@ -211,8 +213,10 @@ impl Situation<'_> {
 
     pub(super) fn detach_or_recover(&self) -> NextStep {
         if let Some(why) = self.seen.damage() {
-            let next = "this member takes a base backup as soon as another one is primary";
-            return NextStep::NeedsOperator(format!("{why}; {next}"));
+            return NextStep::NeedsOperator(diagnostic!(
+                "{}; this member takes a base backup as soon as another one is primary",
+                why
+            ));
         }
         if self.seen.process.is_down() && self.needs_crash_recovery() {
             return START_DETACHED;

@@ -96,7 +96,7 @@ impl Agent {
         let seen = self.postgres.trusted(cx.now).unwrap_or(&unknown);
         if let Some(why) = seen.damage() {
             let next = "taking a base backup; the old data directory is moved aside";
-            actions.push(Action::Log(format!("{why}: {next}")));
+            actions.push(Action::Log(format!("{}: {next}", why.reveal())));
         }
         if let Some(newest) = seen.history.last().filter(|_| is_base_backup) {
             let refusal = self.directory.refusal.as_ref();

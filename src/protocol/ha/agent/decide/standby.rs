@@ -1,6 +1,8 @@
 //! The steps of a standby while another member is elected: from any data directory to one that
 //! streams, and from which servers it gets its data.
 
+use crate::diagnostic;
+use crate::diagnostic::Diagnostic;
 use crate::ids::{Epoch, NodeId};
 use crate::postgres::{Process, Side, StartMode, Unusable, Upstream};
 
@@ -119,11 +121,12 @@ impl Situation<'_> {
             && self.agent.waits.has_copied_enough()
             && !self.agent.is_requested(MemberOrder::Reinitialise);
         if is_futile {
-            let why = self.seen.damage().or(self.agent.directory.refusal.as_deref());
-            return NextStep::NeedsOperator(format!(
+            let refusal = self.agent.directory.refusal.as_ref().map(Diagnostic::public);
+            let why = self.seen.damage().cloned().or(refusal);
+            return NextStep::NeedsOperator(diagnostic!(
                 "base backups did not make this member stream ({}), and more of them would fill \
                  the disk, so the next one waits for an operator",
-                why.unwrap_or("the node's log says why")
+                why.unwrap_or("the node's log says why".into())
             ));
         }
         if !self.agent.leader.is_current(self.cx) && self.cx.rules.replace_only_on_current_state() {

@@ -153,7 +153,7 @@ impl Agent {
     /// The error behind a symptom, or else the operation that its remedy interrupts.
     pub(super) fn details_of(&self, symptom: Symptom, cx: &Context) -> Option<String> {
         if symptom == Symptom::Unobservable {
-            self.postgres.why_unobservable(cx.now).map(String::from)
+            self.postgres.why_unobservable(cx.now).map(ToString::to_string)
         } else if symptom == Symptom::NoLogin {
             self.checks.dead_login().map(|(_, why)| why.into())
         } else {

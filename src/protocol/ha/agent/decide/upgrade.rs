@@ -7,6 +7,8 @@
 use std::time::Duration;
 
 use crate::control::{Command, FormerVersion, Upgrade, UpgradeStep};
+use crate::diagnostic;
+use crate::diagnostic::Diagnostic;
 use crate::ids::{CommandId, SystemId};
 use crate::postgres::{Process, SecondDirectory, StopMode, Unusable, UpgradeWork};
 
@@ -83,7 +85,7 @@ impl Situation<'_> {
             let lose_slots = upgrade.plan.lose_slots;
             return run(UpgradeWork::Convert { cluster: cx.control.id, lose_slots });
         }
-        self.abort(upgrade.id, agent.problem.as_deref().unwrap_or("its node has restarted"))
+        self.abort(upgrade.id, agent.problem.as_ref().unwrap_or(&"its node has restarted".into()))
     }
 
     /// I3: only a standby that has replayed the shutdown checkpoint has the primary's table pages.
@@ -141,8 +143,8 @@ impl Situation<'_> {
         })
     }
 
-    fn abort(&self, id: CommandId, why: &str) -> NextStep {
-        NextStep::Propose(Command::AbortUpgrade { id, why: format!("{}: {why}", self.cx.me) })
+    fn abort(&self, id: CommandId, why: &Diagnostic) -> NextStep {
+        NextStep::Propose(Command::AbortUpgrade { id, why: diagnostic!("{}: {}", self.cx.me, why) })
     }
 }
 

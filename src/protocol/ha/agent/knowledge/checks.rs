@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::control::Timing;
+use crate::diagnostic::Audience;
 use crate::ids::{Moment, millis};
 use crate::postgres::{Check, CheckFailure, Process};
 
@@ -75,7 +76,7 @@ impl Checks {
     pub(crate) fn dead_login(&self) -> Option<(Moment, &str)> {
         let state = self.0.get(&Check::OwnLogin)?;
         let Some(CheckFailure::Dead(why)) = &state.failure else { return None };
-        Some((state.alive_at, why))
+        Some((state.alive_at, why.text(Audience::Public)))
     }
 
     /// The checks whose last attempt has failed.
@@ -142,7 +143,7 @@ impl Agent {
         state.due = Some(cx.now + if is_settled { pace.interval } else { pace.retry });
         // One line when the trouble begins and one when it ends, however long it lasts.
         match (&state.failure, &failure) {
-            (None, Some(why)) => cx.log(why.sentence(check)),
+            (None, Some(why)) => cx.log(why.sentence(check).reveal()),
             (Some(_), None) => cx.log(format!("can {check} again")),
             (None, None) | (Some(_), Some(_)) => {}
         }

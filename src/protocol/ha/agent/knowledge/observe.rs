@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::diagnostic::{Diagnostic, ToDiagnostic};
 use crate::ids::{ActionId, Epoch, Moment};
 use crate::postgres::{Observation, Outcome, Process, SecondDirectory, Side};
 
@@ -24,7 +25,7 @@ impl Agent {
             return;
         }
         if requested.is_some() {
-            self.note_failed_observation("it does not answer", cx);
+            self.note_failed_observation(&"it does not answer".into(), cx);
         }
         let id = cx.next_action_id();
         self.postgres.requested = Some((id, cx.now));
@@ -57,8 +58,8 @@ impl Agent {
         self.waits.sees_damage = matches!(&outcome, Outcome::Failed(why) if !why.is_transient());
         match outcome {
             Outcome::Done(observation) => self.on_observation(*observation, requested, cx),
-            Outcome::Failed(why) => self.on_failed_observation(&why.to_string(), cx),
-            Outcome::Unknown => self.on_failed_observation("it does not answer", cx),
+            Outcome::Failed(why) => self.on_failed_observation(&why.to_diagnostic(), cx),
+            Outcome::Unknown => self.on_failed_observation(&"it does not answer".into(), cx),
         }
         // The history takes the end of an outage from this report.
         let has_opened = was_closed && self.postgres.serves_clients();
@@ -71,15 +72,15 @@ impl Agent {
         }
     }
 
-    fn on_failed_observation(&mut self, why: &str, cx: &mut Context) {
+    fn on_failed_observation(&mut self, why: &Diagnostic, cx: &mut Context) {
         self.note_failed_observation(why, cx);
         cx.review_agent_at(cx.now + RETRY_MIN);
     }
 
     /// Logs the failure if it is new.
-    fn note_failed_observation(&mut self, why: &str, cx: &mut Context) {
+    fn note_failed_observation(&mut self, why: &Diagnostic, cx: &mut Context) {
         if self.postgres.note_failure(why, cx.now) {
-            cx.log(format!("cannot observe PostgreSQL: {why}"));
+            cx.log(format!("cannot observe PostgreSQL: {}", why.reveal()));
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::diagnostic::Diagnostic;
 use crate::ids::{ActionId, Lsn, Moment, millis};
 use crate::postgres::{Observation, Process, Side};
 
@@ -67,7 +68,7 @@ impl WalSpeed {
 #[derive(Debug)]
 struct FailingObservations {
     since: Moment,
-    reason: String,
+    reason: Diagnostic,
     is_logged: bool,
 }
 
@@ -144,24 +145,24 @@ impl PostgresView {
 
     /// An observation has failed. Returns whether to log it: the reason is new, and none was logged
     /// a moment ago.
-    pub(crate) fn note_failure(&mut self, reason: &str, now: Moment) -> bool {
+    pub(crate) fn note_failure(&mut self, reason: &Diagnostic, now: Moment) -> bool {
         let before = self.failing.take();
         let since = before.as_ref().map_or(now, |failing| failing.since);
-        let is_known = before.is_some_and(|failing| failing.is_logged && failing.reason == reason);
+        let is_known = before.is_some_and(|failing| failing.is_logged && failing.reason == *reason);
         let logged_lately = self.failure_logged_at.is_some_and(|at| now.since(at) < LOG_INTERVAL);
         let is_news = !is_known && !logged_lately;
         if is_news {
             self.failure_logged_at = Some(now);
         }
         let is_logged = is_known || is_news;
-        self.failing = Some(FailingObservations { since, reason: reason.to_owned(), is_logged });
+        self.failing = Some(FailingObservations { since, reason: reason.clone(), is_logged });
         is_news
     }
 
     /// Why PostgreSQL cannot be observed, once that has lasted longer than a moment of high load.
-    pub(crate) fn why_unobservable(&self, now: Moment) -> Option<&str> {
+    pub(crate) fn why_unobservable(&self, now: Moment) -> Option<&Diagnostic> {
         let failing = self.failing.as_ref()?;
-        (now.since(failing.since) > ANSWER_LIMIT).then_some(failing.reason.as_str())
+        (now.since(failing.since) > ANSWER_LIMIT).then_some(&failing.reason)
     }
 
     /// A stop has returned: no process runs any more.

@@ -1,0 +1,193 @@
+//! Text for people, of which some parts are only for admins.
+//!
+//! By default, anyone on the network can read a cluster's status and history. Those pages explain
+//! failures, and the explanation often quotes PostgreSQL or pgBackRest, which may in turn quote a
+//! table name, a row or a password. So explanations travel as a [`Diagnostic`]:
+//!
+//! ```
+//! # use pg_replica_protocol::{diagnostic, ids::NodeId};
+//! let output = String::from("invalid value \"s3cret\"");
+//! let why = diagnostic!("{} cannot start PostgreSQL: {}", NodeId(2), output);
+//! assert_eq!(why.to_string(), "n2 cannot start PostgreSQL: (hidden)");
+//! assert_eq!(why.reveal(), "n2 cannot start PostgreSQL: invalid value \"s3cret\"");
+//! ```
+//!
+//! Both defaults are the safe ones. A string that is put into one is private unless the code
+//! wraps it in [`Diagnostic::public`], and formatting a diagnostic hides its private parts.
+
+use std::{fmt, io, path};
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{Epoch, Lsn, NodeId, Timeline};
+
+/// Stands in for a private part.
+pub const HIDDEN: &str = "(hidden)";
+
+/// Who will read a text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Audience {
+    /// Anyone.
+    Public,
+    /// An admin of the cluster, or a reader of a member's log.
+    Admin,
+}
+
+/// A text that may have private parts. There is deliberately no conversion from `String`.
+///
+/// The serialized form includes the private parts, because it is meant for other members.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Diagnostic(Versions);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Versions {
+    Same(String),
+    Different { full: Box<str>, redacted: Box<str> },
+}
+
+/// Builds a [`Diagnostic`] from a public template with a `{}` for each argument. The type of an
+/// argument determines whether it is private; see [`ToDiagnostic`].
+#[macro_export]
+macro_rules! diagnostic {
+    ($template:literal $(, $argument:expr)* $(,)?) => {{
+        // The compiler checks the number of arguments here. `concat!` rules out `{variable}`.
+        let _ = format_args!(concat!($template) $(, stringify!($argument))*);
+        $crate::diagnostic::Diagnostic::from_template(
+            $template,
+            &[$($crate::diagnostic::ToDiagnostic::to_diagnostic(&$argument)),*],
+        )
+    }};
+}
+
+impl Diagnostic {
+    /// Declares that a text contains no output of another program and no value of a setting.
+    pub fn public(text: impl fmt::Display) -> Self {
+        Self(Versions::Same(text.to_string()))
+    }
+
+    /// A text that only admins may read.
+    pub fn private(text: impl fmt::Display) -> Self {
+        Self::new(text.to_string(), HIDDEN.to_owned())
+    }
+
+    fn new(full: String, redacted: String) -> Self {
+        if full == redacted || full.is_empty() {
+            return Self(Versions::Same(full));
+        }
+        Self(Versions::Different { full: full.into(), redacted: redacted.into() })
+    }
+
+    /// The implementation of [`diagnostic!`](crate::diagnostic!).
+    #[must_use]
+    pub fn from_template(template: &'static str, arguments: &[Self]) -> Self {
+        let literals = template.split("{}").map(Self::from);
+        Self::join(itertools::interleave(literals, arguments.iter().cloned()), "")
+    }
+
+    /// Concatenates messages, and keeps their private parts private.
+    pub fn join(parts: impl IntoIterator<Item = Self>, separator: &'static str) -> Self {
+        let parts = Vec::from_iter(parts);
+        let joined =
+            |audience| itertools::join(parts.iter().map(|it| it.text(audience)), separator);
+        Self::new(joined(Audience::Admin), joined(Audience::Public))
+    }
+
+    /// The version for this audience.
+    #[must_use]
+    pub fn text(&self, audience: Audience) -> &str {
+        match (&self.0, audience) {
+            (Versions::Same(text), _) => text,
+            (Versions::Different { full, .. }, Audience::Admin) => full,
+            (Versions::Different { redacted, .. }, Audience::Public) => redacted,
+        }
+    }
+
+    /// The full text, for the log and for commands that run on the host itself.
+    #[must_use]
+    pub fn reveal(&self) -> &str {
+        self.text(Audience::Admin)
+    }
+}
+
+/// Hides the private parts.
+impl fmt::Display for Diagnostic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.text(Audience::Public))
+    }
+}
+
+/// Shows the full text, because a test that fails needs it.
+impl fmt::Debug for Diagnostic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.reveal().fmt(f)
+    }
+}
+
+/// A literal is part of the source code, and therefore public.
+impl From<&'static str> for Diagnostic {
+    fn from(literal: &'static str) -> Self {
+        Self::public(literal)
+    }
+}
+
+/// A value that can be an argument of [`diagnostic!`](crate::diagnostic!).
+pub trait ToDiagnostic {
+    /// The value as text, with its private parts marked.
+    fn to_diagnostic(&self) -> Diagnostic;
+}
+
+impl ToDiagnostic for Diagnostic {
+    fn to_diagnostic(&self) -> Diagnostic {
+        self.clone()
+    }
+}
+
+impl<T: ToDiagnostic + ?Sized> ToDiagnostic for &T {
+    fn to_diagnostic(&self) -> Diagnostic {
+        (**self).to_diagnostic()
+    }
+}
+
+/// The operating system's errors are fixed phrases. Other errors can contain anything.
+impl ToDiagnostic for io::Error {
+    fn to_diagnostic(&self) -> Diagnostic {
+        if self.get_ref().is_some() { Diagnostic::private(self) } else { Diagnostic::public(self) }
+    }
+}
+
+macro_rules! convert_with {
+    ($constructor:path: $($type:ty),*) => {$(
+        impl ToDiagnostic for $type {
+            fn to_diagnostic(&self) -> Diagnostic {
+                $constructor(self)
+            }
+        }
+    )*};
+}
+
+convert_with!(Diagnostic::private: str, String);
+convert_with!(Diagnostic::public: i32, u32, u64, usize);
+convert_with!(Diagnostic::public: NodeId, Epoch, Timeline, Lsn, path::Display<'_>);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_private_part_stays_private_when_it_is_nested_and_sent_to_another_member() {
+        let inner = diagnostic!("{} says: {}", Diagnostic::public("initdb"), "s3cret {}");
+        let outer = diagnostic!("{}: {} ({} attempts)", NodeId(2), inner, 3);
+        let sent = serde_json::to_string(&outer).unwrap();
+        let received: Diagnostic = serde_json::from_str(&sent).unwrap();
+        assert_eq!(received.to_string(), "n2: initdb says: (hidden) (3 attempts)");
+        assert_eq!(received.reveal(), "n2: initdb says: s3cret {} (3 attempts)");
+    }
+
+    #[test]
+    fn only_errors_of_the_operating_system_are_public() {
+        assert_eq!(io::Error::other("s3cret").to_diagnostic().to_string(), HIDDEN);
+        assert!(io::Error::from_raw_os_error(28).to_diagnostic().to_string().contains("No space"));
+    }
+}
