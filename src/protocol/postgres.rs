@@ -465,8 +465,10 @@ pub enum UpgradeWork {
     Convert {
         /// The cluster.
         cluster: ClusterId,
-        /// Whether it succeeds although the result lacks a replication slot.
-        lose_slots: bool,
+        /// The request.
+        plan: UpgradePlan,
+        /// Whether it fails unless standbys can relink.
+        needs_standbys: bool,
     },
     /// Makes the database with this identifier from a member's catalogs and the own table files,
     /// and puts it in use. It fails for good unless the server stopped at the right checkpoint.

@@ -68,6 +68,9 @@ pub struct MajorUpgrade {
     pub lose_slots: bool,
     /// The user's own `archive_command` for the new version.
     pub archive_command: Option<String>,
+    /// Whether `pg_upgrade` may run functions of ordinary roles as a superuser.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trust_functions: bool,
 }
 
 /// Ends the upgrade in progress, and keeps the old version.

@@ -55,5 +55,5 @@ pub use state::{
     ControlState, ElectedPrimary, Handover, HandoverKind, Member, MemberKind, MemberTags,
     OrderOutcome, OrderRecord, ScheduledSwitchover, SyncConfigs, TimelineRecord,
 };
-pub use upgrade::{FormerVersion, Upgrade, UpgradePlan, UpgradeStep};
+pub use upgrade::{FormerArchive, FormerVersion, Upgrade, UpgradePlan, UpgradeStep};
 pub use zones::check_zone;

@@ -345,6 +345,10 @@ pub struct ControlState {
     pub system_id: Option<SystemId>,
     /// What the database was before each major upgrade, oldest first.
     pub former_versions: Vec<FormerVersion>,
+    /// The values of the cluster's `archive_command` that upgrades have replaced; `None` for one
+    /// that was set in the hosts' own files.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_archive_commands: Vec<Option<String>>,
     /// The major upgrade in progress.
     pub upgrade: Option<Upgrade>,
     /// The timelines by epoch. An epoch without an entry had no promoted primary, or ended before

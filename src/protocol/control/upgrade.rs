@@ -20,12 +20,13 @@ use crate::postgres::SyncStandbys;
 
 use super::command::{EndReason, Order};
 use super::refusal::{Refusal, refuse};
-use super::settings::SettingsChange;
+use super::settings::{Settings, SettingsChange};
 use super::state::{ControlState, OrderOutcome};
 
 /// From this version on, `pg_upgrade` keeps the planner's statistics.
 const OLDEST_TARGET: u32 = 18;
 const PAUSE_MAX_S: u64 = 86_400;
+const ARCHIVE_COMMAND: &str = "archive_command";
 
 /// What an operator has asked for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Display, Serialize, Deserialize)]
@@ -43,6 +44,9 @@ pub struct UpgradePlan {
     pub lose_slots: bool,
     /// The user's own `archive_command` for the new version.
     pub archive_command: Option<String>,
+    /// Whether `pg_upgrade` may run functions of ordinary roles as a superuser.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trust_functions: bool,
 }
 
 /// How far an upgrade has come.
@@ -98,12 +102,45 @@ impl UpgradePlan {
     pub const DEFAULT_PAUSE_S: u64 = 25;
 
     fn settings_change(&self) -> Option<SettingsChange> {
-        let parameters = [("archive_command".into(), Some(self.archive_command.clone()?))].into();
+        let parameters = [(ARCHIVE_COMMAND.into(), Some(self.archive_command.clone()?))].into();
         Some(SettingsChange { parameters, ..SettingsChange::default() })
     }
 }
 
+/// How a change of the settings would undo `upgrade --archive-command`. The usual cause is a
+/// settings file from before the upgrade.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
+pub enum FormerArchive {
+    /// The change sets a command that an earlier version used.
+    #[display(
+        "this archive_command belongs to the version before the upgrade, and old and new WAL must \
+         not share an archive; use the command that `pg_replica config show` prints"
+    )]
+    Restored,
+    /// The change removes the command. What the hosts' own files contain is not known here.
+    #[display(
+        "this change removes the archive_command that the upgrade has set, so the members would \
+         use the one in their own configuration, which may write to the old version's archive"
+    )]
+    PossiblyRestored,
+}
+
 impl ControlState {
+    /// Whether the `next` settings would send WAL to the archive of an earlier major version.
+    #[must_use]
+    pub fn former_archive_in(&self, next: &Settings) -> Option<FormerArchive> {
+        let command = next.parameters.get(ARCHIVE_COMMAND);
+        if self.former_archive_commands.is_empty()
+            || command == self.settings.parameters.get(ARCHIVE_COMMAND)
+            || next.backup.contains_key("repository")
+        {
+            return None;
+        }
+        let Some(command) = command else { return Some(FormerArchive::PossiblyRestored) };
+        let is_former = self.former_archive_commands.iter().flatten().any(|it| it == command);
+        is_former.then_some(FormerArchive::Restored)
+    }
+
     /// Whether this is the cluster's database from before an upgrade.
     #[must_use]
     pub fn is_former_version(&self, system_id: Option<SystemId>) -> bool {
@@ -210,7 +247,11 @@ impl ControlState {
             return refuse("the upgrade is at another step");
         };
         // Old and new WAL must not share an archive.
-        plan.settings_change().map(|change| self.configure(&change)).transpose()?;
+        if let Some(change) = plan.settings_change() {
+            let former = self.settings.parameters.get(ARCHIVE_COMMAND).cloned();
+            self.configure(&change)?;
+            self.former_archive_commands.push(former);
+        }
         self.settings.version += 1;
         self.begin_backup_stanza();
         self.former_versions.push(former);

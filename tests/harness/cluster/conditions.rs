@@ -146,8 +146,13 @@ impl Cluster {
     #[must_use]
     pub fn page(&self, host: usize, path: &str) -> Option<String> {
         let token = fs::read_to_string(&self.secret).ok()?;
-        let request =
-            format!("GET {path} HTTP/1.0\r\nAuthorization: Bearer {}\r\n\r\n", token.trim());
+        self.page_with_headers(host, path, &format!("Authorization: Bearer {}\r\n", token.trim()))
+    }
+
+    /// The same for any caller. Each header must end with CRLF.
+    #[must_use]
+    pub fn page_with_headers(&self, host: usize, path: &str, headers: &str) -> Option<String> {
+        let request = format!("GET {path} HTTP/1.0\r\n{headers}\r\n");
         let mut stream = TcpStream::connect_timeout(&self.hosts[host].api, STATUS_TIMEOUT).ok()?;
         stream.set_read_timeout(Some(STATUS_TIMEOUT)).ok()?;
         stream.write_all(request.as_bytes()).ok()?;

@@ -174,7 +174,13 @@ impl Cluster {
     /// namespaces.
     #[track_caller]
     pub fn hide_file(&self, host: usize, file: &Path) {
-        exits_with(0, self.among_mounts_of(host, "mount").args(["--bind", "/dev/null"]).arg(file));
+        self.substitute_file(host, file, Path::new("/dev/null"));
+    }
+
+    /// Makes one host see `substitute` in the place of `file`, until its node restarts.
+    #[track_caller]
+    pub fn substitute_file(&self, host: usize, file: &Path, substitute: &Path) {
+        exits_with(0, self.among_mounts_of(host, "mount").arg("--bind").args([substitute, file]));
     }
 
     /// The disk that all hosts share. Needs `with_shared_disk`.

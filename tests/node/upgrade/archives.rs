@@ -3,7 +3,7 @@
 use std::fs;
 
 use harness::tools::PgBackRest;
-use harness::{Cluster, LIMIT, assert_contains, within};
+use harness::{Cluster, Condition, LIMIT, assert_contains, within};
 
 use super::{MEMBERS, UpgradeCluster, old_version};
 
@@ -16,7 +16,7 @@ fn the_new_version_needs_an_archive_command_of_its_own() {
         vec![format!("postgres.parameters.archive_command={command}")]
     };
     let builder = Cluster::builder().set("postgres.parameters.archive_mode=on");
-    let Some(cluster) = UpgradeCluster::start(builder.set_each(slow_archive)) else { return };
+    let Some(mut cluster) = UpgradeCluster::start(builder.set_each(slow_archive)) else { return };
     cluster.assert_refused(&["--check"], "must not share an archive");
 
     fs::write(cluster.path(0, "slow"), "").unwrap();
@@ -28,6 +28,67 @@ fn the_new_version_needs_an_archive_command_of_its_own() {
         !cluster.files(0, "", &format!("new-{timeline}0")).is_empty()
     });
     assert_eq!(cluster.files(0, "", &format!("old-{timeline}")), [""; 0]);
+
+    let removal = cluster.try_admin("config set parameters.archive_command=").unwrap_err();
+    assert_contains(&removal, "old version's archive");
+    cluster.verify_upgraded();
+}
+
+/// A cluster whose `archive_command` fails while the file `broken` exists, and the command that has
+/// applied its settings file.
+fn start_archiving() -> Option<(UpgradeCluster, String)> {
+    let cluster =
+        UpgradeCluster::start(Cluster::builder().set("postgres.parameters.archive_mode=on"))?;
+    let archive = cluster.path(0, "");
+    let settings = format!(
+        "mode = 'quorum-sync'\n\
+         parameters.dynamic_shared_memory_type = 'mmap'\n\
+         parameters.archive_mode = 'on'\n\
+         parameters.archive_command = 'test ! -e {archive}broken && cp %p {archive}old-%f'"
+    );
+    let apply = format!("config apply --yes {}", cluster.directory.write("old.toml", &settings));
+    cluster.admin(&apply);
+    for host in MEMBERS {
+        cluster.await_psql(host, "select current_setting('archive_command') <> ''", "t");
+    }
+    let backlog = "select count(*) from pg_ls_archive_statusdir() where name ~ 'ready'";
+    cluster.psql(cluster.primary(), "select pg_switch_wal()");
+    cluster.await_psql(cluster.primary(), backlog, "0");
+    Some((cluster, apply))
+}
+
+#[test]
+#[ignore = "release check"]
+fn wal_that_cannot_be_archived_at_the_shutdown_stops_the_upgrade() {
+    let Some((mut cluster, _)) = start_archiving() else { return };
+    // The check cannot notice this, because no WAL file is completed before the shutdown.
+    fs::write(cluster.path(0, "broken"), "").unwrap();
+    cluster.sql("create table last_rows as select generate_series(1, 87)");
+    let last_file = cluster.psql(cluster.primary(), "select pg_walfile_name(pg_current_wal_lsn())");
+
+    cluster.assert_refused(&["--archive-command=true"], "has not been archived");
+
+    fs::remove_file(cluster.path(0, "broken")).unwrap();
+    cluster.wait_for(Condition::Streaming);
+    cluster.psql(cluster.primary(), "select pg_switch_wal()");
+    let archived = cluster.path(0, &format!("old-{last_file}"));
+    within(LIMIT, "the last rows are archived", || fs::exists(&archived).unwrap());
+
+    cluster.admin("config set parameters.archive_mode=off");
+    cluster.assert_refused(&["--archive-command=true"], "archive_mode has changed");
+    cluster.verify_not_upgraded();
+}
+
+#[test]
+#[ignore = "release check"]
+fn a_settings_file_from_before_the_upgrade_cannot_restore_the_old_archive() {
+    let Some((mut cluster, apply_old_file)) = start_archiving() else { return };
+    cluster.upgrade(&["--archive-command=true"]);
+
+    assert_contains(&cluster.try_admin(&apply_old_file).unwrap_err(), "must not share an archive");
+
+    cluster.verify_upgraded();
+    assert_eq!(cluster.psql(cluster.primary(), "show archive_command"), "true");
 }
 
 /// With an old pgBackRest, this checks the refusals instead. `ci/tests/postgresql-19` has the
@@ -51,6 +112,7 @@ fn backups_continue_in_a_new_stanza_and_both_versions_can_be_restored() {
 
     cluster.upgrade(&[]);
     within(LIMIT, "a full backup in a new stanza", || stanzas_with_a_backup(&cluster).len() == 2);
+    cluster.verify_upgraded();
 
     let mut restored = Vec::new();
     for stanza in stanzas_with_a_backup(&cluster) {

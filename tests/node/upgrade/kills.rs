@@ -66,7 +66,8 @@ fn survives(step: Step, victim: Victim, kill: fn(&mut Cluster, usize)) {
     let written = ledger.finish();
     let version = cluster.running_version();
     println!("PostgreSQL {version}, longest pause {:?}", written.longest_pause());
-    cluster.verify_a_standby(version, &written);
+    cluster.verify(version);
+    written.assert_stored(&cluster);
     // A standby that is lost just before the shutdown is missing the last WAL of the old version.
     let may_be_behind = step <= Step::Shutdown && version == cluster.new.major();
     assert!(cluster.base_backups() <= usize::from(may_be_behind));

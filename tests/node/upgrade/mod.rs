@@ -5,7 +5,9 @@
 
 mod archives;
 mod kills;
+mod premises;
 mod refusals;
+mod secrets;
 mod slots;
 
 use std::fs;
@@ -16,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use derive_more::{Deref, DerefMut};
 use harness::{
-    Background, Builder, Cluster, Condition, LIMIT, Launcher, Ledger, Postgres, Written,
-    assert_contains, exits_with, option, within,
+    Background, Builder, Cluster, Condition, LIMIT, Launcher, Ledger, Postgres, assert_contains,
+    exits_with, option, within,
 };
 
 const MEMBERS: [usize; 3] = [1, 2, 3];
@@ -137,26 +139,54 @@ impl UpgradeCluster {
         });
     }
 
-    /// Promotes a standby, because the upgrade assembles the standbys' files instead of streaming
-    /// them, and checks that it has all rows and sound indexes.
+    /// Ends every test. An upgrade assembles the standbys' files instead of streaming them, so this
+    /// compares all members, kills the primary, and compares them again after the failover.
     #[track_caller]
-    fn verify_a_standby(&self, major: u32, written: &Written) {
+    fn verify(&mut self, major: u32) {
         self.await_version_on_all_members(major);
+        self.assert_members_are_equal();
         self.wait_for(Condition::Healthy);
         let former = self.primary();
-        self.admin("switchover --yes --lose-slots");
+        self.kill(former);
         self.wait_for(Condition::PrimaryOtherThan(former));
-        written.assert_stored(self);
-        let mut amcheck = self.as_nodes(self.new.program("pg_amcheck"));
-        exits_with(
-            0,
-            amcheck.args(["--heapallindexed", &self.superuser_url(self.primary(), "app")]),
-        );
+        self.cluster.start(&[former]);
+        self.assert_members_are_equal();
+    }
+
+    /// Compares the rows of all the application's tables, and runs `pg_amcheck` on each member.
+    #[track_caller]
+    fn assert_members_are_equal(&self) {
+        const CONTENTS: &str = "select relname, query_to_xml(format( \
+             'select count(*), md5(string_agg(t::text, '','' order by t::text)) from %s t', \
+             oid::regclass), false, true, '') from pg_class \
+             where relkind in ('r', 'm') and relpersistence = 'p' \
+             and (oid >= 16384 or relname = 'pg_largeobject') order by relname";
         self.wait_for(Condition::Streaming);
+        let primary = self.primary();
+        let expected = self.dba_sql(primary, CONTENTS);
+        let end = self.psql(primary, "select pg_current_wal_flush_lsn()");
+        for host in self.standbys() {
+            self.await_psql(host, &format!("select pg_last_wal_replay_lsn() >= '{end}'"), "t");
+            assert_eq!(self.dba_sql(host, CONTENTS), expected, "the rows on n{host}");
+        }
+        for host in MEMBERS {
+            let mut amcheck = self.as_nodes(self.new.program("pg_amcheck"));
+            exits_with(0, amcheck.args(["--heapallindexed", &self.superuser_url(host, "app")]));
+        }
+    }
+
+    #[track_caller]
+    fn verify_upgraded(&mut self) {
+        self.verify(self.new.major());
+    }
+
+    #[track_caller]
+    fn verify_not_upgraded(&mut self) {
+        self.verify(self.old.major());
     }
 
     /// Cancels an upgrade at this step and then upgrades, without any error for clients.
-    fn cancel_and_upgrade(&self, step: u32) -> Written {
+    fn cancel_and_upgrade(&mut self, step: u32) {
         let ledger = Ledger::start_with_transactions(self);
         let upgrade = self.upgrade_until(&format!("step {step} of 4"));
         self.admin("upgrade --cancel");
@@ -167,9 +197,9 @@ impl UpgradeCluster {
         self.upgrade(&["--max-pause=60"]);
         let written = ledger.finish();
         written.assert_no_errors();
-        self.verify_a_standby(self.new.major(), &written);
+        self.verify_upgraded();
+        written.assert_stored(self);
         assert_eq!(self.base_backups(), 0);
-        written
     }
 }
 
@@ -200,7 +230,7 @@ fn an_upgrade_keeps_tablespaces_wal_directories_large_objects_and_local_settings
         cluster.sql("alter database odd set transaction_timeout = 5");
     }
 
-    let written = cluster.cancel_and_upgrade(4);
+    cluster.cancel_and_upgrade(4);
 
     assert_eq!(cluster.sql("select count(*) from far"), "50000");
     assert_eq!(cluster.sql("select count(*) from brief"), "0");
@@ -216,15 +246,12 @@ fn an_upgrade_keeps_tablespaces_wal_directories_large_objects_and_local_settings
         });
         assert_eq!(cluster.files(host, "wal", "wal-").len(), 1);
     }
-    let primary = cluster.primary();
-    cluster.kill(primary);
-    written.assert_stored(&cluster);
 }
 
 #[test]
 #[ignore = "release check"]
 fn an_upgrade_that_is_cancelled_in_pg_upgrade_causes_no_error_for_clients() {
-    let Some(cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
+    let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     cluster.cancel_and_upgrade(3);
 }
 
@@ -234,7 +261,8 @@ fn a_cluster_can_be_rolled_back_to_the_data_directory_that_a_member_has_kept() {
     let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     let written = Ledger::start(&cluster).finish();
     cluster.upgrade(&["--keep", "n3"]);
-    cluster.verify_a_standby(cluster.new.major(), &written);
+    cluster.verify_upgraded();
+    written.assert_stored(&cluster);
     assert_eq!(cluster.base_backups(), 1);
 
     cluster.kill(3);

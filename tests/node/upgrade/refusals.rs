@@ -17,6 +17,7 @@ fn undisturbed(checks: impl FnOnce(&mut UpgradeCluster)) {
     checks(&mut cluster);
     ledger.finish().assert_no_errors();
     assert_eq!(cluster.current_status().expect("a status").epoch, epoch);
+    cluster.verify_not_upgraded();
 }
 
 /// Creates an obstacle with SQL, expects it to be named, and removes it.
@@ -96,7 +97,7 @@ fn the_check_names_objects_that_cannot_be_upgraded() {
 #[ignore = "release check"]
 fn the_check_names_settings_that_the_new_version_has_removed() {
     let Some(old) = harness::Postgres::version("14") else { return };
-    let Some(cluster) = UpgradeCluster::start_from(old, Cluster::builder()) else { return };
+    let Some(mut cluster) = UpgradeCluster::start_from(old, Cluster::builder()) else { return };
     assert_refused_with(
         &cluster,
         "create role preloader; alter role preloader set session_preload_libraries = old_snapshot",
@@ -117,6 +118,7 @@ fn the_check_names_settings_that_the_new_version_has_removed() {
     fs::write(&file, original).unwrap();
 
     cluster.upgrade(CHECK);
+    cluster.verify_not_upgraded();
 }
 
 #[test]
@@ -129,5 +131,6 @@ fn the_check_names_a_member_that_is_down_and_excludes_a_second_upgrade() {
         cluster.wait_for(Condition::Switching);
         cluster.assert_refused(&[], "an upgrade is in progress");
         assert_contains(&check.wait().unwrap_err(), &format!("n{standby} is down"));
+        Cluster::start(cluster, &[standby]);
     });
 }

@@ -10,21 +10,21 @@ use super::{MEMBERS, UpgradeCluster};
 #[test]
 #[ignore = "release check"]
 fn a_slot_that_is_created_after_the_check_stops_the_upgrade() {
-    let Some(cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
+    let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
     let primary = cluster.primary();
     let upgrade = cluster.upgrade_until(": upgrade to PostgreSQL");
     let next_directory = cluster.path(primary, "data.upgrade");
     within(LIMIT, "the slots have been checked", || Path::new(&next_directory).exists());
     cluster.psql(primary, "select pg_create_physical_replication_slot('late')");
     assert_contains(&upgrade.wait().unwrap_err(), "slot late would be lost");
-    cluster.wait_for(Condition::Healthy);
+    cluster.verify_not_upgraded();
 }
 
 #[test]
 #[ignore = "release check"]
 fn a_logical_slot_survives_if_it_was_drained_and_the_old_version_allows_it() {
     let builder = Cluster::builder().set("postgres.parameters.wal_level=logical");
-    let Some(cluster) = UpgradeCluster::start(builder) else { return };
+    let Some(mut cluster) = UpgradeCluster::start(builder) else { return };
     let create = "select pg_create_logical_replication_slot('reader', 'test_decoding')";
     cluster.dba_sql(cluster.primary(), create);
     assert_copies_of_the_slot_advance(&cluster);
@@ -50,7 +50,8 @@ fn a_logical_slot_survives_if_it_was_drained_and_the_old_version_allows_it() {
         cluster.admin("config set --restart parameters.wal_level=replica");
     }
     assert_copies_of_the_slot_advance(&cluster);
-    cluster.verify_a_standby(cluster.new.major(), &written);
+    cluster.verify_upgraded();
+    written.assert_stored(&cluster);
     assert_eq!(cluster.base_backups(), 0);
 }
 

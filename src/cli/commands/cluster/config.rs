@@ -32,7 +32,7 @@ pub(crate) enum ConfigCommand {
         /// Then run `pg_replica restart --pending --yes`.
         #[arg(long)]
         restart: bool,
-        /// Confirm a change that disables backups or their encryption.
+        /// Confirm a change that endangers backups, their encryption or the WAL archive.
         #[arg(long)]
         yes: bool,
     },
@@ -49,7 +49,7 @@ pub(crate) enum ConfigCommand {
         /// Then run `pg_replica restart --pending --yes`.
         #[arg(long)]
         restart: bool,
-        /// Confirm a change that disables backups or their encryption.
+        /// Confirm a change that endangers backups, their encryption or the WAL archive.
         #[arg(long)]
         yes: bool,
     },

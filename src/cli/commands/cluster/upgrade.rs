@@ -42,6 +42,9 @@ pub(crate) struct UpgradeArgs {
     /// Upgrade even if that loses replication slots.
     #[arg(long)]
     lose_slots: bool,
+    /// Upgrade even if `pg_upgrade` could run functions of ordinary roles as a superuser.
+    #[arg(long)]
+    trust_functions: bool,
     /// If you have an `archive_command` of your own: the one for the new version's archive.
     #[arg(long, value_name = "COMMAND")]
     archive_command: Option<String>,
@@ -73,6 +76,7 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
         max_pause_seconds: Some(args.max_pause),
         keep: args.keep.clone(),
         lose_slots: args.lose_slots,
+        trust_functions: args.trust_functions,
         archive_command: args.archive_command.clone(),
     });
     let response = match select(pin!(order), pin!(show_steps(client))).await {

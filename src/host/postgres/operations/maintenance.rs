@@ -70,6 +70,15 @@ impl OsPostgres {
         Ok(session)
     }
 
+    /// A new session with the server that this standby streams from; `None` on a primary.
+    pub(in crate::postgres) async fn connect_to_upstream(
+        &self,
+    ) -> Result<Option<Session>, SessionError> {
+        let settings = self.0.settings.lock().clone();
+        let Some(address) = settings.upstream() else { return Ok(None) };
+        connect_to_host(self.instance(), address).await.map(Some)
+    }
+
     /// Deletes what was moved aside, in the background: that may be terabytes.
     pub(in crate::postgres) fn begin_purge(&self) {
         self.0.attempts.note_purge();

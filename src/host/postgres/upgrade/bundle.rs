@@ -3,13 +3,15 @@
 //! After `pg_upgrade --link`, a file that both directories share belongs to a table, and its inode
 //! tells its old path. The bundle has these pairs of paths, and the content of all other files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
+use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::Diagnostic;
 use pg_replica_protocol::ids::{Lsn, SystemId, Timeline};
 use pg_replica_protocol::postgres::{PostgresError, Upstream};
 use serde::{Deserialize, Serialize};
@@ -22,7 +24,8 @@ use crate::postgres::process::session::{Session, connect_to};
 use crate::postgres::wal::control_file::ControlFile;
 use crate::postgres::wal::timeline_epochs;
 
-use super::{entries, folder_of_version, name_of};
+use super::relation_files::{RelationFiles, is_catalog, relation_of};
+use super::{entries, folder_of_version, name_of, require};
 
 /// Its two files in the data directory. Backups and rewinds leave out names that begin like this.
 const LIST: &str = "pgsql_tmp.upgrade.json";
@@ -46,6 +49,7 @@ pub(super) const CONTENT: [&str; 19] = [
 struct BundleList {
     /// The old database and its shutdown checkpoint.
     old: (SystemId, Timeline, Lsn),
+    page_format: BTreeMap<String, String>,
     new: SystemId,
     /// Paths in the new directory, each folder before its content.
     parts: Vec<(PathBuf, Part)>,
@@ -70,17 +74,39 @@ fn checkpoint_of(control: &ControlFile) -> (SystemId, Timeline, Lsn) {
     (control.system_id, control.checkpoint_timeline, control.checkpoint)
 }
 
+/// The result of [`pack`].
+pub(super) enum Packed {
+    Done,
+    /// There is no bundle, because the standbys' copies of this relation are out of date.
+    RelationChanged(PathBuf),
+}
+
 /// Writes the bundle into the `new` directory.
 pub(super) fn pack(
     old: &Path,
     new: &Path,
     before: &ControlFile,
+    files_before: &RelationFiles,
     after: SystemId,
-) -> io::Result<()> {
+) -> io::Result<Packed> {
     let inode = |of: &fs::Metadata| (of.dev(), of.ino());
-    let old_paths: BTreeMap<_, _> = walk(old)?.into_iter().map(|it| (inode(&it.1), it.0)).collect();
-    let (mut bytes, mut parts) = (create(&new.join(BYTES))?, Vec::new());
-    for (path, about) in walk(new)? {
+    let new_files = walk(new)?;
+    let new_inodes: BTreeSet<_> = new_files.iter().map(|(_, about)| inode(about)).collect();
+    let mut linked = walk(old)?;
+    linked.retain(|(_, about)| new_inodes.contains(&inode(about)));
+
+    let changed = files_before.changed(linked.iter());
+    if let Some(relation) = changed.iter().find(|relation| !is_catalog(relation)) {
+        return Ok(Packed::RelationChanged(relation.clone()));
+    }
+    // PostgreSQL 19 also links `pg_largeobject_metadata`, in which `pg_dump` may have set hint
+    // bits. It is then copied like the other catalogs.
+    linked.retain(|(path, _)| !changed.contains(&relation_of(path)));
+
+    let old_paths: BTreeMap<_, _> = linked.into_iter().map(|it| (inode(&it.1), it.0)).collect();
+    let mut bytes = create(&new.join(BYTES))?;
+    let mut parts = Vec::new();
+    for (path, about) in new_files {
         let part = match old_paths.get(&inode(&about)) {
             _ if about.is_dir() => Part::Folder,
             Some(_) if name_of(&path).contains(['.', '_']) => continue,
@@ -94,8 +120,10 @@ pub(super) fn pack(
         };
         parts.push((path, part));
     }
-    let list = BundleList { old: checkpoint_of(before), new: after, parts };
-    create(&new.join(LIST))?.write_all(&serde_json::to_vec(&list)?)
+    let page_format = before.page_format.clone();
+    let list = BundleList { old: checkpoint_of(before), page_format, new: after, parts };
+    create(&new.join(LIST))?.write_all(&serde_json::to_vec(&list)?)?;
+    Ok(Packed::Done)
 }
 
 /// Everything in [`CONTENT`], with paths that are relative to `data`.
@@ -138,6 +166,13 @@ pub(super) async fn fetch(
         let why = "this standby has not stopped at the old primary's last checkpoint";
         return Err(PostgresError::Permanent(why.into()));
     }
+    for (field, value) in &list.page_format {
+        let why = diagnostic!(
+            "\"{}\" in pg_control differs from the primary's",
+            Diagnostic::public(field)
+        );
+        require(own.page_format.get(field) == Some(value), why)?;
+    }
     download(&session, BYTES, new).await
 }
 
@@ -149,7 +184,7 @@ async fn download(session: &Session, name: &str, to: &Path) -> Result<(), Postgr
             "select encode(pg_read_binary_file('{name}', {offset}, {length}, true), 'hex')"
         );
         let row = session.row(&query, PIECE_LIMIT).await?;
-        let gone = || PostgresError::Permanent("that member no longer has them".into());
+        let gone = || PostgresError::Permanent("that member does not have them".into());
         let digits = row.text(0).ok_or_else(gone)?.as_bytes();
         let value = |digit: u8| (digit & 15) + 9 * (digit >> 6 & 1);
         let piece = digits.chunks_exact(2).map(|pair| value(pair[0]) << 4 | value(pair[1]));

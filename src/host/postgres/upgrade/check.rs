@@ -15,15 +15,16 @@ use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::configuration::parameters;
 use crate::postgres::configuration::settings::{self, ServerSettings};
 use crate::postgres::configuration::user_files::{self, UserFile};
+use crate::postgres::data_directory::moved_aside;
 use crate::postgres::data_directory::wal_folder::new_wal_option;
-use crate::postgres::data_directory::{FIRST_USER_FILE, LARGE_OBJECTS, moved_aside};
 use crate::postgres::files::{remove_file, replace_file, transient};
 use crate::postgres::process::session::{REMOTE_TIMEOUT, Row};
 use crate::postgres::programs::run;
 use crate::postgres::replication::user_slots;
 
+use super::relation_files::is_catalog;
 use super::{
-    bundle, carry_over_files, databases, exchange, name_of, pg_upgrade, require, second_of_version,
+    bundle, carry_over_files, databases, exchange, pg_upgrade, require, second_of_version,
     would_be_lost,
 };
 
@@ -35,6 +36,9 @@ const FACTS: &str = "select (select rolname from pg_authid where oid = 10) as su
      current_setting('archive_mode') <> 'off' as archives, \
      current_setting('archive_command') as command, \
      coalesce(current_setting('archive_library', true), '') <> '' as has_library";
+
+/// The fields of `pg_control` that were fixed by `initdb` or `pg_checksums`.
+const PAGE_FORMAT: &str = "select * from json_each_text(to_json(pg_control_init())) order by key";
 
 /// From this version on, `pg_upgrade` carries logical slots and subscriptions over.
 const KEEPS_LOGICAL_REPLICATION: u32 = 17;
@@ -60,6 +64,9 @@ impl OsPostgres {
         let facts = self.session().await?.row(FACTS, REMOTE_TIMEOUT).await?;
         self.check_next_archive(plan, &facts).await?;
         self.check_replication(plan, &facts).await?;
+        if !copies {
+            self.check_page_format().await?;
+        }
         self.make_empty_second().await?;
         self.on_files(move |old| check_disks(old, copies)).await?;
         let superuser = facts.text("superuser").unwrap_or_default();
@@ -68,7 +75,7 @@ impl OsPostgres {
         pg_upgrade::prepare_folder(old, superuser).map_err(transient)?;
         create_database(&new, superuser, &facts).await?;
         self.check_configuration(&new).await?;
-        databases::check(old, &new).await?;
+        databases::check(old, &new, plan.trust_functions).await?;
         replace_file(&old.upgrade_login_file(), superuser.as_bytes()).map_err(transient)?;
         self.write_settings_again()?;
         let checked = pg_upgrade::check(old, &new).await;
@@ -80,21 +87,52 @@ impl OsPostgres {
         if was_allowed { self.write_settings_again() } else { Ok(()) }
     }
 
+    /// Reports in advance what would keep this standby from relinking. If that affected all
+    /// standbys, clients would otherwise wait for an upgrade that cannot finish.
+    async fn check_page_format(&self) -> Result<(), PostgresError> {
+        let Some(upstream) = self.connect_to_upstream().await? else { return Ok(()) };
+        let of_upstream = upstream.rows(PAGE_FORMAT, REMOTE_TIMEOUT).await?;
+        let own = self.session().await?.rows(PAGE_FORMAT, REMOTE_TIMEOUT).await?;
+        let show = |row: &Row, column| Diagnostic::public(row.text(column).unwrap_or_default());
+        for (own, of_upstream) in own.iter().zip(&of_upstream) {
+            let why = diagnostic!(
+                "{} is {} here but {} on the primary; give all members the same setting with \
+                 pg_checksums, or run `pg_replica reinit {}`",
+                show(own, "key"),
+                show(own, "value"),
+                show(of_upstream, "value"),
+                self.instance().node
+            );
+            require(own.text("value") == of_upstream.text("value"), why)?;
+        }
+        Ok(())
+    }
+
     /// The old archive has to be complete, and the new version needs another one.
     async fn check_next_archive(
         &self,
         plan: &UpgradePlan,
         facts: &Row,
     ) -> Result<(), PostgresError> {
-        let archive = self.observation().await?.details.archive.unwrap_or_default();
+        let details = self.observation().await?.details;
+        let archive = details.archive.unwrap_or_default();
         require(archive.failed_file.is_none(), "archiving fails; see `pg_replica status`")?;
+        // After the shutdown, only the configuration tells whether the server was archiving.
+        let is_changing = details.pending_restart.iter().any(|name| name == "archive_mode");
+        require(
+            !is_changing,
+            "archive_mode has changed; run `pg_replica restart --pending` first",
+        )?;
         if self.instance().backup_config().exists() {
             return check_pgbackrest(plan.to).await;
         }
         let command = facts.text("command").unwrap_or_default();
-        if !facts.is_true("archives") || (command.is_empty() && !facts.is_true("has_library")) {
+        if !facts.is_true("archives") {
             return Ok(());
         }
+        let why = "archive_mode is on but archive_command is empty, so the upgrade would delete \
+                   unarchived WAL; set the command, or turn archive_mode off";
+        require(!command.is_empty() || facts.is_true("has_library"), why)?;
         let mixes = Diagnostic::from("old and new WAL must not share an archive");
         let can_change = !facts.is_true("has_library") && !self.instance().locks_programs;
         require(
@@ -163,7 +201,7 @@ async fn create_database(
     let mut command = new.command("initdb");
     command.current_dir(pg_upgrade::folder(new)).arg("-D").arg(&new.data);
     // `pg_upgrade` sets the encoding and the locale.
-    command.args(["-U", superuser, "--no-sync", "--no-locale"]);
+    command.args(["-U", superuser, "--no-sync", "--no-locale", "--auth=reject"]);
     command.args(["--wal-segsize", facts.text("segment_mb").unwrap_or_default()]);
     command.args((!facts.is_true("has_checksums")).then_some("--no-data-checksums"));
     command.args(new.wal_parent.as_deref().map(new_wal_option));
@@ -194,10 +232,7 @@ fn check_disks(old: &PostgresInstance, copies: bool) -> io::Result<()> {
     if is_mount_point(&wal) && !wal.is_symlink() || wal.is_symlink() && old.wal_parent.is_none() {
         return refuse("the new WAL would be on the data's disk; set postgres.wal_dir".into());
     }
-    let is_catalog = |name: &str| {
-        name != LARGE_OBJECTS && name.parse().is_ok_and(|it: u64| it < FIRST_USER_FILE)
-    };
-    let catalogs = bundle::walk(&old.data)?.into_iter().filter(|it| is_catalog(name_of(&it.0)));
+    let catalogs = bundle::walk(&old.data)?.into_iter().filter(|it| is_catalog(&it.0));
     // In the new directory, in the bundle, and in the WAL.
     let mut needed = 3 * catalogs.map(|it| it.1.len()).sum::<u64>() + SPARE_BYTES;
     if copies {

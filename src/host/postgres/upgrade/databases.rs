@@ -11,7 +11,7 @@ use crate::postgres::process::session::{
     REMOTE_TIMEOUT, Session, SessionError, connect, connect_to_database, literal,
 };
 
-use super::require;
+use super::{require, untrusted_functions};
 
 const DATABASES: &str = "select datname from pg_database where datallowconn and datconnlimit > -2";
 
@@ -34,6 +34,7 @@ const LOCALES: &str = "select distinct unnest(array[collcollate, collctype]) fro
 pub(super) async fn check(
     old: &PostgresInstance,
     new: &PostgresInstance,
+    trust_functions: bool,
 ) -> Result<(), PostgresError> {
     let (session, version) = (connect(old).await?, &new.installation);
     for row in session.rows(SETTINGS, REMOTE_TIMEOUT).await? {
@@ -47,8 +48,12 @@ pub(super) async fn check(
         require(accepts(new, &setting).await || !accepts(old, &setting).await, why)?;
     }
     let shares = old.installation.share_folder().zip(version.share_folder());
-    for database in column(&session, DATABASES).await? {
+    let mut untrusted = Vec::new();
+    for database in names(&session).await? {
         let session = connect_to_database(old, &database).await?;
+        if !trust_functions {
+            untrusted.extend(untrusted_functions::search(&session, &database).await?);
+        }
         let needs = |what: String| {
             diagnostic!("the database {} needs {}; install it first", format!("{database:?}"), what)
         };
@@ -65,7 +70,15 @@ pub(super) async fn check(
             require(!is_missing, needs(format!("the locale {locale:?}")))?;
         }
     }
-    Ok(())
+    untrusted_functions::require_none(&untrusted)
+}
+
+/// The databases that `pg_upgrade` will restore. None may be skipped, or it would go unchecked.
+pub(super) async fn names(session: &Session) -> Result<Vec<String>, PostgresError> {
+    let rows = session.rows(DATABASES, REMOTE_TIMEOUT).await?;
+    let names: Option<_> = rows.iter().map(|row| row.text(0).map(String::from)).collect();
+    let why = "the name of a database is not valid UTF-8; rename that database";
+    names.ok_or_else(|| PostgresError::Permanent(why.into()))
 }
 
 async fn accepts(instance: &PostgresInstance, setting: &BTreeMap<String, String>) -> bool {

@@ -8,17 +8,20 @@ mod bundle;
 mod check;
 mod databases;
 mod pg_upgrade;
+mod relation_files;
+mod untrusted_functions;
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use parking_lot::Mutex;
+use pg_replica_protocol::control::UpgradePlan;
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::{Diagnostic, ToDiagnostic};
 use pg_replica_protocol::ids::{ClusterId, CommandId, Epoch, SystemId};
 use pg_replica_protocol::postgres::{
-    Observation, PostgresError, SecondDirectory, Unusable, UpgradeWork, Upstream,
+    Observation, PostgresError, SecondDirectory, Side, Unusable, UpgradeWork, Upstream,
 };
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio_util::task::AbortOnDropHandle;
@@ -28,14 +31,20 @@ use crate::guard::{kill_postgres, kill_upgrade_tools};
 use super::OsPostgres;
 use super::configuration::installation::major_version_of;
 use super::configuration::instance::{PostgresInstance, make_folder};
+use super::configuration::user_files::UserFile;
 use super::data_directory::wal_folder::remove_with_wal;
 use super::data_directory::{CONTROL_FILE, check_version, tablespaces, volumes};
 use super::files::{
     beside_other_tasks, blocking, remove_file, remove_folder, replace_file, sibling,
     sync_file_system, sync_folder, transient,
 };
+use super::programs::run;
+use super::wal::archive::unarchived_file;
 use super::wal::control_file::ControlFile;
 use super::wal::timeline_epochs::TimelineEpochs;
+
+use bundle::Packed;
+use relation_files::RelationFiles;
 
 /// This file is in the old directory from the start of `pg_upgrade`, with its system identifier.
 const CONVERTING: &str = "pg_replica.converting";
@@ -117,8 +126,8 @@ impl OsPostgres {
                 *check = Some(RunningCheck { order: id, task, result: None });
                 Ok(())
             }
-            UpgradeWork::Convert { cluster, lose_slots } => {
-                self.convert(cluster, epoch, lose_slots).await
+            UpgradeWork::Convert { cluster, plan, needs_standbys } => {
+                self.convert(cluster, epoch, &plan, needs_standbys).await
             }
             UpgradeWork::Relink(source, system_id) => self.relink(&source, system_id).await,
             UpgradeWork::KeepOld => self.keep_old().await,
@@ -139,30 +148,66 @@ impl OsPostgres {
         &self,
         cluster: ClusterId,
         epoch: Epoch,
-        lose_slots: bool,
+        plan: &UpgradePlan,
+        needs_standbys: bool,
     ) -> Result<(), PostgresError> {
         let old = self.instance();
         let new =
             self.on_files(|old| second_of_version(old, major_version_of(&second(old))?)).await?;
         let why = "the shutdown did not end in time; if archiving is slow, raise --max-pause";
         require(!old.data.join("postmaster.pid").exists(), why)?;
+        self.require_archived(Side::Primary).await?;
+        let files_before = self.on_files(RelationFiles::record).await?;
         let before = ControlFile::read(old).await?;
         let system_id = before.system_id.0.to_string();
         replace_file(&old.data.join(CONVERTING), system_id.as_bytes()).map_err(transient)?;
+        if !plan.trust_functions {
+            untrusted_functions::check_after_shutdown(old).await?;
+        }
         pg_upgrade::convert(old, &new).await?;
         if let Some(slot) = self.on_files(lost_slot).await? {
-            require(lose_slots, would_be_lost("slot", &slot))?;
+            require(plan.lose_slots, would_be_lost("slot", &slot))?;
         }
         let after = ControlFile::read(&new).await?.system_id;
-        self.on_files(move |old| {
+        let pack = move |old: &PostgresInstance| {
             TimelineEpochs::of_new_cluster(cluster, epoch).write(&second(old))?;
-            bundle::pack(&old.data, &second(old), &before, after)
-        })
-        .await?;
+            bundle::pack(&old.data, &second(old), &before, &files_before, after)
+        };
+        if let Packed::RelationChanged(relation) = self.on_files(pack).await? {
+            let why = diagnostic!(
+                "relation {} was modified while pg_upgrade was running, so no standby can reuse \
+                 its files; disable the extension that writes to it",
+                relation.display()
+            );
+            // Clients cannot wait for a base backup.
+            require(!needs_standbys, why.clone())?;
+            tracing::warn!("{why}");
+        }
         self.put_new_in_use().await
     }
 
+    /// The old directory is deleted with its WAL. A clean shutdown does not prove that the WAL has
+    /// been archived, because the archiver exits after three failed attempts.
+    async fn require_archived(&self, side: Side) -> Result<(), PostgresError> {
+        let Some(file) = self.on_files(|old| unarchived_file(&old.data)).await? else {
+            return Ok(());
+        };
+        let mode = run(self.instance().server_command(&["-C", "archive_mode"])).await?.stdout;
+        let archives = match mode.trim() {
+            "off" => false,
+            "on" => side == Side::Primary,
+            _ => true,
+        };
+        let why = diagnostic!(
+            "WAL file {} has not been archived, and the upgrade would delete it; PostgreSQL's log \
+             says why archiving fails",
+            Diagnostic::public(file)
+        );
+        require(!archives, why)
+    }
+
     async fn relink(&self, source: &Upstream, system_id: SystemId) -> Result<(), PostgresError> {
+        self.require_archived(Side::Standby).await?;
         self.make_empty_second().await?;
         bundle::fetch(self.instance(), source, system_id, &second(self.instance())).await?;
         let unpacked = self.on_files(|old| Ok(bundle::unpack(old, &second(old)))).await?;
@@ -282,7 +327,7 @@ fn lost_slot(old: &PostgresInstance) -> io::Result<Option<String>> {
     Ok(names.find(|name| !name.starts_with("pg_replica_") && !is_kept(name)).map(Into::into))
 }
 
-/// Ends `pg_upgrade` and its server on the old directory, and gives that its control file back.
+/// Ends `pg_upgrade` and its server on the old directory, and restores its `pg_control`.
 fn undo_pg_upgrade(old: &PostgresInstance) -> io::Result<()> {
     let (marker, control) = (old.data.join(CONVERTING), old.data.join(CONTROL_FILE));
     if !marker.try_exists()? {
@@ -291,7 +336,16 @@ fn undo_pg_upgrade(old: &PostgresInstance) -> io::Result<()> {
     kill_upgrade_tools(&pg_upgrade::folder(old));
     kill_postgres(&old.data);
     if !control.try_exists()? {
-        fs::rename(sibling(&control, "old"), &control)?;
+        let renamed = sibling(&control, "old");
+        match relation_files::written_by_new_version(old, &renamed)? {
+            None => fs::rename(renamed, &control)?,
+            // Without `pg_control`, the directory counts as damaged, and a standby is elected.
+            Some(relation) => tracing::error!(
+                "the new version has written to {}, so the old version cannot use this data \
+                 directory again; this member will take a base backup",
+                old.data.join(relation).display()
+            ),
+        }
     }
     sync_folder(&old.data.join("global"))?;
     remove_file(&marker)?;
@@ -318,6 +372,8 @@ fn entries(folder: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Gives the new directory this host's configuration, and whatever else its user keeps there.
 fn carry_over_files(old: &Path, new: &Path) -> io::Result<()> {
+    // If one of these is missing in the old directory, `initdb`'s version must not take its place.
+    UserFile::ALL.iter().try_for_each(|file| remove_file(&new.join(file.name())))?;
     let is_of_user = |path: &PathBuf| {
         let name = name_of(path);
         !bundle::CONTENT.contains(&name) && !OF_ONE_RUN.iter().any(|it| name.starts_with(it))

@@ -6,6 +6,7 @@ use std::process::Stdio;
 
 use itertools::Itertools;
 use pg_replica_protocol::diagnostic;
+use pg_replica_protocol::diagnostic::ToDiagnostic;
 use pg_replica_protocol::postgres::PostgresError;
 use tokio::process::Command;
 use tokio::time::Instant;
@@ -13,6 +14,7 @@ use tokio::time::Instant;
 use crate::postgres::configuration::instance::{PostgresInstance, make_folder};
 use crate::postgres::configuration::parameters::{self, LIBRARIES};
 use crate::postgres::files::{remove_folder, transient};
+use crate::postgres::process::session::{Session, SessionError, connect_to_temporary_server};
 use crate::priority::make_program_usual;
 
 use super::{entries, name_of};
@@ -23,8 +25,10 @@ const SUPERUSER: &str = "superuser";
 /// An error goes into the control state, so it has to be short.
 const ERROR_CHARS_MAX: usize = 600;
 
-/// Settings of both servers. An empty `archive_command` keeps WAL for later.
-const OVERRIDES: [&str; 8] = [
+/// Settings of both servers. An empty `archive_command` keeps WAL for later. Background workers are
+/// disabled, because no standby would receive what they write (see `relation_files`).
+const OVERRIDES: [&str; 9] = [
+    "max_worker_processes=0",
     "logging_collector=off",
     "log_destination=stderr",
     "archive_command=",
@@ -37,6 +41,10 @@ const OVERRIDES: [&str; 8] = [
 /// Settings of the sessions, which override those of a database or role.
 const OF_SESSIONS: &str = "-c statement_timeout=0 -c idle_session_timeout=0 -c jit=off \
      -c idle_in_transaction_session_timeout=0 -c role=none";
+/// The same for parameters that PostgreSQL 17 has added. A login trigger could write to tables.
+const OF_SESSIONS_FROM_17: &str = " -c transaction_timeout=0 -c event_triggers=off";
+/// Only a part of the socket's name, because the server does not listen on the network.
+const OLD_PORT: &str = "2";
 
 /// Its working directory, with its sockets. If the node is killed, the next one finds it there.
 pub(super) fn folder(instance: &PostgresInstance) -> PathBuf {
@@ -68,19 +76,37 @@ pub(super) async fn convert(
     new: &PostgresInstance,
 ) -> Result<(), PostgresError> {
     let mut command = command(old, new).await?;
-    let no_library = (old.installation.major() >= 15).then_some("archive_library=");
-    command.args(["--old-port=2", "--old-options", &options(old, no_library).await?]);
+    command.args(["--old-port", OLD_PORT, "--old-options", &options(&old_settings(old).await?)]);
     let began = Instant::now();
     run(command, new).await?;
     tracing::info!("pg_upgrade took {:.2} s", began.elapsed().as_secs_f64());
     Ok(())
 }
 
+/// The old version's server, configured as `pg_upgrade` would start it.
+pub(super) async fn old_server(old: &PostgresInstance) -> Result<Command, PostgresError> {
+    let mut command = old.command("postgres");
+    command.current_dir(folder(old)).arg("-D").arg(&old.data);
+    command.args(["-b", "--listen_addresses=", "-p", OLD_PORT, "-k"]).arg(folder(old));
+    command.args(old_settings(old).await?.iter().map(|setting| format!("--{setting}")));
+    Ok(command)
+}
+
+pub(super) async fn connect_to_old_server(
+    old: &PostgresInstance,
+    database: &str,
+) -> Result<Session, SessionError> {
+    let superuser = fs::read_to_string(folder(old).join(SUPERUSER));
+    let superuser = superuser.map_err(|why| SessionError::Failed(why.to_diagnostic()))?;
+    let socket = folder(old).join(format!(".s.PGSQL.{OLD_PORT}"));
+    connect_to_temporary_server(old, &socket, &superuser, database).await
+}
+
 async fn command(old: &PostgresInstance, new: &PostgresInstance) -> Result<Command, PostgresError> {
     let superuser = fs::read_to_string(folder(old).join(SUPERUSER)).map_err(transient)?;
     let jobs = std::thread::available_parallelism().map_or(1, usize::from).min(8);
     let mut command = new.command("pg_upgrade");
-    let newer = if old.installation.major() >= 17 { " -c transaction_timeout=0" } else { "" };
+    let newer = if old.installation.major() >= 17 { OF_SESSIONS_FROM_17 } else { "" };
     let of_sessions = OF_SESSIONS.to_owned() + newer;
     command.current_dir(folder(old)).env("PGOPTIONS", of_sessions).env_remove("PGSERVICE");
     command
@@ -89,13 +115,19 @@ async fn command(old: &PostgresInstance, new: &PostgresInstance) -> Result<Comma
         .arg("--old-bindir")
         .arg(old.installation.program(""));
     command.arg("--new-datadir").arg(&new.data).args(["--new-port=1", "--username", &superuser]);
-    command.args(["--new-options", &options(new, Some("archive_mode=off")).await?]);
+    command.args(["--new-options", &options(&settings(new, Some("archive_mode=off")).await?)]);
     command.args(["--link", "--no-sync", "--jobs", &jobs.to_string()]);
     Ok(command)
 }
 
-/// The command line of a server. It passes through two shells, the first with double quotes.
-async fn options(instance: &PostgresInstance, more: Option<&str>) -> Result<String, PostgresError> {
+async fn old_settings(old: &PostgresInstance) -> Result<Vec<String>, PostgresError> {
+    settings(old, (old.installation.major() >= 15).then_some("archive_library=")).await
+}
+
+async fn settings(
+    instance: &PostgresInstance,
+    more: Option<&str>,
+) -> Result<Vec<String>, PostgresError> {
     let paths = [
         ("data_directory", instance.data.clone()),
         ("config_file", instance.config_file()),
@@ -106,8 +138,13 @@ async fn options(instance: &PostgresInstance, more: Option<&str>) -> Result<Stri
     let mut all = paths.map(|(name, path)| format!("{name}={}", path.display())).to_vec();
     all.push(format!("{LIBRARIES}={}", parameters::libraries(instance).await?));
     all.extend(OVERRIDES.into_iter().chain(more).map(String::from));
-    let line = all.iter().map(|it| format!("-c '{}'", it.replace('\'', r"'\''"))).join(" ");
-    Ok(['\\', '"', '$', '`'].iter().fold(line, |line, it| line.replace(*it, &format!("\\{it}"))))
+    Ok(all)
+}
+
+/// The command line of a server. It passes through two shells, the first with double quotes.
+fn options(settings: &[String]) -> String {
+    let line = settings.iter().map(|it| format!("-c '{}'", it.replace('\'', r"'\''"))).join(" ");
+    ['\\', '"', '$', '`'].iter().fold(line, |line, it| line.replace(*it, &format!("\\{it}")))
 }
 
 async fn run(mut command: Command, new: &PostgresInstance) -> Result<(), PostgresError> {

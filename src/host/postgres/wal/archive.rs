@@ -96,6 +96,19 @@ pub(crate) fn state(
     Ok((state, archived_to))
 }
 
+/// A file that is waiting for the archive and that a restore would need, if there is one.
+pub(crate) fn unarchived_file(data: &Path) -> io::Result<Option<String>> {
+    for entry in fs::read_dir(status_folder(data))? {
+        if let Some(name) = name_of(&entry?.path()).strip_suffix(".ready")
+            && data.join("pg_wal").join(name).try_exists()?
+            && !may_be_given_up(data, name)?
+        {
+            return Ok(Some(name.to_owned()));
+        }
+    }
+    Ok(None)
+}
+
 /// Gives up a file that the archive refuses, if no restore needs it. Returns whether it did.
 ///
 /// - Every standby that is promoted archives the incomplete last file of the old timeline as

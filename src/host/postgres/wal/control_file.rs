@@ -42,7 +42,25 @@ pub(crate) struct ControlFile {
     pub(crate) segment_bytes: u64,
     /// Parameters and their values on the primary. A standby does not start with lower ones.
     pub(crate) standby_minimums: Vec<(&'static str, u64)>,
+    /// The fields of [`PAGE_FORMAT`] that this version has.
+    pub(crate) page_format: BTreeMap<String, String>,
 }
+
+/// The fields that determine how the files of tables and indexes are read.
+const PAGE_FORMAT: [&str; 12] = [
+    "Catalog version number",
+    "Maximum data alignment",
+    "Database block size",
+    "Blocks per segment of large relation",
+    "Maximum length of identifiers",
+    "Maximum columns in an index",
+    "Maximum size of a TOAST chunk",
+    "Size of a large-object chunk",
+    "Date/time type storage",
+    "Float8 argument passing",
+    "Data page checksum version",
+    "Default char data signedness",
+];
 
 /// The label that `pg_controldata` prints, and the parameter.
 const STANDBY_MINIMUMS: [(&str, &str); 5] = [
@@ -113,6 +131,10 @@ impl ControlFile {
             checkpoint: lsn("Latest checkpoint location")?,
             is_logical: field("wal_level setting") == Ok("logical"),
             segment_bytes: number("Bytes per WAL segment")?,
+            page_format: PAGE_FORMAT
+                .into_iter()
+                .filter_map(|key| Some((key.to_owned(), field(key).ok()?.to_owned())))
+                .collect(),
             standby_minimums: STANDBY_MINIMUMS
                 .into_iter()
                 .filter_map(|(key, name)| Some((name, number(key).ok()?)))

@@ -9,8 +9,8 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use pg_replica_protocol::address::Address;
 use pg_replica_protocol::control::{
-    Author, ControlState, MemberChange, Order, OrderOutcome, Refusal, Settings, SettingsChange,
-    UpgradePlan, default_name, lost_backup_protection,
+    Author, ControlState, FormerArchive, MemberChange, Order, OrderOutcome, Refusal, Settings,
+    SettingsChange, UpgradePlan, default_name, lost_backup_protection,
 };
 use pg_replica_protocol::diagnostic;
 use pg_replica_protocol::diagnostic::{Audience, Diagnostic};
@@ -196,6 +196,7 @@ pub(super) async fn upgrade(received: Received) -> ApiResult {
         keep: received.optional_node(request.keep.as_deref())?,
         lose_slots: request.lose_slots,
         archive_command: request.archive_command,
+        trust_functions: request.trust_functions,
     };
     received.execute(Order::Upgrade(plan)).await
 }
@@ -351,8 +352,8 @@ pub(super) async fn configure(mut received: Received) -> ApiResult {
     if let Order::Configure(change) = &order {
         // The check starts PostgreSQL with these values.
         rights::require(api, order.needs(), &received.by)?;
-        if !is_confirmed && let Ok(next) = present.after(change) {
-            check_protection(&present, &next)?;
+        if let Ok(next) = present.after(change) {
+            check_protection(&control, &next, is_confirmed)?;
         }
         check_on_host(&received, change).await?;
     }
@@ -365,11 +366,23 @@ async fn check_on_host(received: &Received, change: &SettingsChange) -> Result<(
     checked.map_err(|why| ApiError::bad_request(why.text(received.audience)))
 }
 
-/// A line that is missing from a file must not silently disable backups or their encryption.
-fn check_protection(present: &Settings, next: &Settings) -> Result<(), ApiError> {
-    match lost_backup_protection(&present.backup, &next.backup) {
-        Some(why) => Err(ApiError::new(ErrorCode::ConfirmationRequired, why)),
-        None => Ok(()),
+/// An outdated or incomplete file must not silently disable backups or their encryption, or mix the
+/// WAL of two major versions.
+fn check_protection(
+    control: &ControlState,
+    next: &Settings,
+    is_confirmed: bool,
+) -> Result<(), ApiError> {
+    let risk = match control.former_archive_in(next) {
+        Some(why @ FormerArchive::Restored) => {
+            return Err(ApiError::new(ErrorCode::Refused, why.to_string()));
+        }
+        Some(why @ FormerArchive::PossiblyRestored) => Some(why.to_string()),
+        None => lost_backup_protection(&control.settings.backup, &next.backup).map(String::from),
+    };
+    match risk {
+        Some(why) if !is_confirmed => Err(ApiError::new(ErrorCode::ConfirmationRequired, why)),
+        Some(_) | None => Ok(()),
     }
 }
 
@@ -398,9 +411,7 @@ pub(super) async fn apply_settings(mut received: Received) -> ApiResult {
     }
     let differences = settings::differences(&wanted, present, received.audience);
     let change = settings::change_to(&wanted, present);
-    if !is_confirmed && !is_dry_run {
-        check_protection(present, &wanted)?;
-    }
+    check_protection(&api.control(), &wanted, is_confirmed || is_dry_run)?;
     check_on_host(&received, &change).await?;
     if !is_dry_run && !differences.is_empty() {
         received.execute(Order::Configure(change)).await?;

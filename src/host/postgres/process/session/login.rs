@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -41,6 +42,8 @@ const DATABASE_PATIENCE: Duration = Duration::from_millis(250);
 
 /// The database of a login for streaming.
 const NO_DATABASE: &str = "";
+/// Stands for any database that is not one of [`DATABASES`].
+const USER_DATABASE: &str = "of a user";
 
 /// These take precedence over what users have set for the server, a database or a role.
 ///
@@ -94,6 +97,18 @@ pub(crate) async fn connect_to_database(
     name: &str,
 ) -> Result<Session, SessionError> {
     within(LOCAL_TIMEOUT, connect_locally(instance, name, READ_WRITE)).await
+}
+
+/// Logs in as a superuser to a temporary server, which has only this private socket.
+pub(crate) async fn connect_to_temporary_server(
+    instance: &PostgresInstance,
+    socket: &Path,
+    superuser: &str,
+    database: &str,
+) -> Result<Session, SessionError> {
+    let mut config = superuser_config(instance, superuser, "");
+    config.dbname(database);
+    open(config, USER_DATABASE, unix_stream(socket).await?, NoTls).await
 }
 
 /// Logs in to the event log of this host's server. Its commits need a lease, as those of clients.
@@ -254,11 +269,9 @@ async fn connect_locally_as(
     database: &str,
     options: &str,
 ) -> Result<Session, SessionError> {
-    // From PostgreSQL 17 on, a trigger can refuse every login.
-    let triggers = if instance.installation.major() >= 17 { "-c event_triggers=off" } else { "" };
-    let mut config = config(instance, role, &format!("{SUPERUSER_OPTIONS} {triggers} {options}"));
+    let mut config = superuser_config(instance, role, options);
     config.application_name("pg_replica node").dbname(database);
-    let database = DATABASES.into_iter().find(|own| *own == database).unwrap_or("of a user");
+    let database = DATABASES.into_iter().find(|own| *own == database).unwrap_or(USER_DATABASE);
     let turn = Turn::wait(instance.node, &instance.socket_file().to_string_lossy(), database).await;
     let stream = WalsenderStream::new(local_stream(instance).await?, Replication::Database);
     let mut session = turn.run(open(config, database, stream, NoTls)).await?;
@@ -268,8 +281,11 @@ async fn connect_locally_as(
 }
 
 async fn local_stream(instance: &PostgresInstance) -> Result<UnixStream, SessionError> {
-    let socket = instance.socket_file();
-    let stream = UnixStream::connect(&socket).await;
+    unix_stream(&instance.socket_file()).await
+}
+
+async fn unix_stream(socket: &Path) -> Result<UnixStream, SessionError> {
+    let stream = UnixStream::connect(socket).await;
     stream.map_err(|error| no_connection(&error, &socket.display().to_string()))
 }
 
@@ -324,6 +340,12 @@ pub(crate) fn session_options(instance: &PostgresInstance) -> String {
     // PostgreSQL refuses a parameter that it does not know.
     let newer = if instance.installation.major() >= 17 { "-c transaction_timeout=0" } else { "" };
     format!("{OPTIONS} {newer}")
+}
+
+fn superuser_config(instance: &PostgresInstance, role: &str, options: &str) -> Config {
+    // From PostgreSQL 17 on, a trigger can refuse every login.
+    let triggers = if instance.installation.major() >= 17 { "-c event_triggers=off" } else { "" };
+    config(instance, role, &format!("{SUPERUSER_OPTIONS} {triggers} {options}"))
 }
 
 fn config(instance: &PostgresInstance, role: &str, options: &str) -> Config {

@@ -35,8 +35,8 @@ use crate::postgres::configuration::names::TEMPLATE;
 pub(crate) use kept::{KeptSessions, LentSession};
 pub(crate) use login::{
     check_streaming, connect, connect_for_check, connect_for_streaming, connect_to,
-    connect_to_database, connect_to_event_log, connect_to_host, greet, greet_member,
-    session_options, wait_for_postmaster,
+    connect_to_database, connect_to_event_log, connect_to_host, connect_to_temporary_server, greet,
+    greet_member, session_options, wait_for_postmaster,
 };
 pub(crate) use unfinished_logins::make_room;
 

@@ -82,8 +82,11 @@ impl Situation<'_> {
         let is_untouched =
             seen.process.is_down() && seen.position() == cx.control.elected.shut_down_at;
         if is_untouched && agent.checked_upgrade() == Some(upgrade.id) {
-            let lose_slots = upgrade.plan.lose_slots;
-            return run(UpgradeWork::Convert { cluster: cx.control.id, lose_slots });
+            return run(UpgradeWork::Convert {
+                cluster: cx.control.id,
+                plan: upgrade.plan.clone(),
+                needs_standbys: cx.control.standbys_for_upgrade() > 0,
+            });
         }
         self.abort(upgrade.id, agent.problem.as_ref().unwrap_or(&"its node has restarted".into()))
     }

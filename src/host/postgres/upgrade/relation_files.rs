@@ -1,0 +1,99 @@
+//! Verifies that `pg_upgrade` has not written to the files of tables and indexes.
+//!
+//! A standby reuses its own copy of those files, so they must be the same on the primary after
+//! `pg_upgrade` as they were at its shutdown checkpoint. `pg_upgrade` itself only links them, but
+//! it starts both versions of the server, and those run the user's extensions. If one of them
+//! inserts a row, no standby ever receives it. Later WAL then updates an index that points to the
+//! missing row, and a promoted standby gives wrong answers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::data_directory::{FIRST_USER_FILE, LARGE_OBJECTS};
+use crate::postgres::files::replace_file;
+
+use super::{bundle, name_of, pg_upgrade};
+
+/// The state of the old directory's relation files, by their paths within that directory.
+#[derive(Serialize, Deserialize)]
+pub(super) struct RelationFiles(BTreeMap<PathBuf, FileVersion>);
+
+/// Comparing contents would take hours for a large database, and clients are waiting.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+struct FileVersion {
+    bytes: u64,
+    modified: (i64, i64),
+}
+
+impl FileVersion {
+    fn of(file: &fs::Metadata) -> Self {
+        Self { bytes: file.len(), modified: (file.mtime(), file.mtime_nsec()) }
+    }
+}
+
+impl RelationFiles {
+    /// Records the state before `pg_upgrade`. It is also saved, for a rollback after a crash.
+    pub(super) fn record(old: &PostgresInstance) -> io::Result<Self> {
+        let files = bundle::walk(&old.data)?.into_iter().filter(is_relation_file);
+        let state = Self(files.map(|(path, file)| (path, FileVersion::of(&file))).collect());
+        replace_file(&saved_state(old), &serde_json::to_vec(&state)?)?;
+        Ok(state)
+    }
+
+    /// The relations with a fork or segment among `files` that is new or has been written to.
+    pub(super) fn changed<'a>(
+        &self,
+        files: impl Iterator<Item = &'a (PathBuf, fs::Metadata)>,
+    ) -> BTreeSet<PathBuf> {
+        files
+            .filter(|entry| is_relation_file(entry))
+            .filter(|(path, file)| self.0.get(path) != Some(&FileVersion::of(file)))
+            .map(|(path, _)| relation_of(path))
+            .collect()
+    }
+}
+
+/// A relation that the new version has written to through a link, which ruins the old directory.
+///
+/// Writes by the old version do no harm there, because they are in its WAL. They all precede the
+/// last update of its `control_file`, at the final shutdown.
+pub(super) fn written_by_new_version(
+    old: &PostgresInstance,
+    control_file: &Path,
+) -> io::Result<Option<PathBuf>> {
+    let before = match fs::read(saved_state(old)) {
+        Ok(json) => serde_json::from_slice(&json)?,
+        // The state directory has been replaced, so only the times of the files can tell.
+        Err(why) if why.kind() == io::ErrorKind::NotFound => RelationFiles(BTreeMap::new()),
+        Err(why) => return Err(why),
+    };
+    let shutdown = FileVersion::of(&fs::metadata(control_file)?).modified;
+    let files = bundle::walk(&old.data)?;
+    let newer = files.iter().filter(|(_, file)| FileVersion::of(file).modified > shutdown);
+    Ok(before.changed(newer).pop_first())
+}
+
+/// The path of the relation's first file: `base/5/16384` for `base/5/16384_vm.1`.
+pub(super) fn relation_of(file: &Path) -> PathBuf {
+    file.with_file_name(name_of(file).split(['.', '_']).next().unwrap_or_default())
+}
+
+/// Whether this is the first file of a system catalog that holds no user data.
+pub(super) fn is_catalog(file: &Path) -> bool {
+    let name = name_of(file);
+    name != LARGE_OBJECTS && name.parse().is_ok_and(|number: u64| number < FIRST_USER_FILE)
+}
+
+fn is_relation_file((path, file): &(PathBuf, fs::Metadata)) -> bool {
+    let is_in_database = path.starts_with("base") || path.starts_with("pg_tblspc");
+    is_in_database && file.is_file() && name_of(path).starts_with(|it: char| it.is_ascii_digit())
+}
+
+fn saved_state(old: &PostgresInstance) -> PathBuf {
+    pg_upgrade::folder(old).join("relation-files.json")
+}
