@@ -22,6 +22,7 @@
  *   SET pg_replica.restore_settings = '...'
  *   SET pg_replica.lost_transaction = on             from now on, only ROLLBACK succeeds
  *   SET pg_replica.empty_transaction = on            the transaction cannot commit any change
+ *   SET pg_replica.repeated_request = on             the next request was already sent to a lost server
  *   SET pg_replica.drain = on                        for the node; see drain.c
  */
 #include "router.h"
@@ -44,7 +45,7 @@
 #include "utils/timeout.h"
 
 /* Raise it with each new command. A router cannot try one out, because an unknown SET succeeds. */
-#define COMMANDS_VERSION 1
+#define COMMANDS_VERSION 2
 
 /* The LSN is reported each time the WAL has grown by so much. The next primary searches from there. */
 #define LSN_STEP_BYTES (256 * 1024)
@@ -69,6 +70,9 @@ static uint64 lost_from;
 
 /* Whether it stands in for one that has committed there, and must not take effect twice. */
 static bool must_stay_empty;
+
+/* The number of the request that the router is repeating after a move, or 0. */
+static uint64 repeated_request;
 
 /* Whether a commit has changed the settings, which are reported only outside a transaction. */
 static bool has_unreported_settings;
@@ -185,6 +189,21 @@ refuse_if_lost(int level)
 						errhint("Roll back the whole transaction, and repeat it.")));
 }
 
+/*
+ * If a server is lost during a session's first use of an unlogged table, the router has not received
+ * the pin, and repeats the request here, where the table is empty. End the session as the pin would
+ * have. The SQLSTATE is deliberately not one after which applications retry automatically.
+ */
+static void
+refuse_if_emptied(void)
+{
+	if (request == repeated_request && has_used_unlogged_table())
+		ereport(FATAL, (errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+						errmsg("pg_replica router cannot repeat a request that uses an unlogged table"),
+						errdetail("The server was lost during the request, and unlogged tables may have been emptied."),
+						errhint("Reconnect, and load the table again.")));
+}
+
 static int
 reporting_putmessage(char type, const char *message, size_t length)
 {
@@ -192,6 +211,8 @@ reporting_putmessage(char type, const char *message, size_t length)
 	{
 		case 'Z':				/* ReadyForQuery */
 			report_changes(message[0] == 'I');
+			if (request == 0)
+				watch_unlogged_tables();
 			request++;
 			has_statement = is_first_commit = has_commit = false;
 			was_pinned = reported_pin != NULL;
@@ -206,6 +227,7 @@ reporting_putmessage(char type, const char *message, size_t length)
 		case 'V':				/* FunctionCallResponse */
 			/* PostgreSQL answers an empty query, or the COMMIT of a failed transaction, without an error. */
 			refuse_if_lost(ERROR);
+			refuse_if_emptied();
 			/* The client may get this result, and rely on it, although the request never ends. */
 			if (reported_pin == NULL)
 				report_pin(pin());
@@ -236,6 +258,8 @@ before_commit(bool is_prepare)
 
 	is_first_commit = false;
 	refuse_if_lost(ERROR);
+	note_locked_unlogged_tables();
+	refuse_if_emptied();
 	if (must_stay_empty && TransactionIdIsValid(GetTopTransactionIdIfAny()))
 		elog(ERROR, "the transaction has already committed on another server");
 	must_stay_empty = false;
@@ -313,6 +337,8 @@ run_command(VariableSetStmt *set)
 		lost_from = request + 1;
 	else if (strcmp(set->name, "pg_replica.empty_transaction") == 0)
 		must_stay_empty = true;
+	else if (strcmp(set->name, "pg_replica.repeated_request") == 0)
+		repeated_request = request + 1;
 	else if (strcmp(set->name, "pg_replica.restore_settings") == 0)
 		restore_settings(ExtractSetVariableArgs(set));
 	else if (strcmp(set->name, "pg_replica.find_commit") != 0)
@@ -476,6 +502,7 @@ install_routed_sessions(void)
 	prepare_session_settings();
 	install_drain();
 	install_process_ids();
+	install_unlogged_tables();
 	next_executor_start = ExecutorStart_hook;
 	ExecutorStart_hook = on_executor_start;
 	next_utility = ProcessUtility_hook;

@@ -28,6 +28,12 @@ extern void review_pins(void);
 extern void describe_new_statement(StringInfo shape);
 extern void restore_new_statement(void);
 
+/* unlogged_tables.c */
+extern void install_unlogged_tables(void);
+extern void watch_unlogged_tables(void);
+extern void note_locked_unlogged_tables(void);
+extern bool has_used_unlogged_table(void);
+
 /* process_ids.c */
 extern void install_process_ids(void);
 extern void set_first_process_id(int first);

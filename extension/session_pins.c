@@ -39,6 +39,8 @@ static bool will_have_temporary;
 const char *
 why_pinned(void)
 {
+	if (has_used_unlogged_table())
+		return "has used an unlogged table or sequence";
 	if (listens)
 		return "listens for notifications";
 	if (cursors > 0)

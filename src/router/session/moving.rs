@@ -15,6 +15,9 @@ use super::{ClientSession, HAS_COMMITTED, Link};
 /// A request may also be what kills whole hosts. It fails once so many were lost while they had it.
 const LOSSES_MAX: u32 = 3;
 
+/// The first `COMMANDS_VERSION` of the extension that has `pg_replica.repeated_request`.
+const REPEATED_REQUEST_SINCE: u64 = 2;
+
 /// The status in `ReadyForQuery` after an error in a transaction.
 const FAILED: u8 = b'E';
 
@@ -212,6 +215,10 @@ impl ClientSession {
         }
         self.command("restore_settings", &String::from_utf8_lossy(&self.server.settings.clone()));
         self.statements.put(&mut self.to_server);
+        let is_repeated = self.request.as_ref().is_some_and(|request| request.was_ever_sent);
+        if is_repeated && step.to.commands_version >= REPEATED_REQUEST_SINCE {
+            self.execute("set pg_replica.repeated_request = on");
+        }
         if plan.transaction != Transaction::None {
             self.execute("begin");
             let kind = if plan.transaction == Transaction::Empty { "empty" } else { "lost" };

@@ -74,6 +74,8 @@ pub(super) struct ClientRequest {
     pub(super) is_cancelled: bool,
     /// `None` while `committed` has everything that any server did with it.
     pub(super) sent: Option<Sent>,
+    /// Whether the request has been sent to any server, even one that has committed nothing.
+    pub(super) was_ever_sent: bool,
     pub(super) committed: Committed,
     /// How many servers were lost without a word while they had it.
     pub(super) losses: u32,
@@ -170,6 +172,7 @@ impl ClientRequest {
     pub(super) fn note_sent(&mut self, server: &SessionState) {
         let sent = Sent { key: server.key, number: server.answered, after: server.lsn };
         self.sent.get_or_insert(sent);
+        self.was_ever_sent = true;
     }
 
     /// Adds a message of the client; `whole` is `None` for a large one.

@@ -29,6 +29,8 @@ pub struct SessionState {
     pub start: Option<ServerStart>,
     /// The OIDs of its role and its database. Commit markers count only for the same ones.
     pub(super) identity: u64,
+    /// The extension's `COMMANDS_VERSION`.
+    pub(super) commands_version: u64,
     /// How many requests the server has answered. The login is the first.
     pub(super) answered: u64,
     /// A position that the WAL has reached.
@@ -95,6 +97,7 @@ impl SessionState {
             Some(b"server") => {
                 self.start = Some(ServerStart { id: number(), epoch: Epoch(number()) });
                 self.identity = number();
+                self.commands_version = number();
             }
             Some(b"lsn") => self.lsn = self.lsn.max(Lsn(number())),
             Some(b"settings") => self.settings = value.to_vec(),

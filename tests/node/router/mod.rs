@@ -3,6 +3,7 @@
 mod differential;
 mod formats;
 mod operation;
+mod unlogged;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
