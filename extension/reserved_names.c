@@ -10,7 +10,7 @@
 #include "commit_fence.h"
 #include "miscadmin.h"
 #include "replication/walsender.h"
-#include "utils/guc_tables.h"
+#include "setting_hooks.h"
 
 #define STANDBY_PREFIX "pg_replica_n"
 
@@ -51,22 +51,9 @@ check_login(char **role, void **extra, GucSource source)
 static GucStringCheckHook
 replace_check(const char *name, GucStringCheckHook check)
 {
-#if PG_VERSION_NUM >= 160000
-	struct config_generic **setting = get_guc_variables(&(int) {0});
-#else
-	struct config_generic **setting = get_guc_variables();
-#endif
-	struct config_string *string;
-	GucStringCheckHook usual;
+	struct config_string *string = BUILT_IN_SETTING(string, name);
+	GucStringCheckHook usual = string->check_hook;
 
-	while (strcmp((*setting)->name, name) != 0)
-		setting++;
-#if PG_VERSION_NUM >= 190000
-	string = &(*setting)->_string;
-#else
-	string = (struct config_string *) *setting;
-#endif
-	usual = string->check_hook;
 	string->check_hook = check;
 	return usual;
 }

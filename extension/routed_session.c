@@ -371,6 +371,7 @@ before_utility(Node *statement)
 	begin_statement(is_commit || (control && control->kind == TRANS_STMT_PREPARE));
 	if (!IsA(statement, VariableSetStmt))
 		require_lease();
+	pin_before_utility(statement);
 	/* These two have no transaction ID of their own. */
 	if (control && IsTransactionState() &&
 		(control->kind == TRANS_STMT_COMMIT_PREPARED || control->kind == TRANS_STMT_ROLLBACK_PREPARED))
@@ -482,6 +483,7 @@ assign_key(const char *value, void *extra)
 	post_parse_analyze_hook = on_analysis;
 	next_object_access = object_access_hook;
 	object_access_hook = on_object_access;
+	install_language_pin();
 	/* Later callbacks run first. So the commit fence sees the marker among the transaction's WAL. */
 	RegisterXactCallback(on_transaction, NULL);
 	on_proc_exit(on_exit_of_session, 0);
@@ -500,6 +502,7 @@ void
 install_routed_sessions(void)
 {
 	prepare_session_settings();
+	install_seed_pin();
 	install_drain();
 	install_process_ids();
 	install_unlogged_tables();

@@ -18,7 +18,10 @@ extern bool commit_changes_settings(StringInfo described);
 extern void restore_settings(const char *hex);
 
 /* session_pins.c */
+extern void install_seed_pin(void);
+extern void install_language_pin(void);
 extern const char *why_pinned(void);
+extern void pin_before_utility(Node *statement);
 extern void pin_after_utility(Node *statement, NodeTag tag);
 extern void pin_before_function(Oid function);
 extern void pin_at_transaction_end(XactEvent event);

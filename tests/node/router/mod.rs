@@ -3,6 +3,7 @@
 mod differential;
 mod formats;
 mod operation;
+mod session_state;
 mod unlogged;
 
 use std::net::SocketAddr;

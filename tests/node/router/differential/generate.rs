@@ -8,26 +8,40 @@ use super::wire::Sent::{self, Bind, Call, Close, Describe, Execute, Flush, Parse
 
 pub(super) const SCHEMA: &str = "create table t (row int); create schema tenant;
     create table tenant.own as select 7 as seven; create view people as select;
-    create role guest; grant all on t to guest";
+    create role guest; grant all on t to guest;
+    create unlogged table staging (row int); create view staged as table staging;
+    create table parted (row int) partition by list (row);
+    create unlogged table part partition of parted default;
+    create collation bytes from \"C\"; select from pg_replication_origin_create('origin');
+    set seed = 0.5; create table seeded as select random()";
+
+/// What a promotion does to the unlogged tables.
+pub(super) const EMPTY_UNLOGGED: &str = "delete from staging; delete from part";
 
 /// What another session does to `people`. The first one is how each run begins.
 pub(super) const PEOPLE: [&str; 3] =
     ["1::int8 as price, 'a' as email", "'a' as email, 1::int8 as price", "1.5::float8 as price"];
 
-const SETTINGS: &str = "select current_user, current_setting('search_path'), \
+const SETTINGS: &str = "select session_user, current_user, current_setting('search_path'), \
     current_setting('work_mem'), nullif(current_setting('app.x', true), ''), \
     current_setting('transaction_isolation'), current_setting('transaction_read_only')";
 
 const BELONGINGS: &str = "select array(select pg_listening_channels()), to_regclass('scratch'), \
     array(select name from pg_cursors where is_holdable), \
     array(select (name, statement, parameter_types) from pg_prepared_statements order by 1), \
-    array(select objid from pg_locks where locktype = 'advisory' and pid = pg_backend_pid())";
+    array(select objid from pg_locks where locktype = 'advisory' and pid = pg_backend_pid()), \
+    array(select slot_name from pg_replication_slots where active_pid = pg_backend_pid()), \
+    array(table public.staging), array(table public.parted), \
+    pg_replication_origin_session_is_setup(), random() in (table public.seeded)";
 
 const BEGINS: [&str; 3] = ["begin", "begin", "begin isolation level serializable, read only"];
 const ENDS: [&str; 5] = ["commit", "commit", "rollback", "commit and chain", "rollback and chain"];
 
+/// The first so many groups never pin a session.
+const NEVER_PINNING: usize = 14;
+
 /// Statements that belong together. A session runs the first few of a group, in this order.
-const GROUPS: [&[&str]; 24] = [
+const GROUPS: [&[&str]; 34] = [
     &["insert", "select array_agg(row order by row) from t"],
     &["insert", "insert"],
     &["insert", "savepoint s", "insert", "rollback to s", "release s"],
@@ -53,6 +67,23 @@ const GROUPS: [&[&str]; 24] = [
     &["select pg_cancel_backend(pg_backend_pid()), pg_sleep(9)"],
     &["do $$ begin raise notice 'n'; insert into t values (0); end $$"],
     &["select setseed(0.5)", "copy t to stdout", "show work_mem", "not sql"],
+    &["select set_config('seed', '0.5', false)", "discard all"],
+    &["insert into staging values (-1)", "insert into t table staged", "discard all"],
+    &["insert into parted values (-2)", "insert into t table parted"],
+    &["do $$ begin insert into staged values (-3); end $$", "copy staging to stdout"],
+    &[
+        "select pg_replication_origin_session_setup('origin')",
+        "insert",
+        "select pg_replication_origin_session_reset()",
+    ],
+    &[
+        "select from pg_create_physical_replication_slot('slot', false, true)",
+        "select pg_drop_replication_slot('slot')",
+    ],
+    &["set session authorization guest", SETTINGS, "reset session authorization"],
+    &["set session characteristics as transaction read only", "insert", "reset all"],
+    &["table people", "discard plans", "discard sequences"],
+    &["select 'a' collate bytes, $1::information_schema.cardinal_number"],
 ];
 
 #[derive(Clone, Debug)]
@@ -96,7 +127,9 @@ fn query(text: &str) -> Sent {
 
 fn transaction(random: &mut ChaCha8Rng, round: usize) -> Vec<String> {
     let mut statements = Vec::new();
-    for groups in [&GROUPS[..8], &GROUPS] {
+    // A pinned session is simply closed, so too many of them would leave few moves to compare.
+    let second = if random.random_ratio(1, 3) { &GROUPS[..NEVER_PINNING] } else { &GROUPS };
+    for groups in [&GROUPS[..8], second] {
         let group = pick(random, groups);
         let count = if random.random() { group.len() } else { random.random_range(0..group.len()) };
         statements.extend(&group[..count]);

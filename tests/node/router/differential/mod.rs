@@ -16,12 +16,12 @@ use std::net::SocketAddr;
 use harness::Cluster;
 use pg_replica_protocol::control::Mode;
 
-use generate::{PEOPLE, SCHEMA, Step};
+use generate::{EMPTY_UNLOGGED, PEOPLE, SCHEMA, Step};
 use wire::{Changes, Direct, Peer, Routed, Sent, is_error, is_last};
 
 const HAS_COMMITTED: &str = "! 08R01";
 const MAY_HAVE_COMMITTED: &str = "! 08007";
-const NOTHING_COMMITTED: [&str; 4] = ["! 40001", "! 57014", "! 57P01", "! 57P02"];
+const NOTHING_COMMITTED: [&str; 5] = ["! 40001", "! 55000", "! 57014", "! 57P01", "! 57P02"];
 const IDLE: &str = "Z I";
 
 #[test]
@@ -97,7 +97,7 @@ impl Bench {
 
     fn reset(&mut self) {
         self.migrate(PEOPLE[0]);
-        self.sql("truncate t");
+        self.sql(&format!("truncate t; {EMPTY_UNLOGGED}"));
     }
 
     fn run_routed(&mut self, steps: &[Step], changes: Changes) -> Transcript {

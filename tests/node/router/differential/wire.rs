@@ -6,6 +6,8 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use harness::LIMIT;
 use pg_replica_router::session::{ClientSession, Greeting, Need};
 
+use super::generate::EMPTY_UNLOGGED;
+
 /// A client's message.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Sent {
@@ -202,6 +204,9 @@ impl Routed {
         self.messages += 1;
         if self.changes.at.contains(&self.messages) {
             self.server.end();
+            let empty = Sent::Query(vec![EMPTY_UNLOGGED.into()]);
+            let replies = Direct::log_in(self.address, 0).0.ask(&[empty]);
+            assert!(!replies.iter().any(|it| is_error(it)), "{replies:?}");
             self.session.lose_server();
             if self.changes.cancels {
                 self.session.cancel();
