@@ -31,6 +31,12 @@ extern void review_pins(void);
 extern void describe_new_statement(StringInfo shape);
 extern void restore_new_statement(void);
 
+/* object_references.c */
+extern void send_type(StringInfo to, Oid type);
+extern void send_collation(StringInfo to, Oid collation);
+extern Oid	read_type(StringInfo from);
+extern Oid	read_collation(StringInfo from);
+
 /* unlogged_tables.c */
 extern void install_unlogged_tables(void);
 extern void watch_unlogged_tables(void);

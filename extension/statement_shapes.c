@@ -56,16 +56,16 @@ describe_new_statement(StringInfo shape)
 	pq_sendbyte(shape, standard_conforming_strings);
 	pq_sendint32(shape, statement->num_params);
 	for (int i = 0; i < statement->num_params; i++)
-		pq_sendint32(shape, statement->param_types[i]);
+		send_type(shape, statement->param_types[i]);
 	pq_sendint16(shape, columns);
 	for (int i = 0; i < columns; i++)
 	{
 		Form_pg_attribute column = TupleDescAttr(statement->resultDesc, i);
 
 		pq_sendbytes(shape, NameStr(column->attname), strlen(NameStr(column->attname)) + 1);
-		pq_sendint32(shape, column->atttypid);
+		send_type(shape, column->atttypid);
 		pq_sendint32(shape, column->atttypmod);
-		pq_sendint32(shape, column->attcollation);
+		send_collation(shape, column->attcollation);
 	}
 }
 
@@ -78,10 +78,10 @@ read_columns(StringInfo shape)
 	for (int number = 1; number <= count; number++)
 	{
 		const char *name = pq_getmsgrawstring(shape);
-		Oid			type = pq_getmsgint(shape, 4);
+		Oid			type = read_type(shape);
 
 		TupleDescInitEntry(columns, number, name, type, pq_getmsgint(shape, 4), 0);
-		TupleDescInitEntryCollation(columns, number, pq_getmsgint(shape, 4));
+		TupleDescInitEntryCollation(columns, number, read_collation(shape));
 	}
 #if PG_VERSION_NUM >= 190000
 	if (columns)
@@ -118,7 +118,7 @@ fill_in(CachedPlanSource *statement, StringInfo shape)
 		elog(ERROR, "invalid shape of a prepared statement");
 	statement->param_types = palloc(statement->num_params * sizeof(Oid));
 	for (int i = 0; i < statement->num_params; i++)
-		statement->param_types[i] = pq_getmsgint(shape, 4);
+		statement->param_types[i] = read_type(shape);
 	columns = read_columns(shape);
 	statement->query_string = pg_any_to_server(shape->data + shape->cursor, shape->len - shape->cursor, encoding);
 	statement->raw_parse_tree = parsed = parse(statement->query_string, has_standard_strings);

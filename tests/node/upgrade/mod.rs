@@ -9,6 +9,7 @@ mod premises;
 mod refusals;
 mod secrets;
 mod slots;
+mod statements;
 
 use std::fs;
 use std::os::unix::fs::symlink;
