@@ -92,6 +92,19 @@ async fn an_idle_client_learns_that_its_session_was_terminated() {
 
 #[tokio::test]
 #[ignore = "release check"]
+async fn the_termination_of_a_procedure_that_has_committed_is_not_an_error_of_the_router() {
+    let Some(cluster) = cluster().await else { return };
+    let client = cluster.session(&["create table t (row int)"]).await;
+    let procedure = "do 'begin insert into t values (1); commit; \
+                     perform pg_terminate_backend(pg_backend_pid()), pg_sleep(600); end'";
+    assert_begins(&ask(&client, procedure).await, "57P01 terminating connection");
+    assert_eq!(ask(&cluster.session(&[]).await, ROWS).await, "1");
+    let manual = include_str!("../../../docs/on-call/errors.md");
+    assert_contains(manual, "If the message begins with `pg_replica router`, nothing");
+}
+
+#[tokio::test]
+#[ignore = "release check"]
 async fn a_drain_does_not_count_against_statement_timeout() {
     let Some(cluster) = cluster().await else { return };
     let client = cluster.session(&["set statement_timeout = '1s'"]).await;
