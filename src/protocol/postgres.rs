@@ -513,6 +513,9 @@ pub struct Details {
     /// Why the server refuses clients or their writes, although it is healthy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_limits: Vec<ClientLimit>,
+    /// The size of this primary's unlogged tables; `None` if all of them are empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unlogged_bytes: Option<u64>,
 }
 
 /// A reason why a healthy server refuses clients or their writes. None causes a failover, because

@@ -26,5 +26,6 @@ mod run;
 mod runner;
 mod security;
 mod subscriber;
+mod unlogged;
 mod update;
 mod upgrade;

@@ -22,7 +22,7 @@ use crate::demo::writer::{Writers, connect, error_text};
 use crate::error::{CliError, start_runtime};
 use crate::screen::print_line;
 
-use super::cluster::{can_stop, confirm};
+use super::cluster::{can_stop, confirm, warn_of_unlogged_tables};
 
 const CREATE: &str = "create role replica_drill login; create schema authorization replica_drill; \
                       grant connect on database postgres to replica_drill";
@@ -61,6 +61,7 @@ impl DrillArgs {
             let elsewhere =
                 || CliError::usage(format!("run this on the primary's host, {primary}"));
             let instance = instance.filter(|_| is_here(&status)).ok_or_else(elsewhere)?;
+            warn_of_unlogged_tables(&status, "the drill");
             confirm(&question, self.yes)?;
             // The answer may have taken long.
             let status = Some(healthy(&client).await?).filter(is_here).ok_or_else(elsewhere)?;

@@ -8,6 +8,7 @@ use pg_replica_node::api::{PostgresState, Status};
 use pg_replica_node::env::Clock;
 use serde_json::json;
 
+use super::warn_of_unlogged_tables;
 use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::print_error;
 
@@ -26,7 +27,11 @@ pub(crate) struct CanStopArgs {
 }
 
 pub(super) async fn run(args: &CanStopArgs, client: &ApiClient) -> Result<(), ClientError> {
-    wait(client, args.node.as_deref(), Duration::from_secs(args.wait.into())).await?;
+    let status = wait(client, args.node.as_deref(), Duration::from_secs(args.wait.into())).await?;
+    let named = args.node.as_deref().and_then(|name| status.member(name));
+    if named.is_some_and(|member| member.is_primary) {
+        warn_of_unlogged_tables(&status, "stopping the primary");
+    }
     let who = args.node.as_deref().unwrap_or("Any one member");
     client.print(&json!({ "can_stop": true }), &format!("{who} can stop now."));
     Ok(())

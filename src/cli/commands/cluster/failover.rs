@@ -4,7 +4,7 @@ use clap::Args;
 use pg_replica_node::api::requests::Failover;
 use pg_replica_node::api::{Status, bytes_text};
 
-use super::confirm;
+use super::{confirm, warn_of_unlogged_tables};
 use crate::client::{ApiArgs, ApiClient, ClientError};
 
 /// The arguments of `pg_replica failover`.
@@ -26,6 +26,7 @@ pub(crate) struct FailoverArgs {
 
 pub(super) async fn run(args: &FailoverArgs, client: &ApiClient) -> Result<(), ClientError> {
     let status = client.status().await?;
+    warn_of_unlogged_tables(&status, "the failover");
     confirm(&question(args, &status), args.yes)?;
     let request = Failover { candidate: args.to.clone(), accept_data_loss: args.accept_data_loss };
     client.order(request).await

@@ -20,6 +20,7 @@ mod status;
 mod switchover;
 #[cfg(test)]
 mod tests;
+mod unlogged;
 mod update;
 mod upgrade;
 
@@ -29,6 +30,7 @@ use pg_replica_node::api::requests::Pause;
 use crate::client::{ApiArgs, ApiClient, ClientError};
 
 pub(super) use confirm::confirm;
+pub(super) use unlogged::warn_of_unlogged_tables;
 
 const EPOCH: &str =
     "The epoch counts the elections of a primary. Each failover or switchover adds 1.";

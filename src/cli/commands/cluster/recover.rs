@@ -8,7 +8,7 @@ use pg_replica_node::api::requests::Recover;
 use pg_replica_node::env::Clock;
 use serde_json::json;
 
-use super::confirm;
+use super::{confirm, warn_of_unlogged_tables};
 use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::print_error;
 
@@ -32,13 +32,17 @@ pub(crate) struct RecoverArgs {
 pub(super) async fn run(args: &RecoverArgs, client: &ApiClient) -> Result<(), ClientError> {
     let lost = args.lost.join(", ");
     let send = |dry_run| client.send_order(Recover { lost: args.lost.clone(), dry_run });
-    let epoch_before = client.status().await.map_or(u64::MAX, |status| status.epoch);
+    let before = client.status().await;
+    let epoch_before = before.as_ref().map_or(u64::MAX, |status| status.epoch);
     let kept = send(!args.yes).await?;
     print_error(kept["message"].as_str().unwrap_or_default());
     print_error(
         "Settings and access rules may also go back to what the remaining members last knew. \
          Check `pg_replica rights list` and `pg_replica config show` afterwards.",
     );
+    if let Ok(status) = &before {
+        warn_of_unlogged_tables(status, "the recovery");
+    }
     if !args.yes {
         let question = format!("Are the hosts of {lost} switched off, and shall the rest go on?");
         confirm(&question, false)?;

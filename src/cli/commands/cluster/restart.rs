@@ -12,7 +12,7 @@ use pg_replica_protocol::control::Mode;
 use pg_replica_protocol::ha::MemberOrder;
 use pg_replica_protocol::health::HealthCode;
 
-use super::{can_stop, confirm};
+use super::{can_stop, confirm, warn_of_unlogged_tables};
 use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::print_line;
 
@@ -129,6 +129,10 @@ impl RollingRestart {
             "Restart PostgreSQL on {}? Direct clients are disconnected.",
             nodes.join(", then on ")
         );
+        let before = client.status().await?;
+        if before.primary.as_ref().is_some_and(|primary| nodes.contains(primary)) {
+            warn_of_unlogged_tables(&before, "restarting the primary by a switchover");
+        }
         confirm(&question, yes)?;
         for _ in 0..2 {
             for node in &nodes {

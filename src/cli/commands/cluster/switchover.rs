@@ -10,7 +10,7 @@ use pg_replica_host::OsClock;
 use pg_replica_node::api::requests::{CancelSwitchover, Switchover};
 use pg_replica_node::env::Clock;
 
-use super::confirm;
+use super::{confirm, warn_of_unlogged_tables};
 use crate::client::{ApiArgs, ApiClient, ClientError};
 use crate::screen::print_error;
 
@@ -61,6 +61,7 @@ pub(super) async fn run(args: &SwitchoverArgs, client: &ApiClient) -> Result<(),
          moment.",
         status.cluster
     );
+    warn_of_unlogged_tables(&status, "the switchover");
     confirm(&question, args.yes)?;
     let order = client.order(Switchover {
         // The order is refused if another member has become the primary since the question.

@@ -69,6 +69,7 @@ pub(super) async fn run(args: &UpgradeArgs, client: &ApiClient) -> Result<(), Cl
         args.max_pause,
         way_back.as_deref().unwrap_or("an earlier backup")
     );
+    super::warn_of_unlogged_tables(&before, "the upgrade");
     confirm(&question, args.yes || args.check)?;
     let order = client.send_order(MajorUpgrade {
         version,

@@ -16,6 +16,7 @@ pub(super) mod rewind;
 pub(super) mod roles;
 pub(super) mod tablespaces;
 pub(super) mod unfinished_rewind;
+pub(super) mod unlogged;
 pub(super) mod volumes;
 pub(super) mod wal_folder;
 

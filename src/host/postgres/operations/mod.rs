@@ -22,6 +22,7 @@ mod set_parameters;
 mod set_sync_standbys;
 mod stale_history;
 mod start;
+mod unlogged_size;
 mod volume_ages;
 mod watch_binaries;
 mod watch_files;
@@ -71,6 +72,7 @@ use check::DiskCheck;
 use copy_user_slots::UserSlotNotes;
 use operation_lock::OperationLock;
 use promotion_time::PromotionTime;
+use unlogged_size::UnloggedSize;
 pub(super) use volume_ages::CountAt;
 
 /// How often an operation asks for a reload before it fails. Waiting would get the server killed.
@@ -110,6 +112,7 @@ struct Managed {
     counting: Mutex<()>,
     moved_aside: MovedAside,
     promotion_time: PromotionTime,
+    unlogged_size: UnloggedSize,
     /// What the primary had yet to archive when it was last maintained.
     archive: Mutex<Option<ArchiveState>>,
     backup: Mutex<Option<BackupState>>,
@@ -171,6 +174,7 @@ impl OsPostgres {
             counting: Mutex::default(),
             moved_aside: MovedAside::default(),
             promotion_time: PromotionTime::default(),
+            unlogged_size: UnloggedSize::default(),
             archive: Mutex::default(),
             backup: Mutex::default(),
             replaced_binary: Mutex::default(),
@@ -349,12 +353,14 @@ impl OsPostgres {
         } else {
             None
         };
+        self.0.unlogged_size.update(&self.instance().data, &seen);
         let details = Details {
             pending_restart: pending_restart.unwrap_or_default(),
             broken_file: self.0.broken_files.lock().first().map(BrokenFile::sentence),
             cancelled_waits: self.0.observer.cancelled_waits(),
             moved_aside_bytes: self.0.moved_aside.total_bytes(),
             promotion_ms: self.0.promotion_time.ms(),
+            unlogged_bytes: self.0.unlogged_size.bytes(),
             archive: self.0.archive.lock().clone().filter(|_| seen.side == Side::Primary),
             backup: self.backup_state().clone(),
             replaced_binary: self.0.replaced_binary.lock().as_ref().map(Diagnostic::private),

@@ -1,0 +1,58 @@
+//! The size of the primary's unlogged tables, for the warning of commands that would empty them.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use pg_replica_protocol::postgres::{Observation, Process, Side};
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use crate::postgres::data_directory::unlogged::unlogged_bytes;
+
+/// A measurement lists every database directory, so it is followed by a pause this many times as
+/// long. That limits its cost to 0.2 % of a core.
+const PAUSE_FACTOR: u32 = 500;
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+/// Keeps the size reasonably current after one slow measurement, or with a million files.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(super) struct UnloggedSize {
+    bytes: Arc<AtomicU64>,
+    /// When the next measurement is due. Locked while one runs, so a hung disk blocks one thread.
+    due: Arc<Mutex<Option<Instant>>>,
+}
+
+impl UnloggedSize {
+    /// The last measurement; `None` if all unlogged tables are empty.
+    pub(super) fn bytes(&self) -> Option<u64> {
+        let bytes = self.bytes.load(Ordering::Relaxed);
+        (bytes > 0).then_some(bytes)
+    }
+
+    /// Measures again in the background, if that is due.
+    pub(super) fn update(&self, data: &Path, seen: &Observation) {
+        let Ok(mut due) = self.due.clone().try_lock_owned() else { return };
+        if seen.side == Side::Standby {
+            self.bytes.store(0, Ordering::Relaxed);
+            return;
+        }
+        if seen.process != Process::Up || *due > Some(Instant::now()) {
+            return;
+        }
+        let bytes = self.bytes.clone();
+        let data = data.to_owned();
+        drop(spawn_blocking(move || {
+            let began = Instant::now();
+            // The disk check reports a volume that has failed.
+            if let Ok(measured) = unlogged_bytes(&data) {
+                bytes.store(measured, Ordering::Relaxed);
+            }
+            let pause = (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
+            *due = Some(Instant::now() + pause);
+        }));
+    }
+}
