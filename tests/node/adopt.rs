@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use harness::{Cluster, LIMIT, assert_contains, give_to_nodes, outcome, printed, within};
+use harness::{
+    Cluster, Condition, LIMIT, assert_contains, give_to_nodes, outcome, printed, within,
+};
 use pg_replica_protocol::control::Mode;
 
 /// A cluster whose only member is on host 1.
@@ -65,6 +67,7 @@ fn an_adopted_database_keeps_its_rows() {
     stop_by_hand(&cluster, 1, "immediate");
     assert_refused(&cluster, "not shut down cleanly");
     start_by_hand(&cluster, 1);
+    cluster.psql(1, STAGING);
     stop_by_hand(&cluster, 1, "fast");
 
     try_adopt(&cluster, &[]).expect_err("adopt needs a confirmation");
@@ -74,10 +77,81 @@ fn an_adopted_database_keeps_its_rows() {
     start_node(&mut cluster, &system_id);
     cluster.await_psql(1, "insert into kept values (1001)", "");
     assert_eq!(cluster.psql(1, "select count(*) from kept"), "1001");
+    assert_eq!(cluster.psql(1, STAGED), "1000");
     assert_eq!(cluster.psql(1, "show restore_command"), "");
     assert_eq!(cluster.psql(1, "select pg_has_role('app', 'replica_keeper', 'member')"), "f");
     assert!(cluster.stop(&[1]));
     assert_refused(&cluster, "already belongs to a pg_replica cluster");
+}
+
+const STAGING: &str = "create unlogged table staging (id serial primary key, place point); \
+    insert into staging (place) select point(n, n) from generate_series(1, 1000) n";
+const STAGED: &str = "select count(*) from staging";
+
+/// Creates a database on host 1, runs these statements in it, and shuts it down.
+fn create_by_hand(cluster: &Cluster, statements: &str) {
+    cluster.initdb(1, "");
+    start_by_hand(cluster, 1);
+    cluster.psql(1, statements);
+    stop_by_hand(cluster, 1, "fast");
+}
+
+fn start_three_nodes(cluster: &mut Cluster, system_id: &str) {
+    for host in 1..=3 {
+        cluster.spawn(host, cluster.node("run", host, &[&format!("adopt={system_id}")]));
+    }
+}
+
+#[test]
+#[ignore = "release check"]
+fn an_adopted_primary_that_follows_another_copy_discards_its_unlogged_tables() {
+    let Some(mut cluster) = Cluster::builder().build() else { return };
+    create_by_hand(&cluster, STAGING);
+    let system_id = adopt(&cluster);
+    // Of two copies with the same WAL, the member with the lower number is elected.
+    let mut copy = cluster.as_nodes("cp");
+    outcome(copy.args(["-aT", &cluster.data_dir(1), &cluster.data_dir(2)])).expect("a copy");
+    start_three_nodes(&mut cluster, &system_id);
+    cluster.wait_for(Condition::Healthy);
+    assert_eq!(cluster.psql(1, STAGED), "1000");
+
+    cluster.admin("switchover --yes --to n2");
+    cluster.await_psql(2, STAGED, "0");
+}
+
+#[test]
+fn unlogged_tables_survive_an_adoption_and_remain_unlogged() {
+    let Some(mut cluster) = Cluster::builder().build() else { return };
+    create_by_hand(&cluster, STAGING);
+    let question = try_adopt(&cluster, &[]).expect_err("adopt needs a confirmation");
+    let system_id = adopt(&cluster);
+    start_three_nodes(&mut cluster, &system_id);
+
+    cluster.await_psql(1, "select pg_is_in_recovery()", "f");
+    assert_eq!(cluster.psql(1, STAGED), "1000");
+    assert_eq!(cluster.psql(1, "insert into staging default values returning id"), "1001");
+    let duplicate = cluster.try_psql(1, "insert into staging values (7)");
+    assert_contains(&duplicate.expect_err("the index has its entries"), "duplicate key");
+    assert_contains(&question, "kept only if this member becomes the first primary");
+
+    // Both the copies and the original still have their init forks.
+    for host in [2, 1] {
+        cluster.wait_for(Condition::Healthy);
+        cluster.admin(&format!("switchover --yes --to n{host}"));
+        cluster.await_psql(host, STAGED, "0");
+    }
+}
+
+#[test]
+fn adopt_warns_if_a_gist_index_prevents_keeping_unlogged_tables() {
+    let Some(mut cluster) = single() else { return };
+    let index = "create index on staging using gist (place); update staging set place = '(0,0)'";
+    create_by_hand(&cluster, &format!("{STAGING}; {index}"));
+    let question = try_adopt(&cluster, &[]).expect_err("adopt needs a confirmation");
+    assert_contains(&question, "the adoption will empty all unlogged tables");
+    let system_id = adopt(&cluster);
+    start_node(&mut cluster, &system_id);
+    cluster.await_psql(1, STAGED, "0");
 }
 
 #[test]

@@ -3,12 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use pg_replica_host::postgres::{PostgresInstance, adopt, statements_for_roles};
+use pg_replica_host::postgres::{PostgresInstance, UnloggedOutlook, adopt, statements_for_roles};
+use pg_replica_node::api::bytes_text;
 use tokio::runtime::Builder;
 
 use crate::config::{ConfigArgs, LoadedConfig, LogConfig, LogFormat, LogLevel};
 use crate::error::{CliError, start_runtime};
-use crate::screen::print;
+use crate::screen::{print, print_error};
 use crate::service::install_log;
 
 use super::cluster;
@@ -60,9 +61,30 @@ impl AdoptArgs {
              creates three roles. From then on, pg_replica starts and stops this PostgreSQL.",
             plan.cluster
         );
+        warn_of_unlogged_tables(&plan)?;
         cluster::confirm(&question, self.yes)?;
         prepare(&loaded, &plan, self.config_dir.as_deref(), self.accept_data_loss)
     }
+}
+
+fn warn_of_unlogged_tables(instance: &PostgresInstance) -> Result<(), CliError> {
+    let runtime = start_runtime(Builder::new_current_thread())?;
+    match runtime.block_on(UnloggedOutlook::of(instance)).map_err(CliError::failed)? {
+        UnloggedOutlook::Empty => {}
+        UnloggedOutlook::Kept(bytes) => print_error(&format!(
+            "WARNING: unlogged tables ({}) are kept only if this member becomes the first primary, \
+             and only until its first stop, switchover or failover.",
+            bytes_text(bytes)
+        )),
+        UnloggedOutlook::Lost(bytes) => print_error(&format!(
+            "WARNING: the adoption will empty all unlogged tables ({}).\n\
+             DETAIL: They cannot be kept after a crash, or if an index such as GiST has used \
+             PostgreSQL's fake LSN counter.\n\
+             HINT: To keep a table, run ALTER TABLE … SET LOGGED first.",
+            bytes_text(bytes)
+        )),
+    }
+    Ok(())
 }
 
 /// Prepares the database, and says what to do next.

@@ -161,7 +161,7 @@ fn has_role(data: &Path) -> io::Result<bool> {
 }
 
 /// Refuses a directory that a cluster could not take over safely. Says whether it is a standby's.
-async fn check(instance: &PostgresInstance) -> Result<(ControlFile, bool), String> {
+pub(super) async fn check(instance: &PostgresInstance) -> Result<(ControlFile, bool), String> {
     let data = instance.data.display();
     check_startable(instance).map_err(|why| why.to_string())?;
     check_stopped(instance)?;

@@ -6,6 +6,7 @@
 //! rewound directory alone had is moved aside, never deleted (I7).
 
 pub(super) mod adopt;
+pub(super) mod adopted_unlogged;
 pub(super) mod attempts;
 pub(super) mod base_backup;
 pub(super) mod copy_progress;

@@ -18,7 +18,7 @@ use crate::postgres::replication::upstream::UpstreamInfo;
 use crate::postgres::replication::upstream_ping::UpstreamPing;
 use crate::postgres::wal::timeline_epochs::TimelineEpochs;
 
-use super::OsPostgres;
+use super::{OsPostgres, UnloggedStep};
 
 /// A WAL receiver that was just being started when `primary_conninfo` was cleared appears within
 /// this time. None is being started while the startup process waits before its next attempt,
@@ -45,6 +45,7 @@ impl OsPostgres {
         let history = info.history.as_ref();
         self.discard_stale_history_before_following(&seen, history, info.wal_end).await?;
         self.prepare_to_follow(upstream, &info, &seen)?;
+        self.run_unlogged_step(UnloggedStep::Discard).await?;
         if self.is_stuck_in_startup() {
             return self.follow_while_stuck(upstream);
         }

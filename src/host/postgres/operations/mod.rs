@@ -1,6 +1,7 @@
 //! What the node does to its server, one operation per file. This file has what they share: the
 //! state, changes of the settings, and waiting until PostgreSQL has read them.
 
+mod adopted_unlogged;
 mod archive;
 mod check;
 mod checkpoint;
@@ -53,6 +54,7 @@ use super::configuration::instance::PostgresInstance;
 use super::configuration::parameters::{self, ClusterParameters};
 use super::configuration::settings::{self, ServerSettings};
 use super::configuration::user_files::BrokenFile;
+use super::data_directory::adopted_unlogged::UnloggedStep;
 use super::data_directory::attempts::Attempts;
 use super::data_directory::copy_progress::CopyProgress;
 use super::data_directory::moved_aside::MovedAside;
@@ -353,6 +355,10 @@ impl OsPostgres {
         } else {
             None
         };
+        if seen.process == Process::Up && seen.side == Side::Primary {
+            // Not in the promotion itself, which may outlive the node process that requested it.
+            self.run_unlogged_step(UnloggedStep::Finish).await?;
+        }
         self.0.unlogged_size.update(&self.instance().data, &seen);
         let details = Details {
             pending_restart: pending_restart.unwrap_or_default(),

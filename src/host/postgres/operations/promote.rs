@@ -14,6 +14,7 @@ use pg_replica_protocol::postgres::{
 use rustix::process::{Signal, kill_process};
 use tokio::time::{sleep, timeout};
 
+use crate::postgres::data_directory::adopted_unlogged::{self, UnloggedStep};
 use crate::postgres::files::{blocking, replace_file, transient};
 use crate::postgres::process::postmaster::{PostmasterStatus, postmaster};
 use crate::postgres::process::session::{LOCAL_TIMEOUT, LentSession, Session, SessionError};
@@ -68,13 +69,14 @@ impl OsPostgres {
             self.change_sync_standbys(&sync).await?;
         }
         let is_async = self.0.settings.lock().sync.is_async();
+        let stays_open = is_async && !adopted_unlogged::is_pending(&self.instance().data);
         let client = if self.is_stuck_in_startup() {
             // There are no sessions, and it will have read the files before it accepts any.
-            if !is_async {
+            if !stays_open {
                 self.change_settings(|settings| settings.accepts_clients = false)?;
             }
             None
-        } else if is_async {
+        } else if stays_open {
             let reload_id = self.0.settings.lock().reload_id;
             Some(self.reloaded(reload_id).await?)
         } else {
@@ -82,6 +84,7 @@ impl OsPostgres {
         };
         if seen.promoting.is_none() {
             self.reserve_timeline(epoch, seen).await?;
+            self.run_unlogged_step(UnloggedStep::PutBack).await?;
         }
         self.prepare_archive(seen, client.as_deref()).await;
         self.end_recovery(epoch, client).await

@@ -51,9 +51,8 @@ impl OsPostgres {
         // An interrupted restore leaves it behind. With it, the next start as a primary would fail.
         remove_file(&instance.data.join("recovery.signal")).map_err(transient)?;
         // Without an upstream: as it was before, or as on the server that this is a copy of.
-        let before = ServerSettings::read(instance);
-        let mut upstream_is_async = before.sync.is_async();
-        let subscribers_wait_for = before.subscribers_wait_for.clone();
+        let ServerSettings { sync, subscribers_wait_for, .. } = ServerSettings::read(instance);
+        let mut upstream_is_async = sync.is_async();
         let mut settings = ServerSettings { subscribers_wait_for, ..ServerSettings::default() };
         match mode {
             StartMode::Primary { sync, .. } => {
@@ -87,6 +86,7 @@ impl OsPostgres {
         sync_standbys::forget(instance).map_err(transient)?;
         self.change_settings(|present| *present = settings)?;
         note_started(instance).map_err(transient)?;
+        self.prepare_unlogged_for_start(mode).await?;
         let mut overrides = prepare_start(instance, mode, upstream_history.as_ref()).await?;
         let (epoch, has_no_upstream) = match mode {
             StartMode::Primary { epoch, .. } => (Some(*epoch), false),

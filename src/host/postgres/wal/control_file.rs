@@ -16,6 +16,8 @@ use super::parse_lsn;
 
 /// The size of the file, in every version.
 const FILE_BYTES: u64 = 8_192;
+/// PostgreSQL's `FirstNormalUnloggedLSN`.
+const FIRST_FAKE_LSN: Lsn = Lsn(1_000);
 
 /// The fields that the node needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +40,8 @@ pub(crate) struct ControlFile {
     pub(crate) checkpoint: Lsn,
     /// Whether the last primary had `wal_level = logical`.
     pub(crate) is_logical: bool,
+    /// Whether an unlogged index has advanced the counter that replaces WAL positions in its pages.
+    pub(crate) has_used_fake_lsns: bool,
     /// The size of a WAL file.
     pub(crate) segment_bytes: u64,
     /// Parameters and their values on the primary. A standby does not start with lower ones.
@@ -130,6 +134,7 @@ impl ControlFile {
             min_recovery_point: (min_recovery_timeline, lsn("Minimum recovery ending location")?),
             checkpoint: lsn("Latest checkpoint location")?,
             is_logical: field("wal_level setting") == Ok("logical"),
+            has_used_fake_lsns: lsn("Fake LSN counter for unlogged rels") != Ok(FIRST_FAKE_LSN),
             segment_bytes: number("Bytes per WAL segment")?,
             page_format: PAGE_FORMAT
                 .into_iter()

@@ -1,0 +1,215 @@
+//! Carrying the unlogged tables of an adopted primary through its first promotion.
+//!
+//! An adopted server starts as a standby, and recovery [resets](super::unlogged) unlogged tables.
+//! Their files are valid, however, because the server was shut down cleanly and replays nothing.
+//!
+//! 1. Before the start, each file gets a second name, a hard link that recovery does not delete.
+//! 2. Before the promotion, the files get their own names back. The init forks are hidden, so that
+//!    the end of recovery takes the relations for ordinary ones.
+//! 3. After the promotion, the init forks reappear. Until then clients are rejected and the
+//!    promotion is not reported, so nobody can change the tables or begin a base backup.
+//!
+//! If the server follows another member instead, or crashes in between, the links are discarded and
+//! the tables end up empty, as after any failover.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::{fs, io};
+
+use parking_lot::Mutex;
+
+use super::unlogged::{INIT, database_directories, file_names, unlogged_bytes};
+use crate::postgres::configuration::instance::PostgresInstance;
+use crate::postgres::files::{remove_file, replace_file, sync_folder};
+use crate::postgres::wal::control_file::ControlFile;
+
+/// Exists from step 1 to step 3, and contains the checkpoint to which the saved files belong.
+const MARKER: &str = "pg_replica.unlogged";
+/// The prefix of the links. `pg_basebackup`, `pg_rewind` and `pg_checksums` skip such names.
+const SAVED: &str = "pgsql_tmp_unlogged_";
+/// The suffix of a hidden init fork.
+const HIDDEN: &str = "_hidden";
+
+/// What an adoption does to the unlogged tables of a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnloggedOutlook {
+    /// There is nothing to lose.
+    Empty,
+    /// This many bytes are kept if the member becomes the first primary.
+    Kept(u64),
+    /// This many bytes are lost, because PostgreSQL could not use them safely.
+    Lost(u64),
+}
+
+impl UnloggedOutlook {
+    /// Inspects a data directory that is about to be adopted.
+    pub async fn of(instance: &PostgresInstance) -> Result<Self, String> {
+        let (control, _) = super::adopt::check(instance).await?;
+        match unlogged_bytes(&instance.data) {
+            Ok(0) => Ok(Self::Empty),
+            Ok(bytes) if can_keep(&control) => Ok(Self::Kept(bytes)),
+            Ok(bytes) => Ok(Self::Lost(bytes)),
+            Err(why) => Err(format!("cannot read {}: {why}", instance.data.display())),
+        }
+    }
+}
+
+/// Recovery resets the counter from which unlogged `GiST` indexes take their page LSNs. A scan
+/// would then mistake old page splits for concurrent ones, and return rows twice.
+fn can_keep(control: &ControlFile) -> bool {
+    control.clean && !control.in_recovery && !control.has_used_fake_lsns
+}
+
+/// Whether files are saved or hidden in this data directory.
+pub(crate) fn is_pending(data: &Path) -> bool {
+    data.join(MARKER).exists()
+}
+
+/// The steps, each of which can be repeated after an interruption.
+#[derive(Debug)]
+pub(crate) enum UnloggedStep {
+    /// Step 1, before each start that precedes the first election.
+    Save(ControlFile),
+    /// Step 2.
+    PutBack,
+    /// Step 3. Also precedes any other start, whose recovery then resets the tables.
+    Finish,
+    /// The running standby is about to follow another member.
+    Discard,
+}
+
+impl UnloggedStep {
+    pub(crate) fn run(&self, data: &Path) -> io::Result<()> {
+        // Observations run concurrently, and the thread of a cancelled operation keeps running.
+        static TURN: Mutex<()> = Mutex::new(());
+        let _turn = TURN.lock();
+        match self {
+            Self::Save(control) => save(data, control),
+            Self::PutBack => in_each_database(data, put_back),
+            Self::Finish => finish(data),
+            Self::Discard => {
+                in_each_database(data, remove_put_back)?;
+                finish(data)
+            }
+        }
+    }
+}
+
+fn save(data: &Path, control: &ControlFile) -> io::Result<()> {
+    let checkpoint = control.checkpoint.0.to_string();
+    let is_saved = fs::read_to_string(data.join(MARKER)).is_ok_and(|saved| saved == checkpoint);
+    if is_saved && control.in_recovery {
+        return Ok(());
+    }
+    finish(data)?;
+    if !can_keep(control) || !has_unlogged_relations(data)? {
+        return Ok(());
+    }
+    replace_file(&data.join(MARKER), checkpoint.as_bytes())?;
+    in_each_database(data, |directory, names| {
+        for name in forks_beside(names, INIT) {
+            fs::hard_link(directory.join(name), directory.join(format!("{SAVED}{name}")))?;
+        }
+        Ok(())
+    })
+}
+
+fn has_unlogged_relations(data: &Path) -> io::Result<bool> {
+    for directory in database_directories(data)? {
+        if file_names(&directory)?.iter().any(|name| name.ends_with(INIT)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn put_back(directory: &Path, names: &[String]) -> io::Result<()> {
+    for saved in names {
+        let Some(name) = saved.strip_prefix(SAVED) else { continue };
+        let relation = relation_of(name);
+        let init = directory.join(format!("{relation}{INIT}"));
+        if init.try_exists()? {
+            fs::rename(init, directory.join(format!("{relation}{HIDDEN}")))?;
+        }
+        fs::rename(directory.join(saved), directory.join(name))?;
+    }
+    Ok(())
+}
+
+/// A later promotion would fail if it found a main fork beside an init fork.
+fn remove_put_back(directory: &Path, names: &[String]) -> io::Result<()> {
+    forks_beside(names, HIDDEN).into_iter().try_for_each(|name| remove_file(&directory.join(name)))
+}
+
+fn finish(data: &Path) -> io::Result<()> {
+    in_each_database(data, |directory, names| {
+        for name in names {
+            if name.starts_with(SAVED) {
+                remove_file(&directory.join(name))?;
+            } else if let Some(relation) = name.strip_suffix(HIDDEN) {
+                fs::rename(directory.join(name), directory.join(format!("{relation}{INIT}")))?;
+            }
+        }
+        Ok(())
+    })?;
+    remove_file(&data.join(MARKER))
+}
+
+/// Changes each database directory durably. Does nothing without the marker.
+fn in_each_database(
+    data: &Path,
+    change: impl Fn(&Path, &[String]) -> io::Result<()>,
+) -> io::Result<()> {
+    if !is_pending(data) {
+        return Ok(());
+    }
+    for directory in database_directories(data)? {
+        change(&directory, &file_names(&directory)?)?;
+        sync_folder(&directory)?;
+    }
+    Ok(())
+}
+
+/// The other files of each relation that has a file with this suffix.
+fn forks_beside<'a>(names: &'a [String], suffix: &str) -> Vec<&'a String> {
+    let relations: BTreeSet<&str> = names.iter().filter_map(|it| it.strip_suffix(suffix)).collect();
+    let others = names.iter().filter(|name| !name.ends_with(suffix));
+    others.filter(|name| relations.contains(relation_of(name))).collect()
+}
+
+/// `16384` for `16384.1` or `16384_fsm`.
+fn relation_of(name: &str) -> &str {
+    name.split(['.', '_']).next().unwrap_or(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::UnloggedStep::{Discard, Finish, PutBack};
+    use super::*;
+
+    /// The files that remain if these steps follow step 1 and the start of recovery.
+    fn files_after(steps: &[UnloggedStep]) -> String {
+        let data = tempfile::tempdir().unwrap();
+        let database = data.path().join("base/5");
+        fs::create_dir_all(&database).unwrap();
+        fs::write(data.path().join("PG_VERSION"), "17").unwrap();
+        fs::write(data.path().join(MARKER), "1").unwrap();
+        for name in ["20_init", &format!("{SAVED}20"), &format!("{SAVED}20.1"), "200"] {
+            fs::write(database.join(name), "").unwrap();
+        }
+        for step in steps {
+            step.run(data.path()).unwrap();
+        }
+        assert!(!is_pending(data.path()));
+        let mut names = file_names(&database).unwrap();
+        names.sort();
+        names.join(" ")
+    }
+
+    #[test]
+    fn steps_can_be_repeated_and_an_abandoned_promotion_leaves_only_init_forks() {
+        assert_eq!(files_after(&[PutBack, PutBack, Finish, Finish]), "20 20.1 200 20_init");
+        assert_eq!(files_after(&[PutBack, Discard]), "200 20_init");
+        assert_eq!(files_after(&[Discard, PutBack]), "200 20_init");
+    }
+}
