@@ -6,6 +6,7 @@ use clap::Subcommand;
 use itertools::Itertools;
 use pg_replica_node::api::requests::{ApiRequest, ApplySettings, Configure};
 use pg_replica_node::api::{HbaPage, flatten_settings};
+use pg_replica_protocol::diagnostic::HIDDEN;
 use serde_json::{Value, json};
 
 use crate::client::{ApiClient, ClientError};
@@ -69,11 +70,20 @@ pub(super) async fn run(command: ConfigCommand, client: &ApiClient) -> Result<()
             restart
         }
         ConfigCommand::Apply { file, dry_run, restart, yes, .. } => {
-            apply(&file, dry_run, yes, client).await?;
+            apply(&file, dry_run, yes, client).await.map_err(explain_hidden_text)?;
             restart
         }
     };
     if restart { restart_pending(true, false, client).await } else { Ok(()) }
+}
+
+fn explain_hidden_text(mut error: ClientError) -> ClientError {
+    if let ClientError::Refused(why) | ClientError::Usage(why) = &mut error
+        && why.contains(HIDDEN)
+    {
+        why.push_str("\nHINT: Add --show-values to see the hidden text.");
+    }
+    error
 }
 
 /// Sends the settings, and asks the operator if the cluster wants a confirmation.
