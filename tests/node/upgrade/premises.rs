@@ -174,7 +174,11 @@ fn functions_that_would_run_as_superuser_need_an_option() {
             .sql(&format!("create function {name}(int) returns int immutable return $1; {usage}"));
     }
     cluster.sql("create domain e as text check (query_to_xml(value, true, true, '') is null)");
-    cluster.assert_refused(&["--check"], "8 in total");
+    let of_superuser = "create function wrapper(int) returns int immutable language sql \
+                        as 'select public.plain($1)'";
+    cluster.dba_sql(cluster.primary(), of_superuser);
+    cluster.sql("create table f (id int generated always as (wrapper(1)) stored)");
+    cluster.assert_refused(&["--check"], "9 in total");
     let logs = MEMBERS.map(|host| cluster.log(host)).concat();
     for (name, _) in uses {
         assert_contains(&logs, &format!("public.{name}(integer) in database \"app\""));
@@ -202,4 +206,18 @@ fn a_function_that_is_created_after_the_check_makes_nobody_a_superuser() {
     assert_contains(&cluster.log(2), "step 3 of 4");
     cluster.verify_not_upgraded();
     assert_eq!(cluster.base_backups(), 0);
+}
+
+#[test]
+#[ignore = "release check"]
+fn the_settings_of_a_database_do_not_change_its_rows() {
+    let Some(mut cluster) = UpgradeCluster::start(Cluster::builder()) else { return };
+    cluster.sql(
+        "create table lists as select 1 as id; \
+         alter table lists add items text[] default '{a,NULL}'; \
+         alter database app set array_nulls = off",
+    );
+    cluster.upgrade(&[]);
+    assert_eq!(cluster.sql("select items[2] is null from lists"), "t");
+    cluster.verify_upgraded();
 }

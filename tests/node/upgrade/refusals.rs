@@ -69,6 +69,7 @@ fn the_check_names_objects_that_cannot_be_upgraded() {
     undisturbed(|cluster| {
         for (create, reason, remove) in [
             ("create table odd (it regproc)", "public.odd.it", "drop table odd"),
+            ("create database \"a\nb\"", "has a line break", "drop database \"a\nb\""),
             (
                 "create collation far from \"C\"; create table odd (it text collate far); \
                  update pg_collation set collcollate = 'xx_XX' where collname = 'far'",
@@ -118,6 +119,10 @@ fn the_check_names_settings_that_the_new_version_has_removed() {
     fs::write(&file, original).unwrap();
 
     cluster.upgrade(CHECK);
+
+    // Only restoring the schema shows that a function has been removed.
+    cluster.sql("create view outdated as select pg_is_in_backup()");
+    cluster.assert_refused(&[], "VIEW outdated");
     cluster.verify_not_upgraded();
 }
 

@@ -55,7 +55,11 @@ pub(super) async fn check(
             untrusted.extend(untrusted_functions::search(&session, &database).await?);
         }
         let needs = |what: String| {
-            diagnostic!("the database {} needs {}; install it first", format!("{database:?}"), what)
+            diagnostic!(
+                "the database {} needs {}; install it first, or drop what uses it",
+                format!("{database:?}"),
+                what
+            )
         };
         if let Some((old, new)) = &shares {
             for file in column(&session, FILES).await? {
@@ -76,8 +80,10 @@ pub(super) async fn check(
 /// The databases that `pg_upgrade` will restore. None may be skipped, or it would go unchecked.
 pub(super) async fn names(session: &Session) -> Result<Vec<String>, PostgresError> {
     let rows = session.rows(DATABASES, REMOTE_TIMEOUT).await?;
-    let names: Option<_> = rows.iter().map(|row| row.text(0).map(String::from)).collect();
-    let why = "the name of a database is not valid UTF-8; rename that database";
+    let is_supported = |name: &&str| !name.contains(['\n', '\r']);
+    let names: Option<_> =
+        rows.iter().map(|row| row.text(0).filter(is_supported).map(String::from)).collect();
+    let why = "the name of a database has a line break or is not valid UTF-8; rename it";
     names.ok_or_else(|| PostgresError::Permanent(why.into()))
 }
 

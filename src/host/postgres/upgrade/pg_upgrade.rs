@@ -38,9 +38,10 @@ const OVERRIDES: [&str; 9] = [
     "shared_buffers=64MB",
     "pg_replica.commit_fence=off",
 ];
-/// Settings of the sessions, which override those of a database or role.
+/// Settings of the sessions, which override those of a database or role. Without `array_nulls`,
+/// the nulls in the default of a column that was added later would become strings in existing rows.
 const OF_SESSIONS: &str = "-c statement_timeout=0 -c idle_session_timeout=0 -c jit=off \
-     -c idle_in_transaction_session_timeout=0 -c role=none";
+     -c idle_in_transaction_session_timeout=0 -c role=none -c array_nulls=on";
 /// The same for parameters that PostgreSQL 17 has added. A login trigger could write to tables.
 const OF_SESSIONS_FROM_17: &str = " -c transaction_timeout=0 -c event_triggers=off";
 /// Only a part of the socket's name, because the server does not listen on the network.
@@ -180,7 +181,9 @@ fn details_in(path: &Path) -> Vec<String> {
     let is_list = extension == "txt";
     let is_log = extension == "log" && name_of(path) != "pg_upgrade_internal.log";
     let text = if is_list || is_log { fs::read(path).unwrap_or_default() } else { Vec::new() };
-    let is_error = |line: &str| ["FATAL:", "error:"].iter().any(|it| line.contains(it));
+    // `pg_restore` names the object on a separate line.
+    let is_error =
+        |line: &str| ["FATAL:", "error:", "from TOC entry"].iter().any(|it| line.contains(it));
     let is_wanted = |line: &&str| is_list || (is_error(line) && !line.contains("\"never\""));
     String::from_utf8_lossy(&text).lines().filter(is_wanted).take(100).map(String::from).collect()
 }

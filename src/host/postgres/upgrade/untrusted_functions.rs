@@ -34,6 +34,8 @@ use super::{databases, pg_upgrade, require};
 /// - functions of ordinary roles that those expressions call;
 /// - their overloads, casts and operators, which can take the place of a harmless function when
 ///   the expression is parsed again;
+/// - a superuser's functions in SQL or a procedural language, if an ordinary role owns anything in
+///   the database. They resolve names at run time, so that role can substitute its own function;
 /// - functions with side effects in an ordinary role's domain, such as `query_to_xml`, because a
 ///   domain's constraint is evaluated in full whenever an array of that domain is read as text.
 const SEARCH: &str = "
@@ -46,14 +48,21 @@ const SEARCH: &str = "
         union all select partexprs::text, null from pg_partitioned_table
         union all select stxexprs::text, null from pg_statistic_ext),
     calls as (
-        select distinct id[1]::oid as function, domain_owner
+        select distinct id[1]::oid as function, domain_owner, true as is_in_expression
         from expressions, regexp_matches(tree, 'funcid ([0-9]+)', 'g') id
-        union select castfunc, null from pg_cast where oid >= 16384
-        union select oprcode::oid, null from pg_operator where oid >= 16384)
+        union select castfunc, null, false from pg_cast where oid >= 16384
+        union select oprcode::oid, null, false from pg_operator where oid >= 16384),
+    ordinary_owners as (
+        select from pg_database d left join pg_shdepend on dbid = d.oid and deptype = 'o'
+        where datname = current_database()
+            and (datdba in (table ordinary_roles) or refobjid in (table ordinary_roles)))
     select distinct candidate.oid::regprocedure::text
     from calls join pg_proc called on called.oid = function
+        join pg_language l on l.oid = called.prolang
         join pg_proc candidate using (proname, pronamespace)
     where candidate.proowner in (table ordinary_roles)
+        or is_in_expression and candidate.oid = called.oid and called.oid >= 16384
+            and lanname not in ('c', 'internal') and exists (table ordinary_owners)
         or domain_owner in (table ordinary_roles) and candidate.oid = called.oid
             and (called.provolatile = 'v' or called.provolatile = 's' and called.proparallel <> 's')
     order by 1";
@@ -77,9 +86,9 @@ pub(super) fn require_none(functions: &[String]) -> Result<(), PostgresError> {
         tracing::warn!("pg_upgrade could run this function as a superuser: {function}");
     }
     let why = diagnostic!(
-        "pg_upgrade could run functions of ordinary roles as a superuser, such as {} ({} in total, \
-         listed in this member's log); review them, and add --trust-functions if you trust those \
-         roles",
+        "pg_upgrade could run code of ordinary roles as a superuser, through functions such as {} \
+         ({} in total, listed in this member's log); drop what uses them, or add \
+         --trust-functions if you trust those roles",
         functions[..functions.len().min(NAMED_MAX)].join(", "),
         functions.len()
     );
