@@ -18,6 +18,7 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 
+use super::relfilenode_of;
 use super::unlogged::{INIT, database_directories, file_names, unlogged_bytes};
 use crate::postgres::configuration::instance::PostgresInstance;
 use crate::postgres::files::{remove_file, replace_file, sync_folder};
@@ -126,7 +127,7 @@ fn has_unlogged_relations(data: &Path) -> io::Result<bool> {
 fn put_back(directory: &Path, names: &[String]) -> io::Result<()> {
     for saved in names {
         let Some(name) = saved.strip_prefix(SAVED) else { continue };
-        let relation = relation_of(name);
+        let relation = relfilenode_of(name);
         let init = directory.join(format!("{relation}{INIT}"));
         if init.try_exists()? {
             fs::rename(init, directory.join(format!("{relation}{HIDDEN}")))?;
@@ -174,12 +175,7 @@ fn in_each_database(
 fn forks_beside<'a>(names: &'a [String], suffix: &str) -> Vec<&'a String> {
     let relations: BTreeSet<&str> = names.iter().filter_map(|it| it.strip_suffix(suffix)).collect();
     let others = names.iter().filter(|name| !name.ends_with(suffix));
-    others.filter(|name| relations.contains(relation_of(name))).collect()
-}
-
-/// `16384` for `16384.1` or `16384_fsm`.
-fn relation_of(name: &str) -> &str {
-    name.split(['.', '_']).next().unwrap_or(name)
+    others.filter(|name| relations.contains(relfilenode_of(name))).collect()
 }
 
 #[cfg(test)]

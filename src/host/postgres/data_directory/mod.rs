@@ -65,6 +65,11 @@ pub(super) const FIRST_USER_FILE: u64 = 16_384;
 /// The table with all large objects.
 pub(super) const LARGE_OBJECTS: &str = "2613";
 
+/// `16384` for `16384.1` or `16384_fsm`.
+pub(super) fn relfilenode_of(name: &str) -> &str {
+    name.split(['.', '_']).next().unwrap_or(name)
+}
+
 /// Leaves the data directory of a new database, or of a standby, in place until the member has
 /// copied another one. Refuses a database that somebody has used.
 pub async fn leave_until_copied(instance: &PostgresInstance) -> Result<(), String> {

@@ -14,7 +14,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use crate::postgres::configuration::instance::PostgresInstance;
-use crate::postgres::data_directory::{FIRST_USER_FILE, LARGE_OBJECTS};
+use crate::postgres::data_directory::{FIRST_USER_FILE, LARGE_OBJECTS, relfilenode_of};
 use crate::postgres::files::replace_file;
 
 use super::{bundle, name_of, pg_upgrade};
@@ -80,7 +80,7 @@ pub(super) fn written_by_new_version(
 
 /// The path of the relation's first file: `base/5/16384` for `base/5/16384_vm.1`.
 pub(super) fn relation_of(file: &Path) -> PathBuf {
-    file.with_file_name(name_of(file).split(['.', '_']).next().unwrap_or_default())
+    file.with_file_name(relfilenode_of(name_of(file)))
 }
 
 /// Whether this is the first file of a system catalog that holds no user data.
