@@ -1,5 +1,6 @@
-//! Sends one HTTP request to a node's API and returns the response.
+//! Sends HTTP requests to a node's API.
 
+use std::marker::PhantomData;
 use std::time::Duration;
 
 use axum::http::{Method, Request, header};
@@ -88,32 +89,13 @@ impl<'a> HttpRequest<'a> {
         tls: Option<&TlsConnector>,
         deadline: Duration,
     ) -> Result<HttpResponse, HttpError> {
-        let not_sent = |why: String| HttpError::NotSent(format!("{address}: {why}"));
-        let connected = with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, sockets.connect(address)).await;
-        let connected = connected.map_err(|_| not_sent("cannot connect in time".into()))?;
-        let stream = connected.map_err(|error| not_sent(error.to_string()))?;
-        let request = self.build(address).map_err(not_sent)?;
-        let Some(connector) = tls else {
-            return send_on::<S::Rt>(stream, request, address, deadline).await;
-        };
-        // The connector accepts the certificate of any member.
-        let name = ServerName::try_from("node").map_err(|error| not_sent(error.to_string()))?;
-        let secured = with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, connector.connect(name, stream));
-        let secured = secured.await.map_err(|_| not_sent("no TLS handshake in time".into()))?;
-        let stream = secured.map_err(|error| not_sent(format!("TLS handshake failed: {error}")))?;
-        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let names = names_in(chain);
-        let certificate = chain.first().cloned();
-        let response = send_on::<S::Rt>(stream, request, address, deadline).await?;
-        Ok(HttpResponse { names, certificate, ..response })
+        let mut connection = HttpConnection::open(sockets, address, tls).await?;
+        connection.send(self, deadline).await
     }
 
     fn build(self, address: &str) -> Result<Request<Full<Bytes>>, String> {
-        let mut request = Request::builder()
-            .method(self.method)
-            .uri(self.path)
-            .header(header::HOST, address)
-            .header(header::CONNECTION, "close");
+        let mut request =
+            Request::builder().method(self.method).uri(self.path).header(header::HOST, address);
         if let Some(token) = self.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
@@ -130,29 +112,77 @@ impl<'a> HttpRequest<'a> {
     }
 }
 
-async fn send_on<Rt: AsyncRuntime>(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    request: Request<Full<Bytes>>,
-    address: &str,
-    deadline: Duration,
-) -> Result<HttpResponse, HttpError> {
-    let handshake = http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) =
-        handshake.map_err(|error| HttpError::NotSent(format!("{address}: {error}")))?;
-    drop(Rt::spawn(async move {
-        // `send_request` below returns the same error.
-        let _ = connection.await;
-    }));
-    let answer = async {
-        let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
-        let status = response.status().as_u16();
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| error.to_string())?.to_bytes().to_vec();
-        Ok::<_, String>(HttpResponse { status, body, names: Vec::new(), certificate: None })
-    };
-    match with_timeout::<Rt, _>(deadline, answer).await {
-        Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(why)) => Err(HttpError::NoAnswer(format!("{address}: {why}"))),
-        Err(_) => Err(HttpError::NoAnswer(format!("{address}: no response in time"))),
+/// A connection to a node's API. The node keeps it open only after a request for `/route`.
+#[derive(Debug)]
+pub struct HttpConnection<S = Tcp> {
+    address: String,
+    sender: http1::SendRequest<Full<Bytes>>,
+    /// The server's certificate chain; empty without TLS.
+    chain: Vec<CertificateDer<'static>>,
+    sockets: PhantomData<fn() -> S>,
+}
+
+impl<S: Sockets> HttpConnection<S> {
+    /// Connects to the node at `address`. Uses TLS if a connector is given.
+    pub async fn open(
+        sockets: &S,
+        address: &str,
+        tls: Option<&TlsConnector>,
+    ) -> Result<Self, HttpError> {
+        let not_sent = |why: String| HttpError::NotSent(format!("{address}: {why}"));
+        let connected = with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, sockets.connect(address)).await;
+        let connected = connected.map_err(|_| not_sent("cannot connect in time".into()))?;
+        let stream = connected.map_err(|error| not_sent(error.to_string()))?;
+        let Some(connector) = tls else {
+            return Self::start(stream, address, Vec::new()).await;
+        };
+        // The connector accepts the certificate of any member.
+        let name = ServerName::try_from("node").map_err(|error| not_sent(error.to_string()))?;
+        let secured = with_timeout::<S::Rt, _>(CONNECT_TIMEOUT, connector.connect(name, stream));
+        let secured = secured.await.map_err(|_| not_sent("no TLS handshake in time".into()))?;
+        let stream = secured.map_err(|error| not_sent(format!("TLS handshake failed: {error}")))?;
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        Self::start(stream, address, chain).await
+    }
+
+    async fn start(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        address: &str,
+        chain: Vec<CertificateDer<'static>>,
+    ) -> Result<Self, HttpError> {
+        let handshake = http1::handshake(TokioIo::new(stream)).await;
+        let (sender, connection) =
+            handshake.map_err(|error| HttpError::NotSent(format!("{address}: {error}")))?;
+        drop(S::Rt::spawn(async move {
+            // `send_request` returns the same error.
+            let _ = connection.await;
+        }));
+        Ok(Self { address: address.to_owned(), sender, chain, sockets: PhantomData })
+    }
+
+    /// Sends a request and waits for the response, at most for `deadline`.
+    pub async fn send(
+        &mut self,
+        request: HttpRequest<'_>,
+        deadline: Duration,
+    ) -> Result<HttpResponse, HttpError> {
+        let Self { address, sender, chain, .. } = self;
+        let request = request
+            .build(address)
+            .map_err(|why| HttpError::NotSent(format!("{address}: {why}")))?;
+        let answer = async {
+            sender.ready().await.map_err(|error| error.to_string())?;
+            let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
+            let status = response.status().as_u16();
+            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+            let body = body.map_err(|error| error.to_string())?.to_bytes().to_vec();
+            let certificate = chain.first().cloned();
+            Ok::<_, String>(HttpResponse { status, body, names: names_in(chain), certificate })
+        };
+        match with_timeout::<S::Rt, _>(deadline, answer).await {
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(why)) => Err(HttpError::NoAnswer(format!("{address}: {why}"))),
+            Err(_) => Err(HttpError::NoAnswer(format!("{address}: no response in time"))),
+        }
     }
 }

@@ -12,7 +12,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-pub use client::{HttpError, HttpRequest, HttpResponse};
+pub use client::{HttpConnection, HttpError, HttpRequest, HttpResponse};
 pub use server::{CONNECTIONS_MAX, serve};
 
 /// The longest token file that is accepted. It should contain one line.

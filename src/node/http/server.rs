@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::{Response, StatusCode};
+use axum::http::{HeaderValue, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -97,14 +97,22 @@ async fn serve_http<Rt: AsyncRuntime>(
         request.extensions_mut().insert(slot.clone());
         request.extensions_mut().insert(caller.clone());
         let only_reads = request.method().is_safe();
+        // Routers poll all the time. Any other connection ends after one request, because a slot
+        // that has served an order cannot be evicted.
+        let stays_open = only_reads && request.uri().path() == "/route";
         let answer =
             with_timeout::<Rt, _>(REQUEST_MAX, run::<Rt>(service.call(request), only_reads));
-        async { Ok::<_, Infallible>(answer.await.ok().flatten().unwrap_or_else(timeout_response)) }
+        async move {
+            let mut response = answer.await.ok().flatten().unwrap_or_else(timeout_response);
+            if !stays_open {
+                response
+                    .headers_mut()
+                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok::<_, Infallible>(response)
+        }
     });
     http1::Builder::new()
-        // A slot that has served an order cannot be evicted, so the connection has to end after
-        // it.
-        .keep_alive(false)
         .timer(HyperTimer::<Rt>(PhantomData))
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(HEADER_BYTES_MAX)

@@ -62,6 +62,16 @@ async fn a_request_is_handled_with_its_caller_and_answered() {
 }
 
 #[tokio::test]
+async fn only_a_request_for_the_route_keeps_its_connection_open() {
+    let address = serve_here(Router::new().fallback(describe_caller)).await;
+    let mut connection = HttpConnection::open(&Tcp, &address, None).await.unwrap();
+    for path in ["/route", "/route?apis", "/status"] {
+        assert_eq!(connection.send(HttpRequest::get(path), SECOND).await.unwrap().status, 200);
+    }
+    connection.send(HttpRequest::get("/route"), SECOND).await.unwrap_err();
+}
+
+#[tokio::test]
 async fn requests_without_rights_cannot_keep_a_health_check_out() {
     let (arrived, mut arrivals) = tokio::sync::mpsc::unbounded_channel();
     let never_answer = move || {

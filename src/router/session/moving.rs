@@ -115,7 +115,7 @@ impl ClientSession {
     pub fn why_pinned(&self) -> Option<&str> {
         let is_in_message = self.rest_of_client + self.rest_of_server > 0;
         let reasons = [
-            self.server.start.is_none().then_some("is on a server without the extension"),
+            self.server.start.is_none().then_some("is on a server that does not report its state"),
             Some(self.server.pin.as_str()).filter(|pin| !pin.is_empty()),
             self.pin,
             self.statements.pin,
@@ -130,7 +130,7 @@ impl ClientSession {
         let Link::Lost(loss) = &mut self.link else { return };
         let to = greeting.state;
         let Some(start) = to.start else {
-            return self.close("57P01", "the new primary lacks the extension pg_replica");
+            return self.close("57P01", "the new primary does not report the state of sessions");
         };
         let is_same_start = self.server.start.is_some_and(|lost| lost.id == start.id);
         if is_same_start && self.rules.move_only_to_another_start() {

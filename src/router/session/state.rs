@@ -25,7 +25,7 @@ pub struct ServerStart {
 pub struct SessionState {
     /// The random number by which the commit markers name the session.
     pub key: u64,
-    /// `None` if the server lacks the extension.
+    /// `None` until the server has reported it.
     pub start: Option<ServerStart>,
     /// The OIDs of its role and its database. Commit markers count only for the same ones.
     pub(super) identity: u64,
@@ -68,8 +68,7 @@ impl Greeting {
         greeting
     }
 
-    /// Whether the server is the primary of this epoch. Without the extension, only standbys are
-    /// recognised.
+    /// Whether the server is the primary of this epoch.
     #[must_use]
     pub fn is_of_primary(&self, epoch: Epoch) -> bool {
         let is_standby = self.state.parameters.get(&b"in_hot_standby"[..]);

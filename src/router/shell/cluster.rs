@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pg_replica_node::api::RoutePage;
-use pg_replica_node::http::HttpRequest;
 use pg_replica_protocol::ids::Lsn;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -107,9 +106,9 @@ impl Cluster {
 
     async fn try_to_ask(&self, address: &str, path: &str) -> Result<(), String> {
         // A position counts only for a start of the server that was known before the question.
-        let (start, tls) = (self.lsn.lock().0, self.connectors().api);
-        let asked = HttpRequest::get(path).send(address, Some(&tls), ANSWER_LIMIT);
-        let answer = timeout(ANSWER_LIMIT, asked).await;
+        let start = self.lsn.lock().0;
+        let api = self.connectors.lock().api.clone();
+        let answer = timeout(ANSWER_LIMIT, api.get(address, path, ANSWER_LIMIT)).await;
         let answer = answer.map_err(|_| format!("{address}: no response in time"))?;
         let answer = answer.map_err(|why| why.to_string())?;
         let page: RoutePage = serde_json::from_slice(&answer.body).map_err(|_| {

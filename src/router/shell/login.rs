@@ -266,7 +266,8 @@ fn unsupported(why: impl ToString) -> Failure {
 }
 
 fn refusal(error: Vec<u8>, route: &Route) -> Failure {
-    // Without the extension, a server that is not open rejects clients in `pg_hba.conf`.
+    // A server that is not open rejects clients in `pg_hba.conf`. The extension changes that
+    // error to 57P03, but only if `log_min_messages` lets the error be logged.
     let code = Message(&error).code();
     if code.starts_with(b"57P0") || (code == b"28000" && !route.is_open) {
         return Failure::Passing(String::from_utf8_lossy(Message(&error).field(b'M')).into_owned());

@@ -5,6 +5,7 @@ mod cluster;
 mod connection;
 mod copy;
 mod login;
+mod member_client;
 mod metrics;
 mod ports;
 mod relay;

@@ -8,6 +8,8 @@ use rustls::ServerConfig;
 use rustls::crypto::ring::default_provider;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use super::member_client::MemberClient;
+
 /// The files with certificates. The router reads them again every few seconds.
 #[derive(Clone, Debug)]
 pub struct CertificateFiles {
@@ -22,7 +24,7 @@ pub struct CertificateFiles {
 #[derive(Clone)]
 pub(super) struct Connectors {
     /// For the members' HTTP interfaces.
-    pub(super) api: TlsConnector,
+    pub(super) api: Arc<MemberClient>,
     pub(super) postgres: TlsConnector,
     /// Whether PostgreSQL's certificate has to name its host. Otherwise it names the member.
     pub(super) checks_host: bool,
@@ -31,7 +33,7 @@ pub(super) struct Connectors {
 }
 
 impl CertificateFiles {
-    /// Keeps the present connectors if the files are the same, because they resume TLS sessions.
+    /// Keeps the present connectors if the files are the same, because they have open connections.
     pub(super) fn load(&self, present: Option<&Connectors>) -> Result<Connectors, TlsError> {
         let ca = Pem::read(&self.ca)?;
         let (certificate, key) = self.own.clone().unzip();
@@ -44,7 +46,7 @@ impl CertificateFiles {
         }
         let own = certificate.as_ref().zip(key.as_ref());
         Ok(Connectors {
-            api: Arc::new(client_config_for_any_member(&ca, None)?).into(),
+            api: Arc::new(MemberClient::new(client_config_for_any_member(&ca, None)?)),
             postgres: Arc::new(client_config(server_ca.as_ref().unwrap_or(&ca), own)?).into(),
             checks_host: server_ca.is_some(),
             pems,

@@ -1,0 +1,45 @@
+//! Connections to the members' HTTP interfaces. They stay open between polls, because a TLS
+//! handshake costs a member far more than its response does.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use pg_replica_node::http::{HttpConnection, HttpError, HttpRequest, HttpResponse};
+use pg_replica_node::sockets::Tcp;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::ClientConfig;
+
+pub(super) struct MemberClient {
+    tls: TlsConnector,
+    /// At most one for each address. A connection is taken out while it is in use.
+    idle: Mutex<BTreeMap<String, HttpConnection>>,
+}
+
+impl MemberClient {
+    pub(super) fn new(tls: ClientConfig) -> Self {
+        Self { tls: Arc::new(tls).into(), idle: Mutex::default() }
+    }
+
+    pub(super) async fn get(
+        &self,
+        address: &str,
+        path: &str,
+        limit: Duration,
+    ) -> Result<HttpResponse, HttpError> {
+        let send = async |mut connection: HttpConnection| {
+            let response = connection.send(HttpRequest::get(path), limit).await?;
+            self.idle.lock().insert(address.to_owned(), connection);
+            Ok(response)
+        };
+        let kept = self.idle.lock().remove(address);
+        // A member closes old connections, so a failure here says nothing about its health.
+        if let Some(connection) = kept
+            && let Ok(response) = send(connection).await
+        {
+            return Ok(response);
+        }
+        send(HttpConnection::open(&Tcp, address, Some(&self.tls)).await?).await
+    }
+}
