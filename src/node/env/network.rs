@@ -104,6 +104,12 @@ pub trait Network: Clone + Send + Sync + 'static {
         deadline: Duration,
     ) -> impl Future<Output = Result<Self::Response, NetworkError>> + Send;
 
+    /// Returns when a peer has closed an established connection, as its kernel does when its
+    /// process dies. This is only a hint that saves waiting for the next heartbeat.
+    fn connection_lost(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
     /// Only known senders get memory for long messages, and connections that cannot be evicted.
     fn set_known(&self, _: IsKnown) {}
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
 use openraft_rt::{AsyncRuntime, Instant};
 use pg_replica_protocol::ids::{NodeId, StoreId};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::codec::Framed;
 
 use crate::env::{NetworkError, Peer};
@@ -55,10 +55,11 @@ impl PeerConnection {
         identity: Identity,
         tls: Certificates,
         peer: Peer,
+        lost: Arc<Notify>,
     ) -> Self {
         let (calls, waiting) = mpsc::channel(QUEUED_CALLS_MAX);
         let warnings = PeerWarnings::default();
-        let caller = ConnectionTask { sockets, identity, tls, peer, waiting, warnings };
+        let caller = ConnectionTask { sockets, identity, tls, peer, waiting, lost, warnings };
         drop(S::Rt::spawn(caller.run()));
         Self { calls, numbers: AtomicU64::new(0) }
     }
@@ -97,6 +98,7 @@ struct ConnectionTask<S: Sockets> {
     tls: Certificates,
     peer: Peer,
     waiting: mpsc::Receiver<Call>,
+    lost: Arc<Notify>,
     warnings: PeerWarnings<InstantOf<S>>,
 }
 
@@ -180,7 +182,8 @@ impl<S: Sockets> ConnectionTask<S> {
     ) -> Option<Call> {
         let mut pending: BTreeMap<u64, oneshot::Sender<CallResult>> = BTreeMap::new();
         let mut next = Some(first);
-        let mut heard = InstantOf::<S>::now();
+        let opened = InstantOf::<S>::now();
+        let mut heard = opened;
         loop {
             if let Some(Call { id, frame, answer }) = next.take() {
                 if pending.is_empty() {
@@ -197,7 +200,13 @@ impl<S: Sockets> ConnectionTask<S> {
             tokio::select! {
                 biased;
                 frame = S::Rt::timeout_at(limit, stream.next()) => {
-                    let Ok(Some(Ok(frame))) = frame else { return None };
+                    let Some(Ok(frame)) = frame.ok()? else {
+                        // A peer that keeps hanging up must not cause a loop of reconnections.
+                        if opened.elapsed() > CONNECT_TIMEOUT {
+                            self.lost.notify_one();
+                        }
+                        return None;
+                    };
                     let Ok(Envelope { id, body }) = decode(&frame) else { return None };
                     heard = InstantOf::<S>::now();
                     if let Some(answer) = pending.remove(&id) {

@@ -27,7 +27,7 @@ use pg_replica_protocol::control::Release;
 use pg_replica_protocol::ids::{NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
-use tokio::sync::{SetOnce, mpsc};
+use tokio::sync::{Notify, SetOnce, mpsc};
 
 use crate::env::{Incoming, IsKnown, Network, NetworkError, Peer};
 use crate::runtime::raft::{RaftCall, RaftRequest};
@@ -169,6 +169,7 @@ struct NetworkState<S: Sockets> {
     tls: Certificates,
     connections: Mutex<PeerConnections>,
     arrivals: tokio::sync::Mutex<mpsc::Receiver<IncomingRequest>>,
+    connection_lost: Arc<Notify>,
     store_id: SetOnce<StoreId>,
     is_known: Mutex<IsKnown>,
     warnings: PeerWarnings<<S::Rt as AsyncRuntime>::Instant>,
@@ -205,6 +206,7 @@ impl<S: Sockets> OsNetwork<S> {
             tls,
             connections: Mutex::default(),
             arrivals: tokio::sync::Mutex::new(arrivals),
+            connection_lost: Arc::default(),
             store_id: SetOnce::new(),
             is_known: Mutex::new(Box::new(|_| false)),
             warnings: PeerWarnings::default(),
@@ -226,8 +228,10 @@ impl<S: Sockets> OsNetwork<S> {
         let key = (format!("{} {} {}", peer.node, peer.address, peer.store_id), kind);
         connections.retain(|_, connection| !connection.is_closed());
         let NetworkState { sockets, identity, tls, .. } = &*self.0;
-        let open =
-            || PeerConnection::open(sockets.clone(), identity.clone(), tls.clone(), peer.clone());
+        let open = || {
+            let lost = self.0.connection_lost.clone();
+            PeerConnection::open(sockets.clone(), identity.clone(), tls.clone(), peer.clone(), lost)
+        };
         connections.entry(key).or_insert_with(|| Arc::new(open())).clone()
     }
 }
@@ -244,6 +248,10 @@ impl<S: Sockets> Network for OsNetwork<S> {
     ) -> Result<Response, NetworkError> {
         let kind = ConnectionKind::of(&request);
         self.connection(peer, kind).call::<S::Rt>(peer.node, &request, deadline).await
+    }
+
+    async fn connection_lost(&self) {
+        self.0.connection_lost.notified().await;
     }
 
     fn set_known(&self, is_known: IsKnown) {

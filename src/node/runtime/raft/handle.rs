@@ -180,7 +180,7 @@ impl<E: NodeEnv> RaftHandle<E> {
             warnings: PeerWarnings::default(),
             last_reported,
         });
-        drop(E::Rt::spawn(drive_ticks(Arc::downgrade(&instance))));
+        drop(E::Rt::spawn(drive_ticks(Arc::downgrade(&instance), env.network().clone())));
         Ok(Self(instance))
     }
 

@@ -12,6 +12,7 @@ use openraft::ServerState;
 use openraft_rt::{AsyncRuntime, Instant, WatchReceiver};
 use parking_lot::Mutex;
 
+use crate::env::Network;
 use crate::runtime::NodeEnv;
 
 use super::handle::{RaftInstance, no_election_ms};
@@ -63,7 +64,11 @@ impl<I: Instant> LastLeaderMessage<I> {
 }
 
 /// Sends heartbeats whenever this member leads, until Raft has ended.
-pub(super) async fn drive_ticks<E: NodeEnv>(member: Weak<RaftInstance<E>>) {
+///
+/// A lost connection triggers a round at once. If the primary's node has died, the refused
+/// heartbeat is the first signal for a failover.
+pub(super) async fn drive_ticks<E: NodeEnv>(member: Weak<RaftInstance<E>>, network: E::Network) {
+    let mut lost_connection = false;
     while let Some(instance) = member.upgrade() {
         let leads = instance.raft.metrics().borrow_watched().state == ServerState::Leader;
         let heartbeat = Duration::from_millis(instance.config.raft_heartbeat_ms);
@@ -71,13 +76,14 @@ pub(super) async fn drive_ticks<E: NodeEnv>(member: Weak<RaftInstance<E>>) {
         let quiet = if leads { heartbeat } else { no_election };
         let silence = instance.leader_contact.silence().filter(|silence| *silence < quiet);
         instance.disk_contact.note(instance.store.unfinished_write());
-        if leads && silence.is_none() && instance.disk_contact.answers() {
+        if leads && (silence.is_none() || lost_connection) && instance.disk_contact.answers() {
             instance.leader_contact.record_now();
             if instance.raft.trigger().heartbeat().await.is_err() {
                 return;
             }
         }
         drop(instance);
-        E::Rt::sleep(silence.map_or(heartbeat, |silence| quiet - silence)).await;
+        let pause = silence.map_or(heartbeat, |silence| quiet - silence);
+        lost_connection = E::Rt::timeout(pause, network.connection_lost()).await.is_ok();
     }
 }
