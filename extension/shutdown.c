@@ -5,57 +5,49 @@
 #include "postgres.h"
 
 #include <fcntl.h>
+#include <sched.h>
 #include <sys/mman.h>
 #include <sys/resource.h>
 #include <unistd.h>
 
 #include "client_hooks.h"
-#include "replication/walsender.h"
 #include "shutdown.h"
 #include "storage/ipc.h"
 #include "storage/lwlock.h"
-#include "utils/pidfile.h"
 
-/*
- * Leaves an exiting session about a tenth of a walsender's share of the CPU. A larger increment would
- * prolong the shutdown on a host where other programs keep the CPU busy.
- */
-#define EXIT_NICE_INCREMENT 10
+/* A session with fewer page faults has mapped so little that it exits within a few milliseconds. */
+#define LARGE_SESSION_PAGE_FAULTS 2000
+
+/* A container may see many more cores than its CPU quota allows it to use. */
+#define CONCURRENT_EXITS_MAX 16
+
+/* An anonymous file that all processes inherit. Each of its first bytes serves as one lock. */
+static int	exit_locks = -1;
+static int	concurrent_exits = 1;
 
 static shmem_startup_hook_type next_startup;
 static void (*next_authentication) (struct Port *, int);
 
-/* The postmaster updates the last line of its lock file before it terminates the sessions. */
-static bool
-server_is_stopping(void)
-{
-	char		content[BLCKSZ];
-	ssize_t		length;
-	int			file = open("postmaster.pid", O_RDONLY);
-
-	if (file < 0)
-		return false;
-	length = read(file, content, sizeof(content) - 1);
-	close(file);
-	if (length < 0)
-		return false;
-	content[length] = '\0';
-	return strstr(content, "\n" PM_STATUS_STOPPING "\n") != NULL;
-}
-
 /*
- * Lowers the priority of a session that a shutdown has terminated.
+ * Makes large sessions take turns to exit, one per core.
  *
- * Hundreds of exiting sessions can starve the walsenders for longer than wal_receiver_timeout. The
- * standbys then disconnect, and because a stopping server accepts no connection, they never receive
- * the shutdown checkpoint that a switchover needs. This callback runs after the session has released
- * its locks and its slot in shared memory, so only the postmaster still waits for it.
+ * 380 sessions that have each read 1.6 GB of shared_buffers need about 15 s of CPU time to exit. If they are all
+ * runnable at once, nothing else gets the CPU in that time: the node cannot renew its lease, and the standbys time
+ * out before they receive the shutdown checkpoint. A lower priority does not help, because each session is in its own
+ * scheduling group on many kernels.
+ *
+ * The kernel releases a file lock only after it has unmapped the memory of the exiting process, so the lock covers
+ * exactly the expensive part. By now the session has released its PostgreSQL locks and its connection slot.
  */
 static void
-yield_to_walsenders(int code, Datum unused)
+wait_for_turn_to_exit(void)
 {
-	if (code != 0 && server_is_stopping())
-		(void) setpriority(PRIO_PROCESS, 0, getpriority(PRIO_PROCESS, 0) + EXIT_NICE_INCREMENT);
+	struct flock turn = {.l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = MyProcPid % concurrent_exits, .l_len = 1};
+	struct rusage usage;
+
+	/* If anything fails, the session simply exits out of turn. */
+	if (getrusage(RUSAGE_SELF, &usage) == 0 && usage.ru_minflt >= LARGE_SESSION_PAGE_FAULTS)
+		(void) fcntl(exit_locks, F_SETLKW, &turn);
 }
 
 static void
@@ -63,8 +55,7 @@ on_authentication(struct Port *port, int status)
 {
 	if (next_authentication)
 		next_authentication(port, status);
-	if (!am_walsender)
-		on_proc_exit(yield_to_walsenders, 0);
+	(void) atexit(wait_for_turn_to_exit);
 }
 
 /*
@@ -97,6 +88,11 @@ on_startup(void)
 void
 install_short_shutdown(void)
 {
+	cpu_set_t	cores;
+
+	if (sched_getaffinity(0, sizeof(cores), &cores) == 0)
+		concurrent_exits = Min(CPU_COUNT(&cores), CONCURRENT_EXITS_MAX);
+	exit_locks = memfd_create("pg_replica exits", MFD_CLOEXEC);
 	next_startup = shmem_startup_hook;
 	shmem_startup_hook = on_startup;
 	next_authentication = ClientAuthentication_hook;

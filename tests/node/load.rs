@@ -5,8 +5,6 @@
 //! * `LOAD_SECONDS=120`: how long the load lasts before the switchover.
 //! * `LOAD_LEADER_DEATHS=50`: how often at most the Raft leader is killed in that time.
 
-use std::fs;
-use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -18,7 +16,7 @@ use pg_replica_protocol::control::Mode;
 const OUTAGE_MAX: Duration = Duration::from_millis(1_500);
 
 /// A cluster on disk, with 1.5 GB of pgbench's data.
-fn large_cluster(mode: Mode) -> Option<Cluster> {
+fn large_cluster(mode: Mode, shared_buffers: &str) -> Option<Cluster> {
     let cluster = Cluster::builder()
         .mode(mode)
         .on_disk()
@@ -26,7 +24,7 @@ fn large_cluster(mode: Mode) -> Option<Cluster> {
         .set("tls.allow_cleartext=true")
         .set("postgres.hba=['host all all all trust']")
         .set("postgres.parameters.max_connections=600")
-        .set("postgres.parameters.shared_buffers=1GB")
+        .set(&format!("postgres.parameters.shared_buffers={shared_buffers}"))
         .set("postgres.parameters.checkpoint_timeout=5min")
         .set("postgres.parameters.max_wal_size=8GB")
         .start()?;
@@ -69,7 +67,7 @@ fn kill_raft_leaders(cluster: &mut Cluster, clients: &mut Background) -> u32 {
 }
 
 fn survives_load(mode: Mode) {
-    let Some(mut cluster) = large_cluster(mode) else { return };
+    let Some(mut cluster) = large_cluster(mode, "1GB") else { return };
     let seconds: u64 = option("LOAD_SECONDS", 120);
     let epoch = cluster.wait_for(Condition::Streaming).epoch;
 
@@ -111,55 +109,22 @@ fn five_hundred_connections_cause_no_failover_and_no_slow_switchover_in_async_mo
     survives_load(Mode::Async);
 }
 
-/// A CPU cgroup for the members, like that of the systemd unit. Without one, the kernel may ignore
-/// the priority of the nodes.
-struct CpuGroup(PathBuf);
-
-impl CpuGroup {
-    fn create() -> Option<Self> {
-        let version_1 = Path::new("/sys/fs/cgroup/cpu");
-        let root = if version_1.is_dir() { version_1 } else { Path::new("/sys/fs/cgroup") };
-        // Only cgroup v2 has this file.
-        let _ = fs::write(root.join("cgroup.subtree_control"), "+cpu");
-        let path = root.join(format!("pg_replica-load-{}", std::process::id()));
-        match fs::create_dir(&path) {
-            Ok(()) => Some(Self(path)),
-            Err(error) => harness::skip(&format!("cannot create a CPU cgroup: {error}")),
-        }
-    }
-
-    fn add_members(&self, cluster: &Cluster) {
-        for pid in (1..=3).flat_map(|member| cluster.processes(member)) {
-            // The process may have exited.
-            let _ = fs::write(self.0.join("cgroup.procs"), pid.to_string());
-        }
-    }
-}
-
-impl Drop for CpuGroup {
-    fn drop(&mut self) {
-        harness::holds_within(Duration::from_secs(5), || fs::remove_dir(&self.0).is_ok());
-    }
-}
-
 /// Each session has to unmap the pages that it has touched, which makes the shutdown take seconds.
 fn switches_over_with_large_sessions(mode: Mode) {
     const READ_AND_SLEEP: &str = "set enable_seqscan = off;
         select count(*) from pgbench_accounts where ctid = any (array(
             select format('(%s,1)', page)::tid
-            from pg_advisory_xact_lock(:client_id % 2), generate_series(0, 120000) as page));
+            from pg_advisory_xact_lock(:client_id % 2), generate_series(0, 163000) as page));
         select pg_sleep(1000);";
-    let Some(cpu_group) = CpuGroup::create() else { return };
-    let Some(cluster) = large_cluster(mode) else { return };
+    let Some(cluster) = large_cluster(mode, "1600MB") else { return };
     let script = cluster.directory.write("read.sql", READ_AND_SLEEP);
     let _readers =
-        pgbench(&cluster, "readers", &format!("--client=300 --transactions=1 --file={script}"));
+        pgbench(&cluster, "readers", &format!("--client=380 --transactions=1 --file={script}"));
     let sleepers = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'";
-    within(Duration::from_secs(600), "300 sessions have read the table", || {
+    within(Duration::from_secs(600), "380 sessions have read the table", || {
         sleep(Duration::from_secs(2));
-        cluster.psql(cluster.primary(), sleepers) == "300"
+        cluster.psql(cluster.primary(), sleepers) == "380"
     });
-    cpu_group.add_members(&cluster);
 
     let began = Instant::now();
     cluster.admin("switchover --yes");
