@@ -29,7 +29,7 @@ pub fn missing(program: &Path) -> Vec<String> {
              outside of the container"
         ));
     }
-    if let Err(error) = Installation::find_any() {
+    if let Err(error) = Installation::find_any().and_then(|found| found.require_extension()) {
         missing.push(format!("{error} (`ci/install` installs it)"));
     }
     if !program.is_file() {
@@ -40,13 +40,6 @@ pub fn missing(program: &Path) -> Vec<String> {
         ));
     }
     missing
-}
-
-/// Whether the servers here have the commit fence.
-pub(crate) fn has_commit_fence() -> bool {
-    static INSTALLED: LazyLock<bool> =
-        LazyLock::new(|| Installation::find_any().is_ok_and(|found| found.has_extension()));
-    *INSTALLED
 }
 
 /// Why this machine cannot break disks; `None` if it can.

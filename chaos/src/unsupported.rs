@@ -1,9 +1,8 @@
 //! What this world cannot do, and why. Scenarios that need it are skipped with the reason.
 
-use sim::scenario::{DiskFlaw, Fault, Order, Plan, PostgresFlaw, outside_guarantee};
+use sim::scenario::{DiskFlaw, Fault, Order, Plan, PostgresFlaw};
 
 use crate::cluster_under_test::WrappedProgram;
-use crate::requirements::has_commit_fence;
 
 /// The first reason why this plan cannot be run here, in one sentence.
 #[must_use]
@@ -24,20 +23,7 @@ pub fn unsupported(plan: &Plan) -> Option<&'static str> {
     if plan.cluster.members().chain(joining).any(|node| u8::try_from(node.0).is_err()) {
         return Some("a member's number is the last part of its IP address, so it is at most 255");
     }
-    if let Some(why) = plan.events.iter().find_map(|event| in_fault(&event.fault)) {
-        return Some(why);
-    }
-    // Promises that need the commit fence do not hold without the extension.
-    let mut without = plan.clone();
-    without.cluster.commit_fence = false;
-    if !has_commit_fence()
-        && plan.cluster.commit_fence
-        && outside_guarantee(plan).is_none()
-        && outside_guarantee(&without).is_some()
-    {
-        return Some("the extension `pg_replica` is not installed (ci/install installs it)");
-    }
-    None
+    plan.events.iter().find_map(|event| in_fault(&event.fault))
 }
 
 fn in_fault(fault: &Fault) -> Option<&'static str> {
@@ -100,6 +86,7 @@ pub(crate) fn fault_method(flaw: PostgresFlaw) -> Result<FaultMethod, &'static s
         PostgresFlaw::SlowStart
         | PostgresFlaw::PostmasterHang
         | PostgresFlaw::SlowStop
+        | PostgresFlaw::SlowExit
         | PostgresFlaw::StopHangs
         | PostgresFlaw::StopFails
         | PostgresFlaw::SlowRecovery

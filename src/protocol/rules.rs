@@ -218,8 +218,9 @@ rules! {
     report_after_detaching: ReportBeforeDetached,
     /// A primary writes a checkpoint before a planned shutdown, while clients still write.
     checkpoint_before_shutdown: ShutDownWithoutCheckpoint,
-    /// A switchover in async mode needs a clean shutdown of the old primary.
-    switch_over_only_after_clean_stop: HandOverUnclean,
+    /// An election after a switchover in async mode waits for the old primary's WAL position, even
+    /// if its shutdown was cut short.
+    await_primary_of_switchover: ElectWithoutOldPrimary,
     /// A member whose configuration still names an upstream does not claim to be detached.
     clear_upstream_before_report: ReportWithUpstreamConfigured,
     /// A change of `synchronous_standby_names` counts once commits really wait for the standbys.

@@ -27,7 +27,6 @@ use sim::report::{Measured, Violation};
 use sim::workload::{Anomaly, Consistency, check_final_rows, find_anomalies};
 
 use crate::cluster_under_test::node::raft_history::{self, AppliedEntry, RaftHistory};
-use crate::requirements::has_commit_fence;
 use crate::slack;
 use crate::topology::link_kind;
 use crate::world::evidence::{
@@ -107,7 +106,7 @@ impl EndedRun<'_> {
         self.add_servers(&mut events, longest);
         self.add_members_and_orders(&mut events, &newest);
         let clock = Arc::new(Mutex::new(Duration::ZERO));
-        let (promise, time) = (Promise { commit_fence: has_commit_fence() }, clock.clone());
+        let (promise, time) = (Promise { commit_fence: true }, clock.clone());
         let oracle = Oracle::new(promise, move || *time.lock());
         events.0.sort_by_key(|(at, _)| *at);
         for (at, tell) in events.0 {

@@ -282,6 +282,7 @@ impl ControlState {
             wal_end,
             end_reason: None,
             shut_down_at: None,
+            interrupted_switchover: false,
         };
         let basis = election_basis(reports, proof, not_gathered);
         let what = format!("{primary} was elected primary: {basis}");

@@ -216,8 +216,9 @@ impl ControlState {
     }
 
     /// The epoch has ended. If an operator ordered that, the handover goes on with an election. If
-    /// the primary failed, a switchover is refused, because what follows is a failover: it may lose
-    /// commits, which a switchover never does.
+    /// the primary failed, a switchover is refused, because what follows is a failover. The
+    /// switchover's own shutdown may have caused the failure, so that election waits for the
+    /// primary's WAL, unless the primary was still running and could not serve.
     pub(super) fn handover_after_epoch_end(&mut self, epoch: Epoch, why: &EndReason) {
         let Some(handover) = self.handover.as_mut().filter(|handover| handover.from == epoch)
         else {
@@ -228,6 +229,9 @@ impl ControlState {
         } else if handover.kind == HandoverKind::Switchover {
             let id = handover.id;
             self.handover = None;
+            self.elected.interrupted_switchover = !self.sync.relies_on_standbys()
+                && self.timelines.contains_key(&epoch)
+                && !matches!(why, EndReason::CannotServe { .. });
             let why = format!("the primary failed before the switchover: {why}");
             self.record_outcome(id, OrderOutcome::refused(why));
         }

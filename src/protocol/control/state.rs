@@ -115,6 +115,9 @@ pub struct ElectedPrimary {
     pub end_reason: Option<EndReason>,
     /// If the primary has shut down for an upgrade: a member with this WAL has every commit.
     pub shut_down_at: Option<WalPosition>,
+    /// Whether the primary failed during a switchover, and may have commits that no standby has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub interrupted_switchover: bool,
 }
 
 /// The timeline that an elected primary created when it was promoted.

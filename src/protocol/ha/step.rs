@@ -18,6 +18,8 @@ use super::timers::Timer;
 
 /// How long a member that is not the Raft leader may take to apply what the leader has applied.
 const APPLY_DELAY: Duration = Duration::from_millis(10);
+/// How often the Raft leader observes its own stream just after the primary's node has died.
+const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Core {
     /// Processes one event. Appends the actions that follow from it, in the order in which they
@@ -165,6 +167,9 @@ impl Core {
         if coordinator.note_refusal(cx.now, &cx.raft) {
             // Is the primary's PostgreSQL gone as well? The stream from it tells.
             self.agent.observe_again(cx);
+        }
+        if coordinator.is_newly_refused(cx.now) {
+            cx.review_agent_at(cx.now + STREAM_POLL_INTERVAL);
         }
         cx.timers.set_no_later(Timer::CoordinatorReview, coordinator.next_review(cx.now));
         let next_id = || ActionId::next_after(&mut cx.last_id);

@@ -465,6 +465,7 @@ impl RunningServer<'_> {
             } else {
                 self.draw_checkpoint_time()
             };
+            let span = span + self.flaws.extra_exit_time();
             self.run.checkpoint_ends = Some(self.now + span);
             self.run.timers.add(self.now + span, Timer::Checkpointed);
         }

@@ -223,6 +223,7 @@ impl Server {
             PostgresFlaw::ForeignData => self.0.show_foreign_data(&mut state, on),
             PostgresFlaw::WalRecycled
             | PostgresFlaw::SlowStop
+            | PostgresFlaw::SlowExit
             | PostgresFlaw::StopHangs
             | PostgresFlaw::StopFails
             | PostgresFlaw::SlowStart

@@ -74,6 +74,11 @@ impl ActiveFlaws {
         if self.has(flaw) { SLOWDOWN } else { Duration::ZERO }
     }
 
+    /// The extra time in which a shutdown waits for sessions to unmap their memory.
+    pub(super) fn extra_exit_time(&self) -> Duration {
+        self.extra_time(PostgresFlaw::SlowExit) * 3
+    }
+
     /// The extra time in which a promotion resets unlogged tables.
     pub(super) fn extra_reset_time(&self) -> Duration {
         self.extra_time(PostgresFlaw::SlowPromotion) * 2

@@ -382,6 +382,9 @@ pub enum PostgresFlaw {
     /// A planned shutdown takes very long.
     #[strum(to_string = "postgres-slow-stop")]
     SlowStop,
+    /// Large sessions take very long to exit, which no checkpoint before the shutdown can shorten.
+    #[strum(to_string = "postgres-slow-exit")]
+    SlowExit,
     /// A planned shutdown never ends.
     #[strum(to_string = "postgres-stop-hangs")]
     StopHangs,

@@ -129,6 +129,12 @@ impl Coordinator {
         refuses && !was_refused
     }
 
+    /// Whether the primary's node died so recently that its PostgreSQL may be dying as well.
+    pub(in crate::ha) fn is_newly_refused(&self, now: Moment) -> bool {
+        let heartbeat = Duration::from_millis(self.control.settings.timing.heartbeat_ms);
+        self.current.refuses_since.is_some_and(|since| now.since(since) < heartbeat)
+    }
+
     /// Whether Raft cannot connect to the primary's node.
     pub(in crate::ha) fn is_refused(&self) -> bool {
         self.current.refuses_since.is_some()

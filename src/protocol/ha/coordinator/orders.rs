@@ -27,7 +27,12 @@ impl Coordinator {
     pub(super) fn refuse_overdue_handover(&self, now: Moment) -> Option<Command> {
         let handover = self.control.handover.as_ref()?;
         let stop = Duration::from_millis(self.control.settings.timing.stop_ms);
+        let primary = self.control.elected.primary.filter(|_| !handover.begun);
+        let report = primary.and_then(|primary| self.last_reports.get(&primary));
+        let is_stopping = report.is_some_and(|last| last.report.process != Process::Up);
         let limit = match handover.kind {
+            // A refusal cannot undo the shutdown, and the primary's own node limits that.
+            HandoverKind::Switchover if is_stopping => stop + FAILOVER_LIMIT,
             HandoverKind::Switchover => stop + SWITCHOVER_LIMIT,
             HandoverKind::Failover { .. } => FAILOVER_LIMIT,
         };

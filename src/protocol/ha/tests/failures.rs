@@ -8,7 +8,7 @@ use super::agent::{
     second_elected,
 };
 use super::fixtures::*;
-use crate::control::{Command, ControlState, EndReason, Mode, Order, OrderOutcome};
+use crate::control::{Command, ControlState, EndReason, Mode, Order};
 use crate::diagnostic;
 use crate::ha::{
     Action, Ask, Divergence, Event, HeartbeatReply, LeasePromise, MemberOrder, Operation,
@@ -68,14 +68,9 @@ fn after_shutdown(mode: Mode, clean: bool) -> Vec<Command> {
 fn a_switchover_goes_on_after_a_clean_shutdown_only() {
     let release = Command::StepDown { epoch: Epoch(1), why: EndReason::Operator, down_ms: 1_310 };
     assert_eq!(after_shutdown(Mode::Async, true), std::slice::from_ref(&release));
-    let refused = after_shutdown(Mode::Async, false);
-    assert!(
-        matches!(
-            &refused[..],
-            [Command::EndHandover { id: CommandId(9), outcome: OrderOutcome::Refused(_) }]
-        ),
-        "{refused:?}"
-    );
+    let why = EndReason::PostgresStopped;
+    let crashed = Command::StepDown { epoch: Epoch(1), why, down_ms: 1_310 };
+    assert_eq!(after_shutdown(Mode::Async, false), [crashed]);
     // In quorum-sync the standbys have every acknowledged commit.
     assert_eq!(after_shutdown(Mode::QuorumSync, false), [release]);
 }

@@ -1,16 +1,18 @@
 //! The steps of the elected primary: from any state of its PostgreSQL to a primary that accepts
 //! clients, or to the end of its epoch.
 
-use crate::control::{Command, EndReason, Handover, HandoverKind, OrderOutcome, UpgradeStep};
+use crate::control::{Command, EndReason, Handover, HandoverKind, UpgradeStep};
 use crate::diagnostic::Audience;
 use crate::ids::{CommandId, NodeId};
 use crate::postgres::{CheckFailure, Process, Side, StartMode, SyncStandbys};
 
-use super::reconcile::{NextStep, OBSERVE_LATER, OBSERVE_SOON, START_DETACHED, Situation};
+use super::reconcile::{
+    NextStep, OBSERVE_AT_ONCE, OBSERVE_LATER, OBSERVE_SOON, START_DETACHED, Situation,
+};
 use super::remedies::Stance;
 use super::stop::StopReason;
 use crate::ha::action::Operation;
-use crate::ha::agent::Agent;
+use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
 
 /// How the elected primary's PostgreSQL, which is down, last ran in this epoch.
@@ -67,8 +69,8 @@ impl Situation<'_> {
     /// other WAL at the same LSNs, and they would confirm that without having received it. So it
     /// goes on in its epoch only after a clean shutdown that this node has watched.
     fn start_primary(&self) -> NextStep {
-        if let Some(switchover) = switchover(self.cx) {
-            return self.end_epoch_for_switchover(switchover.id);
+        if switchover(self.cx).is_some() && self.may_complete_switchover() {
+            return self.end_epoch(EndReason::Operator);
         }
         if let (Some(id), Some(old_end)) = (stopping_upgrade(self.cx), self.seen.position())
             && matches!(self.last_run(), LastRun::StoppedCleanly)
@@ -130,18 +132,11 @@ impl Situation<'_> {
 
     /// A switchover loses no commit, in any mode. In async mode this needs a clean shutdown, which
     /// sends all WAL to the connected standbys. If one was cut off, the election sees that it has
-    /// less WAL than this member.
-    fn end_epoch_for_switchover(&self, id: CommandId) -> NextStep {
+    /// less WAL than this member. After a kill, this member steps down as after any crash.
+    fn may_complete_switchover(&self) -> bool {
         let is_clean = self.seen.process == Process::Down { clean: true };
         let is_confirmed = self.cx.control.sync.relies_on_standbys();
-        if is_clean || is_confirmed || !self.cx.rules.switch_over_only_after_clean_stop() {
-            return self.end_epoch(EndReason::Operator);
-        }
-        let why = format!(
-            "{} did not shut down cleanly, so it restarts and stands for election",
-            self.cx.me
-        );
-        NextStep::Propose(Command::EndHandover { id, outcome: OrderOutcome::refused(why) })
+        is_clean || is_confirmed
     }
 
     fn promote(&self) -> NextStep {
@@ -188,6 +183,8 @@ impl Situation<'_> {
         if !self.seen.accepts_clients {
             return if self.is_recovered_wal_confirmed(&target) {
                 NextStep::Run(Operation::AcceptClients)
+            } else if self.cx.now.since(self.agent.epoch_since) < FAILOVER_POSTPONES {
+                OBSERVE_AT_ONCE
             } else {
                 OBSERVE_SOON
             };

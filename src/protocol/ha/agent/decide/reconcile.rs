@@ -20,6 +20,8 @@ use crate::ha::agent::{Agent, FAILOVER_POSTPONES};
 use crate::ha::context::Context;
 use crate::ha::event::MemberOrder;
 
+/// Wait for the last step of a failover, which usually takes a few milliseconds.
+pub(super) const OBSERVE_AT_ONCE: NextStep = NextStep::Observe(Duration::from_millis(4));
 /// Wait while clients or an operator wait, too.
 pub(super) const OBSERVE_SOON: NextStep = NextStep::Observe(Duration::from_millis(20));
 /// Wait while nobody else does.
@@ -27,6 +29,10 @@ pub(super) const OBSERVE_LATER: NextStep = NextStep::Observe(Duration::from_mill
 /// Start a standby without an upstream.
 pub(super) const START_DETACHED: NextStep =
     NextStep::Run(Operation::Start(StartMode::Standby { upstream: None }));
+
+/// How long the old primary of a switchover postpones its restart. The pause is short, because the
+/// standby that should confirm the first commits may fail to do so.
+const RESTART_POSTPONED: Duration = Duration::from_millis(400);
 
 /// The next step.
 #[derive(Debug, PartialEq)]
@@ -116,13 +122,27 @@ impl Agent {
         self.postgres.is_stopped.then(|| NextStep::Run(base_backup(primary, cx)))
     }
 
-    /// Every login costs the new primary time. So a member without a vote connects only when
-    /// clients can write again, or when [`FAILOVER_POSTPONES`] has passed since the election.
+    /// Every login costs the new primary time. So a member that is not needed for the first commit
+    /// waits until clients can write again, or until a limit has passed since the election.
     fn gives_way_to_failover(&self, operation: &Operation, cx: &Context) -> bool {
-        matches!(operation, Operation::Follow(_))
-            && cx.control.has_no_vote(cx.me)
-            && matches!(cx.control.writes, Writes::Stopped { .. })
-            && cx.now.since(self.epoch_since) < FAILOVER_POSTPONES
+        let limit = if matches!(operation, Operation::Follow(_)) && cx.control.has_no_vote(cx.me) {
+            FAILOVER_POSTPONES
+        } else if matches!(operation, Operation::Start(_)) && self.is_spare_old_primary(cx) {
+            RESTART_POSTPONED
+        } else {
+            return false;
+        };
+        matches!(cx.control.writes, Writes::Stopped { .. })
+            && cx.now.since(self.epoch_since) < limit
+    }
+
+    /// Whether this member has handed over to a primary that has enough other standbys.
+    fn is_spare_old_primary(&self, cx: &Context) -> bool {
+        let has_enough = cx.control.sync.target().is_some_and(|sync| {
+            let others = sync.standbys.iter().filter(|standby| **standby != cx.me);
+            others.count() >= sync.confirmations as usize
+        });
+        has_enough && cx.should_stream() && self.continuity.may_resume()
     }
 }
 

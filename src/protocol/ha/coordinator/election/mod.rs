@@ -94,6 +94,7 @@ impl Election<'_> {
         self.await_all_after_recovery()?;
         self.exclude_recovery()?;
         self.await_other_reports()?;
+        self.await_primary_of_switchover()?;
         self.await_last_primary()?;
         let mut others = self.positions.clone();
         others.retain(|node, _| !self.is_left_out(*node));
@@ -123,7 +124,10 @@ impl Election<'_> {
         // A recovery accepts data loss, so nothing would protect the WAL of a member left out.
         let ranks_all = self.control.is_recovering() && self.rules.rank_all_after_recovery();
         let has_failed = self.failed.get(&node).is_some_and(|lost| lost.would_fail_again);
-        let would_fail = has_failed || self.alive.is_unresponsive(node);
+        // Logins to the old primary of a switchover fail only because it was shut down.
+        let is_unresponsive =
+            self.alive.is_unresponsive(node) && self.primary_of_async_switchover() != Some(node);
+        let would_fail = has_failed || is_unresponsive;
         would_fail && !ranks_all && self.requested() != Some(node)
     }
 

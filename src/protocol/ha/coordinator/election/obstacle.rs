@@ -28,6 +28,12 @@ pub enum Obstacle {
          unresponsive_ms); to promote an unfit standby now, run `pg_replica failover`"
     )]
     AwaitingLastPrimary(NodeId),
+    /// This member was the primary during a switchover in async mode, and has not reported yet.
+    #[display(
+        "waiting for {_0} to recover from the switchover, because it may have commits that no \
+         standby has; to continue without them, run `pg_replica failover`"
+    )]
+    AwaitingOldPrimary(NodeId),
     /// L6: only these members can show that no disk has lost commits in a restart.
     #[display(
         "waiting for {} to boot (up to gather_ms) and to finish crash recovery: other members \

@@ -95,6 +95,38 @@ impl Election<'_> {
         if are_unfit && may_wait { Err(Obstacle::AwaitingLastPrimary(last)) } else { Ok(()) }
     }
 
+    /// The old primary of a switchover, if it may have acknowledged commits that no standby has.
+    pub(super) fn primary_of_async_switchover(&self) -> Option<NodeId> {
+        let elected = &self.control.elected;
+        let is_needed = match &self.control.handover {
+            // With `pg_replica failover`, an operator has chosen not to wait.
+            Some(handover) => self.leaving().is_some() && handover.from == elected.epoch,
+            None => elected.interrupted_switchover,
+        };
+        if !is_needed || self.control.sync.relies_on_standbys() {
+            return None;
+        }
+        elected.last_primary.filter(|last| self.control.keeps_data(*last))
+    }
+
+    /// A planned switchover must lose no commit, even if its shutdown goes wrong.
+    ///
+    /// Suppose that n1's shutdown is killed while n2 is 100 kB behind. An ordinary failover would
+    /// give n1 only `restart_ms` to recover, and then elect n2. Here the election waits for as long
+    /// as n1 is working on its recovery, and n1 then wins by having the most WAL. If n1 is silent
+    /// or reports that it cannot recover, the wait ends after `gather_ms`.
+    pub(super) fn await_primary_of_switchover(&self) -> Result<(), Obstacle> {
+        let Some(old) = self.primary_of_async_switchover() else { return Ok(()) };
+        if self.positions.contains_key(&old) || !self.rules.await_primary_of_switchover() {
+            return Ok(());
+        }
+        let is_recovering = self.alive.get(old).is_some_and(|report| report.blocker().is_none());
+        if is_recovering || !self.has_waited_enough_for(old) {
+            return Err(Obstacle::AwaitingOldPrimary(old));
+        }
+        Ok(())
+    }
+
     pub(super) fn await_other_reports(&self) -> Result<(), Obstacle> {
         let restarts =
             |node: &NodeId| self.alive.contains(*node) && !self.positions.contains_key(node);
